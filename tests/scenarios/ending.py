@@ -1,0 +1,140 @@
+"""The end of a scenario: the members return, the run finishes, and its exports are compared."""
+
+from __future__ import annotations
+
+import fcntl
+import shutil
+from pathlib import Path
+
+from . import actions, materials
+from .session import PERIOD, STEPS, Inconclusive, Member, Session, Violation
+
+ROUNDING = 2e-5
+"""How far float32 sums in another order move a weight during a run. A single step moves it a hundred times as far."""
+
+
+def finish(session: Session, references: Path) -> list[str]:
+    """Finish the run and check its results. Returns the names of the optional checks that applied.
+
+    Args:
+        references: a folder in which scenarios share the results of single processes.
+    """
+    _gather(session)
+    finishers = [member for member in session.members.values() if member.running]
+    together_from = session.step
+    session.log("full speed")
+    session.actions_left = None
+    _await_last_step(session, finishers)
+    savers = [member for member in finishers if not member.was_full]
+    adapters = {member.name: _final_export(session, member) for member in savers}
+    adapter = _require_equal(adapters)
+    checks = ["full disk"] if savers != finishers else []
+
+    actions.require_only(adapter, session.markers, "the final model")
+    if together_from > STEPS - 2 * PERIOD:
+        raise Inconclusive("the members were together only for the last steps")
+    expected = {member.marker for member in finishers if member.marker}
+    if missing := expected - materials.markers_in(adapter):
+        raise Violation(f"unused data: the final model was not trained on the files marked {sorted(missing)}")
+    for owner, folder, before in session.other_runs:
+        if owner.name in session.members and not owner.machine.is_full:
+            _require_equal({"the second run before": before, "after": session.export(owner, str(folder))})
+    if _equals_one_process(session):
+        checks.append("one process")
+        difference = materials.distance(adapter, _one_process(session, references))
+        session.log(f"the distance from one process is {difference:.2g}")
+        if difference > ROUNDING:
+            raise Violation(f"wrong result: the final model differs from one process's by {difference:.2g}")
+    return checks
+
+
+def _gather(session: Session) -> list[Member]:
+    """Bring back all members but a late one, which is returned, and wait until they train together."""
+    members = [member for member in session.members.values() if not member.expelled]
+    full = [member for member in members if member.machine.is_full and member.running]
+    for member in members:
+        actions.wake(session, member)
+        member.machine.free()
+    late = []
+    away = [member for member in members if member not in late]
+    for _ in range(3):  # one may give up because of what it met earlier, or while those it needs are still away
+        for member in away:
+            if member.folder is not None or not session.can_train(session.healthy):
+                actions.resume(session, member)
+        if session.settle() and all(member.running for member in away if member.folder is not None):
+            break
+    else:
+        raise Inconclusive("the members that returned need not be able to train")
+    for member in members:
+        member.was_full = False
+    for member in full:
+        if len(session.healthy) > 1:
+            actions.fill(session, member)
+    return late
+
+
+def _await_last_step(session: Session, finishers: list[Member]) -> None:
+    """A member that a full disk stops before the last step makes room and returns, if the others need it."""
+
+    def stranded() -> bool:
+        running = [member for member in finishers if member.running]
+        return session.step < STEPS and running != finishers and not session.can_train(running)
+
+    session.wait(lambda: stranded() or not any(member.running for member in finishers), "the run to finish")
+    if stranded():
+        for member in finishers:
+            member.machine.free()
+            actions.resume(session, member)
+        session.wait(lambda: not any(member.running for member in finishers), "the run to finish")
+
+
+def _final_export(session: Session, member: Member) -> materials.Adapter | None:
+    if member.command.last(r"^done +(\d+) of") != str(STEPS):
+        raise Violation(f"early end: {member.command} does not report {STEPS} steps as done")
+    printed = [words for words in member.command.next_commands if words[0] == "export"]
+    if not printed:
+        raise Violation(f"no result: {member.command} does not suggest an export")
+    adapter = session.export(member, printed[0][1])
+    if (step := session.commands[-1].last(r"after (\d+) step")) != str(STEPS):
+        raise Violation(f"no result: {member.name} exports step {step} of {STEPS}")
+    return adapter
+
+
+def _require_equal(adapters: dict[str, materials.Adapter | None]) -> materials.Adapter:
+    (first, adapter), *others = adapters.items()
+    assert adapter is not None
+    for name, other in others:
+        assert other is not None
+        if difference := materials.distance(adapter, other):
+            raise Violation(f"unequal exports: {first} and {name} differ by {difference:.2g}")
+    return adapter
+
+
+def _equals_one_process(session: Session) -> bool:
+    """A pool always does. All-reduce does unless members have trained apart, after which their models are averaged."""
+    if session.script.kind == "pooled":
+        return True
+    if "mixing.name=all-reduce" not in session.script.settings:
+        return False
+    commands = [command for member in session.members.values() for command in member.commands]
+    return not any(command.last("(continuing alone|trained twice)") for command in commands)
+
+
+def _one_process(session: Session, references: Path) -> materials.Adapter:
+    """The result of ``shoal train`` with one worker on the host's job."""
+    script = session.script
+    folder = references / f"{script.kind}-{script.start}"
+    references.mkdir(exist_ok=True)
+    with folder.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            member = session.new_member("reference", 1.0)
+            materials.write_records(member.machine.work / member.data, session.host.marker)
+            words = [word for word in session.hosting_words(member.machine, member.data) if word != "--host"]
+            words = [word for word in words if word not in session.offer]
+            words[0] = "train" if script.start == "host" else "finetune"
+            words += ["--workers", "1", "--set", "plan.name=data-parallel", "--set", "run.precision=float32"]
+            training = session.run(member.machine, *words)
+            session.run(member.machine, "export", str(training.folder), "--out", "adapter")
+            shutil.copytree(member.machine.work / "adapter", folder)
+    return materials.read_adapter(folder)

@@ -1,0 +1,182 @@
+"""What happens in a scenario: drawn from a seed, and written and read as TOML."""
+
+from __future__ import annotations
+
+import random
+import tomllib
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field
+
+import tomli_w
+
+KINDS = ("data-parallel", "pooled", "private")
+LEAST_ACTIONS = 8
+"""A scenario counts only if so many of its actions took effect."""
+UNCOUNTED = ("wake", "free")
+"""Verbs that only end the effect of an earlier action."""
+NAMES = ("ada", "Bo", "cy-2", "desk", "friend", "host", "kim", "Laptop", "node-10", "node-9", "pi4", "zoe")
+SLOWNESS = (0.5, 1.0, 1.0, 2.0, 4.0)
+_SETTINGS = {
+    "data-parallel": ([], ["mixing.name=all-reduce"]),
+    "pooled": (["plan.name=equal-compute"], ["plan.name=op-fence"]),
+    "private": ([], [], ["mixing.secure=true"]),
+}
+_CHECKPOINTS = ([], ["run.checkpoint_every=6"], ["run.checkpoint_interval='5 s'"])
+
+
+@dataclass(frozen=True)
+class Action:
+    """Written as ``VERB MEMBER [ARGUMENT] [&]``. With ``&`` the next one does not wait until the members train."""
+
+    verb: str
+    member: str
+    argument: str = ""
+    hurried: bool = False
+
+    def __str__(self) -> str:
+        return " ".join(filter(None, (self.verb, self.member, self.argument, "&" if self.hurried else "")))
+
+    @classmethod
+    def parse(cls, text: str) -> Action:
+        return cls(*text.removesuffix("&").split(), hurried=text.endswith("&"))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Script:
+    """A scenario.
+
+    Args:
+        start: the command that starts the run, "finetune" or "host".
+        settings: its ``--set`` options, beyond those of all scenarios.
+        stalls: loading and some steps take longer than the peer deadline.
+        late: a member that, if it is away after the last action, returns only when the run has finished.
+        members: the slowness of each; the first is the host.
+    """
+
+    name: str
+    kind: str
+    start: str = "finetune"
+    settings: list[str] = field(default_factory=list)
+    stalls: bool = False
+    late: str = ""
+    actions: list[Action]
+    members: dict[str, float]
+
+    @property
+    def host(self) -> str:
+        return next(iter(self.members))
+
+    def to_toml(self) -> str:
+        return tomli_w.dumps(asdict(self) | {"actions": [str(action) for action in self.actions]})
+
+    @classmethod
+    def from_toml(cls, text: str) -> Script:
+        table = tomllib.loads(text)
+        return cls(**table | {"actions": [Action.parse(action) for action in table["actions"]]})
+
+
+def draw(seed: int) -> Script:
+    """The scenario of `seed`. Successive seeds take the kinds of run in turn."""
+    generator = random.Random(seed)
+    kind = KINDS[seed % len(KINDS)]
+    names = generator.sample(NAMES, generator.choice((2, 3)))
+    cast = _Cast(kind, names)
+    actions = list[Action]()
+    length = LEAST_ACTIONS + generator.randint(1, 3)
+    while sum(action.verb not in UNCOUNTED for action in actions) < length:
+        options = list(cast.options())
+        (action,) = generator.choices([option for option, _ in options], [weight for _, weight in options])
+        hurried = action.verb in ("join", "resume", "ctrl-c", "kill", "suspend") and generator.random() < 0.25
+        actions.append(Action(action.verb, action.member, action.argument, hurried))
+        cast.apply(action)
+    return Script(
+        name=str(seed),
+        kind=kind,
+        start=generator.choice(("finetune", "host")),
+        settings=[*generator.choice(_SETTINGS[kind]), *generator.choice(_CHECKPOINTS)],
+        stalls=generator.random() < 0.2,
+        late=generator.choice(["", *cast.may_be_late()]),
+        actions=actions,
+        members={name: generator.choice(SLOWNESS) for name in names},
+    )
+
+
+class _Cast:
+    """The state in which the actions so far should have left the members, and what can happen next."""
+
+    def __init__(self, kind: str, names: list[str]) -> None:
+        self._kind, self._host = kind, names[0]
+        self._needed = 1 if kind == "data-parallel" else 2
+        self._states = dict.fromkeys(names, "outside") | {self._host: "running"}
+        self._full = ""
+        self._history: list[Action] = []
+
+    def _in(self, *states: str) -> list[str]:
+        return [name for name, state in self._states.items() if state in states]
+
+    def may_be_late(self) -> list[str]:
+        if len(self._in("running", "suspended", "stopped")) <= self._needed:
+            return []
+        return [name for name in self._in("stopped") if name != self._host or self._kind != "pooled"]
+
+    def options(self) -> Iterator[tuple[Action, float]]:
+        """Each possible action with its weight. What has happened already is less likely."""
+        for action, weight in self._possible():
+            if action.verb not in ("join", "resume", *UNCOUNTED):
+                weight /= 1 + 2 * sum(earlier.verb == action.verb for earlier in self._history)
+            if not self._history or action != self._history[-1]:
+                yield action, weight
+
+    def _possible(self) -> Iterator[tuple[Action, float]]:
+        running = self._in("running")
+        inside = self._in("running", "suspended", "stopped")
+        if running:
+            yield from ((Action("join", name), 30.0 if len(inside) < 2 else 3.0) for name in self._in("outside"))
+        for name in running:
+            yield Action("ctrl-c", name), 2.0
+            yield Action("ctrl-c", name, "twice"), 0.4
+            yield Action("kill", name), 1.0
+            yield Action("suspend", name), 1.0
+            yield Action("chat", name), 2.0 if self._kind == "pooled" else 0.3
+            yield Action("export", name), 0.3
+            yield from ((Action("expel", name, other), 1.0) for other in self._may_be_expelled() if other != name)
+        for name in self._in("suspended"):
+            yield Action("wake", name), 15.0
+        for name in self._in("stopped"):
+            yield Action("resume", name), 6.0
+            yield Action("resume", name, "typed"), 2.0 if name == self._host else 0.0
+            yield Action("resume", name, "other-data"), 2.0 if self._kind == "private" else 0.0
+            yield Action("move", name), 2.0
+            yield Action("chat", name), 1.0
+            yield Action("export", name), 1.0
+        for name in self._in("running", "stopped"):
+            yield Action("clear-cache", name), 0.8
+            if name == self._full:
+                yield Action("free", name), 1.5
+                continue
+            yield Action("fill", name), 0.0 if self._full else 0.8
+            if not any(action.verb == "second-run" for action in self._history):
+                yield Action("second-run", name), 1.2 if name == self._host else 0.2
+
+    def _may_be_expelled(self) -> list[str]:
+        """Enough members must remain, and in a pool the one that has the whole base model."""
+        if len(self._in("running", "suspended", "stopped", "outside")) <= max(2, self._needed):
+            return []
+        return [name for name in self._in("running", "stopped") if name != self._host]
+
+    def apply(self, action: Action) -> None:
+        self._history.append(action)
+        match action.verb:
+            case "join" | "resume" | "wake":
+                self._states[action.member] = "running"
+            case "ctrl-c" | "kill":
+                self._states[action.member] = "stopped"
+            case "suspend":
+                self._states[action.member] = "suspended"
+            case "expel":
+                self._states[action.argument] = "expelled"
+                self._full = "" if self._full == action.argument else self._full
+            case "fill":
+                self._full = action.member
+            case "free":
+                self._full = ""

@@ -1,0 +1,304 @@
+"""The members of a scenario while it runs. Every wait watches all commands for tracebacks, hangs and early ends."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from shoal.runtime.launch.heap import MEMBER_BYTES
+
+from . import materials
+from .machines import Command, Machine
+from .pace import Brake, Pace
+from .scripts import Script
+
+STEPS, PERIOD = 60, 2
+"""The length of a run, and of a round of a private one."""
+LAST_STEPS = 8
+"""The steps that are kept for all members to train together after the last action."""
+ACTION_S = 2.5
+"""The expected time for which an action needs the members to train."""
+HOLD_S, LONGEST_STEP_S = 3.0, 6.0
+POOL_BYTES = 1.25e6
+"""Two members with this much beyond their overhead can hold the model, and one cannot."""
+POLL_S = 0.05
+REFUSED = (2, 3)
+"""The exit statuses of an error that a command explains."""
+_CRASH = re.compile(r"Traceback \(most recent call last\)|Exception ignored|panicked at|Fatal Python error")
+
+
+class Violation(Exception):
+    """The product has broken an invariant."""
+
+
+class Inconclusive(Exception):
+    """The scenario has not tested what it should, through no fault of the product."""
+
+
+@dataclass(eq=False)
+class Member:
+    """A machine's part in the run.
+
+    Args:
+        data: the file that it was last told to train on, in its working folder.
+        folder: its run folder, once it has one.
+        commands: those with which it has taken part; the last may be running.
+        acquainted: the members that it has met; one of the two can dial the other.
+    """
+
+    machine: Machine
+    brake: Brake
+    data: str = "notes.jsonl"
+    marker: str = ""
+    folder: Path | None = None
+    commands: list[Command] = field(default_factory=list)
+    acquainted: set[Member] = field(default_factory=set)
+    running: bool = False
+    may_end: bool = False
+    suspended: bool = False
+    expelled: bool = False
+    moved: bool = False
+    lost_cache: bool = False
+    was_full: bool = False
+    present_since: float = 0.0
+
+    @property
+    def name(self) -> str:
+        return self.machine.name
+
+    @property
+    def command(self) -> Command:
+        return self.commands[-1]
+
+    @property
+    def active(self) -> bool:
+        return self.running and not self.suspended and not self.expelled
+
+    @property
+    def has_trained(self) -> bool:
+        return any(command.steps for command in self.commands)
+
+    @property
+    def has_checkpoint(self) -> bool:
+        return any(command.last(r"^step \S+  (checkpoint) ") for command in self.commands)
+
+    @property
+    def run(self) -> str:
+        """Its run folder, as its user would type it."""
+        assert self.folder is not None
+        return str(self.folder.relative_to(self.machine.work))
+
+
+class Session:
+    """One scenario in progress.
+
+    Args:
+        root: gets the homes, the screens and the exports.
+        model: the folder of the base model.
+        patience_s: a wait that takes longer is a hang.
+    """
+
+    def __init__(self, script: Script, root: Path, model: Path, patience_s: float) -> None:
+        self.script, self.root, self.model, self.patience_s = script, root, model, patience_s
+        self.batch = 2 if script.kind == "pooled" else 4
+        self.pace = Pace(HOLD_S)
+        self.actions_left: int | None = len(script.actions)
+        """None lets the run finish at full speed."""
+        self.commands: list[Command] = []
+        self.members = {name: self.new_member(name, slowness) for name, slowness in script.members.items()}
+        self.host = self.members[script.host]
+        self.markers: set[str] = set()
+        """Of the files that were given to the run."""
+        self.other_runs: list[tuple[Member, Path, materials.Adapter]] = []
+        """The folders of second runs, with what they exported when they stopped."""
+        self.revoked = False
+        self._unused_markers = iter(materials.MARKERS)
+        self._lines_checked: dict[Command, int] = {}
+        self._began = time.monotonic()
+        (root / "screens").mkdir()
+
+    def new_member(self, name: str, slowness: float) -> Member:
+        brake = Brake(self.pace, slowness, self.batch, self.script.stalls)
+        return Member(Machine(name, self.root / "homes" / name), brake)
+
+    def log(self, text: str) -> None:
+        with (self.root / "log.txt").open("a") as file:
+            file.write(f"{time.monotonic() - self._began:6.1f} s  step {self.step:2}  {text}\n")
+
+    # ------------------------------------------------------------------------------------------------ what users type
+
+    def write_data(self, machine: Machine, name: str) -> str:
+        """Write a file of records, and return its marker."""
+        marker = next(self._unused_markers)
+        materials.write_records(machine.work / name, marker)
+        return marker
+
+    def hosting_words(self, machine: Machine, data: str) -> list[str]:
+        """The command that starts a run on `data`. Puts the model, and a job file if it needs one, on `machine`."""
+        script = self.script
+        private = script.kind == "private"
+        if not (machine.work / "model").exists():
+            shutil.copytree(self.model, machine.work / "model")
+        if script.start == "finetune":
+            words = ["finetune", "model", data, "--host", *(["--private"] if private else [])]
+        else:
+            job = data.replace("/", "-").replace(".jsonl", ".toml")
+            (machine.work / job).write_text(materials.job_text(data, private=private))
+            words = ["host", job]
+        settings = [
+            f"run.steps={STEPS}",
+            "run.log_every=1",
+            "run.sample=2",
+            f"batch.size={self.batch}",
+            "model.adapt.targets=['q_proj']",
+            *([f"mixing.period={PERIOD}"] if private else []),
+            *script.settings,
+        ]
+        return [*words, *self.offer, *(word for setting in settings for word in ("--set", setting))]
+
+    @property
+    def offer(self) -> list[str]:
+        return ["--memory", f"{MEMBER_BYTES + POOL_BYTES:.0f} B"] if self.script.kind == "pooled" else []
+
+    def start(self, machine: Machine, words: Sequence[str], brake: Brake | None = None) -> Command:
+        screen = self.root / "screens" / f"{len(self.commands) + 1:02}-{machine.name}-{words[0]}.txt"
+        command = Command(machine, words, screen, brake)
+        self.commands.append(command)
+        self._lines_checked[command] = 0
+        self.log(f"    {screen.name}: {command.text[:150]}")
+        return command
+
+    def run(self, machine: Machine, *words: str, may_refuse: bool = False) -> Command:
+        """Run a command that needs no step of the run to its end."""
+        command = self.start(machine, words)
+        self.wait(lambda: command.status is not None, f"{command} to end", hold=True)
+        require_success(command, may_refuse=may_refuse)
+        return command
+
+    def take_part(self, member: Member, words: Sequence[str], *, may_refuse: bool = False) -> bool:
+        """Start a command with which `member` trains. Returns whether it has opened a run folder."""
+        command = self.start(member.machine, words, member.brake)
+        member.commands.append(command)
+        member.running = True
+        member.may_end = may_refuse
+        member.was_full = member.machine.is_full
+        self.wait(lambda: command.folder is not None or not member.running, f"{command} to open a run", hold=True)
+        member.may_end = False
+        member.present_since = time.monotonic()
+        return command.folder is not None
+
+    def export(self, member: Member, run: str, *, may_refuse: bool = False) -> materials.Adapter | None:
+        out = self.root / "exports" / f"{len(self.commands) + 1:02}-{member.name}"
+        command = self.run(member.machine, "export", run, "--out", str(out), may_refuse=may_refuse)
+        return materials.read_adapter(out) if command.status == 0 else None
+
+    # ---------------------------------------------------------------------------------------------------------- waits
+
+    @property
+    def step(self) -> int:
+        """The highest step that any member has last reported."""
+        latest = (member.command.steps[-1:] for member in self.members.values() if member.commands)
+        return max((step.number for steps in latest for step in steps), default=0)
+
+    @property
+    def healthy(self) -> list[Member]:
+        return [member for member in self.members.values() if member.active and not member.machine.is_full]
+
+    def can_train(self, members: Sequence[Member]) -> bool:
+        """Whether the manual promises that `members` find each other and train."""
+        if len(members) < (1 if self.script.kind == "data-parallel" else 2):
+            return False
+        if self.host not in members and (self.script.kind == "pooled" or any(each.lost_cache for each in members)):
+            return False  # nobody else need have all of the base model
+        if self.host not in members and not any(member.has_trained for member in members):
+            return False
+        reached = {members[0]}
+        for _ in members:
+            reached |= {other for member in reached for other in member.acquainted if other in members}
+        return len(reached) == len(members)
+
+    def settle(self) -> bool:
+        """Wait until the healthy members take a step together. False if they need not be able to."""
+        seen = {member: len(member.command.steps) for member in self.healthy}
+
+        def together() -> bool:
+            members = self.healthy
+            if not self.can_train(members):
+                return True
+            return bool(set.intersection(*(set(member.command.steps[seen[member] :]) for member in members)))
+
+        self.wait(together, f"{', '.join(member.name for member in seen)} to take a step together")
+        if not self.can_train(self.healthy):
+            return False
+        for member in self.healthy:
+            member.acquainted |= set(self.healthy)
+        return True
+
+    def pause(self, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        self.wait(lambda: time.monotonic() > until, "a pause to end")
+
+    def wait(self, condition: Callable[[], object], what: str, *, hold: bool = False, share: float = 1.0) -> None:
+        """Watch all commands until `condition` holds.
+
+        Args:
+            hold: it needs no step of the run, so steps are slow meanwhile.
+            share: of the patience.
+        """
+        patience_s = share * self.patience_s
+        deadline = time.monotonic() + patience_s
+        while True:
+            self._watch()
+            if condition():
+                return
+            if time.monotonic() > deadline:
+                raise Violation(f"hang: waited {patience_s:g} s for {what}")
+            self.pace.step_s = self._step_s(hold)
+            time.sleep(POLL_S)
+
+    def _step_s(self, hold: bool) -> float:
+        """The step time with which the run lasts through the remaining actions."""
+        if self.actions_left is None:
+            return 0.0
+        spread_s = ACTION_S * (self.actions_left + 1) / max(0.1, STEPS - LAST_STEPS - self.step)
+        return min(LONGEST_STEP_S, max(spread_s, HOLD_S if hold else 0.0))
+
+    def _watch(self) -> None:
+        for command in self.commands:
+            command.poll()
+            for line in command.lines[self._lines_checked[command] :]:
+                if _CRASH.search(line):
+                    raise Violation(f"traceback: {command} printed one")
+            self._lines_checked[command] = len(command.lines)
+        for member in self.members.values():
+            if member.machine.is_full:
+                member.machine.fill()  # a deleted checkpoint has made room
+            if member.running and member.command.status is not None:
+                member.running = False
+                self._check_end(member)
+
+    def _check_end(self, member: Member) -> None:
+        command = member.command
+        self.log(f"    {command.screen.name}: exit status {command.status}")
+        if member.may_end:
+            return
+        if command.status == 0 and self.actions_left is not None and self.step == STEPS:
+            raise Inconclusive("the run finished before the last action")
+        lacks_model = member is not self.host and (member.lost_cache or not member.has_trained) and not command.steps
+        others = (other for other in self.healthy if other is not member and other in member.acquainted)
+        helpers = [other for other in others if other is self.host or (other.has_trained and not other.lost_cache)]
+        deserted = not any(other.present_since < command.began for other in helpers)
+        require_success(command, may_refuse=member.was_full or (lacks_model and deserted))
+        if command.status == 0 and self.actions_left is not None:
+            raise Violation(f"early end: {command} ended without an error at step {self.step} of {STEPS}")
+
+
+def require_success(command: Command, *, may_refuse: bool = False) -> None:
+    """With `may_refuse`, it may instead have explained why it cannot work."""
+    error = command.last(r"^shoal: (.*)")
+    if command.status != 0 and not (may_refuse and command.status in REFUSED and error):
+        raise Violation(f"failure: {command} ended with status {command.status}: {error}")
