@@ -71,7 +71,7 @@ def read(path: Path) -> Rank:
     Raises:
         UserError: the file is not a trace, or contains no computation.
     """
-    return _mean([_totals(path)])
+    return read_ranks([path])[0]
 
 
 def read_ranks(paths: Iterable[Path]) -> list[Rank]:
@@ -81,12 +81,20 @@ def read_ranks(paths: Iterable[Path]) -> list[Rank]:
         UserError: as `read` does.
     """
     workers: list[list[_Totals]] = []
-    for totals in map(_totals, paths):
+    unfinished: list[Path] = []
+    for path in paths:
+        recording = Recording(path)
+        if len(recording.steps) == 1 and not recording.host and not recording.device:
+            unfinished.append(path)  # the loop ended just as the profiler began another recording
+            continue
+        totals = _totals(path, recording)
         same = next((known for known in workers if all(_same_worker(totals, other) for other in known)), None)
         if same is None:
             workers.append([totals])
         else:
             same.append(totals)
+    if unfinished and not workers:
+        raise _nothing_computed(unfinished[0])
     ranks = [_mean(recordings) for recordings in workers]
     return sorted(ranks, key=lambda rank: rank.name.rjust(9) if rank.name.isdigit() else rank.name)
 
@@ -98,14 +106,17 @@ def _same_worker(a: _Totals, b: _Totals) -> bool:
     return a.processes == b.processes and bool(a.steps and b.steps) and a.steps.isdisjoint(b.steps)
 
 
-def _totals(path: Path) -> _Totals:
-    recording = Recording(path)
+def _nothing_computed(path: Path) -> UserError:
+    return UserError("nothing was computed in it", file=str(path), hint="profile some steps of training")
+
+
+def _totals(path: Path, recording: Recording) -> _Totals:
     gpu = bool(recording.device)
     host = {kind: each for kind, each in recording.host.items() if not (gpu and kind == "computing")}
     kinds = {kind: each.joined() for kind, each in {**host, **recording.device}.items()}
     everything = union(interval for each in kinds.values() for interval in each)
     if not everything:
-        raise UserError("nothing was computed in it", file=str(path), hint="profile some steps of training")
+        raise _nothing_computed(path)
     steps = recording.launches.on_device(recording.steps.values()) or [(everything[0][0], everything[-1][1])]
     spent, before = {}, list[Interval]()
     for kind in ORDER:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+from array import array
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
+
+import numpy as np
 
 from shoal.analysis.profiled.launches import Launches
 from shoal.analysis.profiled.reading import Timed, distributed_info, timed_events
@@ -14,6 +17,8 @@ from shoal.utils.intervals import Interval, union
 
 KEPT = 200_000
 """Intervals kept per kind of activity; beyond this, the closest neighbours are merged."""
+UNFINISHED = 0.5
+"""A last step is unfinished if it stays below this fraction of every other step, in time and in operators."""
 _STEP = re.compile(r"ProfilerStep\s*#?\s*(\d+)")
 _DATA = re.compile(r"enumerate\(DataLoader\)|DataLoader.*__next__")
 _COMMUNICATION = re.compile(
@@ -83,8 +88,12 @@ class Recording:
         self.unknown_categories = set[str]()
         self._unknown: dict[tuple[str, str], _Unknown] = defaultdict(_Unknown)
         self._callers: dict[str, list[tuple[str, float]]] = defaultdict(list)
+        self._calls: dict[str, array[float]] = defaultdict(lambda: array("d"))
+        """Process → the start of each of its operators and kernel launches."""
         for event in timed_events(path):
             self._add(event)
+        for process in {process for process, _ in self.steps}:
+            self._drop_unfinished_step(process)
         self._add_unknown_devices()
         self.rank, self.world_size = distributed_info(path)
 
@@ -100,6 +109,8 @@ class Recording:
             self.launches.add_work(event)
         elif category.endswith(("runtime", "driver")):
             self.launches.add_call(event)
+            if "Launch" in name:
+                self._calls[event.process].append(start)
         elif _DATA.search(name):
             self.host["data"].add(start, stop)
         elif category not in _ON_HOST:
@@ -115,6 +126,7 @@ class Recording:
     def _add_operator(self, event: Timed) -> None:
         """Count an operator's time as its own and subtract it from its caller's. Operators come ordered by start."""
         self.processes.add(event.process)
+        self._calls[event.process].append(event.start)
         self.host["computing"].add(event.start, event.stop)
         callers, seconds = self._callers[event.thread], event.seconds
         while callers and callers[-1][1] <= event.start:
@@ -123,6 +135,20 @@ class Recording:
             self.operators[callers[-1][0]] -= seconds
         self.operators[event.name] += seconds
         callers.append((event.name, event.stop))
+
+    def _drop_unfinished_step(self, process: str) -> None:
+        """Each ``profiler.step()`` begins a step, so a profiler that stops while active records one too many."""
+        keys = sorted((key for key in self.steps if key[0] == process), key=self.steps.__getitem__)
+        if len(keys) < 2:
+            return
+        intervals = np.array([self.steps[key] for key in keys])
+        durations = np.diff(intervals).ravel()
+        calls = np.diff(np.searchsorted(np.sort(self._calls[process]), intervals)).ravel()
+        launches_recorded = self.launches.any_kernel or not self.device
+        empty = launches_recorded and calls[-1] == 0 and calls[:-1].all()
+        short = durations[-1] < UNFINISHED * durations[:-1].min() and calls[-1] <= UNFINISHED * calls[:-1].min()
+        if empty or short:
+            del self.steps[keys[-1]]
 
     def _add_unknown_devices(self) -> None:
         """The profiler shows each device as a process that runs no operators."""
