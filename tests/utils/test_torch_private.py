@@ -294,3 +294,26 @@ def test_a_failure_of_the_compiler_is_told_from_one_of_the_code() -> None:
     with pytest.raises(Exception, match="no compiler") as caught:
         torch.compile(lambda x: x + 1, backend=broken)(torch.ones(2))
     assert private.is_compiler_error(caught.value) and not private.is_compiler_error(RuntimeError("shapes differ"))
+
+
+@pytest.mark.system
+def test_the_calls_of_distributed_checkpoints_are_recognised() -> None:
+    from torch.distributed.checkpoint.state_dict import get_state_dict
+
+    prefixes: list[str | None] = []
+    initialising: list[bool] = []
+
+    class Model(nn.Linear):
+        def named_children(self) -> Any:
+            prefixes.append(private.checkpoint_prefix())
+            return super().named_children()
+
+    model = Model(1, 1)
+    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer.register_step_pre_hook(lambda *_: initialising.append(private.checkpoint_initialises_optimizer()))
+    get_state_dict(nn.Sequential(model), optimizer)
+    model.named_children()
+    assert set(prefixes) == {"0.", None}
+    get_state_dict(model, optimizer)
+    optimizer.step()
+    assert "" in prefixes and initialising == [True, False]

@@ -18,7 +18,12 @@ from torch.optim import Optimizer
 
 from shoal.dropin.optimizers import layers_of, parameters_of
 from shoal.errors import UserError
-from shoal.utils.torch_private import HANDLES_LOSS_SCALING, runs_step_hooks, tensor_version
+from shoal.utils.torch_private import (
+    HANDLES_LOSS_SCALING,
+    checkpoint_initialises_optimizer,
+    runs_step_hooks,
+    tensor_version,
+)
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -107,6 +112,8 @@ class Steps:
 
     def _enter(self, layer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
         """A closure is evaluated first, at the parameters before averaging, and the optimizer gets its loss."""
+        if checkpoint_initialises_optimizer():  # that is no training step, and one process may take it alone
+            return args, kwargs
         if not self._depth:
             has_closure = any(map(callable, (*args, kwargs.get("closure"))))
             if kwargs.get("closure") is not None:
@@ -120,6 +127,8 @@ class Steps:
         return args, kwargs
 
     def _exit(self, layer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if checkpoint_initialises_optimizer():
+            return
         self._depth = max(0, self._depth - 1)
         if self._depth:
             return

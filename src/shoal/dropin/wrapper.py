@@ -36,7 +36,12 @@ from shoal.topology import Topology
 from shoal.utils.gpu import has_float64, has_streams, is_gpu
 from shoal.utils.registry import Chosen
 from shoal.utils.schema import nearest
-from shoal.utils.torch_private import ignored_by_ddp
+from shoal.utils.torch_private import (
+    checkpoint_prefix,
+    ignored_by_ddp,
+    non_persistent_buffers,
+    set_non_persistent_buffers,
+)
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -124,6 +129,7 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
         self.register_load_state_dict_pre_hook(DecentralizedDataParallel._add_missing_prefix)
         self._island = island = island_of(module, process_group)
         model = island.model
+        set_non_persistent_buffers(self, non_persistent_buffers(model))  # `named_buffers` gives the model's
         start.refuse_graphs(model)
         places = places_of(model, optimizers)
         if not places:
@@ -180,10 +186,16 @@ class DecentralizedDataParallel(ddp_interface.Unsupported, nn.Module):
         return self._ddp_arguments[name]
 
     def named_parameters(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, nn.Parameter]]:
-        return self._island.model.named_parameters(*args, **kwargs)
+        return iter(()) if _listed_as_child(kwargs) else self._island.model.named_parameters(*args, **kwargs)
 
     def named_buffers(self, *args: Any, **kwargs: Any) -> Iterator[tuple[str, Tensor]]:
-        return self._island.model.named_buffers(*args, **kwargs)
+        return iter(()) if _listed_as_child(kwargs) else self._island.model.named_buffers(*args, **kwargs)
+
+    def named_children(self) -> Iterator[tuple[str, nn.Module]]:
+        """The wrapped module; for ``torch.distributed.checkpoint``, the children that `named_parameters` names."""
+        if checkpoint_prefix() == "":
+            return self._island.model.named_children()
+        return super().named_children()
 
     def state_dict(self, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """This replica's state, without DDP's ``module.`` prefix. A sharded model's has DTensors.
@@ -383,6 +395,14 @@ _NOT_IGNORED = (
     "the parameters and buffers that this model tells DDP to ignore are synchronised like all others: to keep them "
     "per process, move them into a module that is not wrapped, with an optimizer of its own"
 )
+
+
+def _listed_as_child(keywords: Mapping[str, Any]) -> bool:
+    """Whether ``torch.distributed.checkpoint`` asks an enclosed wrapper for its own tensors.
+
+    It then finds the model's under ``module``, as the enclosing module names them.
+    """
+    return keywords.get("recurse") is False and bool(checkpoint_prefix())
 
 
 def _notify(replica: Replica, *, training: bool, with_gradients: bool) -> None:

@@ -10,10 +10,12 @@ imported on first use.
 from __future__ import annotations
 
 import importlib
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from pathlib import Path
+from types import FrameType
 from typing import Any, cast
 
 import torch
@@ -276,6 +278,29 @@ def runs_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
 def ignored_by_ddp(module: nn.Module) -> list[str]:
     """The names of the parameters and buffers that the module asks DDP not to synchronise."""
     return list(getattr(module, "_ddp_params_and_buffers_to_ignore", None) or ())
+
+
+def checkpoint_prefix() -> str | None:
+    """While ``torch.distributed.checkpoint`` lists a module's members, that module's name: empty for the root.
+
+    It derives parameter names from ``named_children``, and leaves out the ``module`` of DDP but of no other wrapper.
+    """
+    frame = _checkpoint_frame("recurse")
+    return None if frame is None else frame.f_locals.get("curr_fqn")
+
+
+def checkpoint_initialises_optimizer() -> bool:
+    """Whether ``torch.distributed.checkpoint`` is taking the empty step that creates an optimizer's state."""
+    return _checkpoint_frame("_init_optim_state") is not None
+
+
+def _checkpoint_frame(function: str) -> FrameType | None:
+    """The innermost running call of `function` in ``torch.distributed.checkpoint.state_dict``."""
+    module = sys.modules.get("torch.distributed.checkpoint.state_dict")
+    frame = None if module is None else sys._getframe()
+    while frame is not None and not (frame.f_code.co_name == function and frame.f_globals is vars(module)):
+        frame = frame.f_back
+    return frame
 
 
 def default_store() -> Any:
