@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from . import materials
+from . import materials, system
 from .machines import Command
 from .pace import Brake, Pace
 from .session import PERIOD, Member, Session, Violation, require_success
@@ -132,6 +132,18 @@ def resume(session: Session, member: Member, how: str = "") -> bool:
         if _reopen(session, member, [*member.commands[0].words, "--resume"], may_refuse=ambiguous):
             return True
     return _reopen(session, member, resume_words(session, member))
+
+
+def false_start(session: Session, member: Member, seconds: str) -> bool:
+    """Type the command that resumes, and press Ctrl-C so many `seconds` after it has begun to work."""
+    if member.running or member.expelled or member.folder is None:
+        return False
+    command = session.launch(member, resume_words(session, member))
+    member.may_end = True
+    session.wait(lambda: system.descendants(command.pid) or not member.running, f"{command} to begin", hold=True)
+    session.pause(float(seconds))
+    _interrupt(session, command, may_fail=member.was_full or member.lost_cache or not member.has_trained)
+    return True
 
 
 def resume_words(session: Session, member: Member) -> list[str]:
@@ -308,6 +320,7 @@ BY_VERB: dict[str, Callable[[Session, Member, str], bool]] = {
     "suspend": suspend,
     "wake": wake,
     "resume": resume,
+    "false-start": false_start,
     "chat": chat,
     "export": export,
     "expel": expel,

@@ -19,16 +19,20 @@ def finish(session: Session, references: Path) -> list[str]:
     Args:
         references: a folder in which scenarios share the results of single processes.
     """
-    _gather(session)
+    late = _gather(session)
     finishers = [member for member in session.members.values() if member.running]
     together_from = session.step
     session.log("full speed")
     session.actions_left = None
     _await_last_step(session, finishers)
-    savers = [member for member in finishers if not member.was_full]
+    savers = [member for member in finishers if member.command.status == 0]
     adapters = {member.name: _final_export(session, member) for member in savers}
     adapter = _require_equal(adapters)
-    checks = ["full disk"] if savers != finishers else []
+    checks = ["full disk"] if any(member.was_full for member in finishers) else []
+    for member in [*late, *(member for member in finishers if member not in savers)]:
+        if server := next((other for other in savers if other in member.acquainted), None):
+            checks.append("late member")
+            _require_equal({server.name: adapter, member.name: _fetch_result(session, member, server)})
 
     actions.require_only(adapter, session.markers, "the final model")
     if together_from > STEPS - 2 * PERIOD:
@@ -55,7 +59,10 @@ def _gather(session: Session) -> list[Member]:
     for member in members:
         actions.wake(session, member)
         member.machine.free()
-    late = []
+    late = [member for member in members if member.name == session.script.late]
+    late = [member for member in late if member.has_trained and not member.running]
+    if sum(member.has_trained for member in members if member not in late) < session.needed:
+        late = []
     away = [member for member in members if member not in late]
     for _ in range(3):  # one may give up because of what it met earlier, or while those it needs are still away
         for member in away:
@@ -86,6 +93,22 @@ def _await_last_step(session: Session, finishers: list[Member]) -> None:
             member.machine.free()
             actions.resume(session, member)
         session.wait(lambda: not any(member.running for member in finishers), "the run to finish")
+
+
+def _fetch_result(session: Session, member: Member, server: Member) -> materials.Adapter | None:
+    """`server` brings the finished run up again, and `member` returns to it."""
+    session.log(f"{member.name} comes late")
+    for each in (member, server):
+        each.machine.free()
+    session.take_part(server, ["join", server.run, "--serve"])
+    serving = server.command
+    session.wait(lambda: serving.last("(until Ctrl-C)") or not server.running, f"{serving} to serve")
+    if not server.running:
+        raise Violation(f"early end: {serving} does not serve")
+    actions.resume(session, member)
+    session.wait(lambda: not member.running, f"{member.command} to fetch the final model")
+    actions.ctrl_c(session, server)
+    return _final_export(session, member)
 
 
 def _final_export(session: Session, member: Member) -> materials.Adapter | None:

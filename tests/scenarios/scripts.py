@@ -75,12 +75,16 @@ class Script:
         return cls(**table | {"actions": [Action.parse(action) for action in table["actions"]]})
 
 
+def members_needed(kind: str) -> int:
+    return 1 if kind == "data-parallel" else 2
+
+
 def draw(seed: int) -> Script:
     """The scenario of `seed`. Successive seeds take the kinds of run in turn."""
     generator = random.Random(seed)
     kind = KINDS[seed % len(KINDS)]
     names = generator.sample(NAMES, generator.choice((2, 3)))
-    cast = _Cast(kind, names)
+    cast = _Cast(kind, names, generator)
     actions = list[Action]()
     length = LEAST_ACTIONS + generator.randint(1, 3)
     while sum(action.verb not in UNCOUNTED for action in actions) < length:
@@ -104,9 +108,10 @@ def draw(seed: int) -> Script:
 class _Cast:
     """The state in which the actions so far should have left the members, and what can happen next."""
 
-    def __init__(self, kind: str, names: list[str]) -> None:
-        self._kind, self._host = kind, names[0]
-        self._needed = 1 if kind == "data-parallel" else 2
+    def __init__(self, kind: str, names: list[str], generator: random.Random) -> None:
+        self._kind, self._generator = kind, generator
+        self._host = names[0]
+        self._needed = members_needed(kind)
         self._states = dict.fromkeys(names, "outside") | {self._host: "running"}
         self._full = ""
         self._history: list[Action] = []
@@ -146,6 +151,7 @@ class _Cast:
             yield Action("resume", name), 6.0
             yield Action("resume", name, "typed"), 2.0 if name == self._host else 0.0
             yield Action("resume", name, "other-data"), 2.0 if self._kind == "private" else 0.0
+            yield Action("false-start", name, str(self._generator.choice((0.05, 0.2, 0.5, 1.0)))), 1.0
             yield Action("move", name), 2.0
             yield Action("chat", name), 1.0
             yield Action("export", name), 1.0

@@ -14,7 +14,7 @@ from shoal.runtime.launch.heap import MEMBER_BYTES
 from . import materials
 from .machines import Command, Machine
 from .pace import Brake, Pace
-from .scripts import Script
+from .scripts import Script, members_needed
 
 STEPS, PERIOD = 60, 2
 """The length of a run, and of a round of a private one."""
@@ -105,6 +105,7 @@ class Session:
     def __init__(self, script: Script, root: Path, model: Path, patience_s: float) -> None:
         self.script, self.root, self.model, self.patience_s = script, root, model, patience_s
         self.batch = 2 if script.kind == "pooled" else 4
+        self.needed = members_needed(script.kind)
         self.pace = Pace(HOLD_S)
         self.actions_left: int | None = len(script.actions)
         """None lets the run finish at full speed."""
@@ -179,13 +180,18 @@ class Session:
         require_success(command, may_refuse=may_refuse)
         return command
 
-    def take_part(self, member: Member, words: Sequence[str], *, may_refuse: bool = False) -> bool:
-        """Start a command with which `member` trains. Returns whether it has opened a run folder."""
+    def launch(self, member: Member, words: Sequence[str]) -> Command:
+        """Start a command with which `member` trains."""
         command = self.start(member.machine, words, member.brake)
         member.commands.append(command)
         member.running = True
-        member.may_end = may_refuse
         member.was_full = member.machine.is_full
+        return command
+
+    def take_part(self, member: Member, words: Sequence[str], *, may_refuse: bool = False) -> bool:
+        """`launch`, and wait until the command has opened a run folder. False if it has ended instead."""
+        command = self.launch(member, words)
+        member.may_end = may_refuse
         self.wait(lambda: command.folder is not None or not member.running, f"{command} to open a run", hold=True)
         member.may_end = False
         member.present_since = time.monotonic()
@@ -210,7 +216,7 @@ class Session:
 
     def can_train(self, members: Sequence[Member]) -> bool:
         """Whether the manual promises that `members` find each other and train."""
-        if len(members) < (1 if self.script.kind == "data-parallel" else 2):
+        if len(members) < self.needed:
             return False
         if self.host not in members and (self.script.kind == "pooled" or any(each.lost_cache for each in members)):
             return False  # nobody else need have all of the base model
