@@ -8,8 +8,8 @@ from torch import Tensor, nn
 
 from core.state.building import adamw, blocks_of, step
 from shoal.core.state import Block, Watch, snapshot, transfer
-from shoal.core.world import Message, Payload, Tag, dense
-from shoal.errors import BadMessage, UserError
+from shoal.core.state.packing import pack, unpack
+from shoal.errors import UserError
 
 
 class Net(nn.Module):
@@ -43,7 +43,7 @@ def go_on(net: Net, blocks: list[Block], steps: range) -> None:
 
 
 def sent(state: transfer.State) -> dict[str, transfer.Value]:
-    return transfer.unpack(Message("a", Tag("state"), transfer.pack(state)))
+    return unpack(pack(state).read())
 
 
 def equal(one: list[Block], other: list[Block], nets: tuple[Net, Net]) -> bool:
@@ -99,15 +99,6 @@ def test_counts_are_no_mean() -> None:
     assert transfer.mean([(0.5, one), (0.5, one | {"mixing.late/a": torch.ones(1)})]).keys() == one.keys()
     with pytest.raises(ValueError, match="k is not in all"):
         transfer.mean([(0.5, one), (0.5, {key: value for key, value in other.items() if key != "k"})])
-
-
-@pytest.mark.parametrize("raw", [b"", b"\x05\0\0\0\0\0\0\0{}", b"\xff" * 40, b"\x02\0\0\0\0\0\0\0{}"])
-def test_what_is_no_state_is_refused(raw: bytes) -> None:
-    body = dense(torch.tensor(list(raw), dtype=torch.uint8))
-    with pytest.raises(BadMessage, match="peer 'mallory' at step 4: state: not readable"):
-        transfer.unpack(Message("mallory", Tag("state", 4), body))
-    with pytest.raises(BadMessage):
-        transfer.unpack(Message("mallory", Tag("state", 4), Payload((), 0)))
 
 
 def test_the_state_of_another_model_is_refused() -> None:

@@ -18,13 +18,14 @@ from shoal.cluster import Cluster
 from shoal.core.loading import load as load_ingredients
 from shoal.core.plan import Plan
 from shoal.core.state import checkpoint
-from shoal.core.world import Payload, Peer, World, dense
+from shoal.core.state.transfer import State
+from shoal.core.world import Peer, World
 from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.worker import Outcome, Report, RunFolder, replica_transfer, work
-from shoal.runtime.worker.member_state import Transfer
-from shoal.runtime.worker.setup import Parts
+from shoal.runtime.worker import Outcome, Report, RunFolder, work
+from shoal.runtime.worker.member_state import BucketMove
+from shoal.runtime.worker.replica_transfer import ReplicaTransfer
 from shoal.runtime.worker.trainer import Trainer
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter, Part, Partition
 from shoal.simulation.virtual.simulation import Simulation
@@ -226,18 +227,21 @@ def test_nobody_waits_for_a_slow_worker_with_a_checkpoint(make_job: Callable[...
     assert {outcome.step for outcome in outcomes.values()} == {STEPS}
 
 
-def test_who_hands_over_nonsense_is_not_asked_again(
+def test_a_sender_of_malformed_state_is_not_asked_again(
     make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    original = replica_transfer._told
+    original = ReplicaTransfer._state
+    epochs: set[int] = set()
 
-    def told(parts: Parts, take: Transfer) -> Payload:
-        if parts.trainer.pipeline.world.me == "p0001":
-            return dense(torch.zeros(100, dtype=torch.uint8))
-        return original(parts, take)
+    def state(self: ReplicaTransfer, move: BucketMove) -> State:
+        if self._world.me == "p0001":
+            epochs.add(self._world.members.epoch)
+            return {"model/nothing": torch.zeros(100)}
+        return original(self, move)
 
-    monkeypatch.setattr(replica_transfer, "_told", told)
+    monkeypatch.setattr(ReplicaTransfer, "_state", state)
     outcomes, _ = train(make_job(*RUN, ALL_REDUCE), 3, Arrive("p0002", 0.1 * RUN_S), first=2)
+    assert len(epochs) == 1
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
     assert {outcome.step for outcome in outcomes.values()} == {STEPS}
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from shoal.data import Drawn, Leases
-from shoal.runtime.worker.member_state import NEW, MemberState, RecoveryPlan, Transfer, owed, plan_recovery
+from shoal.runtime.worker.member_state import NEW, BucketMove, MemberState, RecoveryPlan, owed, plan_recovery
 from shoal.utils.deserialize import rebuilt
 
 pytestmark = pytest.mark.quick
@@ -47,10 +47,10 @@ def test_a_newcomer_gets_everything_from_all_at_once() -> None:
     near = {"a": (0.01, 100.0), "b": (0.01, 200.0), "c": (0.5, 1.0)}
     found = plan_recovery({"a": at(12), "b": at(12), "c": at(12), "n": MemberState(met=(0, 0, 0), near=near)}, SIZES)
     assert found.transfers == (
-        Transfer(to="n", block=0, senders={"b": 1.0}, whole=True),
-        Transfer(to="n", block=1, senders={"a": 1.0}, whole=True),
-        Transfer(to="n", block=2, senders={"b": 1.0}, whole=True),
-        Transfer(to="n", block=None, senders={"c": 1.0}, whole=True),
+        BucketMove(to="n", block=0, senders={"b": 1.0}, whole=True),
+        BucketMove(to="n", block=1, senders={"a": 1.0}, whole=True),
+        BucketMove(to="n", block=2, senders={"b": 1.0}, whole=True),
+        BucketMove(to="n", block=None, senders={"c": 1.0}, whole=True),
     )
     assert found.late == ("n",)
     assert (found.leases, found.again, found.twice) == (Leases(72), 0, 0)
@@ -60,15 +60,15 @@ def test_a_newcomer_gets_everything_from_all_at_once() -> None:
 def test_who_missed_the_last_update_gets_what_differs() -> None:
     """Worker c is lost, whose part in step 12 was in the sum that only a has got."""
     found = plan_recovery({"a": at(13), "b": at(12)}, SIZES)
-    assert found.transfers == tuple(Transfer(to="b", block=k, senders={"a": 1.0}, whole=False) for k in range(3))
+    assert found.transfers == tuple(BucketMove(to="b", block=k, senders={"a": 1.0}, whole=False) for k in range(3))
     assert (found.leases, found.again) == (Leases(78), 0)
 
 
 def test_after_an_outer_step_that_only_some_blocks_took() -> None:
     found = plan_recovery({"a": at(14, merged=10, met=(4, 3, 3)), "b": at(14, merged=10, met=(3, 4, 3))}, SIZES)
     assert found.transfers == (
-        Transfer(to="a", block=1, senders={"b": 1.0}, whole=False),
-        Transfer(to="b", block=0, senders={"a": 1.0}, whole=False),
+        BucketMove(to="a", block=1, senders={"b": 1.0}, whole=False),
+        BucketMove(to="b", block=0, senders={"a": 1.0}, whole=False),
     )
 
 
@@ -114,7 +114,7 @@ def halves() -> dict[str, MemberState]:
 def test_two_halves_are_averaged_by_what_each_has_seen() -> None:
     found = plan_recovery(halves(), SIZES)
     assert found.transfers[:3] == tuple(
-        Transfer(to="a", block=k, senders={"a": 0.75, g: 0.25}, whole=False) for k, g in enumerate("bcb")
+        BucketMove(to="a", block=k, senders={"a": 0.75, g: 0.25}, whole=False) for k, g in enumerate("bcb")
     )
     assert {take.to: take.senders for take in found.transfers[3:]} == {
         "b": {"a": 0.75, "b": 0.25},

@@ -388,9 +388,11 @@ class Block:
         return vector.as_strided(local_shape(self.spec.slices[k]) or (1,), self._strides[k] or (1,))
 
     def _flattened(self, k: int, value: Value) -> Tensor:
-        """The vector of parameter `k` in the bucket's memory order."""
+        """The vector of parameter `k` in the bucket's memory order; a view of `value` where possible."""
         assert isinstance(value, Tensor)
         self._check_shape(k, value, local_shape(self.spec.slices[k]) or (1,))
+        if self._places[k].is_contiguous():
+            return value.reshape(-1)
         out = torch.empty(self.layout.sizes[k], dtype=value.dtype, device=self.x.device)
         self._shaped(k, out).copy_(value)
         return out

@@ -1,16 +1,13 @@
 """Transfer a bucket's state to an owner that is new or has fallen behind.
 
-State is keyed by parameter name, as in a checkpoint, and sent as the bytes of a safetensors file. States from several
+State is keyed by parameter name, as in a checkpoint, and serialised by `shoal.core.state.packing`. States from several
 senders are averaged as in `shoal.core.state.merge`, but with weights.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 
-import safetensors
-import safetensors.torch
 import torch
 from torch import Tensor, nn
 
@@ -18,10 +15,9 @@ from shoal.core.state import snapshot
 from shoal.core.state.block import Block
 from shoal.core.state.layout import slice_key
 from shoal.core.state.local_optimizer import Value
-from shoal.core.world import Message, Payload, dense
-from shoal.errors import BadMessage, UserError
+from shoal.errors import UserError
 from shoal.utils.gpu import device_for
-from shoal.utils.tensors import Role, fill, is_dense, plain, role_of
+from shoal.utils.tensors import Role, fill, is_dense, role_of
 from shoal.utils.torch_private import own_buffers
 
 OPTIMIZER = "optimizer."
@@ -53,33 +49,6 @@ def buffers(model: nn.Module) -> dict[str, Value]:
     """The model's persistent buffers."""
     kept = model.state_dict(keep_vars=True)
     return {f"{snapshot.MODEL}/{name}": b.detach() for name, b in model.named_buffers() if name in kept and is_dense(b)}
-
-
-def pack(state: State) -> Payload:
-    """A payload with a copy of `state`."""
-    tensors = {key: _own(value) for key, value in state.items() if isinstance(value, Tensor)}
-    scalars = {key: value for key, value in state.items() if not isinstance(value, Tensor)}
-    raw = safetensors.torch.save(tensors, metadata={"scalars": json.dumps(scalars)})
-    return dense(torch.frombuffer(bytearray(raw), dtype=torch.uint8))
-
-
-def unpack(message: Message) -> dict[str, Value]:
-    """The inverse of `pack`.
-
-    Raises:
-        BadMessage: the message is malformed.
-    """
-    try:
-        (flat,) = message.body.tensors
-        raw = flat.cpu().numpy().tobytes()
-        found: dict[str, Value] = dict(safetensors.torch.load(raw))
-        header = json.loads(raw[8 : 8 + int.from_bytes(raw[:8], "little")])
-        scalars = json.loads(header["__metadata__"]["scalars"])
-        if not all(isinstance(value, int | float) for value in scalars.values()):
-            raise ValueError("a scalar is not a number")
-        return found | scalars
-    except (safetensors.SafetensorError, ValueError, TypeError, KeyError, AttributeError) as error:
-        raise BadMessage(message.source, message.tag.step, f"{message.tag.kind}: not readable ({error})") from error
 
 
 def mean(states: Sequence[tuple[float, State]]) -> dict[str, Value]:
@@ -151,6 +120,7 @@ def take(block: Block, state: State, common: Sequence[str], *, goes_on: bool) ->
                 there = there + (torch.as_tensor(mine[name]["model"]) - torch.as_tensor(before))
             fields[name]["model"] = there.to(block.x.dtype)
         fields[name][field] = value
+    del mine  # so that the old optimizer state is freed before the new one is allocated
     block.load({slice_key(piece): fields[slice_key(piece)] for piece in block.spec.slices})
 
 
@@ -166,7 +136,3 @@ def take_buffers(model: nn.Module, state: State) -> None:
             continue
         path, _, leaf = name.rpartition(".")  # a buffer that grows
         own_buffers(model.get_submodule(path))[leaf] = value.to(mine[name].device, copy=True)
-
-
-def _own(value: Tensor) -> Tensor:
-    return plain(value).cpu().contiguous().clone()

@@ -13,13 +13,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
-from shoal.core.decisions import decide_at_leader, read, to_payload
+from shoal.core.decisions import decide_at_leader, read, to_payload, validated
 from shoal.core.world import Message, Peer, Tag, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
 from shoal.models.decoding import Prompt
 from shoal.runtime.worker import sampling
-from shoal.runtime.worker.census import validated
 from shoal.runtime.worker.pipeline import Pipeline
 from shoal.runtime.worker.stopping import Stopping
 

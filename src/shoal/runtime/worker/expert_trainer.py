@@ -3,8 +3,8 @@ step whenever it receives gradients."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any
 
@@ -12,20 +12,24 @@ from torch import nn
 
 from shoal.core.plan import Plan
 from shoal.core.priority_scheduler import SlotPool
-from shoal.core.state import Block, transfer
+from shoal.core.state import Block
+from shoal.core.state.packing import Packed, Spool
+from shoal.core.state.transfer import State
 from shoal.core.world import Payload, Peer, Tag, Task, Work, World
 from shoal.errors import Late
 from shoal.runtime.experts import Asking, Host
+from shoal.runtime.experts.placement import Name
 from shoal.runtime.worker.compute import precision
 from shoal.runtime.worker.evaluate import batches
 from shoal.runtime.worker.expert_pass import ExpertPass
-from shoal.runtime.worker.local_experts import LocalExperts
+from shoal.runtime.worker.local_experts import Backup, ExpertMove, LocalExperts
 from shoal.runtime.worker.meter import Tally
 from shoal.runtime.worker.pipeline import Pipeline
+from shoal.runtime.worker.state_transfer import transfer
 from shoal.runtime.worker.step import Ready
 from shoal.runtime.worker.trainer import Trainer
 
-DONE, COPY, LAST = "experts-done", "expert-copy", "expert-last"
+DONE, COPY, BACKUP, LAST = "experts-done", "expert-copy", "expert-backup", "expert-last"
 BACKGROUND = -1
 """Priority of copies: training does not wait for them."""
 FINISHED, STILL_TRAINING = Payload((), 0), Payload((), 0, "still-training")
@@ -104,6 +108,7 @@ class ExpertTrainer(Trainer):
         self._asking = Asking(world, self.host, plan.peers, grace_s=wanted.grace_s, expiry_s=wanted.expiry_s)
         self._local_experts, self._copy_every = local_experts, wanted.copy_every
         self._serving: list[Task[None]] = []
+        self._backup: Task[None] | None = None
         self._finished = False
 
     @property
@@ -121,41 +126,79 @@ class ExpertTrainer(Trainer):
             ]
 
     async def _receive_backups(self) -> None:
-        """Receive backup copies of remote experts."""
+        """Receive backup copies of remote experts, each time after their host has announced them."""
         while True:
-            with suppress(Late):
+            try:
                 message = await self._world.recv_any(COPY)
-                self._local_experts.keep(message)
+            except Late:
+                continue
+            moves = self._moves([message.source], [self._world.me])
+            await self._back_up(moves, {}, Tag(BACKUP, message.tag.step))
 
-    async def _copy(self, t: int, to: Collection[Peer], kind: str = COPY) -> list[Task[None]]:
-        """Send backups of the local experts after `t` steps, in the background."""
-        sends = []
-        for name in sorted(self._local_experts.experts) if to else ():
-            async with self.still():
-                body = await self._world.run(partial(self._local_experts.state, name), Work("copy", lane="serve"))
-            for peer in to:
-                send = self._world.send(peer, Tag(kind, t, name), body, priority=BACKGROUND)
-                sends.append(self._world.spawn(send, kind))
-        return sends
+    async def _start_backup(self, t: int, to: Peer) -> None:
+        """Send backups of the local experts after `t` steps in the background, unless the last are still under way."""
+        world = self._world
+        if self._backup is None or self._backup.done():
+            snapshot = await self._snapshot()
 
-    async def _exchange(self, t: int, *, to: Collection[Peer], of: Collection[Peer]) -> None:
-        """After all peers' first `t` steps, send the local experts to `to` and receive those of the peers `of`."""
-        sends = await self._copy(t, to, LAST)
+            async def send() -> None:
+                await world.send(to, Tag(COPY, t), Payload((), 0))
+                await self._back_up(
+                    self._moves([world.me], [to]),
+                    snapshot,
+                    Tag(BACKUP, t),
+                    priority=BACKGROUND,
+                    on_progress=lambda progress: self._report_progress(),
+                )
+
+            self._backup = world.spawn(send(), BACKUP)
+
+    async def _exchange(self, t: int, *, hosts: Collection[Peer], receivers: Collection[Peer]) -> None:
+        """After all peers' first `t` steps, copy the experts of `hosts` to `receivers`. All peers call this."""
+        if moves := self._moves(hosts, receivers):
+            snapshot = await self._snapshot() if self._world.me in hosts else {}
+            await self._back_up(moves, snapshot, Tag(LAST, t), watchers=self._plan.peers)
+
+    def _moves(self, hosts: Collection[Peer], receivers: Collection[Peer]) -> list[ExpertMove]:
         assert self._plan.experts is not None
-        for n, layer in enumerate(self._plan.experts.layers):
-            for e, home in enumerate(layer.homes):
-                if home in of:
-                    self._local_experts.keep(await self._world.recv(Tag(LAST, t, (n, e)), source=home))
-        for send in sends:
-            await send
+        return [
+            ExpertMove(to=receiver, senders={home: 1.0}, expert=(n, e))
+            for receiver in receivers
+            for n, layer in enumerate(self._plan.experts.layers)
+            for e, home in enumerate(layer.homes)
+            if home in hosts and home != receiver
+        ]
+
+    async def _snapshot(self) -> dict[Name, Packed]:
+        """Copies of the local experts, which go on learning."""
+        experts, spool = self._local_experts, Spool(self._local_experts.folder)
+
+        def copy(name: Name) -> Packed:
+            return spool.keep_anyway(experts.state(name))
+
+        snapshot = {}
+        for name in sorted(experts.experts):
+            async with self.still():
+                snapshot[name] = await self._world.run(partial(copy, name), Work("copy", lane="serve", slow=True))
+        return snapshot
+
+    async def _back_up(
+        self, moves: Sequence[ExpertMove], snapshot: Mapping[Name, Packed], tag: Tag, **options: Any
+    ) -> None:
+        """Carry out `moves`, whose receivers keep the experts as backups. `options` are those of `transfer`."""
+
+        def install(move: ExpertMove, states: Mapping[Peer, State]) -> None:
+            (state,) = states.values()
+            self._local_experts.copies[move.expert] = Backup(tag.step, state)
+
+        await transfer(self._world, moves, lambda move: snapshot[move.expert], install, tag=tag, **options)
 
     async def complete(self, t: int) -> None:
         if self._world.open:
             await self._all_done()
-            others = {*self._plan.peers} - {self._world.me}
-            await self._exchange(t, to=others, of=others)
+            await self._exchange(t, hosts=self._plan.peers, receivers=self._plan.peers)
 
-    def copies(self) -> transfer.State:
+    def copies(self) -> State:
         return self._local_experts.kept()
 
     def hold(self, names: Collection[str]) -> None:
@@ -163,14 +206,18 @@ class ExpertTrainer(Trainer):
 
     async def step(self, t: int) -> Tally:
         others = [peer for peer in self._plan.peers if peer != self._world.me]
-        waiting = {message.source for message in self._world.inbox(DONE) if message.body.codec == FINISHED.codec}
-        for peer in sorted(waiting & {*others}):
-            self._world.spawn(self._world.send(peer, Tag(DONE), STILL_TRAINING), DONE)
+        self._report_progress()
         tally = await super().step(t)
         if self._world.open and others and t % self._copy_every == 0:
             later = [peer for peer in others if peer > self._world.me]
-            await self._copy(t + 1, [min(later or others)])
+            await self._start_backup(t + 1, min(later or others))
         return tally
+
+    def _report_progress(self) -> None:
+        """Renew the deadline of the peers that have finished and wait for this one."""
+        waiting = {message.source for message in self._world.inbox(DONE) if message.body.codec == FINISHED.codec}
+        for peer in sorted(waiting & {*self._plan.peers}):
+            self._world.spawn(self._world.send(peer, Tag(DONE), STILL_TRAINING), DONE)
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
         self.serve()
@@ -196,12 +243,11 @@ class ExpertTrainer(Trainer):
     async def finish(self) -> None:
         if self._finished:
             return
-        self._finished, me, members = True, self._world.me, self._world.members
+        self._finished = True
+        members, peers = self._world.members, {*self._plan.peers}
         await self._all_done()
-        if self._world.open and members.peers:
-            leave = {*self._plan.peers} - {*members.peers}
-            to = [members.leader] if me in leave else []
-            await self._exchange(members.since, to=to, of=leave if me == members.leader else ())
+        if self._world.open and (staying := peers & {*members.peers}):
+            await self._exchange(members.since, hosts=peers - staying, receivers=[min(staying)])
         self._asking.close()
         for task in self._serving:
             task.cancel()
@@ -214,6 +260,8 @@ class ExpertTrainer(Trainer):
             Late: a peer has made no progress within the deadline.
         """
         self.serve()
+        if self._backup is not None:
+            await self._backup
         others = [peer for peer in self._plan.peers if peer != self._world.me]
         for peer in others:
             await self._world.send(peer, Tag(DONE), FINISHED)

@@ -12,9 +12,12 @@ from shoal.core.decisions import collect
 from shoal.core.graph.capture import Captured
 from shoal.core.graph.fake_tensors import LARGE_BYTES
 from shoal.core.plan import BlockSpec, Plan
-from shoal.core.world import Peer, Tag, Work, World, dense
+from shoal.core.state.packing import Packed, pack
+from shoal.core.state.transfer import State
+from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage
 from shoal.job import Job
+from shoal.runtime.worker.state_transfer import Move, no_install, no_source, only_tensor, transfer
 from shoal.utils import slices
 from shoal.utils.tensors import is_base_weight
 
@@ -50,10 +53,14 @@ async def gather(
     mine = _state(mean)
     if plan.experts and world.me != devices[0]:  # the leader has the replicated parameters
         mine = {name: mine[name] for name in _names(plan, world.me)}
-    told = await collect(world, devices, Tag("whole", step), {"names": sorted(mine)})
-    if told is None:
-        for name in sorted(mine):
-            await world.send(devices[0], Tag("whole", step, (name,)), dense(mine[name].contiguous()))
+    leader, tag = devices[0], Tag("whole", step)
+    reports = await collect(world, devices, tag, {"names": sorted(mine)})
+
+    def source(move: Move) -> Packed:
+        return pack({name: mine[name] for name in move.names})
+
+    if reports is None:
+        await transfer(world, _moves(leader, world.me, sorted(mine)), source, no_install, tag=tag)
         return None
     # In host memory, since the device may be full, and off the event loop, which must keep sending heartbeats.
     work = Work("load", lane="to_device", slow=True)
@@ -63,16 +70,27 @@ async def gather(
         place = _place(state, name)
         assert place is not None, f"the local model has {name}"
         place.copy_(tensor)
-    for device, report in zip(devices[1:], told[1:], strict=True):
+    moves: list[Move] = []
+    for device, report in zip(devices[1:], reports[1:], strict=True):
         names = report.get("names")
-        places = {n: _place(state, n) for n in names if isinstance(n, str)} if isinstance(names, list) else {}
-        known = {name: place for name, place in places.items() if place is not None}
-        if not isinstance(names, list) or len(known) != len(names) or not _names(plan, device) <= known.keys():
+        listed = names if isinstance(names, list) else []
+        known = [name for name in listed if isinstance(name, str) and _place(state, name) is not None]
+        if known != names or len({*known}) != len(known) or not _names(plan, device) <= {*known}:
             raise BadMessage(device, step, "whole: not the names of its part of the model")
-        for name, place in known.items():
-            message = await world.recv(Tag("whole", step, (name,)), source=device)
-            place.copy_(message.one(place))
+        moves += _moves(leader, device, known)
+
+    def install(move: Move, states: Mapping[Peer, State]) -> None:
+        (name,) = move.names
+        place = _place(state, name)
+        assert place is not None
+        place.copy_(only_tensor(states, name, like=place))
+
+    await transfer(world, moves, no_source, install, tag=tag)
     return whole
+
+
+def _moves(leader: Peer, device: Peer, names: Sequence[str]) -> list[Move]:
+    return [Move(to=leader, senders={device: 1.0}, names=(name,)) for name in names]
 
 
 def _place(state: Mapping[str, Tensor], name: str) -> Tensor | None:

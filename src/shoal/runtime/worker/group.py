@@ -1,8 +1,8 @@
 """The replica group of an elastic run: joining it, and recovering from a failure.
 
 After a membership change all members report their state, and the reports determine the transfers
-(`shoal.runtime.worker.member_state`). Senders snapshot their state and keep training while it is sent. Receivers start
-once they have it, and are waited for only at the next exchange, so a joiner starts at the step the others have reached.
+(`shoal.runtime.worker.member_state`). If the next step needs every member, all wait for the transfers. With local steps
+the others train on until their next exchange, so a joiner starts at the step that they have reached.
 
 **Failure during a step.** No bucket is updated before the `Gate` has checked the gradients of all buckets. After that
 check the step needs no more communication: the remaining buckets are updated, and the step counts. Before it nothing
@@ -11,7 +11,7 @@ has changed: the gradients are discarded, and the step's samples are drawn again
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, cast
@@ -19,7 +19,7 @@ from typing import Any, cast
 import torch
 from pydantic import TypeAdapter
 
-from shoal.core.decisions import LONG_WAIT_S, all_gather, read, to_payload
+from shoal.core.decisions import all_gather, read, to_payload
 from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.world import Members, Message, Peer, Tag, Task, Work, World
@@ -28,7 +28,7 @@ from shoal.errors import BadMessage, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, mixing_of, traits_of, unfit
 from shoal.mixing._protocol import Lagging
-from shoal.runtime.worker import replica_transfer
+from shoal.runtime.worker.epoch import RunOptions
 from shoal.runtime.worker.handshake import align_members, brief, refuse_mismatch
 from shoal.runtime.worker.links import LinkMeter
 from shoal.runtime.worker.lora_phases import freeze_a, phases_of
@@ -41,8 +41,12 @@ from shoal.runtime.worker.member_state import (
     plan_recovery,
     uses_local_steps,
 )
+from shoal.runtime.worker.pending_transfers import PendingTransfers
 from shoal.runtime.worker.replanning import remaining
+from shoal.runtime.worker.replica_transfer import ReplicaTransfer
+from shoal.runtime.worker.reporting import Report
 from shoal.runtime.worker.setup import Parts, assemble, hello
+from shoal.runtime.worker.state_transfer import ProgressText
 from shoal.runtime.worker.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
 from shoal.utils import registry
 
@@ -66,9 +70,18 @@ class Group:
         UserError: the job uses a feature that cannot survive a failure.
     """
 
-    def __init__(self, world: World, job: Job, plan: Plan) -> None:
+    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions) -> None:
         _refuse_inelastic(job, plan)
         self._world, self._job, self._first_plan = world, job, plan
+        self._tell = run_options.tell
+        self._folder = None if run_options.folder is None else run_options.folder.root
+        self._pending = PendingTransfers(world)
+        self.world = self._pending.world
+        """The world to train in. Its deadlines allow for members that are still receiving their state."""
+        self._needs_all_at = 0
+        """The first step that waits for pending transfers."""
+        self._training_on = False
+        """Whether this member trains while transfers are pending, so that the user need not hear of them."""
         self.plan = plan
         """The plan for the current members."""
         self._state = MemberState()
@@ -133,6 +146,7 @@ class Group:
             UserError: the others train a different job, or no remaining member has the model.
         """
         world, members = self._world, self._world.members
+        self._training_on = False
         if not parts.trainer.pace.speed and len(members.peers) > 1 and self._first_plan.experts is None:
             half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
             await parts.trainer.probe([1, min(parts.trainer.pipeline.micro, half_share)])
@@ -160,26 +174,53 @@ class Group:
         aligns = not (parts.mixing.traits.federated and recovery.lines)  # used buffers may hold private data
         if aligns and await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
             self._brief = {}
-        sends = await replica_transfer.give(world, parts, recovery)
         for block in parts.blocks if continues and not self._state.local else ():
             block.mixing_state.clear()
-        await replica_transfer.take(world, parts, recovery, reports)
+        receivers = await self._transfer(parts, recovery, reports, local=local)
         for block in parts.blocks:
             if not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets:
                 block.mixing_state.clear()
             if local and not continues:  # more than any earlier state has
                 block.met, block.merged = max(since, *(max(one.met) for one in reports.values())) + 1, {}
         self.fresh = not recovery.lines
-        self._start_lineage(members, recovery, local=local)
         self.plan = self._remaining({peer: one.speed for peer, one in reports.items() if one.speed})
         if self.plan.experts is None:
             self._apply_choice(parts, tuner, choice)
-        new = assemble(world, self._job, self.plan, before=parts)
+        new = assemble(self.world, self._job, self.plan, before=parts)
         new.trainer.pace = parts.trainer.pace
         shares = {route.name: route.share for route in self.plan.routes}
         new.trainer.drawn = Drawn(leases=recovery.leases, since=since, shares=((since, shares),))
         self.doing = since
-        return new, await self._begin(new, recovery, sends)
+        first = await self._begin(new, recovery, receivers)
+        self._start_lineage(members, recovery, local=local)  # last, since a joiner may still be interrupted until here
+        return new, first
+
+    async def _transfer(
+        self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], *, local: bool
+    ) -> dict[Peer, Task[None]]:
+        """Take part in the moves of `recovery`; as `ReplicaTransfer.run`."""
+        if self._world.me in recovery.late and self.since:
+            self._is_joiner = True  # its initial model is overwritten, so it can no longer begin the run
+        keep_training = parts.mixing.traits.alone or parts.mixing.awaited(self.since) > self.since
+        receivers = await ReplicaTransfer(self._world, parts, reports, self._folder).run(
+            recovery.transfers,
+            keep_training=local if self._adaptive else keep_training,
+            on_progress=ProgressText(self._world, "the model", self._show_waiting),
+        )
+        self._pending.add(receivers.values())
+        return receivers
+
+    async def await_transfers(self, t: int) -> None:
+        """Before step `t`, wait for members that are still receiving their state, if that step needs them."""
+        if self._pending and t >= self._needs_all_at:
+            self.doing = t
+            self._training_on = False
+            await self._pending.wait()
+        self._training_on = True
+
+    def _show_waiting(self, text: str) -> None:
+        if not self._training_on:
+            self._tell(Report(kind="waiting", fields={"step": self.doing, "steps": self._job.run.steps, "text": text}))
 
     async def _gather_states(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, MemberState]:
         """Gather all members' states. A second round follows if links had to be measured or partitions merge."""
@@ -196,9 +237,9 @@ class Group:
         return await self._exchange(parts, replace(self._own_state(parts, done), **more), 1)
 
     async def _exchange(self, parts: Parts, mine: MemberState, turn: int) -> dict[Peer, MemberState]:
-        world, members = self._world, self._world.members
+        members = self._world.members
         tag = Tag(MEMBER_STATE, members.since, (members.epoch, turn))
-        reports = await all_gather(world, tag, mine)
+        reports = await all_gather(self.world, tag, mine)
         for peer, one in reports.items():
             if any(one.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: a link without bandwidth")
@@ -323,13 +364,15 @@ class Group:
 
     # ---------------------------------------------------------------------------------------------------- late joiners
 
-    async def _begin(self, parts: Parts, recovery: RecoveryPlan, sends: Mapping[Peer, Sequence[Task[None]]]) -> int:
+    async def _begin(self, parts: Parts, recovery: RecoveryPlan, receivers: Mapping[Peer, Task[None]]) -> int:
         """This worker's first step. The others may have advanced while a joiner waited for the model."""
-        world, since = self._world, self.since
+        world, since = self.world, self.since
         self._first = {}
         ahead = parts.mixing.awaited(since)
         if (turns := phases_of(world, self._job, self.plan, parts)) is not None:
             ahead = min(ahead, turns.next(since))
+        # Where no step waits for another member, rounds would pile up in a joiner's memory without this limit.
+        self._needs_all_at = since + _period(parts) if parts.mixing.traits.alone else ahead
         if ahead == since or not recovery.late or not world.numeric:
             return since
         for peer in recovery.late:
@@ -337,27 +380,33 @@ class Group:
                 world.spawn(self._receive_first_step(peer), BEGINS)
         if world.me not in recovery.late:
             for peer in recovery.late:
-                if peer in sends:
-                    world.spawn(self._send_progress(peer, sends[peer]), WHERE)
+                if world.me in _senders_to(peer, recovery):
+                    world.spawn(self._send_progress(peer, receivers[peer]), WHERE)
             return since
-        senders = sorted(
-            {sender for transfer in recovery.transfers if transfer.to == world.me for sender in transfer.senders}
-        )
-        where = [_number(await world.recv(Tag(WHERE, since), source=sender, within=LONG_WAIT_S)) for sender in senders]
+        senders = _senders_to(world.me, recovery)
+        where = [_number(await world.recv(Tag(WHERE, since), source=sender)) for sender in senders]
         self._first[world.me] = first = max(since, min(ahead, *where))
         for peer in world.peers:
             if peer != world.me:
                 world.spawn(world.send(peer, Tag(BEGINS, since), to_payload(torch.tensor([first]))), BEGINS)
         return first
 
-    async def _send_progress(self, to: Peer, sends: Sequence[Task[None]]) -> None:
-        for send in sends:
-            await send
+    async def _send_progress(self, to: Peer, transfer: Task[None]) -> None:
+        await transfer
         await self._world.send(to, Tag(WHERE, self.since), to_payload(torch.tensor([self.doing])))
 
     async def _receive_first_step(self, peer: Peer) -> None:
         tag = Tag(BEGINS, self.since)
-        self._first[peer] = _number(await self._world.recv(tag, source=peer, within=LONG_WAIT_S))
+        self._first[peer] = _number(await self.world.recv(tag, source=peer))
+
+
+def _senders_to(receiver: Peer, recovery: RecoveryPlan) -> list[Peer]:
+    return sorted({sender for move in recovery.transfers if move.to == receiver for sender in move.senders})
+
+
+def _period(parts: Parts) -> int:
+    """The steps of one round of local steps; 1 if the algorithm has no rounds."""
+    return getattr(getattr(parts.mixing, "options", None), "period", 1)
 
 
 def _refuse_inelastic(job: Job, plan: Plan) -> None:

@@ -12,17 +12,19 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
 
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state import Block
-from shoal.core.world import Peer, Tag, Work, World, dense
+from shoal.core.state.packing import Packed, pack
+from shoal.core.state.transfer import State
+from shoal.core.world import Peer, Tag, World
 from shoal.errors import BadMessage
+from shoal.runtime.worker.state_transfer import Move, only_tensor, transfer
 from shoal.utils import slices
-from shoal.utils.tensors import once, to_bytes, write_bytes
+from shoal.utils.tensors import once
 
 HOLDS, VALUES = "initial-holders", "initial-values"
 GIVEN, FIXED = "given", "fixed"
@@ -82,30 +84,33 @@ async def align(world: World, held: Held | None, *, first: Peer, trained: bool) 
     mine = {name: text for name, text in mine.items() if _SKETCHED.fullmatch(text) and (trained or kind_of(text))}
 
     def decide(reports: list[dict[str, str]]) -> dict[str, Any]:
-        return _moves(dict(sorted(zip(members.peers, reports, strict=True), key=lambda pair: pair[0] != first)))
+        return _copies(dict(sorted(zip(members.peers, reports, strict=True), key=lambda pair: pair[0] != first)))
 
-    moves = await decide_at_leader(world, members.peers, Tag(HOLDS, members.since, (members.epoch,)), mine, decide)
-    work, taken = Work(VALUES, lane="update"), 0
-    for number, (name, (sender, text, receivers)) in enumerate(moves.items()):
-        if world.me not in (sender, *receivers):
-            continue
-        if name not in mine:
-            raise BadMessage(members.peers[0], members.since, f"{HOLDS}: {name!r} is not held here")
-        tag = Tag(VALUES, members.since, (members.epoch, number))
-        raw = await world.run(partial(to_bytes, once(tensors[name])), work)
-        if world.me == sender:
-            for receiver in receivers:
-                await world.send(receiver, tag, dense(raw))
-            continue
-        raw = (await world.recv(tag, source=sender)).one(raw, finite=False)
-        await world.run(partial(_write, held, tensors[name], raw), work)
-        held.described[:] = [(each, text if each == name else before) for each, before in held.described]
-        taken += 1
-    if taken:
+    copies = await decide_at_leader(world, members.peers, Tag(HOLDS, members.since, (members.epoch,)), mine, decide)
+    moves = [
+        Move(to=receiver, senders={sender: 1.0}, names=(name,))
+        for name, (sender, _, receivers) in copies.items()
+        for receiver in receivers
+    ]
+    for move in moves:
+        if world.me in (move.to, *move.senders) and move.names[0] not in mine:
+            raise BadMessage(members.peers[0], members.since, f"{HOLDS}: {move.names[0]!r} is not held here")
+
+    def source(move: Move) -> Packed:
+        return pack({name: once(tensors[name]) for name in move.names})
+
+    def install(move: Move, states: Mapping[Peer, State]) -> None:
+        (name,) = move.names
+        _write(held, tensors[name], only_tensor(states, name, like=once(tensors[name])))
+        held.described[:] = [(each, copies[name][1] if each == name else text) for each, text in held.described]
+
+    tag = Tag(VALUES, members.since, (members.epoch,))
+    await transfer(world, moves, source, install, tag=tag, watchers=members.peers)
+    if taken := sum(move.to == world.me for move in moves):
         world.event("initial-values", tensors=taken)
 
 
-def _moves(reports: Mapping[Peer, Mapping[str, str]]) -> dict[str, tuple[Peer, str, list[Peer]]]:
+def _copies(reports: Mapping[Peer, Mapping[str, str]]) -> dict[str, tuple[Peer, str, list[Peer]]]:
     """Tensor name → its first holder, that holder's description, and the holders that differ."""
     found: dict[str, tuple[Peer, str, list[Peer]]] = {}
     for peer, holds in reports.items():
@@ -116,8 +121,8 @@ def _moves(reports: Mapping[Peer, Mapping[str, str]]) -> dict[str, tuple[Peer, s
     return {name: move for name, move in found.items() if move[2]}
 
 
-def _write(held: Held, tensor: Tensor, raw: Tensor) -> None:
-    write_bytes(once(tensor), raw)
+def _write(held: Held, tensor: Tensor, values: Tensor) -> None:
+    once(tensor).copy_(values)
     for block in held.blocks:
         if any(p is tensor for p in block.params):
             block.fetch()

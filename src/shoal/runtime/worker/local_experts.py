@@ -6,6 +6,8 @@ When an expert moves, its state is transferred like a bucket's, and its module g
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -13,14 +15,31 @@ from torch import nn
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state import Block, transfer
 from shoal.core.state.matrices import hidden_matrices
-from shoal.core.world import Message, Owners, Payload
+from shoal.core.state.packing import Packed, pack, unpack
+from shoal.core.world import Owners
 from shoal.runtime.experts import Expert
 from shoal.runtime.experts.placement import Name
+from shoal.runtime.worker.state_transfer import Move
 from shoal.utils import placeholders
 from shoal.utils.torch_private import own_parameters
 
 Optimizer = Callable[[nn.Parameter, bool], torch.optim.Optimizer]
 """Builds the optimizer of a flat parameter, with or without weight decay."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExpertMove(Move):
+    """Peer `to` gets the state of one `expert`."""
+
+    expert: Name
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """The `state` that an expert had after `step` steps."""
+
+    step: int
+    state: transfer.State
 
 
 class LocalExperts:
@@ -39,18 +58,15 @@ class LocalExperts:
             name: self._expert(name, [block for block in blocks if plan.expert_of(block.spec) == name])
             for name in names
         }
-        self.copies: dict[Name, Message] = {}
-        """Backups of remote experts, each with its step in the message's tag."""
-
-    def keep(self, copy: Message) -> None:
-        """Store a backup. Its tag names the expert and the step."""
-        n, e = map(int, copy.tag.part)  # type: ignore[arg-type]
-        self.copies[n, e] = copy
+        self.copies: dict[Name, Backup] = {}
+        """Backups of remote experts."""
+        self.folder: Path | None = None
+        """Where snapshots of the local experts are spooled; see `Spool`."""
 
     def kept(self) -> transfer.State:
         """The state of all backups of remote experts."""
-        mine = [message for name, message in sorted(self.copies.items()) if name not in self.experts]
-        return {key: value for message in mine for key, value in transfer.unpack(message).items()}
+        backups = [backup for name, backup in sorted(self.copies.items()) if name not in self.experts]
+        return {key: value for backup in backups for key, value in backup.state.items()}
 
     def hold(self, names: Collection[str]) -> None:
         """Host exactly the experts that have parameters in `names`. New ones are uninitialised."""
@@ -60,10 +76,10 @@ class LocalExperts:
         for name in sorted(wanted - self.experts.keys()):
             self.move_in(name, None)
 
-    def state(self, name: Name) -> Payload:
-        """Serialise a local expert. Call it inside a computation."""
-        told = [transfer.export_state(block, (), equal=True, whole=True) for block in self.experts[name].blocks]
-        return transfer.pack({key: value for each in told for key, value in each.items()})
+    def state(self, name: Name) -> Packed:
+        """A local expert's state, as views: read them inside a computation, before the expert changes."""
+        states = [transfer.export_state(block, (), equal=True, whole=True) for block in self.experts[name].blocks]
+        return pack({key: value for state in states for key, value in state.items()})
 
     def move_in(self, name: Name, state: transfer.State | None, model: nn.Module | None = None) -> None:
         """Start hosting an expert. Call it inside a computation.
@@ -88,6 +104,11 @@ class LocalExperts:
             mine = {key: value for key, value in state.items() if key.partition("/")[2] in inside}  # type: ignore
             transfer.take(block, mine, (), goes_on=False)
         self.experts[name] = self._expert(name, blocks)
+
+    def retire(self, name: Name, step: int) -> None:
+        """Replace a local expert by a backup. Call it inside a computation."""
+        self.copies[name] = Backup(step, unpack(self.state(name).read()))
+        self.move_out([name])
 
     def move_out(self, names: Iterable[Name]) -> None:
         """Stop hosting these experts and free their parameters."""

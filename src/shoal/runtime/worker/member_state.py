@@ -21,6 +21,7 @@ from dataclasses import dataclass, field, replace
 
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
+from shoal.runtime.worker.state_transfer import Move
 
 NEW = ""
 """Lineage ID of a member that has not trained yet. All such members have the same model."""
@@ -88,19 +89,16 @@ class MemberState:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Transfer:
+class BucketMove(Move):
     """Peer `to` replaces a bucket with the weighted mean of the senders' copies.
 
     Args:
         block: the bucket's index; None for the model's buffers.
-        senders: sender → weight, summing to 1. It may include `to`.
         whole: include the local optimizer state, for a joiner; otherwise only the shared state.
         mixing: the algorithm whose traits define the shared state; None for the bucket's own.
     """
 
-    to: Peer
     block: int | None
-    senders: Mapping[Peer, float]
     whole: bool
     mixing: str | None = None
 
@@ -122,7 +120,7 @@ class RecoveryPlan:
         late: joiners, which wait for a complete state while the others may advance.
     """
 
-    transfers: tuple[Transfer, ...]
+    transfers: tuple[BucketMove, ...]
     leases: Leases
     lines: Mapping[str, int]
     trunk: str | None
@@ -338,7 +336,7 @@ def _transfers(
     weights: Mapping[str, float],
     sizes: Sequence[int],
     averaged: Collection[str],
-) -> Iterator[Transfer]:
+) -> Iterator[BucketMove]:
     """The state transfers of a recovery plan.
 
     Args:
@@ -371,7 +369,7 @@ def _transfers(
                     holders = current[line]
                 senders[nearest(to, holders, size)] = weights[line]
             if [*senders] != [to]:
-                yield Transfer(to=to, block=k, senders=senders, whole=one.line == NEW)
+                yield BucketMove(to=to, block=k, senders=senders, whole=one.line == NEW)
         if one.line == NEW:
             most = max(counting, key=lambda line: weights[line])
-            yield Transfer(to=to, block=None, senders={nearest(to, sorted(partitions[most]), 0): 1.0}, whole=True)
+            yield BucketMove(to=to, block=None, senders={nearest(to, sorted(partitions[most]), 0): 1.0}, whole=True)

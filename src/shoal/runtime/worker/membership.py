@@ -169,7 +169,7 @@ class Replicas(Membership):
 
     async def prepare(self) -> None:
         world, job, plan = self._world, self._job, self._plan
-        self._group = (ExpertGroup if plan.experts else Group)(world, job, plan)
+        self._group = (ExpertGroup if plan.experts else Group)(world, job, plan, self._run_options)
         self._first = parts = assemble(world, job, remaining(plan, world.members), clients=plan.peers)
         if (reader := self._reader(parts)) is not None and (found := await world.run(reader.load_alone, LOAD)):
             self._history.done = self._history.seen_to = found[0]
@@ -189,6 +189,7 @@ class Replicas(Membership):
 
     async def await_members(self) -> None:
         """Members change only between steps, so one step is taken whenever a change has been agreed."""
+        await self._group.await_transfers(self._history.done)
         world, history, began = self._world, self._history, self._world.now()
         needed = members_needed(self._job, history.done)
         if len(world.peers) >= needed or world.change_agreed():
@@ -211,7 +212,7 @@ class Replicas(Membership):
         )
         history.done = group.since
         return Epoch(
-            world=self._world,
+            world=group.world,
             plan=group.plan,
             parts=parts,
             begins=begins,

@@ -62,6 +62,7 @@ from shoal.runtime.worker.resharding import Shard, State, Version
 from shoal.runtime.worker.resume_checks import manifest_meta
 from shoal.runtime.worker.setup import Parts, assemble, hello, load
 from shoal.runtime.worker.spares import Notices, among
+from shoal.runtime.worker.state_transfer import ProgressText
 from shoal.runtime.worker.stopping import Stopping
 from shoal.runtime.worker.weights import LocalWeights, download
 from shoal.utils import registry
@@ -322,15 +323,16 @@ class Pool(Membership):
         step, active = 0 if state is None else state.step, among(world, plan.peers)
         current = await self._holdings.set_aside(plan, state)
         mine = self._holdings.shards(state)
-        others = [peer for peer in plan.peers if peer != world.me] if mine else []
-        serving = [world.spawn(resharding.serve(world, peer, mine), "serve") for peer in others]
+        others = [] if state is None else [peer for peer in plan.peers if peer != world.me]
+        serving = [world.spawn(resharding.serve(world, peer, mine, self._progress()), "serve") for peer in others]
         loaded = Loaded()
         if world.me in plan.peers:
             ways = interrupted(reports, state) if plan.flows else None
             loaded = await self._load(
                 active, plan, None if current else state, mine, reports[world.me].machine, step, ways
             )
-            await resharding.release(world, () if state is None else state.holders)
+            if state is not None and (current or loaded.problem):
+                await resharding.decline(world)
         for task in serving:
             await task
         ready = await self._gather("loaded", loaded)
@@ -391,7 +393,7 @@ class Pool(Membership):
         if state is not None:
             links = machine.links
             nearest = [world.me, *sorted(links, key=lambda peer: (-links[peer].bandwidth_bytes_per_s, peer))]
-            await resharding.take(world, parts, state, resharding.sources(state, nearest), mine)
+            await resharding.take(world, parts, state, resharding.sources(state, nearest), mine, self._progress())
         assert parts.loaded is not None
         self._holdings.meta = manifest_meta(job, parts.corpus, parts.loaded.frozen)
         self._move_s = self._move_s if loaded is None else world.now() - began
@@ -399,6 +401,9 @@ class Pool(Membership):
         run = job.run.model_dump(include={"steps", "seed", "log_every", "eval_every", "checkpoint_every", "sample"})
         compared["plan"] = hashlib.sha256(repr((run, job.batch.size, job.optimizer.lr)).encode()).hexdigest()[:16]
         return Loaded(contents=tuple(resharding.contents(resharding.live(parts))), hello=compared)
+
+    def _progress(self) -> ProgressText:
+        return ProgressText(self._world, "the training state", lambda text: self._tell("waiting", text=text))
 
     def _expanded(self, parameters: Collection[str]) -> Collection[str]:
         return self._names if ANY in parameters else parameters

@@ -19,14 +19,13 @@ from typing import Any
 import torch
 from pydantic import TypeAdapter, ValidationError
 
-from shoal.core.decisions import read, to_payload
+from shoal.core.decisions import LONG_WAIT_S, all_gather, read, to_payload
 from shoal.core.state import checkpoint
 from shoal.core.state.checkpoint import ShardInfo
 from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.models import weight_files
-from shoal.runtime.worker.census import TRANSFER_S, gather
 from shoal.runtime.worker.checkpointing import Saver, cannot_write
 from shoal.runtime.worker.replica_store import Store, tensors_and_scalars
 from shoal.runtime.worker.resharding import Shard, Version
@@ -143,8 +142,8 @@ class Replicator:
     async def _conclude(self, step: int, result: Path | str, goes_to: Mapping[Peer, Sequence[Peer]]) -> Path | str:
         """Learn who has stored the checkpoint, and confirm it if its shards are on enough disks."""
         world, mine = self.world, _Stored(result if isinstance(result, str) else "")
-        reports = await gather(
-            among(world, tuple(sorted(self.hosts))), self._tag(STORED, step), mine, within=TRANSFER_S
+        reports = await all_gather(
+            among(world, tuple(sorted(self.hosts))), self._tag(STORED, step), mine, within=LONG_WAIT_S
         )
         self._full.clear()
         self._full.update(peer for peer, report in reports.items() if report.problem)
@@ -159,7 +158,7 @@ class Replicator:
         return result
 
     async def _header(self, writer: Peer, step: int) -> dict[str, Any]:
-        return read(await self.world.recv(self._tag(HEADER, step), source=writer, within=TRANSFER_S), {})
+        return read(await self.world.recv(self._tag(HEADER, step), source=writer, within=LONG_WAIT_S), {})
 
     async def _send(self, info: ShardInfo, to: Peer, step: int) -> None:
         for start in range(0, info.nbytes, PIECE_BYTES):
@@ -184,7 +183,7 @@ class Replicator:
         world, problem = self.world, ""
         copy = checkpoint.Copy(self._path(step), info)
         for start in range(0, info.nbytes, PIECE_BYTES):
-            message = await world.recv(self._tag(PIECE, step), source=source, within=TRANSFER_S)
+            message = await world.recv(self._tag(PIECE, step), source=source, within=LONG_WAIT_S)
             piece = message.one(torch.empty(min(PIECE_BYTES, info.nbytes - start), dtype=torch.uint8), finite=False)
             try:
                 if not problem:

@@ -2,26 +2,25 @@
 
 The state after a step exists in *shards*, one for each worker that trained then: live in its memory, or in checkpoints
 on several disks. `newest` finds the latest state whose shards the members still have, `sources` picks a provider for
-each shard, and `take` requests this worker's parameters from them, one bucket at a time.
+each shard, and `take` requests this worker's buckets from them, all in one message.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial, reduce
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from functools import reduce
 from operator import or_
 
-from torch import Tensor
-
-from shoal.core.decisions import read, to_payload
-from shoal.core.state import Block, merge, snapshot, transfer
+from shoal.core.decisions import LONG_WAIT_S, checked, read, to_payload, validated
+from shoal.core.state import Block, merge, snapshot
+from shoal.core.state import transfer as bucket_state
 from shoal.core.state.layout import slice_key
-from shoal.core.world import Payload, Peer, Tag, Work, World
-from shoal.errors import BadMessage, UserError
+from shoal.core.state.packing import Packed, pack
+from shoal.core.world import Peer, Tag, World
 from shoal.models import weight_files
-from shoal.runtime.worker.census import TRANSFER_S
 from shoal.runtime.worker.setup import Parts
+from shoal.runtime.worker.state_transfer import Move, Progress, no_install, no_source, transfer
 from shoal.utils import slices
 
 WANT, GIVE = "state-want", "state-give"
@@ -120,21 +119,47 @@ def live(parts: Parts) -> Shard:
 
 def contents(shard: Shard) -> list[str]:
     """The parameters and buffers in `shard`."""
-    return sorted(name for field, _, name in (key.partition("/") for key in shard) if field == snapshot.MODEL)
+    return sorted(name for kind, _, name in (key.partition("/") for key in shard) if kind == snapshot.MODEL)
 
 
-async def serve(world: World, to: Peer, shards: Mapping[Peer, Shard]) -> None:
-    """Answer the requests of `to` until it has all that it needs."""
-    while wanted := read(await world.recv(_tag(world, WANT), source=to, within=TRANSFER_S), {}):
-        try:
-            pack = partial(_packed, shards[wanted["shard"]], [str(name) for name in wanted["names"]])
-        except (LookupError, TypeError) as error:
-            raise BadMessage(to, 0, f"{WANT}: not readable") from error
-        await world.send(to, _tag(world, GIVE), await world.run(pack, Work("copy", lane="serve", slow=True)))
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Request:
+    """What a member needs from others: the names in each of its `buckets`, from the shards in `sources`."""
+
+    sources: Mapping[Peer, Peer] = field(default_factory=dict[Peer, Peer])
+    buckets: tuple[tuple[str, ...], ...] = ()
+
+    def moves(self, to: Peer) -> list[Move]:
+        senders = dict.fromkeys(self.sources.values(), 1.0)
+        return [Move(to=to, senders=senders, names=names) for names in self.buckets]
+
+    def shards_of(self, holder: Peer) -> list[Peer]:
+        return [shard for shard, peer in self.sources.items() if peer == holder]
+
+
+async def serve(world: World, to: Peer, shards: Mapping[Peer, Shard], on_progress: Callable[[Progress], None]) -> None:
+    """Send `to` what it requests of `shards`, and wait until it has all its state. Every other member calls this."""
+    tag = _tag(world, WANT)
+    request = validated(to, tag, _Request, read(await world.recv(tag, source=to, within=LONG_WAIT_S), {}))
+    wanted = checked(to, tag, lambda: [shards[shard] for shard in request.shards_of(world.me)])
+
+    def source(move: Move) -> Packed:
+        pieces = [_selected(shard, move.names) for shard in wanted]
+        return pack({f"{n}/{key}": value for n, piece in enumerate(pieces) for key, value in piece.items()})
+
+    moves = request.moves(to)
+    await transfer(
+        world, moves, source, no_install, tag=_tag(world, GIVE), watchers=world.peers, on_progress=on_progress
+    )
 
 
 async def take(
-    world: World, parts: Parts, state: State, source: Mapping[Peer, Peer], mine: Mapping[Peer, Shard]
+    world: World,
+    parts: Parts,
+    state: State,
+    source: Mapping[Peer, Peer],
+    mine: Mapping[Peer, Shard],
+    on_progress: Callable[[Progress], None],
 ) -> None:
     """Load the local buckets and buffers from `state`.
 
@@ -143,61 +168,72 @@ async def take(
         mine: the shards of `state` that this worker has.
     """
     assert parts.loaded is not None
-    blocks, work = parts.trainer.blocks, Work("take", lane="update", slow=True)
     here = [mine[shard] for shard, peer in source.items() if peer == world.me]
     local = {name for shard in here for name in contents(shard)}
-    for block in [*blocks, None]:
-        keys = snapshot.outside(parts.loaded.model, blocks) if block is None else map(slice_key, block.spec.slices)
-        names = list(keys)
-        complete = not names or (state.version.equal and local.issuperset(names))
-        remote = {} if complete else {shard: peer for shard, peer in source.items() if peer != world.me}
-        for shard, peer in remote.items():
-            await world.send(peer, _tag(world, WANT), to_payload({"shard": shard, "names": names}))
-        came = [await world.recv(_tag(world, GIVE), source=peer, within=TRANSFER_S) for peer in remote.values()]
-        try:
-            await world.run(partial(_install, parts, block, names, here, [*map(transfer.unpack, came)]), work)
-        except UserError as error:
-            raise BadMessage(came[0].source, state.step, f"{GIVE}: {error}") if came else error from error
+    remote = {shard: peer for shard, peer in source.items() if peer != world.me}
+    buckets: dict[tuple[str, ...], Block | None] = {
+        tuple(map(slice_key, block.spec.slices)): block for block in parts.trainer.blocks
+    }
+    if outside := tuple(snapshot.outside(parts.loaded.model, parts.trainer.blocks)):
+        buckets[outside] = None
+    incomplete = [names for names in buckets if remote and not (state.version.equal and local.issuperset(names))]
+    request = _Request(sources=remote, buckets=tuple(incomplete))
+    await _send_request(world, request)
+
+    def install(move: Move, states: Mapping[Peer, bucket_state.State]) -> None:
+        pieces = [_read(_selected(shard, move.names)) for shard in here]
+        for sender, received in states.items():
+            pieces += [_piece(received, n) for n in range(len(request.shards_of(sender)))]
+        _install(parts, buckets[move.names], move.names, pieces)
+
+    moves = [Move(to=world.me, senders={}, names=names) for names in buckets if names not in incomplete]
+    moves += request.moves(world.me)
+    watchers = world.peers if incomplete else ()
+    await transfer(world, moves, no_source, install, tag=_tag(world, GIVE), watchers=watchers, on_progress=on_progress)
 
 
-async def release(world: World, holders: Iterable[Peer]) -> None:
-    """Tell the `holders` that this worker has no more requests."""
-    for peer in holders:
+async def decline(world: World) -> None:
+    """Instead of `take`: tell the other members that this worker needs no state."""
+    await _send_request(world, _Request())
+
+
+async def _send_request(world: World, request: _Request) -> None:
+    body = to_payload(asdict(request))
+    for peer in world.peers:
         if peer != world.me:
-            await world.send(peer, _tag(world, WANT), to_payload({}))
+            await world.send(peer, _tag(world, WANT), body)
 
 
 def _tag(world: World, kind: str) -> Tag:
     return Tag(kind, part=(world.members.epoch,))
 
 
-def _selected(shard: Shard, names: Collection[str]) -> transfer.State:
+def _selected(shard: Shard, names: Collection[str]) -> Shard:
     """The values and optimizer state of these parameters, in whichever slices `shard` has them."""
     wanted = {*map(slices.whole, names)}
-    return {
-        key: value if isinstance(value, int | float | Tensor) else value.read()
-        for key, value in shard.items()
-        if merge.is_wanted(key, wanted, merge.KEPT)
-    }
+    return {key: value for key, value in shard.items() if merge.is_wanted(key, wanted, merge.KEPT)}
 
 
-def _packed(shard: Shard, names: Collection[str]) -> Payload:
-    return transfer.pack(_selected(shard, names))
+def _read(shard: Shard) -> bucket_state.State:
+    return {key: value.read() if isinstance(value, weight_files.Stored) else value for key, value in shard.items()}
 
 
-def _install(
-    parts: Parts, block: Block | None, names: Sequence[str], here: Iterable[Shard], came: Iterable[transfer.State]
-) -> None:
+def _piece(received: bucket_state.State, n: int) -> bucket_state.State:
+    """The part of a holder's state that is from the `n`-th of its shards."""
+    prefix = f"{n}/"
+    return {key.removeprefix(prefix): value for key, value in received.items() if key.startswith(prefix)}
+
+
+def _install(parts: Parts, block: Block | None, names: Sequence[str], pieces: Sequence[bucket_state.State]) -> None:
     """Without a `block`, `names` are buffers and frozen parameters; those that no shard has stay as they are."""
     assert parts.loaded is not None
-    pieces = [*(_selected(shard, names) for shard in here), *came]
     if block is None:
         there = {slices.whole(name) for piece in pieces for name in contents(piece)}
         values = merge.combined(pieces, [name for name in names if slices.whole(name) in there])
-        transfer.take_buffers(parts.loaded.model, values)
+        bucket_state.take_buffers(parts.loaded.model, values)
         return
-    fields: dict[str, dict[str, transfer.Value]] = {name: {} for name in names}
+    fields: dict[str, dict[str, bucket_state.Value]] = {name: {} for name in names}
     for key, value in merge.combined(pieces, names).items():
-        field, _, name = key.partition("/")
-        fields[name][field] = value
+        kind, _, name = key.partition("/")
+        fields[name][kind] = value
     block.load(fields)

@@ -1,0 +1,62 @@
+"""State transfers that go on while a member trains, and a world whose deadlines allow for them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, cast
+
+from shoal.core.world import Message, Peer, Tag, Task, World
+from shoal.errors import Late
+
+
+class PendingTransfers:
+    """The transfers that other members have not finished yet.
+
+    A member that is still receiving its state answers nothing else, so any wait may depend on it, directly or through
+    a third member. The default deadlines of `world` therefore run out only after these transfers, which have deadlines
+    of their own.
+    """
+
+    def __init__(self, world: World) -> None:
+        self._tasks: list[Task[None]] = []
+        self.world = cast(World, _PatientWorld(world, self))
+
+    def __bool__(self) -> bool:
+        return any(not task.done() for task in self._tasks)
+
+    def add(self, tasks: Iterable[Task[None]]) -> None:
+        self._tasks = [task for task in (*self._tasks, *tasks) if not task.done()]
+
+    async def wait(self) -> None:
+        for task in [task for task in self._tasks if not task.done()]:
+            await task
+
+
+class _PatientWorld:
+    def __init__(self, world: World, pending: PendingTransfers) -> None:
+        self._world, self._pending = world, pending
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._world, name)
+
+    async def recv(self, tag: Tag, *, source: Peer, within: float | None = None) -> Message:
+        return await self._outlast(partial(self._world.recv, tag, source=source, within=within), within)
+
+    async def recv_any(
+        self, kind: str, *, match: Callable[[Message], bool] | None = None, within: float | None = None
+    ) -> Message:
+        return await self._outlast(partial(self._world.recv_any, kind, match=match, within=within), within)
+
+    async def collective(self, *arguments: Any, **keywords: Any) -> None:
+        await self._pending.wait()  # it cannot be repeated
+        await self._world.collective(*arguments, **keywords)
+
+    async def _outlast(self, receive: Callable[[], Awaitable[Message]], within: float | None) -> Message:
+        while True:
+            was_pending = bool(self._pending)
+            try:
+                return await receive()
+            except Late:
+                if within is not None or not (was_pending or self._pending):
+                    raise

@@ -1,0 +1,316 @@
+"""The one protocol that moves tensors by name: for joins, resharding, experts, gathering and initial values.
+
+A policy describes what must move as a list of `Move`s, each of about one bucket. Every sender streams its moves to each
+receiver in order, in small pieces and without waiting for a round trip. The receiver installs one move at a time, and
+returns receipts to its senders and to the members that wait for it.
+
+* **Memory.** A sender reads its tensors piece by piece, and stays at most `WINDOW_BYTES` ahead of the last receipt. A
+  receiver holds one move, and one window per sender.
+* **Deadlines.** ``run.wait_deadline`` applies to one piece, so a transfer may take any time while it makes progress. If
+  it stalls, the receiver blames its sender after one deadline, and the others blame the receiver after two.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Generic, TypeVar
+
+import torch
+from torch import Tensor
+
+from shoal.core.decisions import checked, with_retries
+from shoal.core.state.packing import Packed, Reader, unpack
+from shoal.core.state.transfer import State
+from shoal.core.world import Message, Payload, Peer, Tag, Work, World
+from shoal.errors import BadMessage, UserError
+from shoal.utils.text import size
+
+WINDOW_BYTES = 8 << 20
+"""Enough for 200 MB/s at a round trip of 40 ms."""
+MIN_PIECE_BYTES, MAX_PIECE_BYTES, PIECE_S = 1 << 12, 1 << 18, 0.1
+"""A piece should take about `PIECE_S` to send, so that progress shows on any link and other messages wait little."""
+RECEIPT_S = 0.25
+"""The time after which the next piece is acknowledged, even if the window is almost empty."""
+FIRST_REPORT_S, REPORT_S = 2.0, 15.0
+"""When the user first hears of a transfer, and how often after that."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Move:
+    """Peer `to` gets one state from each of the `senders`. A policy may add fields in a subclass.
+
+    Args:
+        senders: sender → its weight in a mean. If `to` is among them, it reads its own state when it installs.
+        names: the parameters and buffers in the state.
+        nbytes: the size of one state, for timing mode.
+    """
+
+    to: Peer
+    senders: Mapping[Peer, float]
+    names: tuple[str, ...] = ()
+    nbytes: int = 0
+
+
+M = TypeVar("M", bound=Move)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Progress:
+    """How far `receiver` has come with `moves` moves: it has installed `done`, and received `nbytes`."""
+
+    receiver: Peer
+    done: int
+    moves: int
+    nbytes: int
+
+
+async def transfer(
+    world: World,
+    moves: Sequence[M],
+    source: Callable[[M], Packed],
+    install: Callable[[M, Mapping[Peer, State]], None],
+    *,
+    tag: Tag,
+    watchers: Collection[Peer] = (),
+    priority: int = 0,
+    on_progress: Callable[[Progress], None] = lambda progress: None,
+) -> None:
+    """Carry out `moves`. Returns when the receivers that this peer serves or watches have installed everything.
+
+    Args:
+        moves: for one receiver, in the same order at all peers. A sender may omit the moves that it has no part in.
+        source: this peer's state for a move; called inside a computation.
+        install: called inside a computation with the other senders' states. It raises `ValueError` or `UserError` if
+            they do not fit.
+        watchers: peers that also call this, to wait for the receivers under the same deadline.
+        priority: of the pieces; see `World.send`.
+
+    Raises:
+        Late: a sender or a receiver has made no progress within the deadline.
+        BadMessage: a sender's state is malformed, or does not fit.
+    """
+    channel = _Channel(world, tag, priority, on_progress)
+    tasks = []
+    for receiver in sorted({move.to for move in moves} - {world.me}):
+        outgoing = [move for move in moves if move.to == receiver and world.me in move.senders]
+        if outgoing or world.me in watchers:
+            tasks.append(world.spawn(_Sender(channel, receiver, source).run(outgoing), tag.kind))
+    if incoming := [move for move in moves if move.to == world.me]:
+        await _Receiver(channel, incoming, watchers).run(install)
+    for task in tasks:
+        await task
+
+
+def only_tensor(states: Mapping[Peer, State], name: str, *, like: Tensor) -> Tensor:
+    """For an `install`: the tensor `name` of a move that has one sender.
+
+    Raises:
+        ValueError: it is missing, or differs from `like` in shape or dtype.
+    """
+    (state,) = states.values()
+    value = state.get(name)
+    if not isinstance(value, Tensor) or value.shape != like.shape or value.dtype != like.dtype:
+        raise ValueError(f"{name} is not {tuple(like.shape)} {like.dtype}")
+    return value
+
+
+def no_source(move: Move) -> Packed:
+    """The `source` of a peer that only receives."""
+    raise AssertionError(f"nothing is sent to {move.to!r}")
+
+
+def no_install(move: Move, states: Mapping[Peer, State]) -> None:
+    """The `install` of a peer that only sends."""
+    raise AssertionError(f"nothing is received from {', '.join(states)}")
+
+
+@dataclass(frozen=True, slots=True)
+class _Channel:
+    """The messages of one transfer. Their numbers travel in `Payload.codec`, which timing mode delivers too.
+
+    A piece says how many bytes of its state follow. A receipt has a `Progress`, and the bytes taken from its addressee.
+    """
+
+    world: World
+    tag: Tag
+    priority: int
+    on_progress: Callable[[Progress], None]
+
+    @property
+    def receipts(self) -> Tag:
+        return replace(self.tag, kind=f"{self.tag.kind}-receipt")
+
+
+class _Sender(Generic[M]):
+    """Sends moves to one receiver, and follows its receipts until it has finished."""
+
+    def __init__(self, channel: _Channel, receiver: Peer, source: Callable[[M], Packed]) -> None:
+        self._channel, self._world, self._receiver, self._source = channel, channel.world, receiver, source
+        self._sent = self._acknowledged = 0
+        self._piece_bytes = MIN_PIECE_BYTES
+        self._receipt = asyncio.Event()
+        self._finished = False
+
+    async def run(self, moves: Sequence[M]) -> None:
+        sending = self._world.spawn(self._send_all(moves), self._channel.tag.kind)
+        try:
+            await self._follow_receipts()
+        except BaseException:
+            sending.cancel()
+            raise
+        await sending
+
+    async def _follow_receipts(self) -> None:
+        tag = self._channel.receipts
+        while not self._finished:
+            message = await with_retries(partial(self._world.recv, tag, source=self._receiver), 1)
+            done, moves, nbytes, self._acknowledged = _numbers(message, 4)
+            self._finished = done == moves
+            self._receipt.set()
+            if not self._finished:
+                self._channel.on_progress(Progress(receiver=self._receiver, done=done, moves=moves, nbytes=nbytes))
+
+    async def _send_all(self, moves: Sequence[M]) -> None:
+        world = self._world
+        for move in moves:
+            work = Work("copy", touched_bytes=float(move.nbytes), lane="serve", slow=True)
+            packed = await world.run(partial(self._source, move), work, timing=Packed(move.nbytes, partial(iter, ())))
+            reader = Reader(packed)
+            left = await self._send_piece(reader, packed.nbytes)
+            while left:
+                left = await self._send_piece(reader, left)
+
+    async def _send_piece(self, reader: Reader, left: int) -> int:
+        """Send the next piece of a state that has `left` more bytes. Returns the bytes that remain."""
+        world, channel = self._world, self._channel
+        while self._sent - self._acknowledged >= WINDOW_BYTES and not self._finished:
+            self._receipt.clear()
+            await self._receipt.wait()  # `_follow_receipts` has the deadline
+        if self._finished:
+            raise BadMessage(self._receiver, channel.tag.step, f"{channel.receipts.kind}: finished too early")
+        nbytes = min(left, self._piece_bytes)
+        piece = await world.run(partial(reader.read, nbytes), Work("copy", lane="serve", slow=True))
+        body = Payload((piece,) if world.numeric else (), nbytes, str(left - nbytes))
+        self._sent += nbytes
+        began = world.now()
+        await world.send(self._receiver, channel.tag, body, priority=channel.priority)
+        seconds = world.now() - began
+        if seconds > 2 * PIECE_S:
+            self._piece_bytes = max(MIN_PIECE_BYTES, self._piece_bytes // 2)
+        elif seconds < PIECE_S and nbytes == self._piece_bytes:
+            self._piece_bytes = min(MAX_PIECE_BYTES, 2 * self._piece_bytes)
+        return left - nbytes
+
+
+class _Receiver(Generic[M]):
+    """Receives and installs this peer's moves in order."""
+
+    def __init__(self, channel: _Channel, moves: Sequence[M], watchers: Collection[Peer]) -> None:
+        self._channel, self._world, self._moves = channel, channel.world, moves
+        senders = {sender for move in moves for sender in move.senders}
+        self._audience = sorted({*senders, *watchers} - {channel.world.me})
+        self._taken = Counter[Peer]()
+        self._done = self._acknowledged = 0
+        self._acknowledged_at = channel.world.now()
+
+    async def run(self, install: Callable[[M, Mapping[Peer, State]], None]) -> None:
+        world = self._world
+        for move in self._moves:
+            raw = {sender: await self._receive(sender) for sender in move.senders if sender != world.me}
+            work = Work("take", touched_bytes=float(move.nbytes * len(move.senders)), lane="update", slow=True)
+            await world.run(partial(self._install, install, move, raw), work)
+            raw.clear()  # before the next state arrives
+            self._done += 1
+            self._acknowledge_if_due()
+
+    async def _receive(self, sender: Peer) -> Tensor:
+        """The bytes of the next state from `sender`."""
+        world, tag = self._world, self._channel.tag
+        raw: Tensor | None = None
+        start = 0
+        while True:
+            message = await world.recv(tag, source=sender)
+            (left,) = _numbers(message, 1)
+            stop = start + message.body.nbytes
+            try:
+                if raw is None:
+                    raw = torch.empty(stop + left, dtype=torch.uint8, device="cpu" if world.numeric else "meta")
+                if stop + left != len(raw):
+                    raise ValueError("its size has changed")
+                if world.numeric:
+                    raw[start:stop] = message.one(raw[start:stop], finite=False)
+            except (ValueError, RuntimeError, TypeError) as error:
+                raise BadMessage(sender, tag.step, f"{tag.kind}: not readable") from error
+            self._taken[sender] += message.body.nbytes
+            self._acknowledge_if_due()
+            if not left:
+                return raw
+            start = stop
+
+    def _install(self, install: Callable[[M, Mapping[Peer, State]], None], move: M, raw: Mapping[Peer, Tensor]) -> None:
+        tag = self._channel.tag
+        states: dict[Peer, State] = {}
+        for sender, packed in raw.items():
+            try:
+                states[sender] = unpack(packed)
+            except ValueError as error:
+                raise BadMessage(sender, tag.step, f"{tag.kind}: {error}") from error
+        try:
+            install(move, states)
+        except (UserError, ValueError) as error:
+            if not states:
+                raise
+            raise BadMessage(next(iter(states)), tag.step, f"{tag.kind}: {error}") from error
+
+    def _acknowledge_if_due(self) -> None:
+        world, tag = self._world, self._channel.receipts
+        nbytes = self._taken.total()
+        finished = self._done == len(self._moves)
+        due = nbytes - self._acknowledged >= WINDOW_BYTES / 4 or world.now() - self._acknowledged_at >= RECEIPT_S
+        if not (finished or due):
+            return
+        self._acknowledged = nbytes
+        self._acknowledged_at = world.now()
+        for peer in self._audience:
+            receipt = Payload((), 0, f"{self._done} {len(self._moves)} {nbytes} {self._taken[peer]}")
+            world.spawn(world.send(peer, tag, receipt), tag.kind)
+        if not finished:
+            progress = Progress(receiver=world.me, done=self._done, moves=len(self._moves), nbytes=nbytes)
+            self._channel.on_progress(progress)
+
+
+def _numbers(message: Message, count: int) -> list[int]:
+    """The `count` natural numbers in a message's codec."""
+
+    def parse() -> list[int]:
+        numbers = [int(word) for word in message.body.codec.split()]
+        if len(numbers) != count or min(numbers) < 0:
+            raise ValueError(message.body.codec)
+        return numbers
+
+    return checked(message.source, message.tag, parse)
+
+
+class ProgressText:
+    """An `on_progress` that occasionally gives `show` a line for the user, once the transfer has taken a while.
+
+    Args:
+        what: what the receivers get, such as ``"the model"``.
+    """
+
+    def __init__(self, world: World, what: str, show: Callable[[str], None]) -> None:
+        self._world, self._what, self._show = world, what, show
+        self._due = world.now() + FIRST_REPORT_S
+
+    def __call__(self, progress: Progress) -> None:
+        if self._world.now() < self._due:
+            return
+        self._due = self._world.now() + REPORT_S
+        text = f"receiving {self._what}: part {progress.done + 1} of {progress.moves}, {size(progress.nbytes)} so far"
+        if progress.receiver != self._world.me:
+            text = f"waiting for {progress.receiver}, which is {text}"
+        self._show(text)
