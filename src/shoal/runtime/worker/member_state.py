@@ -144,7 +144,8 @@ def plan_recovery(reports: Mapping[Peer, MemberState], sizes: Sequence[int], *, 
         return RecoveryPlan(
             transfers=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
         )
-    partitions = {line: {p: one for p, one in reports.items() if one.line == line} for line in heads}
+    abandoned = sides_of(reports)
+    partitions = {line: abandoned.pop(line) for line in heads}
     if len(heads) == 1:
         (partition,) = partitions.values()
         head = next(iter(partition.values()))
@@ -170,7 +171,7 @@ def plan_recovery(reports: Mapping[Peer, MemberState], sizes: Sequence[int], *, 
         alone={peer: learnt for line in heads if line not in averaged for peer, learnt in left[line].alone.items()},
         kept={peer: step for each in left.values() for peer, step in each.kept.items() if peer not in reports},
         again=max(one.again for one in continuing) + sum(each.again for each in left.values()),
-        twice=max(one.twice for one in continuing) + _count_duplicates(partitions, left),
+        twice=max(one.twice for one in continuing) + _count_duplicates(partitions | abandoned, heads),
         late=tuple(peer for peer, one in sorted(reports.items()) if one.line == NEW),
     )
 
@@ -192,16 +193,20 @@ def uses_local_steps(reports: Mapping[Peer, MemberState]) -> bool:
     return bool(heads) and all(one.local for one in reports.values() if one.line in heads)
 
 
-def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
-    """The present lineages that have no present descendant and are not abandoned."""
+def sides_of(reports: Mapping[Peer, MemberState]) -> dict[str, dict[Peer, MemberState]]:
+    """Each present lineage that has no present descendant → its members."""
     there = {one.line for one in reports.values()} - {NEW}
     behind = {line for one in reports.values() for line in one.lines if line != one.line}
-    heads = sorted(there - behind)
-    if len(heads) < 2:
-        return heads
-    sides = {line: {peer: one for peer, one in reports.items() if one.line == line} for line in heads}
-    furthest = max(heads, key=lambda line: (max(one.done for one in sides[line].values()), len(sides[line])))
-    return [line for line in heads if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
+    return {line: {p: one for p, one in reports.items() if one.line == line} for line in sorted(there - behind)}
+
+
+def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
+    """The lineages of `sides_of` that are not abandoned."""
+    sides = sides_of(reports)
+    if len(sides) < 2:
+        return [*sides]
+    furthest = max(sides, key=lambda line: (max(one.done for one in sides[line].values()), len(sides[line])))
+    return [line for line in sides if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
 
 
 def _is_abandoned(side: Mapping[Peer, MemberState], furthest: Mapping[Peer, MemberState]) -> bool:
@@ -281,8 +286,13 @@ def _trained_on(
             yield from ((t, start, stop) for start, stop in drawn.spans(t, peer))
 
 
-def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], left: Mapping[str, _Progress]) -> int:
-    """The number of samples that several lineages trained on after they diverged."""
+def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], heads: Collection[str]) -> int:
+    """The number of samples that several lineages trained on after they diverged.
+
+    Args:
+        partitions: the `heads`, followed by the abandoned lineages, all of whose samples are trained on again.
+    """
+    left = {line: _progress(line, partition) for line, partition in partitions.items()}
     lines = {line: next(iter(partition.values())).lines for line, partition in partitions.items()}
     starts = {
         name: start
@@ -298,7 +308,7 @@ def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], left
             (a, next(name for name in lines[a] if name not in lines[b]))
             for a, b in ((line, relative), (relative, line))
         ]
-        both = done & left[line].leases
+        both = done & left[line].leases if line in heads else left[line].leases
         if all(name in starts for _, name in diverged):
             shared = starts[diverged[0][1]] & starts[diverged[1][1]]
             twice += (both | shared).seen - shared.seen
