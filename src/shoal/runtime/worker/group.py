@@ -24,7 +24,7 @@ from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.world import Members, Message, Peer, Tag, Task, Work, World
 from shoal.data import Drawn, Leases
-from shoal.errors import BadMessage, UserError
+from shoal.errors import BadMessage, NotAdmitted, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, mixing_of, traits_of, unfit
 from shoal.mixing._protocol import Lagging
@@ -36,9 +36,9 @@ from shoal.runtime.worker.member_state import (
     NEW,
     MemberState,
     RecoveryPlan,
-    heads_of,
     owed,
     plan_recovery,
+    sides_of,
     uses_local_steps,
 )
 from shoal.runtime.worker.pending_transfers import PendingTransfers
@@ -85,7 +85,7 @@ class Group:
         self.plan = plan
         """The plan for the current members."""
         self._state = MemberState()
-        self._is_joiner = world.members.mark == 0
+        self._is_joiner = not world.founder
         """Whether this worker joins a run that already exists."""
         self._clocked_at = world.now()
         """The time up to which `MemberState.durations` is counted."""
@@ -143,7 +143,8 @@ class Group:
             The new parts, and this worker's first step. It skips the steps from `since` up to that one.
 
         Raises:
-            UserError: the others train a different job, or no remaining member has the model.
+            UserError: the others train a different job.
+            NotAdmitted: no present member has the model.
         """
         world, members = self._world, self._world.members
         self._training_on = False
@@ -166,8 +167,7 @@ class Group:
         self.owes = owed([one.done == since > one.seen_to for one in partition] for partition in partitions)
         self.owes_checkpoint = owed([one.unsaved for one in partition] for partition in partitions)
         if not recovery.lines and world.numeric and (since or not any(one.founder for one in reports.values())):
-            hint = "join another run, or continue from a checkpoint with --resume"
-            raise UserError("the run is over: no remaining member has its model", hint=hint)
+            raise NotAdmitted
         example = min((peer for peer, one in reports.items() if one.line != NEW), default=members.leader)
         refuse_mismatch(reports[world.me].hello, reports[example].hello, example)
         briefs = {peer: one.hello for peer, one in reports.items()}
@@ -231,7 +231,7 @@ class Group:
             parts, replace(self._own_state(parts, done), starts={}, unmeasured=unmeasured, **more), 0
         )
         wanted = {peer: one.unmeasured for peer, one in reports.items() if one.unmeasured}
-        if not wanted and len(heads_of(reports)) < 2:
+        if not wanted and len(sides_of(reports)) < 2:
             return reports
         await self._links.measure(wanted)
         return await self._exchange(parts, replace(self._own_state(parts, done), **more), 1)

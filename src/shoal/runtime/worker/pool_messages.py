@@ -23,6 +23,7 @@ class Status:
     """What a member tells the others.
 
     Args:
+        admitted: it founded the run, holds some of its state or has taken part in one of its plans.
         confirmed: a step at which the state is known to exist; training never goes on from an earlier one.
         epoch: the number of the last plan that it knows.
         missing: bytes that it would have to download, for each parameter of the model.
@@ -32,6 +33,7 @@ class Status:
     """
 
     machine: Machine
+    admitted: bool
     held: tuple[Held, ...]
     confirmed: int
     seen_to: int

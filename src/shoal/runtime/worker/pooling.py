@@ -30,7 +30,7 @@ from shoal.core import loading
 from shoal.core.decisions import LONG_WAIT_S, all_gather, checked, read, to_payload, validated
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Tag, Work, World
-from shoal.errors import FINISHED, BadMessage, PeerError, PeerLost, UserError
+from shoal.errors import FINISHED, BadMessage, NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.worker import replication, resharding
@@ -109,6 +109,7 @@ class Pool(Membership):
         self._offset = self._confirmed = 0  # the clock less the step; as in `Status`
         self._move_s, self._waiting_since, self._leaving = 0.0, None, False
         self._why, self._servers = "", set[Peer]()  # what the members wait for; those that keep the run up
+        self._admitted = world.founder
         self._checkpoint_due = math.inf
         self._reported_waiting = False  # the user sees the reason until another report replaces it
 
@@ -252,6 +253,7 @@ class Pool(Membership):
         book = trainer.begun if isinstance(trainer, FlowTrainer) else None
         mine = Status(
             machine=Machine.of(self._own, world.me, self._links.links()),
+            admitted=self._admitted or bool(self._holdings.held()),
             held=self._holdings.held(),
             confirmed=max(self._confirmed, self._holdings.confirmed),
             seen_to=self._history.seen_to,
@@ -263,7 +265,10 @@ class Pool(Membership):
             serves=self._run_options.serve,
             ways=book.ways if book is not None and book.t == self._history.done else None,
         )
-        return await self._gather("status", mine)
+        reports = await self._gather("status", mine)
+        if not any(status.admitted for status in reports.values()):
+            raise NotAdmitted  # they would begin another run from step 0
+        return reports
 
     async def _gather(self, what: str, mine: T) -> dict[Peer, T]:
         return await all_gather(self._world, self._tag(what), mine, within=LONG_WAIT_S)
@@ -423,6 +428,7 @@ class Pool(Membership):
         if step != history.done:
             history.since.loss = history.since.weight = 0.0
         history.done, history.evaluated, history.saved = step, -1, -1
+        self._admitted = True
         self._placement, self._waiting_since = placement, None
         self._offset, self._notices = world.members.since - step, Notices(world, plan.peers[0], spares)
         self._replicator = self._holdings.replicator(version, plan.peers, placement.cluster)
