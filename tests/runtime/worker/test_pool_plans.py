@@ -40,3 +40,22 @@ def test_a_lost_group_moves_to_one_machine(job_file: Path) -> None:
     current = Placement(planned(job, first), first)
     choice = Chooser(job).choose(survivors, current, steps=1, move_s=0.0, missing=lambda peer, _: 1e9 * (peer != "b-0"))
     assert choice.plan is not None and choice.plan.peers == ("c-0", "c-1")
+
+
+def with_device(machine: Machine, **values: float) -> Machine:
+    return replace(machine, device=replace(machine.device, **values))
+
+
+def test_members_of_unequal_speed_train_although_the_faster_cannot_hold_a_larger_share(job_file: Path) -> None:
+    job = load(
+        job_file, (*BASE, 'plan={name="equal-compute", recompute=true}', "batch.micro=1", 'memory.name="resident"')
+    )
+    members = {name: with_device(machine, flops=1e7) for name, machine in machines(("a",), ("b",)).items()}
+    prediction = planned(job, cluster_of(members)).prediction
+    memory_bytes = max(stage.memory_bytes for stage in prediction.loads.values())
+    members["a"] = with_device(members["a"], flops=1e8, memory_bytes=memory_bytes)
+    members["b"] = with_device(members["b"], memory_bytes=memory_bytes)
+    choice = Chooser(job).choose(members, None, steps=1, move_s=0.0, missing=lambda peer, _: 0.0)
+    assert choice.plan is not None, choice.why
+    assert choice.plan.peers == ("a", "b")
+    assert all(stage.memory_bytes <= memory_bytes for stage in choice.plan.prediction.loads.values())

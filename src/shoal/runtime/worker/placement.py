@@ -211,6 +211,8 @@ class Chooser:
         fast = {peer: machine for peer, machine in machines.items() if machine.device.flops >= SLOW * fastest}
         answers = [self._ask(each) for each in (cluster, *[cluster_of(fast)] * (len(fast) < len(machines)))]
         fresh = [costs.assigned(Placement(plan, cluster)) for plan in answers if isinstance(plan, Plan)]
+        if not fresh and (plan := self._for_equal_speeds(cluster)) is not None:
+            fresh = [plan]
         best = min(filter(None, fresh), key=costs.total_s, default=None)
         if best is None or kept is None:
             return Choice(plan=best or kept, why="" if best or kept else _lacking(answers[0], cluster))
@@ -223,6 +225,13 @@ class Chooser:
         ):
             return Choice(plan=kept)
         return Choice(plan=kept, upcoming=best) if costs.download_s(best) else Choice(plan=best)
+
+    def _for_equal_speeds(self, cluster: Cluster) -> Plan | None:
+        """A plan as if all members were as slow as the slowest, for planners that would overfill the faster ones."""
+        slowest = min(device.flops for device in cluster.devices)
+        devices = tuple(replace(device, flops=slowest) for device in cluster.devices)
+        answer = self._ask(replace(cluster, devices=devices))
+        return answer if isinstance(answer, Plan) else None
 
     def _ask(self, cluster: Cluster) -> Plan | UserError:
         key = repr(cluster.devices)
