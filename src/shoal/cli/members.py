@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from shoal.errors import UserError
@@ -24,43 +24,72 @@ def machines_of(said: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
     return [tuple(workers) for workers in machines.values()]
 
 
-def peer_lines(views: Sequence[View]) -> list[str]:
-    """The table of ``shoal peers``, with one row per machine, from the `views` of this machine's workers."""
+def peer_lines(views: Sequence[View], former: Sequence[MemberView] = ()) -> list[str]:
+    """The table of ``shoal peers``, with one row per machine, from the `views` of this machine's workers.
+
+    A last line names the machines of the `former` members.
+    """
     mine = {view.me: MemberView(peer=view.me, part="member", doing=view.doing) for view in views}
     seen = {other.peer: other for view in views for other in view.others} | mine
     machines = machines_of({peer: one.doing for peer, one in seen.items()})
     machines.sort(key=lambda workers: (workers[0] not in mine, seen[workers[0]].part != "member"))
     rows: list[tuple[str, ...]] = [("peer", "state", "throughput", "round trip", "sent", "received", "layers")]
+    pipeline_speed = _pipeline_speed(seen.values())
     for workers in machines:
         links = ("here", "", "") if workers[0] in mine else _links(workers, views)
         held = (re.sub(r"[^\w.,* -]", "", str(seen[peer].doing.get("holds", ""))) for peer in workers)
         layers = "; ".join(dict.fromkeys(filter(None, held)))[:100]
-        rows.append((*_state([seen[peer] for peer in workers]), *links, layers))
-    return aligned(rows if any(row[-1] for row in rows[1:]) else [row[:-1] for row in rows])
+        rows.append((*_state([seen[peer] for peer in workers], pipeline_speed), *links, layers))
+    lines = aligned(rows if any(row[-1] for row in rows[1:]) else [row[:-1] for row in rows])
+    if former:
+        left = machines_of({member.peer: member.doing for member in former})
+        lines.append(f"left: {', '.join(workers[0] for workers in left)}")
+    return lines
 
 
-def resolve_peer(word: str, there: Collection[str]) -> str:
-    """Resolve a full name, or the name without its key suffix of one of the connected peers `there`.
+def resolve_machine(word: str, *groups: Sequence[MemberView]) -> list[MemberView]:
+    """The workers of the machine that `word` names, in the first of `groups` that has one.
+
+    `word` is a worker's full name, or a machine's name without its key suffix. A full name need not be known.
 
     Raises:
-        UserError: no peer or several peers match.
+        UserError: no machine or several machines match.
     """
-    found = [word] if word in there else [peer for peer in sorted(there) if peer.rpartition("-")[0] == word]
-    if len(found) > 1:
-        raise UserError(f"several peers match: {', '.join(found)}", key="PEER", value=word, hint="write the whole name")
-    if not found and not re.fullmatch("[a-z0-9-]+-[a-z2-7]{8}", word):
+    for group in groups:
+        members = {member.peer: member for member in group}
+        machines = machines_of({peer: member.doing for peer, member in members.items()})
+        matches = [workers for workers in machines if word in workers or workers[0].rpartition("-")[0] == word]
+        if len(matches) > 1:
+            names = ", ".join(workers[0] for workers in matches)
+            raise UserError(f"several peers match: {names}", key="PEER", value=word, hint="write the whole name")
+        if matches:
+            return [members[worker] for worker in matches[0]]
+    if not re.fullmatch("[a-z0-9-]+-[a-z2-7]{8}", word):
         raise UserError("no such peer", key="PEER", value=word, hint="see `shoal peers`")
-    return found[0] if found else word
+    return [MemberView(peer=word, part="member")]
 
 
-def _state(workers: Sequence[MemberView]) -> tuple[str, str, str]:
+def _speeds(workers: Iterable[MemberView]) -> list[float]:
+    return [speed for each in workers if isinstance(speed := each.doing.get("tokens_per_s"), int | float)]
+
+
+def _pipeline_speed(workers: Iterable[MemberView]) -> float:
+    """The mean throughput of a pool's pipelines. Only their last stages count tokens."""
+    speeds = [speed for speed in _speeds(each for each in workers if each.doing.get("holds")) if speed]
+    return sum(speeds) / len(speeds) if speeds else 0.0
+
+
+def _state(workers: Sequence[MemberView], pipeline_speed: float) -> tuple[str, str, str]:
     """A machine's name, state and throughput."""
     first = next((worker for worker in workers if "step" in worker.doing), workers[0])
     name = workers[0].peer + (f" ({len(workers)} devices)" if len(workers) > 1 else "")
     doing = {"guest": "downloading to join", "relay": "forwarding"}.get(first.part) or _doing(first.doing)
-    speeds = [speed for each in workers if isinstance(speed := each.doing.get("tokens_per_s"), int | float)]
+    speeds = _speeds(workers)
+    speed = sum(speeds)
+    if not speed and first.doing.get("holds"):
+        speed = pipeline_speed
     unit = SAMPLE_NAMES.get(str(first.doing.get("task")), "token")
-    return name, doing, f"{count(sum(speeds))} {unit}s/s" if speeds else ""
+    return name, doing, f"{count(speed)} {unit}s/s" if speeds else ""
 
 
 def _links(workers: Collection[str], views: Sequence[View]) -> tuple[str, str, str]:

@@ -66,11 +66,14 @@ def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
     from shoal.runtime.launch.credentials import NetworkFolder, find
 
     there = find(run)
-    views = NetworkFolder(there.folder).views()
+    network = NetworkFolder(there.folder)
+    views = network.views()
+    former = network.former_members()
     if as_json:
-        typer.echo(json.dumps({"folder": str(there.folder), "workers": [asdict(view) for view in views]}))
+        left = [member.peer for member in former]
+        typer.echo(json.dumps({"folder": str(there.folder), "workers": [asdict(view) for view in views], "left": left}))
     else:
-        typer.echo("\n".join(peer_lines(views) if views else ["this machine's worker is still starting"]))
+        typer.echo("\n".join(peer_lines(views, former) if views else ["this machine's worker is still starting"]))
 
 
 def invite(
@@ -118,24 +121,25 @@ def expel(
     """Remove PEER permanently from the elastic run on this machine.
 
     All members learn of it in about a second and continue without PEER, which is notified and stops. Its devices are
-    banned, and the invitation that it joined with is revoked.
+    banned, and the invitation that it joined with is revoked. A member that has left is refused when it returns.
     """
-    from shoal.cli.members import machines_of, resolve_peer
-    from shoal.runtime.launch.credentials import NetworkFolder, find
+    from shoal.cli.members import resolve_machine
+    from shoal.runtime.launch.credentials import MemberView, NetworkFolder, find
     from shoal.transport.peering.keys import key_part
 
     network = NetworkFolder(find(run).folder)
     views = network.views()
-    others = {seen.peer: seen for view in views for seen in view.others}
-    machines = machines_of({worker: seen.doing for worker, seen in others.items()})
-    name = resolve_peer(peer, [workers[0] for workers in machines])
-    workers = next((workers for workers in machines if name in workers), (name,))
+    present = [seen for view in views for seen in view.others]
+    contacts = [MemberView(peer=contact.peer, part="member") for contact in network.contacts()]
+    workers = resolve_machine(peer, present, network.former_members(), contacts)
+    name = workers[0].peer
     if name in {view.me for view in views}:
         raise UserError("this is a worker of this machine", key="PEER", value=name, hint="to leave, type: shoal leave")
-    network.expel({key_part(worker): because for worker in workers})
-    ended = others[name].came_with if name in others else ""
+    network.expel({key_part(worker.peer): because for worker in workers})
+    ended = workers[0].came_with
     if ended:
         network.revoke([ended])
+    network.await_workers()
     text = f"expelled: {name}" + (f"; its invitation, {ended}, is revoked" if ended else "")
     typer.echo(json.dumps({"expelled": name, "revoked": [ended] if ended else []}) if as_json else text)
 

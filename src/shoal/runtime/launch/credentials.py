@@ -12,6 +12,7 @@
       expelled         expelled members, with reasons
       luggage.json  held.json  job.toml  plan.json   served to joining machines: see `shoal.runtime.launch.manifest`
       peers/PEER.json  a local worker's view of its peers, written about once a second
+      met/PEER.json    the members that it has met, with their machines and invitations
       spent/PEER.json  the time breakdowns that it has received from peers, including former ones
 
 A worker rereads `revoked` and `expelled` whenever it writes its view, so any of the user's processes can invite,
@@ -71,6 +72,8 @@ class View:
 
 STALE_S = 20.0
 """A view older than this belongs to a worker that was killed or whose machine is asleep."""
+APPLY_S = 3.0
+"""How long a command waits for the local workers to read what it has written."""
 MOST_KNOWN = 32
 """Maximum number of stored contacts."""
 SKEW_S = 60.0
@@ -218,6 +221,34 @@ class NetworkFolder:
 
     def show(self, view: View) -> None:
         write_whole(self._views / f"{view.me}.json", json.dumps(asdict(view)))
+        self._note_members(view)
+
+    def _note_members(self, view: View) -> None:
+        """Remember who the members in `view` are, so that they can be expelled after they have left."""
+        path = self.root / "met" / f"{view.me}.json"
+        before = _read_members(path)
+        members = dict(before)
+        for seen in view.others:
+            if seen.part == "member":
+                details = {"machine": seen.doing.get("machine"), "came_with": seen.came_with}
+                members[seen.peer] = before.get(seen.peer, {}) | {key: each for key, each in details.items() if each}
+        if members != before:
+            path.parent.mkdir(exist_ok=True)
+            write_whole(path, json.dumps(members))
+
+    def former_members(self) -> list[MemberView]:
+        """The members that a local worker has met, and that are neither connected nor expelled."""
+        members: dict[str, dict[str, Any]] = {}
+        for path in sorted((self.root / "met").glob("[!.]*.json")):
+            members |= _read_members(path)
+        views = self.views()
+        present = {view.me for view in views} | {seen.peer for view in views for seen in view.others}
+        excluded = {*map(key_part, present), *self.expelled()}
+        return [
+            MemberView(peer=peer, part="member", doing=details, came_with=details.get("came_with", ""))
+            for peer, details in members.items()
+            if key_part(peer) not in excluded
+        ]
 
     def hide(self, peer: str) -> None:
         """Remove the view of `peer`, which has left."""
@@ -231,6 +262,13 @@ class NetworkFolder:
                 raw = json.loads(path.read_bytes())
                 found.append(View(**raw | {"others": tuple(MemberView(**other) for other in raw["others"])}))
         return [view for view in found if time.time() - view.at < STALE_S]
+
+    def await_workers(self) -> None:
+        """Wait until the local workers have reread `revoked` and `expelled`, for at most `APPLY_S`."""
+        written = time.time()
+        deadline = time.monotonic() + APPLY_S
+        while any(view.at <= written for view in self.views()) and time.monotonic() < deadline:
+            time.sleep(0.05)
 
     def note_spent(self, me: str, others: Mapping[str, Spent]) -> None:
         """Store the time breakdowns that the worker `me` has received."""
@@ -255,6 +293,12 @@ class NetworkFolder:
     def _append(self, name: str, lines: Iterable[str]) -> None:
         with (self.root / name).open("a", encoding="utf-8") as file:
             file.write("".join(f"{line}\n" for line in lines))
+
+
+def _read_members(path: Path) -> dict[str, dict[str, Any]]:
+    with suppress(OSError, ValueError):
+        return json.loads(path.read_bytes())
+    return {}
 
 
 @dataclass(frozen=True, slots=True)
