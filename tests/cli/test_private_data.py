@@ -87,9 +87,11 @@ def test_a_returning_member_refuses_less_protection(tiny_job: Path, change: str,
         private_data.refuse_less_privacy(agreed, jobs.load(tiny_job, settings[:4]))
 
 
-def test_a_run_waits_for_its_first_members_and_then_only_for_those_of_a_round(tiny_job: Path) -> None:
+def test_a_run_waits_for_its_first_members_and_then_for_a_majority_of_them(tiny_job: Path) -> None:
     job = jobs.load(tiny_job, ["data.private=true", "data.min_members=4", "mixing.secure=true", "mixing.period=10"])
-    assert [members_needed(job, t) for t in (0, 9, 10)] == [4, 4, 2]
+    assert [members_needed(job, t, min_members=4, assembled=True) for t in (0, 9, 10)] == [4, 4, 3]
+    assert members_needed(job, 10, min_members=4, assembled=False) == 4
+    assert members_needed(job, 10, min_members=1, assembled=True) == 2
 
 
 @pytest.mark.system

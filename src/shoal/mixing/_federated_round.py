@@ -14,6 +14,7 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import compress
 
 import torch
 
@@ -46,11 +47,15 @@ class Invitation:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """How a round has ended: with the `mean` of so many `updates`, or without one because they were too few."""
+    """How a round has ended: with the `mean` of so many `updates`, or without one because they were too few.
+
+    In an elastic run it also names the `contributors` of those updates.
+    """
 
     updates: int
     spent: int
     mean: Message | None
+    contributors: tuple[Peer, ...] = ()
 
 
 class Round:
@@ -92,9 +97,10 @@ class Round:
             await self._send(peer, INVITATION, to_payload(torch.tensor([shares[peer]], dtype=torch.float64)))
         return Invitation(shares.get(world.me, 0.0), invited, len(weights), [*offered.values()].count(SPENT))
 
-    async def announce(self, updates: int, spent: int, mean: Payload | None) -> Result:
+    async def announce(self, updates: int, spent: int, mean: Payload | None, contributors: Sequence[Peer]) -> Result:
         """As the aggregator, send the result to all members."""
-        numbers = to_payload(torch.tensor([updates, spent, mean is not None]))
+        flags = self._flags(contributors)
+        numbers = to_payload(torch.tensor([updates, spent, mean is not None, *flags]))
 
         async def send(peer: Peer) -> None:
             await self._send(peer, RESULT, numbers)
@@ -103,15 +109,21 @@ class Round:
 
         for task in [self._world.spawn(send(peer), KIND) for peer in self.peers[1:]]:
             await task
-        return Result(updates, spent, None if mean is None else Message(self.aggregator, self.tag(MEAN), mean))
+        message = None if mean is None else Message(self.aggregator, self.tag(MEAN), mean)
+        return Result(updates, spent, message, tuple(compress(self.peers, flags)))
 
     async def result(self, *, fewest: int, sampled: Sequence[Peer]) -> Result:
         """As any other member, wait for the result."""
         world = self._world
         message = await world.recv(self.tag(RESULT), source=self.aggregator)
-        assumed = torch.tensor([len(sampled), 0, len(sampled) >= fewest])
-        updates, spent, follows = (read(message, assumed) if world.numeric else assumed).tolist()
-        return Result(updates, spent, await world.recv(self.tag(MEAN), source=self.aggregator) if follows else None)
+        assumed = torch.tensor([len(sampled), 0, len(sampled) >= fewest, *self._flags(sampled)])
+        updates, spent, follows, *flags = (read(message, assumed) if world.numeric else assumed).tolist()
+        mean = await world.recv(self.tag(MEAN), source=self.aggregator) if follows else None
+        return Result(updates, spent, mean, tuple(compress(self.peers, flags)))
+
+    def _flags(self, contributors: Sequence[Peer]) -> list[bool]:
+        """For each member of an elastic run, whether it is one of the `contributors`."""
+        return [peer in contributors for peer in self.peers] if self._world.open else []
 
     async def broadcast(self, what: str, body: Payload | None) -> Message:
         """The aggregator's `body`, at every member."""

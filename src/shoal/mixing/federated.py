@@ -19,7 +19,7 @@ ICLR 2021 (algorithm 2); Arivazhagan et al., "Federated Learning with Personaliz
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -53,8 +53,9 @@ NOISE_DEVIATIONS = 10
 """A secure sum of noisy updates has room for this many standard deviations."""
 OVERWHELMING_NOISE = 100
 """The user is warned if the noise in a mean has this many times the norm of the largest update."""
-Aggregate = tuple[int, Tensor | None]
-"""The number of updates and their mean, which is None if they are too few and at all members but the aggregator."""
+Aggregate = tuple[Sequence[Peer], Tensor | None]
+"""The members whose updates were combined, and their mean. There are none if the updates are too few, and at all
+members but the aggregator."""
 
 
 class Federated(Base):
@@ -93,6 +94,8 @@ class Federated(Base):
         """Messages for the user, about the run and about this member alone. The worker removes them."""
         self.exhausted = False
         """Whether too few members have any privacy budget left, so that the run must end. All members agree."""
+        self.on_round: Callable[[Sequence[Peer]], None] = lambda contributors: None
+        """Called, inside a computation, whenever a round has changed the global model."""
         self._up, self._down = (Coded(self.world, parse(name)) for name in (options.codec, options.broadcast_codec))
         self._closed: int | None = None
         self._trained = self._spent = False
@@ -155,9 +158,16 @@ class Federated(Base):
         self._closed, self._trained = await self.world.run(partial(self._open, done), work, timing=(done, False))
         await self._check_budget()
         self._warn_of_noise()
-        last_end = done if done == self.context.steps else done - done % self.options.period
-        if self._closed < last_end:
+        if self._closed < self._last_end(done):
             await self._close_round(done - 1)
+
+    def round_interrupted(self, done: int) -> bool:
+        """Whether a round that ends within `done` steps has yet to be completed."""
+        closed = self.shared.number(CLOSED)
+        return closed is not None and closed < self._last_end(done)
+
+    def _last_end(self, done: int) -> int:
+        return done if done == self.context.steps else done - done % self.options.period
 
     def _open(self, done: int) -> tuple[int, bool]:
         if self.options.secure:
@@ -230,10 +240,11 @@ class Federated(Base):
         # All invited members are now here, so none can be interrupted in its local steps while the others wait for it.
         with self.world.undisturbed() if secure and (invitation.share or invitation.weights) else nullcontext():
             update = await self._release(t) if invitation.share else None
-            count, mean = await (self._secure_mean if secure else self._plain_mean)(round_, invitation, update)
+            contributors, mean = await (self._secure_mean if secure else self._plain_mean)(round_, invitation, update)
             if round_.aggregates:
                 body = None if mean is None else await self._encode_broadcast(mean, t)
-                result = await round_.announce(count, invitation.spent, body)
+                count = len(contributors) if invitation.weights else invitation.offers
+                result = await round_.announce(count, invitation.spent, body, contributors)
             else:
                 result = await round_.result(fewest=options.fewest, sampled=self.clients(t))
             await self.compute("round", partial(self._apply, result, t), 8.0 * self.shared.nbytes)
@@ -286,7 +297,7 @@ class Federated(Base):
             if not round_.aggregates:
                 await world.send(round_.aggregator, tag, body)
         if not invitation.weights:
-            return invitation.offers, None
+            return (), None
         messages = {peer: messages.get(peer) or await world.recv(tag, source=peer) for peer in invitation.weights}
 
         def mean() -> Tensor:
@@ -296,7 +307,7 @@ class Federated(Base):
 
         touched = (len(messages) + 1.0) * shared.nbytes
         work = Work("round", touched_bytes=touched, lane="update", slow=self.runs_networks)
-        return len(messages), await world.run(mean, work, timing=shared.like)
+        return [*messages], await world.run(mean, work, timing=shared.like)
 
     async def _secure_mean(self, round_: Round, invitation: Invitation, update: Tensor | None) -> Aggregate:
         """As `_plain_mean`, but no update is ever unmasked."""
@@ -305,7 +316,7 @@ class Federated(Base):
 
         options, shared, weights = self.options, self.shared, invitation.weights
         if update is None and not weights:
-            return invitation.offers, None
+            return (), None
         bound = options.privacy.clip + NOISE_DEVIATIONS * self._deviation if options.privacy else options.secure_bound
 
         def quantise(update: Tensor) -> Tensor:
@@ -328,15 +339,15 @@ class Federated(Base):
                 fewest=options.fewest,
             )
         except TooFewClients:
-            return 0, None
+            return (), None
         if found is None:
-            return 0, None
+            return (), None
         total, contributors = found
         scale = sum(weights.values()) / sum(weights[peer] for peer in contributors)
         mean = await self.compute(
             "round", lambda: from_integers(total, bound).mul_(scale).to(shared.like), 3.0 * shared.nbytes
         )
-        return len(contributors), mean
+        return [*contributors], mean
 
     async def _encode_broadcast(self, mean: Tensor, t: int) -> Payload:
         encode = partial(self._with_feedback, self._down, BROADCAST_RESIDUAL, mean, t, 1)
@@ -358,6 +369,7 @@ class Federated(Base):
             shared.write(GLOBAL, self.server_step(shared.read(GLOBAL), mean))
             for key, vector in self.pending.items():
                 shared.write(key, vector)
+            self.on_round(result.contributors)
         self.pending = {}
         shared.set_number(CLOSED, t + 1)
         for block in self.blocks:

@@ -21,6 +21,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worker.export import FILE, export, newest
+from shoal.runtime.worker.pooling import is_pooled
 from shoal.simulation.virtual.faults import Fault
 from shoal.simulation.virtual.simulation import Simulation
 
@@ -36,6 +37,13 @@ class Session:
 
     def fields(self, peer: Peer, kind: str) -> list[dict[str, Any]]:
         return [report.fields for to, report in self.reports if (to, report.kind) == (peer, kind)]
+
+
+class NoPrompts:
+    """The mailbox that every member of a real pool has."""
+
+    def take(self) -> None:
+        return None
 
 
 @dataclass
@@ -70,6 +78,7 @@ class Members:
                     tell=lambda report: session.reports.append((me, report)),
                     should_stop=lambda: world.now() >= (leaves or {}).get(me, 1e9),
                     serve=me in serving,
+                    mailbox=cast(Any, NoPrompts()) if serving and is_pooled(self.job) else None,
                     **options,
                 )
             except UserError as error:

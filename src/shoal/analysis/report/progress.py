@@ -27,6 +27,7 @@ from shoal.utils.units import show_seconds
 UNPRINTED = ("sample", "done", "members", "refused", "privacy")
 """Reports that may print no line."""
 SERVING = "ready for `shoal chat` until Ctrl-C"
+HANDING_OVER = "the run has finished; members that join now get its model, until Ctrl-C"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -140,7 +141,7 @@ class Progress:
                 most = max(fields["epsilon"], self.privacy["epsilon"] if self.privacy else 0.0)  # members may leave
                 self.privacy = {key: value for key, value in fields.items() if key != "step"} | {"epsilon": most}
             case "serving":
-                self.waiting = SERVING
+                self.waiting = SERVING if fields.get("chat", True) else HANDING_OVER
             case "stopping" | "compression" | "drifting" | "untrained" | "note" | "unsaved":
                 pass
 
@@ -335,7 +336,7 @@ def _line(report: Report, p: Progress) -> str:
         case "waiting":
             return fields["text"]
         case "serving":
-            return f"step {fields['step']}/{p.steps}  {SERVING}"
+            return f"step {fields['step']}/{p.steps}  {p.waiting}"
         case "plan":
             back = f", rolled back by {plural(fields['rolled_back'], 'step')}" if fields.get("rolled_back") else ""
             held = [f"  {peer}  {layers}" for peer, layers in fields["layers"].items()]

@@ -97,8 +97,8 @@ class Run(Table):
     )
     serve: bool = Field(
         default=False,
-        description="Keep the workers of a model in stages up after the last step, so that `shoal chat` can use them,"
-        " until Ctrl-C. A finished run can be resumed for this.",
+        description="Keep the workers up after the last step, until Ctrl-C. In an elastic run they give the model to"
+        " members that come late, and `shoal chat` can use a model in stages. A finished run can be resumed for this.",
     )
     drift_alarm: Share = Field(
         default=0.1,

@@ -11,6 +11,7 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Budget, Ledger
 from shoal.core.world import Peer, World
+from shoal.runtime.worker.attendance import Attendance
 from shoal.runtime.worker.chat import Mailbox
 from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.log_exchange import SharedLogs
@@ -53,6 +54,7 @@ class History:
         save_problem: why the newest checkpoint has failed, if it has.
         budget: its privacy budget, in a run with differential privacy.
         exhausted: too few members have any budget left, so the run is over.
+        finished: this member holds the final model of a run whose members have separate folders.
         thawed, named: parameters and peers that have been warned about.
     """
 
@@ -71,6 +73,8 @@ class History:
     checkpoint: str | None = None
     budget: Budget | None = None
     exhausted: bool = False
+    finished: bool = False
+    attendance: Attendance = field(default_factory=Attendance)
     thawed: set[str] = field(default_factory=set[str])
     named: set[str] = field(default_factory=set[str])
 
@@ -102,6 +106,7 @@ class Epoch:
         begins: the first step that this worker computes; the others do the earlier ones without it.
         owes, owes_checkpoint: a failure interrupted the work after the last step, or a checkpoint.
         saves_last: write the last checkpoint even if this worker has done no step.
+        idle: the run has finished, and all these members have evaluated and saved its model.
         baseline: evaluate the pretrained model before the first step.
         note: shown to the user when the epoch begins.
         fields: added to the report that announces the epoch.
@@ -115,5 +120,6 @@ class Epoch:
     owes_checkpoint: bool = False
     baseline: bool = False
     saves_last: bool = False
+    idle: bool = False
     note: str = ""
     fields: Mapping[str, Any] = field(default_factory=dict[str, Any])

@@ -36,6 +36,7 @@ class Federation:
         if privacy is not None and history.budget is None:
             history.budget = Budget(privacy.epsilon, privacy.delta, run_options.ledger)
         mixing.budget = history.budget
+        mixing.on_round = history.attendance.add_round
 
     async def enter(self, done: int, stopping: Stopping) -> None:
         await self.mixing.enter(done)
@@ -51,7 +52,8 @@ class Federation:
         for texts, show in ((mixing.notices, self._tell), (mixing.warnings, self._warn)):
             while texts:
                 show(Report(kind="note", fields={"step": done, "text": texts.pop(0)}))
-        self._history.exhausted = mixing.exhausted
+        if not self._history.finished:
+            self._history.exhausted = mixing.exhausted
         if mixing.exhausted:
             stopping.last_step = done - 1
         budget, privacy, period = mixing.budget, mixing.options.privacy, mixing.options.period
@@ -76,13 +78,24 @@ def federation_of(
     return Federation(mixing, run_options, history, meter, tell) if isinstance(mixing, Federated) else None
 
 
-def members_needed(job: Job, t: int) -> int:
-    """The members that a hosted run with private data needs for step `t`: enough for a round to count, and during the
-    first round ``data.min_members``. Each of those joins a step after the one before."""
-    options, data = job.options.get("mixing"), job.data
-    if not data.private or data.split is not None or not isinstance(options, Options):
+def has_sites(job: Job) -> bool:
+    """Whether each member brings data of its own."""
+    return job.data.private and job.data.split is None and isinstance(job.options.get("mixing"), Options)
+
+
+def members_needed(job: Job, t: int, *, min_members: int, assembled: bool) -> int:
+    """The members that an elastic run needs for step `t`.
+
+    A run with private data needs enough for a round to count. It also needs `min_members` until they have `assembled`,
+    after each start, and during the first round. Later a majority of them is enough: with fewer, two groups that have
+    lost each other could both finish, with different models.
+    """
+    options = job.options.get("mixing")
+    if not has_sites(job) or not isinstance(options, Options):
         return 1
-    return max(options.fewest, data.min_members if t < max(options.period, data.min_members) else 1)
+    if assembled and t >= options.period:
+        return max(options.fewest, min_members // 2 + 1)
+    return max(options.fewest, min_members)
 
 
 def refuse_unfederated_plan(job: Job, plan: Plan, *, pooled: bool) -> None:

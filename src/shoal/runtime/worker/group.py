@@ -123,6 +123,11 @@ class Group:
         """Take state from `peer` only if no other member has it."""
         self._distrusted.add(peer)
 
+    def forget(self) -> None:
+        """Give up this member's lineage, so that it takes the others' state like a joiner."""
+        self._state = MemberState()
+        self._first = {}
+
     async def recover(self, parts: Parts, t: int) -> int:
         """Recover from an interruption in or after step `t`, once its tasks have ended. Returns the steps done."""
         if parts.mixing.traits.lags:
@@ -131,12 +136,13 @@ class Group:
         self._cut_short = done > t and not parts.mixing.traits.replicas_equal
         return done
 
-    async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
+    async def enter(self, parts: Parts, done: int, *, earliest: int = 0, **more: Any) -> tuple[Parts, int]:
         """Enter a new membership epoch.
 
         Args:
             parts: those of the previous epoch.
             done: the steps that this worker has completed.
+            earliest: the step at which the members have agreed to begin, unless one of them is further.
             more: fields of `MemberState`.
 
         Returns:
@@ -152,7 +158,7 @@ class Group:
             half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
             await parts.trainer.probe([1, min(parts.trainer.pipeline.micro, half_share)])
         reports = await self._gather_states(parts, done, more)
-        self.since = since = max(members.since, *(one.done for one in reports.values()))
+        self.since = since = max(earliest, *(one.done for one in reports.values()))
         tuner = self._tuner(reports)
         choice = tuner.choose()
         local = self._adaptive and choice.options is None

@@ -12,6 +12,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.worker import resharding
+from shoal.runtime.worker.attendance import Attendance
 from shoal.runtime.worker.folder import RunFolder
 from shoal.runtime.worker.replica_store import Store
 from shoal.runtime.worker.replication import DISK, Replicator
@@ -24,11 +25,15 @@ class Holdings:
 
     Args:
         folder: None if nothing is stored.
+        attendance: is kept up to date, and stored with each checkpoint.
         synchronous: between steps the workers' whole state is their parameters and optimizer state, equal at all
             replicas. Only then can training continue from live state instead of a checkpoint.
     """
 
-    def __init__(self, world: World, job: Job, folder: RunFolder | None, *, synchronous: bool) -> None:
+    def __init__(
+        self, world: World, job: Job, folder: RunFolder | None, attendance: Attendance, *, synchronous: bool
+    ) -> None:
+        self._attendance = attendance
         self._world, self._job, self._synchronous = world, job, synchronous
         self._store = None if folder is None else Store(folder, world.me, job)
         self.parts: Parts | None = None
@@ -43,6 +48,8 @@ class Holdings:
         """Find the checkpoints on disk; see `Store.open`."""
         if self._store is not None:
             await self._world.run(partial(self._store.open, resume=resume), DISK)
+            for meta in self._store.metadata():
+                self._attendance.restore(meta)
 
     @property
     def confirmed(self) -> int:
@@ -100,7 +107,7 @@ class Holdings:
             return None
         hosts, epoch = {device.name: device.host for device in cluster.devices}, self._world.members.epoch
         known = {"world": self._world, "job": self._job, "store": self._store, "hosts": hosts, "epoch": epoch}
-        return Replicator(version=version, writers=tuple(sorted(writers)), **known)
+        return Replicator(version=version, writers=tuple(sorted(writers)), attendance=self._attendance, **known)
 
     async def save_live(self, state: State, cluster: Cluster) -> Path | str | None:
         """Checkpoint `state` if it exists only in memory. All members call this; returns as `Replicator.replicate`."""

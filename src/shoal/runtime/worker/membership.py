@@ -1,7 +1,7 @@
 """How a worker moves from one membership epoch to the next: placement, and the source of the training state.
 
-`Fixed` is for workers that begin together and stop at a failure. `Replicas` is for elastic runs in which every member
-holds the whole model. `shoal.runtime.worker.pooling.Pool` replans at each change.
+`Fixed` is for workers that begin together and stop at a failure. `shoal.runtime.worker.replicas.Replicas` is for
+elastic runs in which every member holds the whole model. `shoal.runtime.worker.pooling.Pool` replans at each change.
 """
 
 from __future__ import annotations
@@ -9,19 +9,15 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Work, World
-from shoal.errors import PeerError, PeerLost, UserError
+from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
-from shoal.runtime.worker.checkpointing import ReplicaSaver, Saver
+from shoal.runtime.worker.checkpointing import Saver
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
-from shoal.runtime.worker.expert_group import ExpertGroup
-from shoal.runtime.worker.federation import members_needed
-from shoal.runtime.worker.group import Group
 from shoal.runtime.worker.handshake import agree
 from shoal.runtime.worker.replanning import remaining
 from shoal.runtime.worker.reporting import Outcome, Report
@@ -29,8 +25,6 @@ from shoal.runtime.worker.setup import Parts, assemble, hello, load
 from shoal.runtime.worker.stopping import Stopping
 
 LOAD = Work("load", lane="to_device", slow=True)
-MEMBERS_WAIT_S, POLL_S = 24 * 3600.0, 0.2
-"""How long a run with private data waits for members, and how often it looks."""
 
 
 class Membership(ABC):
@@ -63,8 +57,16 @@ class Membership(ABC):
         """The members of the next step."""
         return await self._world.regroup(self._history.done)
 
-    async def await_members(self) -> None:  # noqa: B027 - optional
-        """Wait before the next step while there are too few members for it."""
+    def lacks_members(self) -> bool:
+        """Whether this epoch has too few members to train."""
+        return False
+
+    async def await_members(self) -> bool:
+        """Wait for the next epoch, since this one `lacks_members`. False if this worker was stopped instead."""
+        return False
+
+    async def before_step(self) -> None:  # noqa: B027 - optional
+        """Wait for whatever the next step needs."""
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         """`error` has interrupted the epoch, and nothing of it runs any more. Complete or discard the step."""
@@ -114,6 +116,14 @@ class Membership(ABC):
         """Whether the peers answer prompts after the last step."""
         return self._run_options.serve
 
+    def stays(self) -> bool:
+        """Whether this worker stays after the others have finished, to give the model to members that come late."""
+        return False
+
+    async def await_latecomers(self) -> bool:
+        """Wait for the next epoch of a run that has finished. False if this worker was stopped instead."""
+        return False
+
     def ends_serving(self, stopped: set[Peer]) -> bool:
         """Whether serving is over once these peers were asked to stop."""
         return bool(stopped)
@@ -162,92 +172,3 @@ class Fixed(Membership):
                 world.event("resume", step=found)
                 fields = {"notes": notes} if (notes := reader.notes(found)) else {}
         return Epoch(world=world, plan=plan, parts=parts, baseline=True, fields=fields)
-
-
-class Replicas(Membership):
-    """Every member holds the whole model, so the survivors of a failure go on without rolling back."""
-
-    async def prepare(self) -> None:
-        world, job, plan = self._world, self._job, self._plan
-        self._group = (ExpertGroup if plan.experts else Group)(world, job, plan, self._run_options)
-        self._first = parts = assemble(world, job, remaining(plan, world.members), clients=plan.peers)
-        if (reader := self._reader(parts)) is not None and (found := await world.run(reader.load_alone, LOAD)):
-            self._history.done = self._history.seen_to = found[0]
-            self._group.resume(parts, *found)
-            world.event("resume", step=found[0])
-        if len(world.present) > len(world.peers):
-            await parts.trainer.measure()
-
-    async def regroup(self) -> Members:
-        self._depart_if_asked()
-        return await super().regroup()
-
-    def _depart_if_asked(self) -> None:
-        if self._run_options.should_stop() and len(self._world.peers) > 1 and not self._departing:
-            self._departing = True
-            self._world.depart()
-
-    async def await_members(self) -> None:
-        """Members change only between steps, so one step is taken whenever a change has been agreed."""
-        await self._group.await_transfers(self._history.done)
-        world, history, began = self._world, self._history, self._world.now()
-        needed = members_needed(self._job, history.done)
-        if len(world.peers) >= needed or world.change_agreed():
-            return
-        text = f"waiting for members: {len(world.peers)} of {needed} are in the run"
-        fields = {"step": history.done, "steps": self._job.run.steps, "text": text}
-        self._run_options.tell(Report(kind="waiting", fields=fields))
-        while not (world.change_agreed() or self._stops_all()):
-            if world.now() > began + MEMBERS_WAIT_S:
-                hint = "continue with --resume when the others are ready"
-                raise UserError(f"waited {MEMBERS_WAIT_S / 3600:g} hours for {needed} members", hint=hint)
-            self._depart_if_asked()
-            await world.sleep(POLL_S)
-        history.reported_at += world.now() - began
-
-    async def enter(self, last: Parts | None) -> Epoch:
-        group, history = self._group, self._history
-        parts, begins = await group.enter(
-            last or self._first, history.done, seen_to=history.seen_to, unsaved=history.unsaved
-        )
-        history.done = group.since
-        return Epoch(
-            world=group.world,
-            plan=group.plan,
-            parts=parts,
-            begins=begins,
-            baseline=group.fresh,
-            note=group.note,
-            owes=group.owes,
-            owes_checkpoint=group.owes_checkpoint,
-            fields={} if last is None else {"kept": dict(group.inherited), "again": group.again, "twice": group.twice},
-        )
-
-    async def recover(self, last: Parts | None, error: PeerError) -> None:
-        if not isinstance(error, PeerLost):
-            self._group.distrust(error.peer)
-        self._history.done = await self._group.recover(last or self._first, self._history.done)
-
-    def saver(
-        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
-    ) -> Saver | None:
-        folder, local = self._run_options.folder, self._run_options.local_workers
-        if folder is None or epoch.parts.loaded is None:
-            return None
-        kind = Saver if self._plan.experts else ReplicaSaver
-        saver = kind(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
-        saver.more = partial(self._group.kept, epoch.parts)
-        saver.settles = not epoch.parts.mixing.traits.alone
-        if local is not None:
-            saver.peers = tuple(peer for peer in saver.peers if peer in local)
-        return saver
-
-    def _stops_all(self) -> bool:
-        """Only the last member stops the run; any other leaves it."""
-        return self._run_options.should_stop() and len(self._world.peers) == 1
-
-    def stepping(self, t: int) -> None:
-        self._group.doing = t
-
-    def outcome(self, outcome: Outcome) -> Outcome:
-        return replace(outcome, again=self._group.again, twice=self._group.twice)

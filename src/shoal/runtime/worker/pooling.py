@@ -21,7 +21,7 @@ import hashlib
 import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -101,7 +101,7 @@ class Pool(Membership):
         self._placement = Placement(plan, self._own) if given else None
         self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
         self._names: list[str] = []  # of the parameters, where weights are downloaded
-        self._holdings = Holdings(world, job, run_options.folder, synchronous=self._synchronous)
+        self._holdings = Holdings(world, job, run_options.folder, history.attendance, synchronous=self._synchronous)
         self._version: Version | None = None  # of the epoch in which this worker trains
         self._replicator: Replicator | None = None
         self._notices = Notices(world, world.me, ())
@@ -226,6 +226,8 @@ class Pool(Membership):
             state = resharding.newest({peer: status.held for peer, status in reports.items()})
             self._confirmed = max(status.confirmed for status in reports.values())
             self._servers = {peer for peer, status in reports.items() if status.serves and not status.leaving}
+            if state is not None and state.saved and state.step >= self._job.run.steps:
+                reports = await self._hand_over(reports, state)
             order = await self._order(reports, state)
             entered = await self._reshard(reports, state, order) if order.plan else order.why
             if isinstance(entered, Epoch):
@@ -240,9 +242,27 @@ class Pool(Membership):
                 if (finished and not self._servers) or all(status.leaving for status in reports.values()):
                     return None
                 self._wait(entered)
+                if finished and self._run_options.serve:
+                    self._tell("serving", chat=False)
             if await self._stand_by():
                 return None
         return None
+
+    async def _hand_over(self, reports: Mapping[Peer, Status], state: State) -> dict[Peer, Status]:
+        """Copy the checkpoint of a finished run to the members that lack it. Returns the `reports`, in which those
+        members are leaving if another one keeps the run up."""
+        cluster = cluster_of({peer: status.machine for peer, status in reports.items()})
+        replicator = self._holdings.replicator(state.version, state.holders, cluster)
+        lacking = replication.lacking_members(state, {peer: status.held for peer, status in reports.items()})
+        if replicator is None:
+            return dict(reports)
+        self._history.done = state.step
+        if lacking:
+            self._tell("waiting", text=f"copying the trained model to {', '.join(lacking)}")
+        self._replicated(state.step, await replicator.hand_over(state, lacking))
+        leaving = {*lacking} - self._servers if self._servers else set[Peer]()
+        self._leaving = self._leaving or self._world.me in leaving
+        return {peer: replace(status, leaving=status.leaving or peer in leaving) for peer, status in reports.items()}
 
     async def _meet(self) -> dict[Peer, Status]:
         world, weights = self._world, self._run_options.weights

@@ -67,6 +67,18 @@ class Store:
     def held(self) -> list[Held]:
         return [held for _, held in self._found.values()]
 
+    def metadata(self) -> list[Mapping[str, Any]]:
+        """That of each checkpoint."""
+        return [found.meta for found, _ in self._found.values()]
+
+    def find(self, version: Version, step: int) -> Found:
+        """A checkpoint that is among those `held`."""
+        return self._found[version.name, step][0]
+
+    def published(self, step: int) -> Path:
+        """The user-facing path of a checkpoint that is complete on this disk."""
+        return checkpoint.step_folder(self._published, step)
+
     def shards(self, version: Version, step: int) -> dict[Peer, Shard]:
         """The local shards of this checkpoint. Their tensors are read lazily."""
         found, held = self._found.get((version.name, step), (None, None))
@@ -82,7 +94,7 @@ class Store:
         found = checkpoint.find(folder, step)
         if len(self._add(found).shards) < len(found.shards):
             return found.path
-        _link(found, public := checkpoint.step_folder(self._published, step))
+        _link(found, public := self.published(step))
         for older in checkpoint.committed(self._published)[: -self._job.run.keep]:
             checkpoint.withdraw(self._published, older)
         return public

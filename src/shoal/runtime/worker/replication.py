@@ -26,9 +26,11 @@ from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.models import weight_files
+from shoal.runtime.worker import attendance
+from shoal.runtime.worker.attendance import Attendance
 from shoal.runtime.worker.checkpointing import Saver, cannot_write
 from shoal.runtime.worker.replica_store import Store, tensors_and_scalars
-from shoal.runtime.worker.resharding import Shard, Version
+from shoal.runtime.worker.resharding import Held, Shard, State, Version
 from shoal.runtime.worker.resume_checks import manifest_meta
 from shoal.runtime.worker.setup import Parts
 from shoal.runtime.worker.spares import among
@@ -68,6 +70,15 @@ def targets(
     return receivers
 
 
+def lacking_members(state: State, holdings: Mapping[Peer, Sequence[Held]]) -> list[Peer]:
+    """The members that have no complete checkpoint of the step of `state`. Each epoch may have saved that step anew."""
+
+    def complete(held: Held) -> bool:
+        return held.saved and held.step == state.step and held.version.is_whole(held.shards)
+
+    return [peer for peer in sorted(holdings) if not any(map(complete, holdings[peer]))]
+
+
 @dataclass(frozen=True, slots=True)
 class _Stored:
     """A member's report on one checkpoint: why it could not store its copies, or nothing."""
@@ -91,6 +102,7 @@ class Replicator:
     writers: tuple[Peer, ...]
     hosts: Mapping[Peer, str]
     epoch: int
+    attendance: Attendance
     _full: set[Peer] = field(default_factory=set[Peer])
     """The members that could not store the last checkpoint."""
     _unwritten: dict[int, bytes] = field(default_factory=dict[int, bytes])
@@ -113,11 +125,15 @@ class Replicator:
             mine: of a writer, the result of `write` and the manifest's ``"meta"``.
         """
         world, members = self.world, sorted(self.hosts)
+        self.attendance.add_members(members)
+        mine = {**mine, attendance.KEY: asdict(self.attendance)}
         for peer in members if world.me in self.writers else ():
             if peer != world.me:
                 await world.send(peer, self._tag(HEADER, step), to_payload(mine, counted=False))
         headers = {peer: mine if peer == world.me else await self._header(peer, step) for peer in self.writers}
-        infos = {peer: _info(header, peer, step) for peer, header in headers.items()}
+        infos = {peer: _info(header, peer, step, source=peer) for peer, header in headers.items()}
+        for header in headers.values():
+            self.attendance.restore(header)
         full = self._full | {peer for peer, header in headers.items() if "problem" in header}
         goes_to = targets(self.writers, self.hosts, everywhere=to_all(self.job, step), full=full)
         sends = [world.spawn(self._send(infos[world.me], to, step), PIECE) for to in goes_to.get(world.me, ())]
@@ -133,20 +149,66 @@ class Replicator:
         return await self._conclude(step, result, goes_to)
 
     async def _commit(self, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path | str:
-        commit = partial(self.store.commit, self.version, step, infos, meta)
+        if step >= self.job.run.steps:
+            self.attendance.add_results(step, self.hosts)
+        commit = partial(
+            self.store.commit, self.version, step, infos, {**meta, attendance.KEY: asdict(self.attendance)}
+        )
         try:
             return await self.world.run(partial(self.store.with_room, commit), DISK, timing=self._path(step))
         except OSError as error:
             return cannot_write(self.world.me, error)
 
-    async def _conclude(self, step: int, result: Path | str, goes_to: Mapping[Peer, Sequence[Peer]]) -> Path | str:
-        """Learn who has stored the checkpoint, and confirm it if its shards are on enough disks."""
+    async def hand_over(self, state: State, lacking: Sequence[Peer]) -> Path | str:
+        """Copy the last checkpoint to the `lacking` members. All members call this; returns as `replicate`."""
+        world, step, first = self.world, state.step, min(state.holders)
+        if world.me in state.holders:
+            stored = self.store.find(self.version, step)
+            header = {"shards": [asdict(info) for info in stored.shards.values()], "meta": stored.meta}
+            for peer in self.hosts if world.me == first else ():
+                if peer not in state.holders:
+                    await world.send(peer, self._tag(HEADER, step), to_payload(header, counted=False))
+        else:
+            header = await self._header(first, step)
+        infos = {shard: _info(header, shard, step, source=first) for shard in self.version.covers}
+        self.attendance.add_members(self.hosts)
+        self.attendance.restore(header["meta"])
+        sources = {shard: peer for peer, shards in sorted(state.holders.items(), reverse=True) for shard in shards}
+        moves = [(shard, peer) for peer in lacking for shard in sources if shard not in state.holders.get(peer, ())]
+
+        async def send_all(to: Peer) -> None:
+            for shard, peer in moves:
+                if peer == to and sources[shard] == world.me:
+                    await self._send(infos[shard], to, step)
+
+        sends = [world.spawn(send_all(peer), PIECE) for peer in lacking]
+        problems = [await self._receive(infos[shard], sources[shard], step) for shard, to in moves if to == world.me]
+        result = next(filter(None, problems), "")
+        if world.me not in lacking:
+            result = self.store.published(step)
+        result = result or await self._commit(step, [*infos.values()], header["meta"])
+        for send in sends:
+            await send
+        if isinstance(result, str) and world.me not in state.holders:
+            await world.run(partial(self.store.discard, self.version, step), DISK)
+        await self._exchange_results(step, result)
+        return result
+
+    async def _exchange_results(self, step: int, result: Path | str) -> dict[Peer, _Stored]:
+        """Learn which members have stored the checkpoint."""
         world, mine = self.world, _Stored(result if isinstance(result, str) else "")
         reports = await all_gather(
             among(world, tuple(sorted(self.hosts))), self._tag(STORED, step), mine, within=LONG_WAIT_S
         )
         self._full.clear()
         self._full.update(peer for peer, report in reports.items() if report.problem)
+        if step >= self.job.run.steps:
+            self.attendance.add_results(step, reports, self._full)
+        return reports
+
+    async def _conclude(self, step: int, result: Path | str, goes_to: Mapping[Peer, Sequence[Peer]]) -> Path | str:
+        """Confirm the checkpoint if its shards are on enough disks."""
+        reports = await self._exchange_results(step, result)
         if isinstance(result, str):
             return result
         copies = min(len({writer, *receivers} - self._full) for writer, receivers in goes_to.items())
@@ -154,7 +216,7 @@ class Replicator:
             return reports[min(self._full)].problem
         if copies >= min(COPIES, len(reports) - len(self._full)):
             with suppress(OSError):
-                await world.run(partial(self.store.confirm, self.version, step), DISK)
+                await self.world.run(partial(self.store.confirm, self.version, step), DISK)
         return result
 
     async def _header(self, writer: Peer, step: int) -> dict[str, Any]:
@@ -201,14 +263,13 @@ class Replicator:
         return Tag(kind, part=(self.epoch, step))
 
 
-def _info(header: Mapping[str, Any], peer: Peer, step: int) -> ShardInfo:
-    try:
-        (info,) = _INFOS.validate_python(header["shards"])
-        if (info.peer, info.file) == (peer, checkpoint.shard_name(peer)) and isinstance(header["meta"], dict):
+def _info(header: Mapping[str, Any], peer: Peer, step: int, *, source: Peer) -> ShardInfo:
+    """The description of `peer`'s shard in a `header` from `source`."""
+    with suppress(KeyError, ValueError, ValidationError):
+        (info,) = [info for info in _INFOS.validate_python(header["shards"]) if info.peer == peer]
+        if info.file == checkpoint.shard_name(peer) and isinstance(header["meta"], dict):
             return info
-    except (KeyError, ValueError, ValidationError):
-        pass
-    raise BadMessage(peer, step, f"{HEADER}: not readable")
+    raise BadMessage(source, step, f"{HEADER}: not readable")
 
 
 class ReplicatingSaver(Saver):

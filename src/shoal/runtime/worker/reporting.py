@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -48,14 +49,15 @@ class Report:
     drifting      step, drift, text (workers are further apart than the job's `drift_alarm`)
     untrained     step, text (the model asks for gradients of what was frozen when the run was planned)
     checkpoint    step, path
-    unsaved       step, text (a checkpoint could not be written, and why; training goes on)
+    unsaved       step, text (a checkpoint could not be written, or will not fit, and why; training goes on)
     refused       step, source, by, text (what `source` sent is excluded from a mean; each worker reports it once)
     stopping      step (a peer was asked to stop; all stop after this step)
     members       step, peers, came, left, again (samples so far whose work was lost, and which were drawn again), twice
                   (samples that both sides of a network partition trained on); only in an elastic run
     plan          step, steps, epoch, layers {peer: text}, spares, rolled_back (steps); only in a pooled run
-    waiting       step, steps, text (why this member of a pooled or private run does not train yet)
-    serving       step (the workers have finished, and answer prompts until they are stopped)
+    waiting       step, steps, text (what this member of an elastic run waits for)
+    serving       step, chat (the run has finished; until they are stopped, the workers give its model to members that
+                  come late, and with `chat` they answer prompts)
     sample        step, prompt, text (the prompt and what the model wrote after it)
     privacy       step, epsilon (the most that any member has spent), own (this member's), limit, delta, rounds_left
                   (that this member's budget allows, up to the run's end), exhausted (the run ends for lack of budget)
@@ -75,6 +77,9 @@ class Outcome:
     Args:
         again: samples that were drawn again because their work was lost in a failure.
         twice: samples that both sides of a network partition trained on, in an elastic run.
+        rounds: of an elastic run with private data, the rounds that have changed the global model, in all sessions.
+        member_rounds: member → how many of those had its update.
+        missing: the members of a finished elastic run that are not known to have its last checkpoint.
     """
 
     peer: str
@@ -89,3 +94,6 @@ class Outcome:
     checkpoint: str | None = None
     again: int = 0
     twice: int = 0
+    rounds: int = 0
+    member_rounds: Mapping[str, int] = field(default_factory=dict[str, int])
+    missing: Sequence[str] = ()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import shlex
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from typing import Any
 
 from shoal.core.plan import Plan
@@ -19,9 +20,10 @@ from shoal.job import Job
 from shoal.runtime.worker.chat import Chat
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.federation import refuse_unfederated_plan
-from shoal.runtime.worker.log_exchange import receive_logs, send_logs
-from shoal.runtime.worker.membership import Fixed, Replicas
+from shoal.runtime.worker.log_exchange import receive_logs, send_logs, unsaved_members
+from shoal.runtime.worker.membership import Fixed
 from shoal.runtime.worker.pooling import Pool, is_pooled
+from shoal.runtime.worker.replicas import Replicas
 from shoal.runtime.worker.reporting import Outcome, Report
 from shoal.runtime.worker.setup import Parts
 from shoal.runtime.worker.stopping import Stopping
@@ -55,7 +57,7 @@ class Run:
             if self._stopping is not None:
                 self._stopping.cancel()
         self._refuse_unsaved(outcome)
-        return outcome
+        return replace(outcome, missing=self._history.attendance.missing(outcome.step))
 
     def _refuse_unsaved(self, outcome: Outcome) -> None:
         """Fail if this member's last checkpoint has. That is left until the others no longer need this member."""
@@ -108,41 +110,60 @@ class Run:
     async def _run_epochs(self) -> Outcome:
         """Train until the run ends or is stopped, or this worker leaves."""
         with nullcontext() if self._chat is None else self._chat.listening():
-            while await self._enter():
-                if await self._train():
+            while (epoch := await self._enter()) is not None:
+                if await self._run_epoch(epoch):
                     break
                 if self._world.me not in self._world.peers:
                     return await self._left()
         return self._outcome or await self._close()
 
-    async def _enter(self) -> bool:
-        """Begin the next epoch; False if this worker has none."""
+    async def _enter(self) -> Epoch | None:
+        """Begin the next epoch, if this worker has one."""
         history = self._history
         history.unsaved = self._training is not None and self._training.unsaved
         if self._membership.reshards:
             self._training = None  # so that its stages can be freed
         epoch = await self._membership.enter(self._parts)
         if epoch is None:
-            return False
+            return None
         self._training = Training(self._job, epoch, self._membership, self._run_options, history, self._stopping)
         self._stopping = self._training.stopping
         if self._chat is not None:
             self._chat.stopping = self._stopping
         self._announce(self._training, epoch)
-        await self._training.begin()
-        return True
+        return epoch
 
-    async def _train(self) -> bool:
-        """The steps of one epoch. True if the run has ended with it."""
+    async def _run_epoch(self, epoch: Epoch) -> bool:
+        """Train, wait for members or serve the final model. True if the run has ended for this worker."""
         training, history = self._training, self._history
         assert training is not None
-        while history.done < self._job.run.steps:
+        if epoch.idle:
+            await training.release()
+            return await self._stay(training)
+        if self._membership.lacks_members() and (history.done < self._job.run.steps or self._last_round_interrupted):
+            return await self._wait(training)
+        await training.begin()
+        return await self._train(training)
+
+    async def _wait(self, training: Training) -> bool:
+        """Spend an epoch that has too few members. True if this worker was stopped as the last of them."""
+        history = self._history
+        await training.release()
+        if history.first < history.done < self._job.run.steps:
+            await training.save_alone()
+            history.saved = -1  # the members of the next epoch must agree on it
+        return not await self._membership.await_members()
+
+    async def _train(self, training: Training) -> bool:
+        """The steps of one epoch. True if the run has ended for this worker."""
+        history = self._history
+        while history.done < self._job.run.steps and not history.finished:
             if await self._membership.regroup() != self._members:
                 await training.pause(save=self._membership.saves_on_change())
                 await training.release()
                 await self._membership.leave(training.parts, over=False)
                 return False
-            await self._membership.await_members()
+            await self._membership.before_step()
             if not await training.stopping.may_begin(history.done):
                 break
             if self._chat is not None and training.stopping.pauses_before(history.done):
@@ -154,22 +175,46 @@ class Run:
             await training.release()
             await self._membership.leave(training.parts, over=False)
             return False
-        self._outcome = await self._close()
+        stays = self._membership.stays()
+        if not stays:
+            self._outcome = await self._close()
         await training.release()
         await self._membership.leave(training.parts, over=True)
-        if (logs := self._run_options.logs) is not None and not self._job.data.private:  # they have every loss
-            await send_logs(self._world, logs)
-            await receive_logs(self._world, logs, training.peers)
-        return True
+        await self._take_leave(training)
+        return not stays or await self._stay(training)
+
+    async def _take_leave(self, training: Training) -> None:
+        """Learn which members have saved the final model, and exchange logs."""
+        world, history, logs = self._world, self._history, self._run_options.logs
+
+        def on_wait(text: str) -> None:
+            fields = {"step": history.done, "steps": self._job.run.steps, "text": text}
+            self._run_options.tell(Report(kind="waiting", fields=fields))
+
+        if history.finished:
+            unsaved = await unsaved_members(world, saved=not history.save_problem, on_wait=on_wait)
+            history.attendance.add_results(history.done, (), unsaved)
+        if logs is not None and not self._job.data.private:  # they have every loss
+            await send_logs(world, logs)
+            await receive_logs(world, logs, training.peers, on_wait)
+
+    async def _stay(self, training: Training) -> bool:
+        """Keep a finished run up for members that come late. True once this worker is stopped."""
+        if not self._run_options.should_stop():
+            training.tell(Report(kind="serving", fields={"step": self._history.done, "chat": False}))
+        return not await self._membership.await_latecomers()
 
     async def _serve(self, training: Training) -> bool:
         """Answer prompts after the last step, if that is wanted. False if the members have changed meanwhile."""
         membership, chat, done = self._membership, self._chat, self._history.done
         if chat is None or not membership.serves():
+            if self._run_options.serve and not membership.stays() and not self._run_options.should_stop():
+                text = "run.serve has no effect: it keeps up a model in stages, or a finished run of `shoal host`"
+                training.tell(Report(kind="note", fields={"step": done, "text": text}))
             return True
         pipeline, should_stop = training.parts.trainer.pipeline, self._run_options.should_stop
         if not should_stop():
-            training.tell(Report(kind="serving", fields={"step": done}))
+            training.tell(Report(kind="serving", fields={"step": done, "chat": True}))
         while await chat.serve(pipeline, done, stop=should_stop(), over=membership.ends_serving):
             membership.idled()
             if await membership.regroup() != self._members:
@@ -217,9 +262,16 @@ class Run:
         """Finish after leaving the run. Saves a checkpoint if this worker holds the whole model or was the last."""
         training = self._training
         keeps = training is not None and (training.holds_all or not self._world.peers)
+        keeps = keeps and not self._history.finished and not self._last_round_interrupted
         if training is not None and keeps and self._world.open and not self._membership.reshards:
             await training.save_alone()
         return await self._close()
+
+    @property
+    def _last_round_interrupted(self) -> bool:
+        """Whether all steps are done, but the model is not final."""
+        training = self._training
+        return training is not None and self._history.done >= self._job.run.steps and training.round_interrupted
 
     async def _close(self) -> Outcome:
         world, history, training = self._world, self._history, self._training
@@ -230,7 +282,7 @@ class Run:
         outcome = Outcome(
             peer=world.me,
             step=history.done,
-            stopped=history.done < self._job.run.steps and not history.exhausted,
+            stopped=(history.done < self._job.run.steps and not history.exhausted) or self._last_round_interrupted,
             train_loss=history.train_loss,
             eval_loss=history.eval_loss,
             digest=digest,

@@ -14,12 +14,12 @@ from shoal.core.tasks import task_of
 from shoal.core.world import Peer, Tag, Work
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.worker import sampling
+from shoal.runtime.worker import results, sampling
 from shoal.runtime.worker.checkpointing import Saver
 from shoal.runtime.worker.codec_check import check_codecs, lossy_activation_codecs
 from shoal.runtime.worker.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
-from shoal.runtime.worker.federation import federation_of, members_needed
+from shoal.runtime.worker.federation import federation_of, has_sites
 from shoal.runtime.worker.gathering import gather, parts_of, small
 from shoal.runtime.worker.lora_phases import phases_of
 from shoal.runtime.worker.membership import Membership
@@ -53,6 +53,8 @@ class Training:
         """Whether this worker reports to a user. In an elastic run every member does."""
         self._meter = Meter(self._world, everyone=self._world.open)
         self._mean: MeanModel | None = None
+        self._mean_is_fresh = False
+        """Whether `_mean` has been computed since `end` applied the last updates."""
         self._distance = (0.0, 0.0)
         self._initial_sizes = {} if self.parts.loaded is None else sizes_of(self.parts.loaded.model)
         self._phases = phases_of(self._world, job, self._plan, self.parts)
@@ -78,10 +80,10 @@ class Training:
         if self._federation is not None:
             await self._federation.enter(done, self.stopping)
         baseline = epoch.baseline and done == 0
-        if self._federation is not None and self._job.data.private and self._job.data.split is None:
+        if self._federation is not None and has_sites(self._job):
             # The global model is unchanged during the first round, in which the members bring their held-out data.
-            first_round = done < min(self._federation.mixing.options.period, self._job.run.steps)
-            if baseline := first_round and len(self.peers) >= members_needed(self._job, done):
+            baseline = done < min(self._federation.mixing.options.period, self._job.run.steps)
+            if baseline:
                 self._history.evaluated = -1
         if baseline and (self._job.model.pretrained or self._job.model.weights):
             await self._evaluate(0)  # the baseline
@@ -123,10 +125,12 @@ class Training:
         if not stopped and self._world.open:
             await self.parts.trainer.complete(done)
         await self.parts.mixing.leave()
+        self._mean_is_fresh = False
         if stopped:
             self.tell(Report(kind="stopping", fields={"step": done}))
         elif self.parts.loaded is not None:
             await self._evaluate(done)
+            await self._finish(done)
         if done > self._history.first or self._epoch.saves_last:
             await self._save(done)
         await self._flush()
@@ -134,6 +138,23 @@ class Training:
             await self._retry_save(self.saver, done)
         if not stopped:
             await self._show_sample(done)
+
+    @property
+    def _keeps_own_result(self) -> bool:
+        """Whether this member's shard is all that it has of the final model."""
+        return self._run_options.local_workers is not None and not self._membership.reshards and self.holds_all
+
+    async def _finish(self, done: int) -> None:
+        """Give members with separate folders one final model."""
+        history = self._history
+        if not self._keeps_own_result:
+            return
+        if not history.finished and len(self.peers) > 1 and results.replicas_differ(self.parts):
+            mean = self._mean if self._mean is not None and self._mean_is_fresh else await self._mean_model(done)
+            await self._world.run(partial(results.adopt, self.parts, mean), Work("mean", lane="update"))
+        history.finished = True
+        history.attendance.add_results(done, self.peers)
+        history.saved = -1  # an earlier checkpoint of this step is out of date
 
     async def release(self) -> None:
         """Wait until no peer of this epoch needs this worker any more."""
@@ -144,6 +165,11 @@ class Training:
     def unsaved(self) -> bool:
         """Whether a checkpoint was interrupted."""
         return self.saver is not None and self.saver.interrupted
+
+    @property
+    def round_interrupted(self) -> bool:
+        """Whether the steps done include those of a federated round that has yet to be completed."""
+        return self._federation is not None and self._federation.mixing.round_interrupted(self._history.done)
 
     @property
     def holds_all(self) -> bool:
@@ -190,7 +216,8 @@ class Training:
                 self._warn_unfrozen(done, loaded.model)
         if loaded is not None and run.eval_every and done % run.eval_every == 0:
             await self._evaluate(done)
-        if loaded is not None and run.checkpoint_every and done % run.checkpoint_every == 0:
+        saved_by_end = done == run.steps and self._keeps_own_result
+        if loaded is not None and run.checkpoint_every and done % run.checkpoint_every == 0 and not saved_by_end:
             await self._save(done)
         self._history.seen_to = done
 
@@ -327,6 +354,7 @@ class Training:
                 idle=[peer for peer in self.parts.replicas if self._plan.route_of(peer).share == 0],
             )
         self._distance = await self._mean.refresh(done)
+        self._mean_is_fresh = True
         return self._mean
 
     async def _save(self, done: int, *, counted: bool = True) -> None:

@@ -52,7 +52,8 @@ async def work(
     whose checkpoints then depend on no other member.
 
     If all peers have a `mailbox`, they answer its prompts between steps. With `serve` they go on answering after the
-    last step, until this peer is stopped.
+    last step, until this peer is stopped. With `serve` and `local_workers`, members that come after the last step are
+    given the final model meanwhile.
 
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
@@ -69,7 +70,7 @@ async def work(
         logs=logs,
         ledger=ledger or (folder and LedgerFiles(folder.ledger(world.me))),
         mailbox=mailbox,
-        serve=serve and mailbox is not None,
+        serve=serve,
         local_workers=local_workers,
     )
     return await Run(world, job, plan, run_options).go()

@@ -1,0 +1,66 @@
+"""Who has taken part in an elastic run, and who has its result. Members store this with their checkpoints, and merge
+their records whenever they meet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from shoal.core.world import Peer
+
+KEY = "attendance"
+"""In the metadata of a shard or a checkpoint."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Attendance:
+    """One member's record.
+
+    Args:
+        rounds: the federated rounds that have changed the global model.
+        members: everybody who has been in the run → the number of those rounds that had its update.
+        complete: the members that have the model after `complete_at` steps, when the run finished.
+    """
+
+    rounds: int = 0
+    members: dict[Peer, int] = field(default_factory=dict[Peer, int])
+    complete: tuple[Peer, ...] = ()
+    complete_at: int = -1
+
+    def add_members(self, peers: Iterable[Peer]) -> None:
+        self.members = dict.fromkeys(peers, 0) | self.members
+
+    def add_round(self, contributors: Iterable[Peer]) -> None:
+        self.rounds += 1
+        for peer in contributors:
+            self.members[peer] = self.members.get(peer, 0) + 1
+
+    def add_results(self, step: int, saved: Iterable[Peer], unsaved: Iterable[Peer] = ()) -> None:
+        """The run has finished after `step` steps, and these members have or lack its last checkpoint."""
+        earlier = self.complete if step == self.complete_at else ()
+        self.complete = tuple(sorted({*earlier, *saved} - {*unsaved}))
+        self.complete_at = step
+
+    def missing(self, step: int) -> tuple[Peer, ...]:
+        """The members that are not known to have the model, if the run has finished after `step` steps."""
+        return tuple(sorted(self.members.keys() - {*self.complete})) if step == self.complete_at else ()
+
+    def merge(self, other: Attendance) -> None:
+        """A member that was away has lower counts than those who stayed."""
+        self.rounds = max(self.rounds, other.rounds)
+        for peer, rounds in other.members.items():
+            self.members[peer] = max(rounds, self.members.get(peer, 0))
+        if other.complete_at >= self.complete_at:
+            self.add_results(other.complete_at, other.complete)
+
+    def restore(self, meta: Mapping[str, Any]) -> None:
+        """Merge the record in `meta`. Earlier releases stored none."""
+        with suppress(ValidationError):
+            self.merge(_ATTENDANCE.validate_python(meta.get(KEY, {})))
+
+
+_ATTENDANCE = TypeAdapter(Attendance)
