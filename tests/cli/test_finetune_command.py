@@ -152,7 +152,7 @@ def test_with_host_a_friend_joins(machines, started):
         summary = until(program, "summary")
         assert summary["task"] == "classification" and summary["sent_bytes"] > 0
         program.communicate()
-    assert "shoal host films.toml --memory '3 GB'" in summary["next"][-1]
+    assert "shoal host runs/films-open/1 --memory '3 GB'" in summary["next"][-1]
     (device,) = clusters.load(next(a.home.glob("runs/*/1/cluster.toml"))).devices
     assert device.name.startswith("first-") and device.memory_bytes == 3e9
 

@@ -211,7 +211,7 @@ def test_no_machine_is_special(node_a: Machine, machines: Callable[[str], Machin
     peers = until(joining, "start")["peers"]
     node_b.run("leave")
     left = until(joining, "summary")
-    assert left["next"][0] == "shoal join runs/tiny-open/1"
+    assert left["next"][0] == "shoal join runs/tiny-open/1 --threads 1"
 
     started.append(joining := node_b.start("join", "runs/tiny-open/1", "--name", "node-b", "--json"))
     assert until(joining, "start")["peers"] == peers
@@ -223,7 +223,7 @@ def test_no_machine_is_special(node_a: Machine, machines: Callable[[str], Machin
     joining.send_signal(signal.SIGINT)
     ended = until(joining, "summary")
     assert ended["status"] == "stopped" and ended["checkpoint"]
-    assert ended["next"] == ["shoal host runs/tiny-open/1/job.toml --resume"]
+    assert ended["next"] == ["shoal join runs/tiny-open/1 --threads 1"]
 
 
 def members(program: Program, count: int) -> dict[str, Any]:

@@ -153,7 +153,7 @@ def test_killed_worker_is_named_and_the_run_replays_to_there(start: Callable[...
     summary = run.lines[-1]
     assert summary["status"] == "failed" and Path(summary["timeline"]).exists()
     assert Path(summary["checkpoint"], "manifest.json").exists()
-    assert summary["next"][0].endswith("--set run.checkpoint_every=2 --workers 3 --steps 100000 --resume")
+    assert summary["next"][0] == f"shoal train {summary['folder']} --resume"
     run.assert_nothing_is_left()
     ran = shoal("replay", summary["folder"])
     replayed, ending = ran.out.splitlines()

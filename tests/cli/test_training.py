@@ -14,7 +14,7 @@ import miniature
 
 Shoal = Callable[..., Any]
 
-FILES = ["checkpoints", "cluster.toml", "events", "job.toml", "metrics.jsonl", "plan.json", "spans"]
+FILES = ["checkpoints", "cluster.toml", "events", "inputs", "job.toml", "metrics.jsonl", "plan.json", "spans"]
 FILES += ["summary.json", "timeline.json"]
 BROKEN_LOSS = """
 import torch
@@ -40,7 +40,7 @@ checkpoint  runs/tiny-virtual/1/checkpoints/step-00000006
 timeline    runs/tiny-virtual/1/timeline.json (open it at ui.perfetto.dev)
 metrics     runs/tiny-virtual/1/metrics.jsonl
 sample
-next        shoal simulate job.toml --resume --steps 12
+next        shoal simulate runs/tiny-virtual/1 --resume --steps 12
             shoal replay runs/tiny-virtual/1
 """
 

@@ -66,7 +66,6 @@ def test_the_host_resumes_with_the_losses_of_the_release(name: str, members: Hom
     assert_settings_kept(before, members.folder(HOST))
 
 
-@pytest.mark.xfail(reason="a checkpoint compares the paths of different machines")
 @pytest.mark.parametrize("name", ["pooled", "private"])
 def test_both_members_resume_together(name: str, members: Homes) -> None:
     folders = [members.folder(member) for member in (HOST, FRIEND)]

@@ -7,7 +7,6 @@ import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -188,8 +187,8 @@ def _answerer(
     if not able:
         raise UserError(OPERATOR_GRAPH, key="--stages", hint="leave it out")
     if prepared.open:
-        rejoin = shlex.join(["shoal", "join", str(Path(*root.parts[-3:]))])
-        hint = f"on the host, add `--resume --serve` to its `shoal host` command; on the other members, run `{rejoin}`"
+        serve = shlex.join(["shoal", "join", str(root), "--serve"])
+        hint = f"type `{serve}` here, and `shoal join RUN` at the other members"
         raise UserError(problem, file=str(root), hint=hint)
     if not plan.pipelined:
         raise UserError("the run has no pipeline stages", key="--stages", hint="leave it out")

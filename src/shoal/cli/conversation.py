@@ -89,7 +89,7 @@ def partner(
         if job.data.source not in published.TEXT_SOURCES or task in _PIPELINES:
             problem = f"Shoal cannot turn a prompt into this model's input, which comes from {job.data.source}"
             raise UserError(problem, key="data.source", hint="use the model from `shoal export` in your own code")
-        prompting = prompts.prompting(job, loading.load_corpus(job))
+        prompting = prompts.prompting(job, loading.outline(job))
         prompting = replace(prompting, template=None) if settings.raw else prompting
         if settings.system is not None and prompting.template is None and not prompting.translates:
             raise UserError("the model continues text, without a chat template", key="--system", hint="leave it out")

@@ -6,17 +6,19 @@ import json
 import os
 import shlex
 import sys
+import warnings
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from shoal.cli import options
-from shoal.cli.options import JobFile, Overrides, Recipe, all_overrides, read
+from shoal.cli.options import JobOrRun, Overrides, Recipe, all_overrides, read
 from shoal.cli.training import AsJson, Runs, Serve, Steps
 from shoal.cli.waiting import PLANNING, starting, waiting
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.utils import limits
 from shoal.utils.devices import gpus, listed_gpus, use_only
 from shoal.utils.units import byte_count, seconds
@@ -30,6 +32,7 @@ HOST_EXAMPLES = """\
 Examples:
   shoal host job.toml
   shoal host job.toml --invite-for 7d --port 4433
+  shoal host runs/job-open/1 --resume
 """
 JOIN_EXAMPLES = """\
 \b
@@ -45,6 +48,7 @@ Examples:
   shoal relay --port 4433           on a publicly reachable machine; then, on the host:
   shoal host job.toml --relay shoal1…
 """
+INVITE_FOR = "24h"
 
 Name = Annotated[str | None, typer.Option("--name", help="This machine's name in the run (default: its host name).")]
 Port = Annotated[
@@ -95,12 +99,13 @@ def add_to(app: typer.Typer) -> None:
 
 
 def host(
-    job: JobFile,
+    job: JobOrRun,
     invite_for: Annotated[
         str, typer.Option("--invite-for", metavar="TIME", help="How long the printed invitation is valid.")
-    ] = "24h",
+    ] = INVITE_FOR,
     resume: Annotated[
-        bool, typer.Option("--resume", help="Resume this job's newest elastic run; its invitations stay valid.")
+        bool,
+        typer.Option("--resume", help="Resume the named run, or that of this job and data; invitations stay valid."),
     ] = False,
     serve: Serve = False,
     steps: Steps = None,
@@ -128,8 +133,9 @@ def host(
     if device is not None:
         use_only(device, key="--device")
     from shoal.runtime.launch.forkserver import ForkServer, modules_for
+    from shoal.utils.files import job_file_of
 
-    server = ForkServer.start(starting(silent=as_json), modules_for(job, overrides))
+    server = ForkServer.start(starting(silent=as_json), modules_for(job_file_of(job), overrides))
     with starting(silent=as_json):
         from shoal.cli import elastic, running
     from shoal.runtime.launch.hosting import begin
@@ -152,11 +158,13 @@ def host(
             reach=Reach(port=port, address=address, relays=tuple(urls)),
             resources=_resources(memory_bytes, threads, device),
         )
-    typed = ["shoal", "host", str(job), *(word for text in overrides or () for word in ("--set", text))]
-    typed += ["--recipe", str(recipe)] * (recipe is not None) + ["--runs", str(runs)] * (runs != Path("runs"))
-    limited = {"--memory": memory, "--threads": threads, "--device": device}
-    typed += [word for flag, value in limited.items() if value is not None for word in (flag, str(value))]
-    shown = running.Shown(world="open", command=shlex.join(typed), steps=steps, as_json=as_json)
+    own = _own_options(memory, threads, device, serve=prepared.job.run.serve)
+    command = ["shoal", "host", str(prepared.folder.root), *own]
+    for url in urls:
+        command += ["--relay", url]
+    if invite_for != INVITE_FOR:
+        command += ["--invite-for", invite_for]
+    shown = running.Shown(world="open", command=shlex.join(command), options=tuple(own), as_json=as_json)
     raise typer.Exit(elastic.in_open_run(prepared, shown, invite_for=lasting, server=server))
 
 
@@ -178,6 +186,11 @@ def join(
             " is remembered for rejoining.",
         ),
     ] = None,
+    min_members: Annotated[
+        int | None,
+        typer.Option("--min-members", min=1, help="With private data, train once this many members are in the run."),
+    ] = None,
+    serve: Serve = False,
     workers: Here = None,
     memory: Memory = None,
     threads: Threads = None,
@@ -190,8 +203,8 @@ def join(
 ) -> None:
     """Join an elastic run with an invitation. The job and its files are downloaded from the run's members.
 
-    Ctrl-C or suspending the machine leaves the run, and the others continue. To rejoin, pass the run's folder. If no
-    member answers, this machine continues from its last checkpoint until one appears.
+    Ctrl-C or suspending the machine leaves the run, and the others continue. To rejoin, pass the run's folder or an
+    invitation. If no member answers, a folder continues from its last checkpoint until one appears.
     """
     from shoal.runtime.launch.forkserver import ForkServer
     from shoal.transport.peering.invitation import Invitation
@@ -199,6 +212,7 @@ def join(
     memory_bytes = None if memory is None else read("--memory", memory, byte_count)
     if device is not None:
         use_only(device, key="--device")
+    _refuse_stray_paths(invitation or (), data or ())
     if invitation and os.path.isdir(invitation[0]):  # Path.is_dir would raise: an invitation is too long for a path
         found = Path(invitation[0])
     else:
@@ -207,47 +221,67 @@ def join(
     server = ForkServer.start(starting(silent=as_json))
     with starting(silent=as_json):
         from shoal.cli import elastic, running
+    from shoal.runtime.launch import known_runs
     from shoal.runtime.launch.joining import download_run, prepare_alone, prepare_joined, prepare_rejoin, this_machine
     from shoal.runtime.launch.reachability import Reach
     from shoal.runtime.worker import RunFolder
 
-    reach, home, allowed = Reach(port=port, address=address), Path.cwd(), allow or ()
-    resources = _resources(memory_bytes, threads, device)
+    local: dict[str, Any] = {
+        "workers": workers,
+        "reach": Reach(port=port, address=address),
+        "resources": _resources(memory_bytes, threads, device),
+        "settings": {"run.serve": serve},
+    }
+    if min_members is not None:
+        local["settings"]["data.min_members"] = min_members
+    pasted = None if isinstance(found, Path) else found
+    folder = RunFolder(found) if isinstance(found, Path) else known_runs.folder_of(found.admits.run, runs)
+    if pasted is not None and folder is not None:
+        warnings.warn(f"this machine has been in that run: returning to {folder.root}", Notice, stacklevel=1)
     with waiting("looking for a member of the run", silent=as_json) as tell:
 
         def progress(done: int, of: int, what: str) -> None:
             tell(0, 0, _download_text(done, of, what))
 
-        if isinstance(found, Path):
-            folder = RunFolder(found)
-            prepared = prepare_rejoin(
-                folder,
-                label=name,
-                workers=workers,
-                reach=reach,
-                home=home,
-                allowed=allowed,
-                progress=progress,
-                resources=resources,
-                data=data or (),
-            ) or prepare_alone(folder, label=name, workers=workers, reach=reach, resources=resources)
+        download: dict[str, Any] = {
+            "home": Path.cwd(),
+            "allowed": allow or (),
+            "progress": progress,
+            "data": data or (),
+        }
+        if folder is not None:
+            prepared = prepare_rejoin(folder, label=name, invitation=pasted, **download, **local)
+            prepared = prepared or prepare_alone(folder, label=name, data=data or (), **local)
         else:
+            assert pasted is not None
             label = name or this_machine()
-            brought = download_run(
-                found,
-                label=label,
-                home=home,
-                allowed=allowed,
-                progress=progress,
-                workers=workers,
-                resources=resources,
-                data=data or (),
-            )
-            prepared = prepare_joined(
-                brought, label=label, workers=workers, runs=runs, reach=reach, resources=resources
-            )
-    shown = running.Shown(world="joined", command="shoal join", as_json=as_json)
+            brought = download_run(pasted, label=label, workers=workers, resources=local["resources"], **download)
+            prepared = prepare_joined(brought, label=label, runs=runs, **local)
+    own = _own_options(memory, threads, device, serve=serve)
+    for allowed in allow or ():
+        own += ["--allow", allowed]
+    shown = running.Shown(world="joined", command="shoal join", options=tuple(own), as_json=as_json)
     raise typer.Exit(elastic.in_open_run(prepared, shown, server=server))
+
+
+def _refuse_stray_paths(words: Sequence[str], data: Sequence[str]) -> None:
+    """Words around an invitation are ignored, so files that a shell has expanded after ``--data`` would be lost."""
+    names_run = bool(words) and os.path.isdir(os.path.join(words[0], "network"))
+    for word in words[1:] if names_run else words:
+        if os.path.isfile(word) or (data and os.path.isdir(word)):
+            hint = "write --data before each path, or put a glob in quotes"
+            raise UserError("this path would not be used", key="--data", value=word, hint=hint)
+
+
+def _own_options(memory: str | None, threads: int | None, device: str | None, *, serve: bool) -> list[str]:
+    """The options of this machine that a returning command repeats. The run's folder remembers the others."""
+    words = list[str]()
+    for flag, value in {"--memory": memory, "--threads": threads, "--device": device}.items():
+        if value is not None:
+            words += [flag, str(value)]
+    if serve:
+        words.append("--serve")
+    return words
 
 
 def _resources(memory_bytes: float | None, threads: int | None, device: str | None) -> Resources:

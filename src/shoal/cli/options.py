@@ -13,6 +13,10 @@ from shoal.errors import UserError
 from shoal.utils import limits
 
 JobFile = Annotated[Path, typer.Argument(metavar="JOB", help="The job file.", autocompletion=complete_toml)]
+JobOrRun = Annotated[
+    Path,
+    typer.Argument(metavar="JOB", help="The job file, or with --resume a run's folder.", autocompletion=complete_toml),
+]
 Overrides = Annotated[
     list[str] | None,
     typer.Option(
@@ -55,9 +59,10 @@ def all_overrides(
     """
     from shoal.cli.recipe_check import check_model_is_kept
     from shoal.job import recipes
+    from shoal.utils.files import job_file_of
 
     if recipe:
-        check_model_is_kept(job, recipes.load(recipe), overrides or ())
+        check_model_is_kept(job_file_of(job), recipes.load(recipe), overrides or ())
     return [
         *(recipes.load(recipe).overrides if recipe else ()),
         *(overrides or []),

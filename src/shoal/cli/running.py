@@ -18,6 +18,7 @@ from shoal.analysis.report import Metrics, Progress, display, summarize, write_t
 from shoal.analysis.report.measured import pace_debts
 from shoal.analysis.report.members import client_lines
 from shoal.analysis.report.memory import above_plan, peak_memory
+from shoal.analysis.report.next_commands import Commands
 from shoal.analysis.report.placement import plan_log_lines
 from shoal.analysis.report.planning import codec_lines
 from shoal.analysis.report.progress import UNPRINTED, Live, json_line
@@ -26,16 +27,19 @@ from shoal.cli.waiting import Heartbeat
 from shoal.core import loading, private
 from shoal.core.state.checkpoint import latest
 from shoal.errors import Notice, PeerLost, ShoalError, UserError
+from shoal.job import published
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.log_reader import SIMULATED
 from shoal.runtime.launch.logs import EventLog, last_session, read_events, write_spans
 from shoal.runtime.launch.messages import Failure, failure
 from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.private_data import protection
 from shoal.runtime.launch.processes import Ending, child_command, launch
 from shoal.runtime.launch.ranks import RankInfo
 from shoal.runtime.launch.signals import StopSignals
 from shoal.runtime.launch.torchrun import Make, assemble
 from shoal.runtime.worker import Outcome, Report
+from shoal.runtime.worker.export import newest, peers_of
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
@@ -47,12 +51,17 @@ from shoal.utils.text import plural
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shown:
-    """Display settings of a run. The suggested next command consists of `command`, as typed but without the options for
-    resuming, and of `steps` if the run did not finish."""
+    """Display settings of a run.
+
+    Args:
+        command: resumes the run if ``--resume`` is added, and ``--steps`` with `steps` if the run did not finish.
+        options: for ``shoal join``, when this machine returns to an elastic run.
+    """
 
     world: World
     command: str
     steps: int | None = None
+    options: tuple[str, ...] = ()
     as_json: bool = False
 
 
@@ -97,6 +106,10 @@ class Watching:
         """Print a message between the progress lines."""
         self._display.note(text)
 
+    def explain(self, cause: str) -> None:
+        """Show why the run is waiting; an empty `cause` ends that."""
+        self._progress.cause = cause
+
     def tell(self, report: Report) -> None:
         """Record and show a report from the leader."""
         self._progress(report)
@@ -132,7 +145,7 @@ class Watching:
             failures=failures,
             exit_status=status,
             checkpoint=None if outcomes else _newest_checkpoint(self._prepared),
-            command=self._shown.command + (f" --steps {self._shown.steps}" if status and self._shown.steps else ""),
+            command=self._commands(status),
             pace_debt=pace_debts(logs),
             memory_above_plan=above_plan(self._prepared, peak_memory(logs)),
         )
@@ -145,6 +158,22 @@ class Watching:
         else:
             Console().print("\n".join(summary.lines()), markup=False, highlight=False, soft_wrap=True)
         return status
+
+    def _commands(self, status: int) -> Commands:
+        job, start = self._prepared.job, self._shown.command
+        if status and self._shown.steps:
+            start += f" --steps {self._shown.steps}"
+        can_chat = job.data.source in (*published.TEXT_SOURCES, "images") and job.model.pretrained is not None
+        return Commands(start=start, options=self._shown.options, peer=_own_model(self._prepared), can_chat=can_chat)
+
+
+def _own_model(prepared: Prepared) -> str | None:
+    """A worker of this machine, if the newest checkpoint holds models that cannot be averaged."""
+    try:
+        peers_of(prepared.job, newest(prepared.folder.checkpoints, None), None)
+    except UserError as error:
+        return prepared.workers[0] if error.key == "--peer" else None
+    return None
 
 
 def in_processes(prepared: Prepared, shown: Shown, *, server: ForkServer | None = None) -> int:
@@ -294,7 +323,9 @@ def _plan_lines(prepared: Prepared) -> list[str]:
     if elastic and is_pooled(prepared.job):
         return []
     if prepared.open and prepared.plan.experts is None:
-        return ["plan: every member holds the whole model" + ", and keeps its own data" * prepared.job.data.private]
+        if prepared.job.data.private:
+            return ["plan: every member holds the whole model, and keeps its own data", protection(prepared.job)]
+        return ["plan: every member holds the whole model"]
     return plan_log_lines(prepared.plan)
 
 

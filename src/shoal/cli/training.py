@@ -14,7 +14,7 @@ import typer
 
 from shoal.cli.completion import complete_lab, complete_run, complete_toml
 from shoal.cli.managers import Address, On, check_options, launch_on
-from shoal.cli.options import ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides
+from shoal.cli.options import ClusterFile, JobOrRun, Overrides, Recipe, Workers, all_overrides
 from shoal.cli.waiting import PLANNING, Silence, settled, starting, suggest, waiting
 from shoal.errors import UserError
 
@@ -29,6 +29,7 @@ Examples:
   shoal train job.toml
   shoal train job.toml --steps 50 --set optimizer.lr=3e-4 --set mixing.name=gossip
   shoal train job.toml --resume
+  shoal train runs/job/1 --resume --steps 2000
   shoal train job.toml --world lab --faults outage.toml
   shoal train job.toml --on spark --address spark://head:7077 --workers 8
   torchrun --nproc-per-node 4 -m shoal train job.toml
@@ -54,12 +55,13 @@ class World(enum.StrEnum):
 
 
 Resume = Annotated[
-    bool, typer.Option("--resume", help="Resume the newest run from its last complete checkpoint, if it has one.")
+    bool,
+    typer.Option("--resume", help="Resume the named run, or the newest one of this job and data, if there is one."),
 ]
 Steps = Annotated[int | None, typer.Option("--steps", min=1, help="Total steps to train; short for --set run.steps=N.")]
 Serve = Annotated[
     bool,
-    typer.Option("--serve", help="Keep a model's stages up for `shoal chat` after the last step; sets run.serve."),
+    typer.Option("--serve", help="Stay up after the last step, for late members and `shoal chat`; sets run.serve."),
 ]
 Runs = Annotated[Path, typer.Option("--runs", help="Folder that stores runs.", autocompletion=complete_run)]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON lines: the reports, then the summary.")]
@@ -71,7 +73,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 def train(
-    job: JobFile,
+    job: JobOrRun,
     world: Annotated[
         World,
         typer.Option(
@@ -118,7 +120,9 @@ def train(
     overrides = [*(overrides or ()), *["run.serve=true"] * serve]
     from shoal.runtime.launch.forkserver import ForkServer, modules_for
     from shoal.runtime.launch.ranks import as_started, place
+    from shoal.utils.files import job_file_of
 
+    job_file = job_file_of(job)
     here, silence = place() if world is World.processes else None, Silence()
     check_options(on, address, world.value, here)
     asked = _RunOptions(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
@@ -132,31 +136,43 @@ def train(
         arguments += ["--steps", str(steps)] * (steps is not None)
         overrides = all_overrides(job, overrides, steps=steps, recipe=recipe)
         status = launch_on(
-            on, address, arguments, job, overrides, cluster_file=cluster, workers=workers, runs=runs, as_json=as_json
+            on,
+            address,
+            arguments,
+            job_file,
+            overrides,
+            cluster_file=cluster,
+            workers=workers,
+            runs=runs,
+            as_json=as_json,
         )
         raise typer.Exit(status)
     forks = here is None and world is not World.virtual
-    server = ForkServer.start(starting(silent=as_json, silence=silence), modules_for(job, overrides)) if forks else None
+    server = (
+        ForkServer.start(starting(silent=as_json, silence=silence), modules_for(job_file, overrides)) if forks else None
+    )
     with starting(silent=as_json or here is not None, silence=silence):
         from shoal.cli import running
 
-    shown = running.Shown(world=world.value, command=command, steps=steps, as_json=as_json)
     make = partial(asked.prepare, world.value)
-    if here is not None:
-        status = running.as_rank(here, lambda slots, used: make(slots=slots, used=used), job.parent, shown)
-    elif world is World.processes:
-        status = running.in_processes(make(), shown, server=server)
+    if here is not None:  # the ranks may not share a run folder, and their launcher repeats one command
+        shown = running.Shown(world=world.value, command=command, steps=steps, as_json=as_json)
+        raise typer.Exit(
+            running.as_rank(here, lambda slots, used: make(slots=slots, used=used), job_file.parent, shown)
+        )
+    prepared = make()
+    shown = running.Shown(world=world.value, command=asked.command_for(prepared, "train", words), as_json=as_json)
+    if world is World.processes:
+        status = running.in_processes(prepared, shown, server=server)
     elif world is World.lab:
-        prepared = make()
         status = running.in_lab(prepared, shown, name=lab, script=_script(script, prepared), pace=pace, server=server)
     else:
-        prepared = make()
         status = running.in_virtual_time(prepared, shown, script=_script(script, prepared))
     raise typer.Exit(status)
 
 
 def simulate(
-    job: JobFile,
+    job: JobOrRun,
     timing: Annotated[
         bool,
         typer.Option(
@@ -193,8 +209,11 @@ def simulate(
 
     asked = _RunOptions(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
     words = ["--timing"] * timing + ["--faults", str(faults)] * (faults is not None) + ["--open"] * open
-    prepared, command = asked.prepare("virtual", weights=not timing, elastic=open), asked.command("simulate", words)
-    shown = running.Shown(world="timing" if timing else "virtual", command=command, steps=steps, as_json=as_json)
+    prepared = asked.prepare("virtual", weights=not timing, elastic=open)
+    if timing:
+        shown = running.Shown(world="timing", command=asked.command("simulate", words), steps=steps, as_json=as_json)
+    else:
+        shown = running.Shown(world="virtual", command=asked.command_for(prepared, "simulate", words), as_json=as_json)
     raise typer.Exit(running.in_virtual_time(prepared, shown, script=_script(faults, prepared, open), open=open))
 
 
@@ -258,6 +277,15 @@ class _RunOptions:
             if steps := interrupted_step(before):
                 hint = "to resume it instead, press Ctrl-C twice and add --resume"
                 typer.echo(f"{before.root} was interrupted, with a checkpoint at step {steps:,}; {hint}", err=True)
+
+    def command_for(self, prepared: Prepared, name: str, words: list[str]) -> str:
+        """The command that names the run by its folder, whose job has all that was set."""
+        command = ["shoal", name, str(prepared.folder.root), *words]
+        if self.cluster is not None:
+            command += ["--cluster", str(self.cluster)]
+        if prepared.job.run.serve and name == "train":
+            command.append("--serve")
+        return shlex.join(command)
 
     def command(self, name: str, words: list[str]) -> str:
         """The command as typed, without ``--resume``, ``--steps`` and ``--json``."""

@@ -16,12 +16,11 @@ import torch
 from torch import Tensor, nn
 
 from shoal import data, memory, models
-from shoal.core import tasks
+from shoal.core import inputs, tasks
 from shoal.core.costs import Loss
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
 from shoal.data.packing import Packed
-from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import file_of, has_tokenizer, load_tokenizer
 from shoal.data.tokens import cache_folder
 from shoal.errors import Notice, ShoalError, UserError
@@ -79,19 +78,35 @@ def load(
     return made if device is None else replace(made, model=made.model.to(device))
 
 
-def skeleton(job: Job, *, within: AbstractContextManager[object] | None = None, weights: bool = True) -> LoadedJob:
+def skeleton(
+    job: Job,
+    *,
+    within: AbstractContextManager[object] | None = None,
+    weights: bool = True,
+    corpus: data.Corpus | None = None,
+) -> LoadedJob:
     """As `load`, but the weights of ``model.pretrained`` are placeholders; see `shoal.utils.placeholders`.
 
     Args:
         weights: they will be read, so those of a model on the Hub must be downloaded.
+        corpus: instead of the job's, such as that of `outline`.
     """
-    return _with_model(published.pinned(job, weights=weights), load_corpus(job), within)
+    inputs.restore_model(job)
+    return _with_model(published.pinned(job, weights=weights), load_corpus(job) if corpus is None else corpus, within)
 
 
-def unloaded(job: Job, *, weights: bool = True) -> LoadedJob:
+def unloaded(job: Job, *, weights: bool = True, corpus: data.Corpus | None = None) -> LoadedJob:
     """For callers that need only some tensors at a time: a `skeleton`, or a file-backed model if it is large."""
     within = None if _has_placeholders(job) else memory.spilling(cache_folder(), fake_tensors.LARGE_BYTES)
-    return skeleton(job, within=within, weights=weights)
+    return skeleton(job, within=within, weights=weights, corpus=corpus)
+
+
+def outline(job: Job) -> data.Corpus:
+    """A corpus with which the model of a run can be built and prompted, without reading its data if possible."""
+    record = inputs.record_in(job.inputs)
+    if record is None or record.outline is None or job.model.local.wanted:  # auxiliary heads are sized by a batch
+        return load_corpus(job)
+    return inputs.OutlinedCorpus(record.outline)
 
 
 def inspect_job(job: Job, find: Callable[[LoadedJob], T]) -> T:
@@ -102,6 +117,7 @@ def inspect_job(job: Job, find: Callable[[LoadedJob], T]) -> T:
     Raises:
         UserError: as `load`, and as `find`.
     """
+    inputs.restore_model(job)
     corpus, lazy = load_corpus(job), _has_placeholders(job)
     seen, nbytes = None, 0
     with suppress(fake_tensors.TooLarge):
@@ -230,7 +246,8 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
 def _new_tokens(job: Job, corpus: data.Corpus, model: nn.Module) -> list[int]:
     """The ids whose embeddings an adapter must learn. Spare tokens that the data never uses need none."""
     grown, added = vocabulary.new_tokens(model), published.added_ids(job)
-    unused = isinstance(corpus, TextCorpus) and corpus.rows.largest < grown.start and not job.data.private
+    largest = inputs.largest_token(corpus)
+    unused = largest is not None and largest < grown.start and not job.data.private
     return [] if unused and not added else sorted({*grown, *added})
 
 
@@ -359,16 +376,17 @@ def sharing_corpus(job: Job) -> Iterator[None]:
 
 
 def load_corpus(job: Job) -> data.Corpus:
-    """The dataset of `job`.
+    """The dataset of `job`. A run whose files have changed or gone reads its own copy.
 
     Raises:
         UserError: the corpus cannot be loaded or has no samples.
     """
     if (corpus := _shared.get(id(job))) is not None:
         return corpus
-    settings: dict[str, Any] = {**dict(job.data), "tokenizer": published.tokenizer(job)}
+    available = inputs.with_available_data(job)
+    settings: dict[str, Any] = {**dict(available.data), "tokenizer": published.tokenizer(job)}
     with explained(job.data.source, key="data.source"):
-        corpus = tasks.corpus_of(job) or data.load(**settings, base=job.base)
+        corpus = tasks.corpus_of(available) or data.load(**settings, base=job.base)
     if len(corpus.train) == 0:
         raise UserError("no training samples", key="data", hint="give more data or a shorter data.sequence")
     if id(job) in _shared and not any(getattr(part, "in_order", False) for part in (corpus.train, corpus.held_out)):

@@ -8,20 +8,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from shoal.core.inputs import has_prompts
 from shoal.core.tasks import task_of
 from shoal.data import Corpus
 from shoal.data.chat import Template, load_template
-from shoal.data.packing import Packed
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.data.turns import ASSISTANT, USER, Conversation, Turn
 from shoal.job import Job, published
-from shoal.models.losses import IGNORE
 
 GENERATIVE = ("causal-lm", "dpo", "seq2seq", "custom")
 """The tasks whose models may write text."""
 _ANSWER = "8093716"
 _TRIAL = Conversation([Turn(role=USER, content="a"), Turn(role=ASSISTANT, content=_ANSWER)])
-_SAMPLED = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,7 +65,7 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
     """
     tokenizer, task, template = tokenizer_of(job), task_of(job), None
     if task in GENERATIVE and task != "seq2seq":
-        chats = job.data.template is not None or task == "dpo" or _has_prompts(corpus) or tokenizer.templates
+        chats = job.data.template is not None or task == "dpo" or has_prompts(corpus) or tokenizer.templates
         template = load_template(job.data.template, tokenizer, job.base) if chats else None
     config = published.configuration(job)
     config |= config.get("text_config") or {}
@@ -90,14 +88,6 @@ def generation_settings(job: Job) -> dict[str, Any]:
         with suppress(OSError, ValueError, TypeError):
             return {**json.loads((published.model_folder(job) / "generation_config.json").read_bytes())}
     return {}
-
-
-def _has_prompts(corpus: Corpus) -> bool:
-    """Whether any of some samples begins with tokens that are not learned."""
-    if not isinstance(windows := corpus.train, Packed):
-        return False
-    targets = windows.batch(range(0, len(windows), -(-len(windows) // _SAMPLED)))[1]
-    return bool((targets[:, 0] == IGNORE).any())
 
 
 def _learned_end(template: Template | None) -> list[int]:

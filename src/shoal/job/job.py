@@ -70,6 +70,7 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
     _options: dict[str, BaseModel] | None = PrivateAttr(None)
     _by_mixing: tuple[Job, ...] | None = PrivateAttr(None)
     _mixing_at: KeyPath = PrivateAttr(("mixing",))
+    _inputs: Path | None = PrivateAttr(None)
 
     @model_validator(mode="before")
     @classmethod
@@ -138,6 +139,16 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
     def base(self) -> Path:
         """Absolute base folder for relative paths and the user's modules."""
         return Path(self.folder)
+
+    @property
+    def inputs(self) -> Path | None:
+        """For the job of a run, the folder in which that run keeps its inputs; see `shoal.core.inputs`."""
+        return self._inputs
+
+    def with_inputs(self, inputs: Path | None) -> Self:
+        copied = self.model_copy()
+        copied._inputs = inputs
+        return copied
 
     @property
     def options(self) -> Mapping[str, BaseModel]:

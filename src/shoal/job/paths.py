@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+from collections.abc import Mapping, Sequence
 from functools import reduce
+from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import BaseModel
@@ -22,6 +24,8 @@ DATA_KEYS = (
 )
 """Also how the files are read: a member that has joined reads the host's tokens instead."""
 LOCAL_KEYS = (*MODEL_KEYS, *DATA_KEYS)
+PATH_KEYS = (*MODEL_KEYS, "data.files", "data.validation", "data.tokenizer", "data.template")
+_NOT_PATHS = {"data.tokenizer": ("bytes",), "data.template": ("plain", "none")}
 
 T = TypeVar("T", bound=BaseModel)
 
@@ -29,6 +33,19 @@ T = TypeVar("T", bound=BaseModel)
 def value_of(job: Job, key: str) -> Any:
     """The value of a dotted key."""
     return reduce(getattr, key.split("."), job)
+
+
+def paths_of(job: Job, key: str) -> list[str]:
+    """The paths, patterns or names on the Hub that `key` holds."""
+    value = value_of(job, key)
+    if key not in PATH_KEYS or value is None or value in _NOT_PATHS.get(key, ()):
+        return []
+    return value if isinstance(value, list) else [value]
+
+
+def absolute(paths: Sequence[str], base: Path) -> list[str]:
+    """`paths` as they are found from any working folder."""
+    return [os.path.abspath(os.path.join(base, os.path.expanduser(path))) for path in paths]
 
 
 def with_values(table: T, values: Mapping[str, Any]) -> T:

@@ -17,12 +17,14 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from shoal.errors import UserError
 from shoal.utils import hub, pieces
+from shoal.utils.files import duplicate, write_whole
 from shoal.utils.pieces import PIECE_BYTES, Artifact
 from shoal.utils.text import size
 
 MANIFEST = "shoal-manifest.json"
 COMMIT_PIECES = 128
 """Number of pieces after which a download from the Hub is synced to disk."""
+_WEIGHT_SUFFIXES = (".safetensors", ".part", ".pieces", ".piece")
 
 FileName = Annotated[str, Field(pattern=r"^\w[\w.-]*\.safetensors$")]
 Extent = tuple[str, int, int]
@@ -165,6 +167,67 @@ def complete(folder: Path, extents: Sequence[Extent]) -> None:
         problem = f"this machine lacks {size(copy.bytes_of(wanted))} of the base model's {', '.join(wanted)} ({why})"
         hint = "copy the original files into this folder, or export on a member that has the whole model"
         raise UserError(problem, file=str(folder), hint=hint)
+
+
+def keep(folder: Path, kept: Path, skeleton: Iterable[Extent]) -> None:
+    """If `folder` is a member's copy, store in `kept` what `restore` needs: its settings and the pieces of `skeleton`.
+
+    Weights that the Hub cannot supply again are kept too, where hard links make that free.
+
+    Raises:
+        OSError: `kept` cannot be written.
+    """
+    if (manifest := manifest_in(folder)) is None:
+        return
+    for file in folder.iterdir():
+        if file.suffix not in _WEIGHT_SUFFIXES:
+            duplicate(file, kept / file.name, link=True)
+    for name, start, stop in skeleton:
+        for number in pieces.covering(start, stop):
+            if not (path := kept / f"{name}.{number}.piece").exists():
+                first = number * PIECE_BYTES
+                with suppress(pieces.Absent), pieces.open_range(folder / name, first, first + 1) as content:
+                    write_whole(path, content.read(PIECE_BYTES))
+    if manifest.origin is None or manifest.origin.converted:
+        for name in manifest.files:
+            with suppress(OSError):  # the members can supply them again
+                pieces.link(folder / name, kept / name)
+
+
+def restore(kept: Path, folder: Path) -> None:
+    """Rebuild a member's copy in `folder` from what `keep` has stored, if any of its files is missing.
+
+    Raises:
+        UserError: `folder` cannot be written.
+    """
+    if (manifest := manifest_in(kept)) is None:
+        return
+    if (folder / MANIFEST).is_file() and all(pieces.exists(folder / name) for name in manifest.files):
+        return
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        Copy(folder, manifest).link_cached()
+        for name, artifact in manifest.files.items():
+            if not pieces.exists(folder / name):
+                _restore_weights(kept / name, folder / name, artifact.size)
+        for file in sorted(kept.iterdir(), key=lambda file: file.name == MANIFEST):  # last, since it marks completion
+            if file.suffix not in _WEIGHT_SUFFIXES:
+                duplicate(file, folder / file.name, link=True)
+    except OSError as error:
+        hint = "free some space, or set XDG_CACHE_HOME to a folder on another disk"
+        raise UserError(f"cannot be written: {error.strerror}", file=str(folder), hint=hint) from error
+
+
+def _restore_weights(kept: Path, file: Path, nbytes: int) -> None:
+    file.unlink(missing_ok=True)  # a link to a file that has been deleted
+    with suppress(OSError):
+        pieces.link(kept, file)
+    if pieces.exists(file):
+        return
+    writer = pieces.Writer(file, nbytes)
+    for piece in kept.parent.glob(f"{kept.name}.*.piece"):
+        writer.put(int(piece.suffixes[-2][1:]), piece.read_bytes())
+    writer.commit()
 
 
 def _runs(numbers: Iterable[int]) -> list[range]:

@@ -13,6 +13,7 @@ import difflib
 import os
 import re
 import secrets
+import shutil
 import tomllib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -218,6 +219,12 @@ def check(problems: Iterable[UserError], *, file: str = "") -> None:
         raise several(found, file=file)
 
 
+def job_file_of(path: Path) -> Path:
+    """`path`, or the job file in it if it is a run's folder."""
+    is_run = all(os.path.isfile(path / name) for name in ("job.toml", "plan.json"))
+    return path / "job.toml" if is_run else path
+
+
 def write_whole(path: Path, content: str | bytes, *, durable: bool = False) -> None:
     """Write a file atomically; see `writing` for `durable`."""
     with writing(path, durable=durable) as temporary:
@@ -225,6 +232,25 @@ def write_whole(path: Path, content: str | bytes, *, durable: bool = False) -> N
             temporary.write_text(content, encoding="utf-8")
         else:
             temporary.write_bytes(content)
+
+
+def duplicate(source: Path, target: Path, *, link: bool = False) -> None:
+    """Copy a file atomically, with its modification time.
+
+    Args:
+        link: make a hard link where possible. Only for a file that is never changed in place.
+    """
+    if target.exists() and target.samefile(source):
+        return
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with writing(target) as temporary:
+        if link:
+            with suppress(OSError):  # another file system, or one without links
+                os.link(source.resolve(), temporary)
+        if not temporary.exists():
+            shutil.copyfile(source, temporary)
+            status = source.stat()
+            os.utime(temporary, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from typing import Annotated
 from pydantic import BaseModel, ConfigDict, Field
 
 from shoal.errors import UserError
+from shoal.utils.files import writing
 from shoal.utils.text import size as spoken
 
 PIECE_BYTES = 256 * 1024
@@ -115,6 +116,29 @@ def open_range(path: Path, start: int, stop: int) -> BufferedReader:
     content = content or path.open("rb")
     content.seek(start)
     return content
+
+
+def link(source: Path, target: Path) -> None:
+    """Hard-link the whole or partial file `source`, unless `target` is whole. Later pieces appear in both.
+
+    Raises:
+        OSError: they are on different file systems.
+    """
+    if target.is_file() or not exists(source):
+        return
+    if source.is_file():
+        links = {target: source.resolve()}
+    elif all(_record(source).read_bytes()):  # it was completed under its other name
+        links = {target: _part(source)}
+    else:
+        links = {_record(target): _record(source), _part(target): _part(source)}
+    for path, original in links.items():
+        if not (path.exists() and path.samefile(original)):
+            with writing(path) as temporary:
+                os.link(original, temporary)
+    if target.is_file():
+        _part(target).unlink(missing_ok=True)
+        _record(target).unlink(missing_ok=True)
 
 
 def check_room(folder: Path, nbytes: float) -> None:

@@ -109,9 +109,9 @@ def test_summary_of_a_stopped_run_says_how_to_go_on() -> None:
     ("world", "status", "there", "then"),
     [
         ("open", 130, "a", ("shoal host job.toml --resume",)),
-        ("open", 130, "ab", ("shoal join runs/job/1", "shoal host job.toml --resume    # if nobody is left")),
+        ("open", 130, "ab", ("shoal join runs/job/1",)),
         ("open", 0, "ab", ("shoal export runs/job/1", "shoal host job.toml --resume --steps 1800")),
-        ("joined", 130, "a", ("shoal host runs/job/1/job.toml --resume",)),
+        ("joined", 130, "a", ("shoal join runs/job/1",)),
         ("joined", 0, "ab", ("shoal export runs/job/1",)),
     ],
 )
@@ -119,8 +119,13 @@ def test_an_open_run_goes_on_where_its_members_are(world: Any, status: int, ther
     progress = _progress()
     progress.peers = tuple(there)
     about = {"name": "job", "folder": RunFolder(Path("runs/job/1")), "command": "shoal host job.toml"}
-    ends = {"a": _outcome("a", stopped=status != 0)}
+    ends = {"a": _outcome("a", step=450 if status else 900, stopped=status != 0)}
     assert summarize(progress, world=world, outcomes=ends, exit_status=status, **about).next == then
+
+
+def test_a_run_that_is_stopped_after_its_last_step_is_not_resumed_without_more_steps() -> None:
+    summary = _summary(_progress(), _outcome("a", stopped=True), status=130)
+    assert summary.next[0] == "shoal train job.toml --resume --steps 1800"
 
 
 def test_summary_of_a_failed_run_names_the_cause_first() -> None:

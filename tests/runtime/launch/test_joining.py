@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -26,6 +27,7 @@ from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, secret_of
 from shoal.transport.peering.lobby import Lobby, unheard
+from task_jobs import write_records
 
 pytestmark = pytest.mark.system
 
@@ -250,6 +252,71 @@ def test_a_machine_that_returns_does_not_give_up_secure_aggregation(
         with pytest.raises(UserError, match=r"mixing.secure: .* was true and is now false; ask the members"):
             prepare_rejoin(first.folder, home=home)
     assert read(first.folder).job.mixing.extra["secure"] is True
+
+
+def _private_run(home: Path, *overrides: str) -> Prepared:
+    write_records(home / "a.jsonl", [{"question": f"{n}?", "answer": "yes"} for n in range(40)])
+    data = 'data={private=true, source="records", files=["a.jsonl"], sequence=32, held_out=0}'
+    return begin(home / "job.toml", label="host", runs=home / "private", overrides=[data, *overrides])
+
+
+def test_a_site_that_would_drop_most_of_its_records_is_told_what_to_ask_for(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home = tmp_path / "guest"
+    write_records(home / "b.jsonl", [{"question": f"{n}?" + "x" * 60 * (n > 1), "answer": "no"} for n in range(40)])
+    with member(_private_run(tmp_path / "host"), []) as (door, address):
+        _live(home, monkeypatch)
+        refusal = r"--data: the run would drop 38 of your 40 records: .* ask the host .* --set data.sequence=96"
+        with pytest.raises(UserError, match=refusal), pytest.warns(Notice, match="dropped 38"):
+            download_run(
+                invitation(door, address), label="b", home=home, allowed=(), progress=unheard, data=["b.jsonl"]
+            )
+
+
+def test_a_host_that_returns_to_a_private_run_in_progress_trains_on_the_file_that_it_names(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home, host = tmp_path / "guest", tmp_path / "host"
+    first = _private_run(host)
+    for path in (home / "b.jsonl", host / "clean.jsonl"):
+        write_records(path, [{"question": f"{n}!", "answer": path.stem} for n in range(30)])
+    with member(first, []) as (door, address):
+        _live(home, monkeypatch)
+        line = invitation(door, address)
+        brought = download_run(line, label="b", home=home, allowed=(), progress=unheard, data=["b.jsonl"])
+        friend = prepare_joined(brought, label="b", workers=1, runs=home / "runs", reach=Reach())
+    with member(friend, []) as (door, address):
+        _live(host, monkeypatch)
+        NetworkFolder(first.folder.root).know([Contact(peer=door.me, address=address)])
+        overrides = ['data.files=["clean.jsonl"]']
+        with pytest.warns(Notice, match="in progress elsewhere"):
+            back = begin(first.folder.job, label=None, runs=host / "private", resume=True, overrides=overrides)
+    assert back.joined and read(back.folder).job.data.files == [str(host / "clean.jsonl")]
+
+
+def test_a_returning_member_may_run_the_code_that_it_has_allowed(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home, host, name = tmp_path / "guest", tmp_path / "host", "own_loss_of_friends:loss"
+    monkeypatch.setattr("sys.path", [*sys.path])
+    for folder in (home, host):
+        (folder / "own_loss_of_friends.py").write_text("from shoal.models.losses import next_token as loss")
+    first = begin(host / "job.toml", label="host", runs=host / "runs", overrides=[f"model.loss={name}"])
+    with member(first, []) as (door, address):
+        _live(home, monkeypatch)
+        brought = download_run(invitation(door, address), label="b", home=home, allowed=[name], progress=unheard)
+        friend = prepare_joined(brought, label="b", workers=1, runs=home / "runs", reach=Reach())
+    _live(host, monkeypatch)
+    with member(begin(first.folder.root, label=None, resume=True, overrides=["run.steps=77"]), []) as (door, address):
+        _live(home, monkeypatch)
+        back = prepare_rejoin(friend.folder, home=tmp_path, invitation=invitation(door, address))
+    assert back is not None and (back.folder, back.job.run.steps) == (friend.folder, 77)
+
+
+def test_an_invitation_from_a_machine_with_the_same_key_is_refused_at_once(hosted: Prepared) -> None:
+    with member(hosted, []) as (door, address), pytest.raises(UserError, match=r"same key .* delete .*shoal/key here"):
+        asyncio.run(_visit(invitation(door, address)))
 
 
 def test_a_machine_is_in_a_run_only_once(hosted: Prepared, tmp_path: Path) -> None:

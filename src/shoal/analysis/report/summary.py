@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -13,6 +12,7 @@ from typing import Any, Literal
 from shoal.analysis.report.members import Results, result_lines
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
+from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, export
 from shoal.analysis.report.progress import Progress, epsilon_text
 from shoal.data.accounting import Accounting
 from shoal.runtime.launch.messages import Failure
@@ -196,7 +196,7 @@ def summarize(
     failures: Sequence[Failure] = (),
     exit_status: int = 0,
     checkpoint: str | None = None,
-    command: str,
+    command: str | Commands,
     pace_debt: Mapping[str, float] | None = None,
     memory_above_plan: Excess | None = None,
 ) -> Summary:
@@ -222,6 +222,7 @@ def summarize(
     before = progress.held_out_before if progress.held_out_members else before  # then of the same members
     only_baseline = step > 0 and not progress.held_out_step and held_out == progress.held_out_before
     compared = status != "failed" and before is None and not progress.pretrained
+    commands = Commands(start=command) if isinstance(command, str) else command
     return Summary(
         name=name,
         folder=str(folder.root),
@@ -255,15 +256,7 @@ def summarize(
         failures=tuple(failures),
         privacy=progress.privacy,
         held_out_members={} if only_baseline else progress.held_out_members,
-        next=(
-            (f"shoal export {shlex.quote(str(folder.root))}",)
-            if progress.privacy and progress.privacy["exhausted"]
-            else _next_open(
-                status, folder, world, command, progress.steps, kept, alone=len(progress.peers) <= len(ends)
-            )
-            if world in ("open", "joined")
-            else _next(status, folder, world, command, progress.steps, kept, pretrained=progress.pretrained)
-        ),
+        next=_next(commands, folder, world, progress, kept, done=status == "done", workers_here=len(ends)),
         pace_debt=pace_debt or {},
         memory_above_plan=memory_above_plan or {},
         again=max([progress.again, *(e.again for e in ends)]),
@@ -295,37 +288,24 @@ def verdict(loss: float | None, table: Mapping[str, float]) -> str:
 
 
 def _next(
-    status: str, folder: RunFolder, world: World, command: str, steps: int, checkpoint: str | None, *, pretrained: bool
+    commands: Commands,
+    folder: RunFolder,
+    world: World,
+    progress: Progress,
+    checkpoint: str | None,
+    *,
+    done: bool,
+    workers_here: int,
 ) -> tuple[str, ...]:
-    replay, chat, export = (f"shoal {name} {shlex.quote(str(folder.root))}" for name in ("replay", "chat", "export"))
     if world == "timing":
-        return (command.replace(" --timing", ""),)
-    resume = f"{command} --resume"
-    if status == "done" and pretrained and checkpoint and steps:
-        return chat, export, f"{resume} --steps {2 * steps}"
-    if status == "done":
-        return (f"{resume} --steps {2 * steps}", replay) if checkpoint and steps else (replay,)
-    return (resume, replay) if checkpoint else (replay,)
-
-
-def _next_open(
-    status: str, folder: RunFolder, world: World, command: str, steps: int, checkpoint: str | None, *, alone: bool
-) -> tuple[str, ...]:
-    """The commands after an elastic run. `alone`: no other machine is in it."""
-    export = f"shoal export {shlex.quote(str(folder.root))}"
-    if status == "done" and world == "joined":
-        return (export,) if checkpoint else ()
-    if world == "joined" and not checkpoint:
-        return (f"shoal join {shlex.quote(str(folder.root))}",)
-    if world == "joined":
-        command = f"shoal host {shlex.quote(str(folder.job))}"
-    resume = f"{command} --resume" if checkpoint else command
-    if status == "done":
-        return (export, f"{resume} --steps {2 * steps}") if checkpoint else ()
-    if alone:
-        return (resume,)
-    back = f"shoal join {shlex.quote(str(folder.root))}"
-    return (back, f"{resume}    # if nobody is left") if checkpoint else (back,)
+        return (commands.start.replace(" --timing", ""),)
+    if progress.privacy and progress.privacy["exhausted"]:
+        return (export(commands, folder, checkpoint),) if checkpoint else ()
+    state: dict[str, Any] = {"done": done, "steps": progress.steps, "checkpoint": checkpoint}
+    if world in ("open", "joined"):
+        alone = len(progress.peers) <= max(1, workers_here)
+        return after_elastic_run(commands, folder, **state, hosted=world == "open", alone=alone)
+    return after_fixed_run(commands, folder, **state, pretrained=progress.pretrained)
 
 
 def _grouped(failures: Sequence[Failure]) -> list[Failure]:

@@ -76,7 +76,9 @@ class LocalModel:
 
     @cached_property
     def _base(self) -> nn.Module:
-        return self.model if self._job.model.adapt.name != "none" else self._place(loading.skeleton(self._job).model)
+        if self._job.model.adapt.name != "none":
+            return self.model
+        return self._place(loading.skeleton(self._job, corpus=loading.outline(self._job)).model)
 
     def __call__(self, prompt: Prompt) -> Generator[Reply, None, None]:
         model, written, ending = self._base if prompt.base else self.model, list[int](), ""

@@ -66,6 +66,11 @@ def named_in(job: Job) -> set[str]:
     return {name for name, _ in _names(job.model_dump(mode="json", exclude={"folder", "cluster"}))}
 
 
+def callables_in(job: Job) -> set[str]:
+    """Those of `named_in` that are callables."""
+    return {name for name in named_in(job) if re.fullmatch(r"[\w.]+:[\w.]+", name)}
+
+
 def check_plan(plan: Plan, allowed: Collection[str], folder: Path) -> None:
     """Like `check`, for a plan: it also names strategies, which may differ from its job's."""
     named = {

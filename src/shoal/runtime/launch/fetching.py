@@ -7,10 +7,11 @@ import shutil
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from shoal.errors import ShoalError, UserError
-from shoal.models.partial import Copy, Extent, Wanted
+from shoal.models.partial import Copy, Extent, Wanted, restore
 from shoal.runtime.worker.weights import WeightsUnavailable
 from shoal.transport.peering.downloads import WINDOW, Downloader, Progress
 from shoal.utils import pieces
@@ -31,6 +32,7 @@ class Fetcher:
     Args:
         tensors: the byte ranges of each parameter in the weight files.
         log: called as `World.event` after each download.
+        kept: the run's folder from which the copy is restored if the cache is cleared.
     """
 
     def __init__(
@@ -39,7 +41,9 @@ class Fetcher:
         tensors: Mapping[str, Sequence[Extent]],
         downloader: Downloader,
         log: Callable[..., Any] = lambda kind, **fields: None,
+        kept: Path | None = None,
     ) -> None:
+        self._kept = kept
         self._copy, self._tensors, self._downloader, self._log = copy, tensors, downloader, log
         self._lock = asyncio.Lock()  # one download at a time
         self._to_prefetch: tuple[str, ...] = ()
@@ -48,7 +52,12 @@ class Fetcher:
         self.hub_bytes = 0
 
     def missing_bytes(self, parameters: Collection[str]) -> int:
+        self._restore()
         return self._copy.bytes_of(self._copy.missing(self._extents(parameters)))
+
+    def _restore(self) -> None:
+        if self._kept is not None and not self._copy.folder.is_dir():
+            restore(self._kept, self._copy.folder)
 
     async def fetch(self, parameters: Collection[str], progress: Progress) -> None:
         self._fetching += 1
@@ -71,6 +80,7 @@ class Fetcher:
     ) -> None:
         """Download `extents`; raises as `fetch`. With `patient`, wait a while if no member is connected."""
         async with self._lock:
+            self._restore()
             wanted = self._copy.missing(extents)
             if not wanted:
                 return

@@ -122,6 +122,8 @@ def choose(
     name = "private" if private else _name_of(data[0])  # members see it
     tables = {"name": name, "model": {"pretrained": model}, "data": {"files": list(data)}}
     given = Source.parse(toml.dumps(tables), file="", overrides=overrides)
+    if given.value(("data", "files")) != list(data):
+        raise UserError("it would replace DATA", key="data.files", hint="name the files as DATA instead")
     draft = _Draft(replace(given, lines={}))
     if private:
         draft.default("data.private", True, "each member trains on its own data, and sends only updates")

@@ -8,25 +8,30 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import socket
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from shoal import cluster as clusters
-from shoal.core import loading
+from shoal.core import inputs, loading
 from shoal.core.plan import Plan
 from shoal.errors import UserError
-from shoal.job import Job
-from shoal.runtime.launch import private_data
+from shoal.job import Job, published
+from shoal.job.model import PRETRAINED
+from shoal.job.paths import DATA_KEYS, MODEL_KEYS, absolute, paths_of, value_of, with_values
+from shoal.models.partial import Copy, complete, if_partial
+from shoal.runtime.launch import consent, known_runs, manifest, private_data, relocation, resuming
 from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
 from shoal.runtime.launch.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.fitting import fitted
-from shoal.runtime.launch.manifest import DownloadedRun, Progress, keep, shelf
+from shoal.runtime.launch.manifest import DownloadedRun, Progress
 from shoal.runtime.launch.precision import check_precision
-from shoal.runtime.launch.prepare import Prepared, here, offered, read, texts, with_threads, write
+from shoal.runtime.launch.prepare import Prepared, cannot_write, here, offered, read, texts, with_threads, write
 from shoal.runtime.launch.reachability import Reach
 from shoal.runtime.launch.resources import Resources
 from shoal.runtime.launch.slots import numbered, on_this_machine
@@ -34,8 +39,9 @@ from shoal.runtime.launch.visit import GuestConnection, JoinResult, UnreachableE
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.resume_checks import refuse_to_resume
-from shoal.transport.peering.invitation import Invitation, RunCredentials
-from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
+from shoal.transport.peering.address import MOST_PLACES, Address
+from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
+from shoal.transport.peering.keys import key_part, machine_secret, peer_name, public_key, worker_secret
 from shoal.utils.devices import gpus
 
 RETURN_S = 6.0
@@ -86,7 +92,7 @@ def download_run(
                 names = names_here(guest.charter, label, private_data.workers_of(job, workers))
                 return fitted(job, plan, resources.cluster(here(names)))
 
-            return await guest.take(home, allowed, progress, fit=fit, data=private_data.absolute(data, home))
+            return await guest.take(home, allowed, progress, fit=fit, data=absolute(data, home), new_data=True)
 
     refuse_twice(invitation.admits.run)
     try:
@@ -106,20 +112,25 @@ def prepare_joined(
     runs: Path,
     reach: Reach,
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
+    settings: Mapping[str, Any] | None = None,
 ) -> Prepared:
-    """Create the run folder for workers that join a run in progress."""
+    """Create the run folder for workers that join a run in progress.
+
+    Args:
+        settings: values of job keys that each member chooses for itself, such as ``run.serve``.
+    """
     taken = brought.taken
-    names = names_here(brought.charter, label, private_data.workers_of(taken.job, workers))
-    prepared = _prepare_local(taken.job, taken.plan, RunFolder.fresh(runs, f"{taken.job.name}-open"), names, resources)
-    write(prepared.folder, texts(prepared))
-    network = NetworkFolder(prepared.folder.root).make(brought.charter)
-    keep(network.root, taken.manifest, taken.held, taken.downloaded_bytes)
-    network.know(brought.contacts)
-    network.note_invitation(brought.came_with)
-    network.note_clock(brought.clock_offset)
-    network.start(joined=True)
-    replace(reach, relays=relays_of(brought.contacts)).note(network.reach)
-    return prepared
+    job = _with_settings(taken.job, settings)
+    names = names_here(brought.charter, label, private_data.workers_of(job, workers))
+    try:
+        folder = RunFolder.fresh(runs, resuming.run_name(job, "open"))
+        network = NetworkFolder(folder.root).make(brought.charter)
+        network.know(brought.contacts)
+        network.note_invitation(brought.came_with)
+        network.note_clock(brought.clock_offset)
+    except OSError as error:
+        raise cannot_write(error, runs) from error
+    return _started(_prepare_local(job, taken.plan, folder, names, resources), reach, taken)
 
 
 def prepare_rejoin(
@@ -133,11 +144,17 @@ def prepare_rejoin(
     allowed: Collection[str] = (),
     progress: Progress = lambda done, of, what: None,
     data: Sequence[str] = (),
+    settings: Mapping[str, Any] | None = None,
+    invitation: Invitation | None = None,
 ) -> Prepared | None:
     """Look for the members of the run in `folder` and prepare to rejoin them. None if no member answers.
 
-    If they have resumed the run with other settings, adopt those, unless they protect private data less. Arguments as
-    for `names_here` and `download_run`. Private `data` replaces the files that this member has used so far.
+    If they have resumed the run with other settings, adopt those, unless they protect private data less. Files that
+    this machine has lost are downloaded again. Arguments as for `names_here`, `download_run` and `prepare_joined`.
+
+    Args:
+        data: private files, which replace those that this member has used so far.
+        invitation: to the same run. It names further members, and accepts the run's current settings.
 
     Raises:
         UserError: this machine was expelled or is already in the run, or as for `download_run`.
@@ -145,37 +162,60 @@ def prepare_rejoin(
     network = NetworkFolder(folder.root)
     charter = network.charter
     refuse_twice(charter.run)
-    stored = _with_own_data(read(folder), private_data.absolute(data, home))
-    own = private_data.absolute(stored.job.data.files, stored.job.base) if stored.job.data.private else ()
+    stored = _stored_run(folder, absolute(data, home), settings)
+    own_files = absolute(stored.job.data.files, stored.job.base) if stored.job.data.private else ()
     names = names_here(charter, label, private_data.workers_of(stored.job, workers), folder)
-    contacts = [contact for contact in network.contacts() if contact.peer not in names]
-
-    async def visit() -> JoinResult | None:
-        async with GuestConnection(
-            None, label_of(names[0]), charter=charter, contacts=contacts, patience=RETURN_S
-        ) as guest:
-            same = await guest.catalogue() == shelf(network.root)[1]
-            network.know(guest.contacts)
-            network.note_clock(guest.clock_offset)
-            fit = partial(fitted, cluster=resources.cluster(here(names)))
-            return None if same else await guest.take(home, allowed, progress, fit=fit, data=own)
-
+    own_keys = {key_part(name) for name in names}
+    contacts = _merged(invitation.contacts if invitation else (), network.contacts())
+    contacts = [contact for contact in contacts if key_part(contact.peer) not in own_keys]
     if not contacts:
         return None
+    has_files = _has_files(stored)
+
+    async def visit() -> JoinResult | None:
+        patience = None if invitation else RETURN_S
+        async with GuestConnection(
+            None, label_of(names[0]), charter=charter, contacts=contacts, patience=patience
+        ) as guest:
+            catalogue = await guest.catalogue()
+            network.know(guest.contacts)
+            network.note_clock(guest.clock_offset)
+            if has_files and catalogue == manifest.shelf(network.root)[1]:
+                return None
+            fit = partial(fitted, cluster=resources.cluster(here(names)))
+            trusted = {*allowed, *consent.callables_in(stored.job)}
+            modules = stored.job.base if stored.job.base.is_dir() else home
+            return await guest.take(modules, trusted, progress, fit=fit, data=own_files)
+
     try:
         brought = asyncio.run(visit())
     except UnreachableError:
+        if invitation is not None:
+            raise
         return None
+    except OSError as error:
+        raise cannot_write(error, folder.root) from error
     if brought is None:
-        return _reopened(_prepare_local(stored.job, stored.plan, folder, names, resources), reach)
-    private_data.refuse_less_privacy(stored.job, brought.taken.job)
-    if (job := _updated(stored, brought.taken)) is None:
-        brought, runs = replace(brought, came_with=network.came_with), folder.root.resolve().parents[1]
+        resuming.note_changed_data(stored.job)
+        return _started(replace(_prepare_local(stored.job, stored.plan, folder, names, resources), resume=True), reach)
+    if invitation is None:
+        private_data.refuse_less_privacy(stored.job, brought.taken.job)
+    job = _with_settings(_updated(stored.job, brought.taken), settings)
+    try:
+        refuse_to_resume(folder.checkpoints, job, if_finished=None)
+    except UserError:  # the members have started the run over, with other settings
         return prepare_joined(
-            brought, label=label_of(names[0]), workers=len(names), runs=runs, reach=reach, resources=resources
+            replace(brought, came_with=network.came_with),
+            label=label_of(names[0]),
+            workers=len(names),
+            runs=folder.root.resolve().parents[1],
+            reach=reach,
+            resources=resources,
+            settings=settings,
         )
-    keep(network.root, brought.taken.manifest, brought.taken.held, brought.taken.downloaded_bytes)
-    return _reopened(_prepare_local(job, brought.taken.plan, folder, names, resources), reach)
+    resuming.note_changed_data(job)
+    prepared = _prepare_local(job, brought.taken.plan, folder, names, resources)
+    return _started(replace(prepared, resume=True), reach, brought.taken)
 
 
 def prepare_alone(
@@ -185,40 +225,127 @@ def prepare_alone(
     workers: int | None,
     reach: Reach,
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
+    data: Sequence[str] = (),
+    settings: Mapping[str, Any] | None = None,
 ) -> Prepared:
     """Prepare to continue from the newest checkpoint in `folder`. The workers keep looking for known members.
 
+    Arguments as for `prepare_rejoin`; `data` is relative to the working folder.
+
     Raises:
-        UserError: the run is finished.
+        UserError: the run is finished, or needs files that only its members have.
     """
-    stored, names = read(folder), names_here(NetworkFolder(folder.root).charter, label, workers, folder)
-    refuse_to_resume(folder.checkpoints, stored.job)
-    return _reopened(replace(_prepare_local(stored.job, stored.plan, folder, names, resources), joined=False), reach)
+    network = NetworkFolder(folder.root)
+    charter = network.charter
+    stored = _stored_run(folder, absolute(data, Path.cwd()), settings)
+    names = names_here(charter, label, private_data.workers_of(stored.job, workers), folder)
+    hint = f"type `shoal export {shlex.quote(str(folder.root))}`, or add --serve to give the model to late members"
+    refuse_to_resume(folder.checkpoints, stored.job, if_finished=hint)
+    fetch_base_model(stored.job)
+    resuming.note_changed_data(stored.job)
+    prepared = _prepare_local(stored.job, stored.plan, folder, names, resources)
+    return _started(replace(prepared, joined=False, resume=True), reach)
 
 
-def _with_own_data(stored: Prepared, files: Sequence[str]) -> Prepared:
-    """Check a returning member's private data, and remember `files` as that data if there are any."""
-    job = private_data.with_files(stored.job, files) if files else stored.job
-    if job.data.private:
+def _with_settings(job: Job, settings: Mapping[str, Any] | None) -> Job:
+    if settings and "data.min_members" in settings and not job.data.private:
+        raise UserError("only a run with private data waits for members", key="--min-members", hint="leave it out")
+    return with_values(job, settings or {})
+
+
+def _stored_run(folder: RunFolder, files: Sequence[str], settings: Mapping[str, Any] | None) -> Prepared:
+    """The run in `folder`, with `files` as this member's private data if there are any. That data is checked."""
+    stored = read(folder)
+    job = stored.job
+    is_new = bool(files) and not (job.data.private and list(files) == absolute(job.data.files, job.base))
+    if is_new:
+        job = private_data.with_files(job, files)
+    elif job.data.private and not files:
+        resuming.refuse_replaced_private_data(job, folder)
+    job = _with_settings(job, settings)
+    if job.data.private and not _is_lost(job, "data.tokenizer"):
         private_data.own_terms(job)
-    changed = replace(stored, job=job)
-    if files:
-        with stored.folder.claimed():
-            write(stored.folder, texts(changed))
-    return changed
+        if is_new:
+            private_data.refuse_mostly_dropped(job)
+    return replace(stored, job=job)
 
 
-def _updated(stored: Prepared, taken: DownloadedRun) -> Job | None:
-    """The members' job with this machine's files; None if the local checkpoints are incompatible with it."""
-    mine = stored.job
-    corpus = private_data.own_terms(mine) if mine.data.private else loading.load_corpus(mine).digest()
-    if json.loads(taken.manifest)["corpus"] == corpus:
-        run = taken.job.run.model_copy(update={"threads": mine.run.threads})
-        job = taken.job.model_copy(update={"folder": mine.folder, "data": mine.data, "model": mine.model, "run": run})
-        with suppress(UserError):
-            refuse_to_resume(stored.folder.checkpoints, job)
-            return job
-    return None
+def _is_lost(job: Job, key: str) -> bool:
+    """Whether `key` names a download that is gone. Only runs of earlier versions have no copy of it."""
+    paths = [job.base / path for path in paths_of(job, key)]
+    return any(relocation.is_received(path) and not path.exists() for path in paths)
+
+
+def _lost_download(job: Job) -> str | None:
+    """The key of a download that is gone and that the run has no copy of."""
+    keys = [key for key in (*MODEL_KEYS, *DATA_KEYS) if key != "data.files" or not inputs.reads_copy(job)]
+    return next((key for key in keys if _is_lost(job, key)), None)
+
+
+def _partial_model(job: Job) -> Copy | None:
+    """A joined member's copy of the base model, if it lacks weights that its workers would not fetch themselves."""
+    if job.model.pretrained is None or (is_pooled(job) and job.model.factory == PRETRAINED):
+        return None
+    folder = published.model_folder(job)
+    listed = if_partial(folder)
+    return None if listed is None else Copy(folder, listed)
+
+
+def _has_files(stored: Prepared) -> bool:
+    """Whether this machine can train and serve the run without downloading it again."""
+    if _lost_download(stored.job) or _partial_model(stored.job):
+        return False
+    try:
+        manifest.renew(stored, NetworkFolder(stored.folder.root).root)
+    except (UserError, OSError):
+        return False
+    return True
+
+
+def fetch_base_model(job: Job) -> None:
+    """Without other members, get what the cache has lost from the Hugging Face cache or the Hub.
+
+    Raises:
+        UserError: only the members have it.
+    """
+    hint = "join again while another member is in the run, which supplies it"
+    if key := _lost_download(job):
+        raise UserError("this download is no longer in the cache", key=key, value=value_of(job, key), hint=hint)
+    if (copy := _partial_model(job)) is not None:
+        try:
+            complete(copy.folder, copy.everything)
+        except UserError as error:
+            raise UserError(error.problem, file=error.file, hint=hint) from error
+
+
+def _merged(*lists: Sequence[Contact]) -> list[Contact]:
+    """Each peer once, with all of its endpoints: either list may be out of date."""
+    merged = dict[str, Contact]()
+    for contact in (contact for contacts in lists for contact in contacts):
+        first = merged.setdefault(key_part(contact.peer), contact)
+        with suppress(ValueError):  # an invalid address is reported when it is dialled
+            known = Address.read(first.address)
+            places = [*dict.fromkeys((*known.places, *Address.read(contact.address).places))]
+            address = replace(known, places=tuple(places[:MOST_PLACES]))
+            merged[key_part(contact.peer)] = Contact(peer=first.peer, address=str(address))
+    return [*merged.values()]
+
+
+def _updated(own: Job, taken: DownloadedRun) -> Job:
+    """The members' job, with the user's own files where this machine has the run's model or data."""
+    keys = ["folder", "run.threads"]
+    for key in MODEL_KEYS:
+        path = value_of(own, key)
+        if path and value_of(taken.job, key) and not relocation.is_received(own.base / path):
+            keys.append(key)
+    if own.data.private:
+        keys += ["data.files", "data.validation"]
+    with suppress(UserError):
+        corpus = private_data.own_terms(own) if own.data.private else loading.load_corpus(own).digest()
+        if json.loads(taken.manifest)["corpus"] == corpus:
+            values = {key: value_of(own, key) for key in (*keys, *DATA_KEYS)}
+            return with_values(taken.job, values).with_inputs(own.inputs)
+    return with_values(taken.job, {key: value_of(own, key) for key in keys})
 
 
 def with_earlier_memory(resources: Resources, job: Job, folder: RunFolder) -> Resources:
@@ -245,10 +372,22 @@ def _prepare_local(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ..
     )
 
 
-def _reopened(prepared: Prepared, reach: Reach) -> Prepared:
-    network = NetworkFolder(prepared.folder.root)
-    with prepared.folder.claimed():
-        write(prepared.folder, texts(prepared))
-        network.start(joined=prepared.joined)
-        replace(reach, relays=(*reach.relays, *relays_of(network.contacts()))).note(network.reach)
-    return replace(prepared, resume=True)
+def _started(prepared: Prepared, reach: Reach, taken: DownloadedRun | None = None) -> Prepared:
+    """Write the run, its inputs and what it serves to its folder. `taken` is what has just been downloaded."""
+    folder = prepared.folder
+    network = NetworkFolder(folder.root)
+    try:
+        with folder.claimed():
+            if taken is None:
+                manifest.renew(prepared, network.root)
+            skeleton = manifest.skeleton_in(taken.manifest if taken else manifest.stored_in(network.root))
+            prepared = replace(prepared, job=relocation.store(prepared.job, folder, "open", skeleton=skeleton))
+            if taken is not None:
+                manifest.keep(network.root, taken.manifest, taken.held, taken.downloaded_bytes)
+            write(folder, texts(prepared))
+            network.start(joined=prepared.joined)
+            replace(reach, relays=(*reach.relays, *relays_of(network.contacts()))).note(network.reach)
+    except OSError as error:
+        raise cannot_write(error, folder.root) from error
+    known_runs.remember(folder)
+    return prepared

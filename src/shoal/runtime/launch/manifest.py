@@ -1,7 +1,7 @@
 """The manifest of an elastic run: the artifacts that a joining machine downloads, and the versions that they require.
 
 The artifacts are the job, the plan, the tokenised text or the images, and the initial weights. The served job names no
-file of the host. Tokens go into each member's cache, which may hold them already. Training state is not an artifact:
+file of the host. Downloads go into each member's cache, which may hold them already. Training state is not an artifact:
 members transfer it directly. A pretrained model's weights have a manifest of their own (`shoal.models.partial`), so a
 member of a pooled run downloads only those of its stages, once these are assigned. Of private
 data nothing is served, not even a digest.
@@ -10,6 +10,7 @@ data nothing is served, not even a digest.
 from __future__ import annotations
 
 import asyncio
+import filecmp
 import hashlib
 import json
 import math
@@ -24,7 +25,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 import shoal
 from shoal import job as jobs
-from shoal.core import loading, private
+from shoal.core import inputs, loading, private
 from shoal.core.plan import Plan
 from shoal.data import tokens
 from shoal.data.chat import BUILT_IN
@@ -35,16 +36,17 @@ from shoal.errors import BadMessage, ShoalError, UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED, Model
 from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in
-from shoal.runtime.launch import consent, private_data, published_files
+from shoal.runtime.launch import consent, private_data, published_files, relocation
 from shoal.runtime.launch.fetching import Fetcher
 from shoal.runtime.launch.fitting import TooSmall, check_extras
 from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.handshake import torch_release
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.weights import LocalWeights, Weights, WeightsUnavailable
 from shoal.transport.peering.downloads import ArtifactStore, Downloader, NoSource
 from shoal.utils import pieces
-from shoal.utils.files import Source, write_whole
+from shoal.utils.files import Source, duplicate, write_whole
 from shoal.utils.pieces import Artifact
 
 MOST_BYTES = {
@@ -57,6 +59,8 @@ SETTINGS_BYTES = 256e6
 T = TypeVar("T")
 _RUN_MANIFEST, _HELD, _WEIGHTS_MANIFEST = "luggage.json", "held.json", f"{published_files.PRETRAINED}/{MANIFEST}"
 _DOWNLOADED, _TOKENIZER = "downloaded", "tokenizer.json"
+_SERVED = "served"
+_WEIGHTS = (published_files.PRETRAINED, published_files.WEIGHTS)
 
 Progress = Callable[[int, int, str], None]
 """``progress(bytes done, bytes in total, label)``."""
@@ -94,13 +98,10 @@ def pack(prepared: Prepared, folder: Path) -> None:
     held, changes, rows = {"job": folder / "job.toml", "plan": folder / "plan.json"}, dict[str, Any](), ""
     if job.data.private:
         changes["data"] = private_data.public(job.data)
-    elif isinstance(corpus, ImageCorpus):
+    elif isinstance(corpus, ImageCorpus | TextCorpus | SequenceCorpus):
         held["tokens"], rows = corpus.rows.path, _rows(corpus.rows)
-        changes["data"] = job.data.model_copy(update={"files": ["images.tokens"], "validation": None})
-    elif isinstance(corpus, TextCorpus | SequenceCorpus):
-        held["tokens"], rows = corpus.rows.path, _rows(corpus.rows)
-        told_by_tokens = dict.fromkeys(("encoding", "fields", "validation"))
-        changes["data"] = job.data.model_copy(update={"source": "tokens", "files": ["texts.tokens"], **told_by_tokens})
+        name = "images.tokens" if isinstance(corpus, ImageCorpus) else "texts.tokens"
+        changes["data"] = inputs.with_token_file(job, name).data
     if isinstance(corpus, ImageCorpus):
         changes["data"] = changes["data"].model_copy(update={"tokenizer": "bytes"})
     elif isinstance(corpus, TextCorpus | SequenceCorpus) and job.data.tokenizer != "bytes":
@@ -123,7 +124,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
     if adapter := published_files.adapter_of(job, folder):
         held |= adapter
         changes["model"] = _with_adapter(changes["model"], published_files.ADAPTER)
-    changes["run"] = job.run.model_copy(update={"threads": None})
+    changes["run"] = job.run.model_copy(update={"threads": None, "serve": False})
     changes["plan"] = job.plan.model_copy(update={"profile": None})
     write_whole(held["job"], jobs.dump(job.model_copy(update={"folder": ".", "cluster": None, **changes})))
     write_whole(held["plan"], prepared.plan.to_json())
@@ -141,11 +142,68 @@ def pack(prepared: Prepared, folder: Path) -> None:
 
 
 def keep(folder: Path, manifest: bytes, held: Mapping[str, Path], downloaded_bytes: int = 0) -> None:
-    """Store the manifest and its artifacts' local paths in `folder`. ``pretrained`` maps to the weights' folder."""
-    write_whole(folder / _HELD, json.dumps({label: str(path.absolute()) for label, path in held.items()}))
+    """Store the manifest and its artifacts in `folder`, so that they can be served whatever becomes of their sources.
+
+    Of the base model's weights only the paths are stored: ``pretrained`` maps to their folder.
+    """
+    places = dict[str, str]()
+    for label, source in held.items():
+        path = source.absolute()
+        if label not in _WEIGHTS and not path.is_relative_to(folder.absolute()):
+            with suppress(OSError):  # without room it is served from where it is
+                copy = folder.absolute() / _SERVED / label
+                duplicate(_kept_tokens(folder, path) if label == "tokens" else path, copy, link=_is_ours(label, path))
+                path = copy
+        places[label] = str(path.relative_to(folder.absolute()) if path.is_relative_to(folder.absolute()) else path)
+    write_whole(folder / _HELD, json.dumps(places))
     write_whole(folder / _RUN_MANIFEST, manifest)
     if downloaded_bytes:
         write_whole(folder / _DOWNLOADED, str(downloaded_bytes))
+
+
+def _is_ours(label: str, path: Path) -> bool:
+    """Whether Shoal has written the file, which is then never changed in place."""
+    return label == "tokens" or relocation.is_received(path)
+
+
+def _kept_tokens(folder: Path, path: Path) -> Path:
+    """The run's copy of the token file `path` if it has one, so that one copy serves both purposes."""
+    kept = RunFolder(folder.parent).inputs / inputs.TOKENS
+    return kept if kept.is_file() and filecmp.cmp(kept, path) else path
+
+
+def renew(prepared: Prepared, folder: Path) -> None:
+    """Update what a returning member serves from `folder`, which may have moved or be of an earlier version.
+
+    Raises:
+        UserError: the job's model or data cannot be read.
+    """
+    job = prepared.job
+    try:
+        content = (folder / _RUN_MANIFEST).read_bytes()
+        held = _held(folder)
+        current = Versions.model_validate_json(content).protocol == shoal.PROTOCOL
+    except (OSError, ValueError):
+        return pack(prepared, folder)
+    if job.model.weights is not None and job.model.weights.endswith(".safetensors"):
+        held[published_files.WEIGHTS] = job.base / job.model.weights
+    if job.model.pretrained is not None and (copy := _copy(held)) is not None:
+        own = published.model_folder(job, weights=True)
+        if all(pieces.exists(own / name) for name in copy.files):
+            held[published_files.PRETRAINED] = own
+    if current and all(path.exists() for path in held.values()):
+        return keep(folder, content, held)
+    return pack(prepared, folder)
+
+
+def skeleton_in(manifest: bytes) -> list[Extent]:
+    """The `RunManifest.skeleton` of a stored or downloaded manifest."""
+    return RunManifest.model_validate_json(manifest).skeleton
+
+
+def stored_in(folder: Path) -> bytes:
+    """The manifest that `keep` has stored."""
+    return (folder / _RUN_MANIFEST).read_bytes()
 
 
 def shelf(folder: Path) -> tuple[ArtifactStore, Artifact]:
@@ -169,13 +227,12 @@ def weights(folder: Path, downloader: Downloader, log: Callable[..., None]) -> W
         log("fetched", bytes=nbytes, background=False)
     if (copy := _copy(_held(folder))) is None:
         return LocalWeights()
-    return Fetcher(
-        copy, RunManifest.model_validate_json((folder / _RUN_MANIFEST).read_bytes()).tensors, downloader, log
-    )
+    tensors = RunManifest.model_validate_json(stored_in(folder)).tensors
+    return Fetcher(copy, tensors, downloader, log, RunFolder(folder.parent).inputs / inputs.PRETRAINED)
 
 
 def _held(folder: Path) -> dict[str, Path]:
-    return {label: Path(path) for label, path in json.loads((folder / _HELD).read_bytes()).items()}
+    return {label: folder.absolute() / path for label, path in json.loads((folder / _HELD).read_bytes()).items()}
 
 
 def _copy(held: Mapping[str, Path]) -> Copy | None:
@@ -204,6 +261,7 @@ async def take(
     progress: Progress = lambda done, of, what: None,
     fit: Callable[[Job, Plan], Plan] = lambda job, plan: plan,
     data: Sequence[str] = (),
+    new_data: bool = False,
 ) -> DownloadedRun:
     """Download what this machine needs to join. Obstacles to training are reported before the weights are fetched.
 
@@ -213,6 +271,7 @@ async def take(
         home: contains the user's own modules.
         fit: adapts the plan of a run that is not pooled to this machine; see `shoal.runtime.launch.fitting`.
         data: this machine's files, for a run with private data.
+        new_data: they have not been in the run before.
 
     Raises:
         UserError: a version mismatch, a missing or disallowed module, unusable `data`, or too little disk or memory.
@@ -296,6 +355,8 @@ async def take(
     if job.data.private and (terms := await asyncio.to_thread(private_data.own_terms, job)) != manifest.corpus:
         problem = f"the data here is {terms}, but the run needs {manifest.corpus!r}"
         raise UserError(problem, key="--data", hint="use the same tokenizer and classes as the host")
+    if job.data.private and new_data:
+        await asyncio.to_thread(private_data.refuse_mostly_dropped, job)
     await get_weights(manifest.skeleton)
 
     def examine(job: Job) -> Plan:

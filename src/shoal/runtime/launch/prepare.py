@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import warnings
 from collections.abc import Callable, Sequence
@@ -21,26 +22,26 @@ from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import with_task
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
-from shoal.job.stored import load_stored, resumed
+from shoal.job.paths import without_local_keys
+from shoal.job.stored import load_stored
 from shoal.planners import planning, sync
-from shoal.runtime.launch import heap, private_data
+from shoal.runtime.launch import heap, private_data, relocation, resuming
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.defaults import ample_pool, open_defaults, whole_or_pooled
 from shoal.runtime.launch.devices import check_devices, warn_of_unusable_gpus
 from shoal.runtime.launch.precision import check_precision, with_precision
 from shoal.runtime.launch.resources import Resources
+from shoal.runtime.launch.resuming import Request, World
 from shoal.runtime.launch.slots import Slot, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.pooling import is_pooled
-from shoal.runtime.worker.resume_checks import refuse_other_paths, refuse_to_resume
+from shoal.runtime.worker.resume_checks import refuse_to_resume
 from shoal.runtime.worlds.fast_links import priced
 from shoal.utils import limits, registry
 from shoal.utils.files import write_whole
 from shoal.utils.text import size
 
 T = TypeVar("T")
-World = Literal["processes", "virtual", "lab", "open"]
-"""Runs of different worlds are kept apart, so that ``--resume`` never mistakes one for the other."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +80,7 @@ class Prepared:
 
 
 def prepare(
-    job_file: Path,
+    job_file: Path | Request,
     *,
     overrides: Sequence[str] = (),
     cluster_file: Path | None = None,
@@ -100,12 +101,13 @@ def prepare(
     """Read the job and its cluster, check them, plan the run and write all three into its folder.
 
     Args:
+        job_file: or a run's folder; or the result of `request`, which has used `overrides` and `resume`.
         overrides: ``"run.steps=20"``, as given to ``--set``.
         cluster_file: instead of the one that the job names.
         workers: on this machine alone, without a cluster file; by default one for each GPU, or two.
         runs: the folder of all runs; a fresh run gets the next number under its job's name there.
-        resume: continue the job's newest run that has a checkpoint, or start a fresh one if there is no run. The
-            run keeps the defaults it began with (`shoal.job.stored`).
+        resume: continue the run that `shoal.runtime.launch.resuming` finds, or start a fresh one if there is no run.
+            The run keeps the defaults it began with (`shoal.job.stored`).
         world: where the workers will run.
         elastic: a simulation of an elastic run, which gets the same defaults.
         used: returns the highest run number in a folder on any machine, for machines that do not share it.
@@ -121,8 +123,15 @@ def prepare(
         UserError: the job, the cluster or an option is invalid.
     """
     elastic = elastic or world == "open"
-    keep = partial(_as_stored, runs=runs, world=world, elastic=elastic) if resume else None
-    asked, cluster = load(job_file, overrides, cluster_file, workers, slots, names, keep=keep)
+    if isinstance(job_file, Request):
+        wanted = job_file
+    else:
+        wanted = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
+    resume = wanted.folder is not None
+    if wanted.named and wanted.folder is not None and not (cluster_file or workers or slots or names):
+        own_file = _file(wanted.job, None)
+        cluster_file = own_file if own_file is not None and own_file.is_file() else wanted.folder.cluster
+    asked, cluster = _with_cluster(wanted.job, cluster_file, workers, slots, names)
     if world != "virtual" and not slots and len(cluster.peers) > limits.PROCESSES:
         problem = f"{len(cluster.peers):,} worker processes would start here, and the limit is {limits.PROCESSES}"
         raise UserError(problem, hint="use fewer workers, or `shoal simulate`")
@@ -144,7 +153,8 @@ def prepare(
     asked = located(asked, partial(with_task, asked))
     if asked.model.pretrained is not None:
         progress("checking the model")
-    earlier = _resumed_job(asked, runs=runs, world=world) if resume else None
+    has_state = wanted.folder is not None and (world == "open" or committed(wanted.folder.checkpoints))
+    earlier = wanted.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
     job = located(asked, partial(with_checked_model, asked, stored=earlier))
     job = located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
     job = with_threads(resources.job(job), taken)
@@ -174,8 +184,7 @@ def prepare(
         return located(job, partial(planning.fit, checked, devices, judge=judge, progress=progress))
 
     if world == "open":
-        stored = saved(runs, _run_name(job, world)) if resume else None
-        fitted = whole_or_pooled(job, fit, stored=stored and _last_job(stored))
+        fitted = whole_or_pooled(job, fit, stored=wanted.stored)
     else:
         fitted = fit(job)
     job, plan = fitted.job, fitted.plan
@@ -187,12 +196,15 @@ def prepare(
             key="--cluster",
             hint=f"start {len(plan.peers)} processes, with a cluster file of {', '.join(plan.peers)}",
         )
-    folder, resume = _folder(job, runs, resume=resume, world=world, used=used)
+    try:
+        place = runs / resuming.run_name(job, world)
+        folder = wanted.folder.make() if wanted.folder else RunFolder.fresh(runs, place.name, after=used(place))
+    except OSError as error:
+        raise cannot_write(error, runs) from error
     if resume:
         refuse_to_resume(folder.checkpoints, job)
-    before = _last_job(folder) if resume else asked
-    if resume and before is not None and committed(folder.checkpoints):
-        refuse_other_paths(before, job, where=str(folder.checkpoints))
+        resuming.refuse_other_classes(job, folder)
+    before = wanted.stored if resume else asked
     if resume and before is not None and before.mixing == job.mixing:
         plan = _with_stored_graphs(plan, cluster, folder)
     if resume and before is not None and world == "open" and _planned_by(before) == _planned_by(job):
@@ -211,10 +223,22 @@ def prepare(
     )
     try:
         with folder.claimed():
+            if weights:
+                prepared = replace(prepared, job=relocation.store(job, folder, world))
             write(folder, texts(prepared))
     except OSError as error:
-        raise _cannot_write(error, folder.root) from error
+        raise cannot_write(error, folder.root) from error
     return prepared
+
+
+def request(
+    job_file: Path, overrides: Sequence[str], *, runs: Path, world: World, resume: bool, elastic: bool = False
+) -> Request:
+    """As `shoal.runtime.launch.resuming.request`, but it raises only `UserError`."""
+    try:
+        return resuming.request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
+    except OSError as error:
+        raise cannot_write(error, runs) from error
 
 
 def _execution(plan: Plan) -> Literal["modules", "graph"]:
@@ -247,19 +271,18 @@ def load(
     workers: int | None,
     slots: Sequence[Slot] | None = None,
     names: Sequence[str] = (),
-    *,
-    keep: Callable[[Job], Job] | None = None,
 ) -> tuple[Job, Cluster]:
     """Load and validate the job, as written, and its cluster. Arguments as for `prepare`.
-
-    Args:
-        keep: adds the settings of the run that is resumed.
 
     Raises:
         UserError: the job or the cluster is invalid.
     """
-    job = jobs.load(job_file, overrides)
-    job = keep(job) if keep else job
+    return _with_cluster(jobs.load(job_file, overrides), cluster_file, workers, slots, names)
+
+
+def _with_cluster(
+    job: Job, cluster_file: Path | None, workers: int | None, slots: Sequence[Slot] | None, names: Sequence[str]
+) -> tuple[Job, Cluster]:
     cluster = here(names) if names else cluster_of(job, cluster_file, workers, slots)
     jobs.validate_options(job)
     job.check_peers(cluster.peers)
@@ -279,7 +302,7 @@ def write(folder: RunFolder, texts: Sequence[str]) -> None:
 
 
 def read(folder: RunFolder) -> Prepared:
-    """Read the run that `write` stored.
+    """Read the run that `write` stored, with the places that its inputs have now.
 
     Raises:
         UserError: `folder` is not the folder of a run.
@@ -290,7 +313,9 @@ def read(folder: RunFolder) -> Prepared:
                 f"not a run: it has no {path.name}", file=str(folder.root), hint="name a folder like runs/job/1"
             )
     plan = Plan.from_json(folder.plan.read_text(encoding="utf-8"))
-    job, cluster, network = load_stored(folder.job), clusters.load(folder.cluster), NetworkFolder(folder.root)
+    job = relocation.restored(load_stored(folder.job), folder)
+    cluster = clusters.load(folder.cluster)
+    network = NetworkFolder(folder.root)
     return Prepared(
         job=job, cluster=cluster, plan=plan, folder=folder, open=network.root.is_dir(), joined=network.joined
     )
@@ -374,29 +399,6 @@ def located(job: Job, make: Callable[[], T]) -> T:
         raise job.error(error.key, error.problem, hint=error.hint) from error
 
 
-def _last_job(folder: RunFolder) -> Job | None:
-    """The run's stored job; None if another version wrote it in an unreadable form."""
-    try:
-        return load_stored(folder.job)
-    except UserError:
-        return None
-
-
-def _as_stored(job: Job, *, runs: Path, world: World, elastic: bool) -> Job:
-    """`job` with the resumed run's original defaults."""
-    stored = _resumed_job(job, runs=runs, world=world)
-    return job if stored is None else resumed(job, stored, open=elastic)
-
-
-def _resumed_job(job: Job, *, runs: Path, world: World) -> Job | None:
-    """The stored job of the run that `job` resumes. A fixed-membership run without a checkpoint starts over."""
-    try:
-        found = saved(runs, _run_name(job, world))
-    except OSError as error:
-        raise _cannot_write(error, runs) from error
-    return _last_job(found) if found and (world == "open" or committed(found.checkpoints)) else None
-
-
 def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan:
     """`plan` with the stored run's designed gossip graphs, if run and cluster are unchanged: another version might
     design different ones."""
@@ -411,25 +413,7 @@ def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan
 
 def _planned_by(job: Job) -> dict[str, Any]:
     """The settings that the plan of an elastic run depends on."""
-    return job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"})
-
-
-def _run_name(job: Job, world: World) -> str:
-    return job.name if world == "processes" else f"{job.name}-{world}"
-
-
-def _folder(job: Job, runs: Path, *, resume: bool, world: World, used: Callable[[Path], int]) -> tuple[RunFolder, bool]:
-    """The run folder, and whether it is resumed. torchrun uses one command for the first start and for restarts, so
-    with ``--resume`` there may be no run yet.
-    """
-    name = _run_name(job, world)
-    try:
-        found = saved(runs, name) if resume else None
-        if found is not None:
-            return found.make(), True
-        return RunFolder.fresh(runs, name, after=used(runs / name)), False
-    except OSError as error:
-        raise _cannot_write(error, runs) from error
+    return without_local_keys(job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"}))
 
 
 def saved(runs: Path, name: str) -> RunFolder | None:
@@ -450,6 +434,8 @@ def interrupted_step(before: RunFolder) -> int:
     return saved[-1] if saved and saved[-1] > told else 0
 
 
-def _cannot_write(error: OSError, folder: Path) -> UserError:
+def cannot_write(error: OSError, folder: Path) -> UserError:
     where = str(error.filename or folder)
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return UserError(f"cannot write here: {error.strerror}", file=where, hint="free some space on that disk")
     return UserError(f"cannot write here: {error.strerror}", file=where, key="--runs", hint="name another folder")

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import os
+import math
+import warnings
 from collections.abc import Sequence
-from pathlib import Path
 
 from shoal.core import loading, private
-from shoal.errors import UserError
+from shoal.data.accounting import accounting_of, escaped
+from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.job.data import Clients, Data
 from shoal.mixing import federated, traits_of
 from shoal.utils import toml
+from shoal.utils.text import plural
 
 PLACEHOLDER = "private"
 """Stands for the host's files in the job that members receive."""
@@ -107,11 +109,6 @@ def public(data: Data) -> Data:
     return data.model_copy(update={"files": [PLACEHOLDER] if data.files else [], "validation": None})
 
 
-def absolute(paths: Sequence[str], base: Path) -> list[str]:
-    """So that a stored job finds the data from any working folder."""
-    return [os.path.join(base, os.path.expanduser(path)) for path in paths]
-
-
 def with_files(job: Job, files: Sequence[str]) -> Job:
     """The run's `job` with the `files` of ``--data``.
 
@@ -145,6 +142,44 @@ def own_terms(job: Job) -> str:
             raise
         where = {"file": error.file, "line": error.line}
         raise UserError(error.problem, key="--data", value=error.value, hint=error.hint, **where) from error
+
+
+def refuse_mostly_dropped(job: Job) -> None:
+    """Keep a member from entering with a small part of the data that its user has named.
+
+    Raises:
+        UserError: the run's settings drop most of its records.
+    """
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", Notice)  # `own_terms` has shown them
+        accounting = accounting_of(loading.load_corpus(job))
+    if accounting is None:
+        return
+    kept = sum(each.count for each in accounting.kept.values())
+    dropped = sum(each.count for each in accounting.dropped.values())
+    if dropped <= kept:
+        return
+    reason = max(accounting.dropped, key=lambda reason: accounting.dropped[reason].count)
+    problem = f"the run would drop {dropped:,} of your {plural(kept + dropped, accounting.unit)}: {escaped(reason)}"
+    hint = "correct them, or name a file without them"
+    if f"{job.data.sequence} tokens" in reason.replace(",", ""):
+        needed = 32 * math.ceil(accounting.length(0.99) / 32)
+        setting = f"--set data.sequence={needed}" if needed > job.data.sequence else "a longer data.sequence"
+        hint = f"ask the host for a new run with {setting}, or name a file without them"
+    raise UserError(problem, key="--data", hint=hint)
+
+
+def protection(job: Job) -> str:
+    """How the updates of a private run's members are protected, in one line."""
+    options = job.options.get("mixing")
+    if not isinstance(options, federated.Options):
+        return "privacy: no secure aggregation, so other members see your updates; no differential privacy"
+    secure = "secure aggregation" if options.secure else "no secure aggregation, so other members see your updates"
+    group = f"a round needs at least {plural(options.fewest, 'update')}"
+    noise = "no differential privacy"
+    if options.privacy is not None:
+        noise = f"differential privacy up to ε {options.privacy.epsilon:g} at δ {options.privacy.delta:g}"
+    return f"privacy: {secure}; {group}; {noise}"
 
 
 def _with_data(job: Job, **values: object) -> Job:

@@ -102,7 +102,7 @@ def run_session(
             ledger=member and member.ledger,
             last_step=-1 if only_chat else None,
             mailbox=mailbox,
-            serve=job.run.serve and not prepared.joined,
+            serve=job.run.serve,
         )
 
     budget = heap.within(mine.memory_bytes) if pooled and device.type == "cpu" else within_plan(plan, peer, device)

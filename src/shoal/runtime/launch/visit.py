@@ -18,7 +18,7 @@ from shoal.transport.peering.dialing import NOT_ADMITTED
 from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import MOST_PLACES, Contact, Invitation, RunCredentials
-from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
+from shoal.transport.peering.keys import config_folder, key_part, machine_secret, peer_name, public_key, worker_secret
 from shoal.transport.peering.lobby import Lobby
 from shoal.utils.pieces import Artifact
 
@@ -88,6 +88,7 @@ class GuestConnection:
             UserError: the invitation is not valid.
             UnreachableError: no contact answers.
         """
+        self._refuse_own_invitation()
         await self._lobby.start()
         self._end = asyncio.get_running_loop().time() + self._patience
         try:
@@ -102,6 +103,15 @@ class GuestConnection:
 
     async def __aexit__(self, *failure: object) -> None:
         await self._lobby.close(1.0)
+
+    def _refuse_own_invitation(self) -> None:
+        """A peer never dials its own key, so nobody would answer."""
+        if self._invitation is None or self._to_relay or not self._sought:
+            return
+        if all(key_part(contact.peer) == key_part(self._admission.me) for contact in self._sought):
+            key_file = config_folder() / "key"
+            hint = f"if this machine is a copy of the host, or has its settings, delete {key_file} here and join again"
+            raise UserError("it comes from a machine with the same key as this one", key=self._key, hint=hint)
 
     @property
     def charter(self) -> RunCredentials:

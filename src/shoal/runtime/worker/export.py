@@ -19,10 +19,12 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from shoal.core import loading
+from shoal.core.inputs import OutlinedCorpus
 from shoal.core.loading import LoadedJob
 from shoal.core.state import checkpoint, merge, snapshot
 from shoal.core.state.checkpoint import Found
 from shoal.core.world import Peer
+from shoal.data import Corpus
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.mixing import traits_of
@@ -206,8 +208,9 @@ def trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> LoadedJob:
     """The job with the checkpoint's values. Parameters are placeholders, except for those of an adapter."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # the run has shown them
-        loaded, adapt = loading.unloaded(job, weights=False), job.model.adapt
+        loaded, adapt = loading.unloaded(job, weights=False, corpus=loading.outline(job)), job.model.adapt
     refuse_other_base(found.meta, loaded.frozen, job)
+    _warn_of_changed_classes(job, loaded.corpus, found)
     model, saved = loaded.model, merge.model_placeholders(found, peers)
     if isinstance(options := job.options.get("mixing"), Options):
         saved |= _global_model(checkpoint.shard_file(found, peers[0]), saved, options.personal)
@@ -221,6 +224,15 @@ def trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> LoadedJob:
     unused = {} if job.plan.name == "data-parallel" else _buffers(model)  # no stage of an operator graph saves them
     snapshot.restore(model, (), unused | tensors, {})
     return loaded
+
+
+def _warn_of_changed_classes(job: Job, corpus: Corpus, found: Found) -> None:
+    """A run of an earlier version has not stored its classes."""
+    if job.data.labels or not getattr(corpus, "labels", None) or isinstance(corpus, OutlinedCorpus):
+        return
+    if not job.data.private and found.meta.get("corpus", corpus.digest()) != corpus.digest():
+        problem = "the data has changed since training, and the names of the classes come from it"
+        warnings.warn(f"{problem}; restore it if a class was renamed", Notice, stacklevel=2)
 
 
 def _global_model(shard: Path, local: Mapping[str, Tensor], personal: Sequence[str]) -> dict[str, nn.Parameter]:

@@ -80,7 +80,8 @@ def write_files(job: Job, corpus: Corpus, model: nn.Module, out: Path) -> None:
     prompting = prompts.prompting(job, corpus)
     _write_tokenizer(job, prompting, out)
     if (pad := getattr(corpus, "pad", None)) is not None:  # a decoder classifies the last token before it
-        _edit(out / TOKENIZER, lambda saved: saved | {"pad_token": saved.get("pad_token") or corpus.decode([pad])})
+        token = prompting.tokenizer.decode([pad])
+        _edit(out / TOKENIZER, lambda saved: saved | {"pad_token": saved.get("pad_token") or token})
     inner = _transformers_model(model)
     if inner is not None and inner.can_generate() and prompting.ends:
         settings = prompts.generation_settings(job) or inner.generation_config.to_diff_dict()

@@ -2,6 +2,7 @@
 
 runs/NAME/1/
   job.toml  cluster.toml  plan.json     what was run
+  inputs/                               its data, tokenizer and classes (`shoal.core.inputs`)
   metrics.jsonl                         progress, as the leader saw it: one object per logged step
   events/PEER.jsonl                     the event log of each peer (steps, arrival order, peers lost): enough to replay
   spans/PEER.jsonl                      spans of each peer, merged into timeline.json at the end
@@ -35,6 +36,7 @@ class RunFolder:
     job = _inside("job.toml")
     cluster = _inside("cluster.toml")
     plan = _inside("plan.json")
+    inputs = _inside("inputs")
     metrics = _inside("metrics.jsonl")
     timeline = _inside("timeline.json")
     summary = _inside("summary.json")

@@ -10,7 +10,7 @@ from shoal.core.state import checkpoint
 from shoal.core.tasks import with_task
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.job.paths import LOCAL_KEYS, value_of, without_local_keys
+from shoal.job.paths import without_local_keys
 from shoal.job.stored import with_implied
 from shoal.mixing import traits_of
 
@@ -81,26 +81,17 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     return alike
 
 
-def refuse_other_paths(stored: Job, job: Job, *, where: str) -> None:
-    """Refuse to resume with other files than those that this machine's `stored` job names."""
-    replaceable = ("data.files", "data.validation") if job.data.private and job.data.split is None else ()
-    for key in LOCAL_KEYS:
-        if key not in replaceable and value_of(stored, key) != value_of(job, key):
-            problem = f"the checkpoint was trained with {value_of(stored, key)!r}"
-            hint = "restore that value, or start a new run without --resume"
-            raise UserError(problem, file=where, key=key, value=value_of(job, key), hint=hint)
-
-
 def _given(value: Any) -> Any:
     """A table without its unset keys, which an older checkpoint may not know."""
     return {key: each for key, each in value.items() if each is not None} if isinstance(value, dict) else value
 
 
-def refuse_to_resume(folder: Path, job: Job) -> None:
+def refuse_to_resume(folder: Path, job: Job, *, if_finished: str | None = "raise the total with --steps") -> None:
     """Check the job against the newest checkpoint before the run folder is modified.
 
     Args:
         folder: the run's checkpoint folder.
+        if_finished: the hint if no step is left to do; None accepts that.
 
     Raises:
         UserError: the checkpoint is of another job, or no step is left to do.
@@ -113,9 +104,9 @@ def refuse_to_resume(folder: Path, job: Job) -> None:
         return
     if "trained_by" in found.meta:
         refuse_other_job(found.meta["trained_by"], trained_by(job), where=str(folder))
-    if found.step >= job.run.steps and not job.run.serve:
-        problem, hint = f"the run has done {found.step} steps already", "raise the total with --steps"
-        raise UserError(problem, key="run.steps", value=job.run.steps, hint=hint)
+    if found.step >= job.run.steps and not job.run.serve and if_finished is not None:
+        problem = f"the run has done {found.step} steps already"
+        raise UserError(problem, key="run.steps", value=job.run.steps, hint=if_finished)
 
 
 def refuse_other_base(saved: Mapping[str, Any], now: Mapping[str, str], job: Job) -> None:

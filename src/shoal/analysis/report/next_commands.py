@@ -1,0 +1,92 @@
+"""The commands that a run's summary suggests. Each names the run by its folder, and works as it is printed."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+from pathlib import Path
+
+from shoal.runtime.worker import RunFolder
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Commands:
+    """How this machine continues and uses a run.
+
+    Args:
+        start: the command that starts the run again if ``--resume`` is added.
+        options: of an elastic run, this machine's options for ``shoal join``.
+        peer: the worker to name in chat and export, where the workers hold different models.
+        can_chat: the model is pretrained and takes prompts.
+    """
+
+    start: str
+    options: tuple[str, ...] = ()
+    peer: str | None = None
+    can_chat: bool = True
+
+
+def after_fixed_run(
+    commands: Commands, folder: RunFolder, *, done: bool, steps: int, checkpoint: str | None, pretrained: bool
+) -> tuple[str, ...]:
+    """The commands after a run with fixed membership."""
+    replay = shlex.join(["shoal", "replay", str(folder.root)])
+    resume = f"{commands.start} --resume"
+    if not checkpoint:
+        return (replay,)
+    if not (done or _is_final(checkpoint, steps)):
+        return resume, replay
+    if not steps:
+        return (replay,)
+    longer = f"{resume} --steps {2 * steps}"
+    if not pretrained:
+        return longer, replay
+    if not commands.can_chat:
+        return export(commands, folder, checkpoint), longer
+    chat = shlex.join(["shoal", "chat", str(folder.root), *_peer_option(commands)])
+    return chat, export(commands, folder, checkpoint), longer
+
+
+def after_elastic_run(
+    commands: Commands, folder: RunFolder, *, done: bool, steps: int, checkpoint: str | None, hosted: bool, alone: bool
+) -> tuple[str, ...]:
+    """The commands after an elastic run.
+
+    Args:
+        hosted: this machine has started it with ``shoal host``, which also prints an invitation.
+        alone: no other machine is in it.
+    """
+    resume = f"{commands.start} --resume"
+    rejoin = shlex.join(["shoal", "join", str(folder.root), *commands.options])
+    is_whole = checkpoint is not None and Path(checkpoint).parent == folder.checkpoints
+    if checkpoint is not None and is_whole and (done or _is_final(checkpoint, steps)):
+        if not hosted:
+            return (export(commands, folder, checkpoint),)
+        return export(commands, folder, checkpoint), f"{resume} --steps {2 * steps}"
+    if done:
+        return ()
+    return (resume,) if hosted and alone else (rejoin,)
+
+
+def export(commands: Commands, folder: RunFolder, checkpoint: str) -> str:
+    """The command that exports `checkpoint`, the newest, and keeps earlier exports."""
+    words = ["shoal", "export", str(folder.root), *_peer_option(commands)]
+    if any((folder.root / "export").glob("*.safetensors")):
+        out = folder.root / f"export-{_step_of(checkpoint)}"
+        words += ["--out", str(out)]
+        if out.exists():
+            words.append("--force")
+    return shlex.join(words)
+
+
+def _peer_option(commands: Commands) -> list[str]:
+    return [] if commands.peer is None else ["--peer", commands.peer]
+
+
+def _step_of(checkpoint: str) -> int:
+    return int(checkpoint.rpartition("-")[2])
+
+
+def _is_final(checkpoint: str, steps: int) -> bool:
+    """Whether nothing is left to resume, although the run was stopped or has failed."""
+    return 0 < steps <= _step_of(checkpoint)

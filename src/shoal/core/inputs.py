@@ -1,0 +1,184 @@
+"""The ``inputs`` folder of a run: what the run needs besides its base model, kept from the cache and the user's files.
+
+    inputs/
+      inputs.json      a `Record`
+      data.tokens      the tokenised data, unless it is private
+      tokenizer…  template.jinja  adapter/  weights.safetensors     see `shoal.runtime.launch.relocation`
+      pretrained/      a joined member's part of the base model: see `shoal.models.partial.keep`
+
+A job that was read from a run folder knows this folder (`Job.inputs`). Nothing in it is sent to other machines.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel, ConfigDict
+from torch import Tensor
+
+from shoal.data import Corpus
+from shoal.data.packing import IGNORE, Packed
+from shoal.data.splits import find_files
+from shoal.data.text import TextCorpus
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.job.paths import with_values
+from shoal.models import partial
+
+RECORD, TOKENS, PRETRAINED = "inputs.json", "data.tokens", "pretrained"
+_SAMPLED = 64
+
+
+class Outline(BaseModel):
+    """What a model and its prompts depend on in the data.
+
+    Args:
+        labels, pad: a classifier's classes in the order of its outputs, and the id of its padding.
+        largest_token: of a causal language model's data.
+        has_prompts: some samples begin with tokens that are not learned.
+    """
+
+    model_config = ConfigDict(frozen=True)
+    vocab: int | None
+    labels: list[str] | None
+    pad: int | None
+    largest_token: int | None
+    has_prompts: bool
+
+
+class Record(BaseModel):
+    """Where a run was last started, and with which data.
+
+    Args:
+        run_folder, files: absolute paths of the run and of ``data.files``.
+        stamp: see `stamp_of`.
+        digest: of the corpus; of private data, `contents_of`.
+        outline: None if a source of the user's has classes or padding of its own types.
+    """
+
+    model_config = ConfigDict(frozen=True)
+    format: int = 1
+    world: str
+    run_folder: str
+    files: list[str]
+    stamp: str | None
+    digest: str
+    outline: Outline | None
+
+
+class _NoSamples:
+    def __len__(self) -> int:
+        return 0
+
+    def batch(self, samples: Sequence[int]) -> tuple[Tensor, ...]:
+        raise IndexError("an outline has no samples")
+
+
+class OutlinedCorpus(Corpus):
+    """Stands in for a run's data where its model is only built and prompted."""
+
+    train = held_out = _NoSamples()
+    tokens_per_sample = 1
+
+    def __init__(self, outline: Outline) -> None:
+        self.outline = outline
+        self.vocab = outline.vocab
+        self.labels = outline.labels
+        self.pad = outline.pad
+
+    def digest(self) -> str:
+        return ""
+
+
+def record_in(inputs: Path | None) -> Record | None:
+    """None for a run of an earlier version, or if the record is damaged."""
+    if inputs is not None:
+        with suppress(OSError, ValueError):
+            return Record.model_validate_json((inputs / RECORD).read_bytes())
+    return None
+
+
+def outline_of(corpus: Any) -> Outline | None:
+    """None if the corpus has values that cannot be stored."""
+    with suppress(ValueError):
+        return Outline(
+            vocab=corpus.vocab,
+            labels=getattr(corpus, "labels", None),
+            pad=getattr(corpus, "pad", None),
+            largest_token=largest_token(corpus),
+            has_prompts=has_prompts(corpus),
+        )
+    return None
+
+
+def largest_token(corpus: Corpus) -> int | None:
+    """The largest id in the data of a causal language model; None for other data."""
+    if isinstance(corpus, OutlinedCorpus):
+        return corpus.outline.largest_token
+    return corpus.rows.largest if isinstance(corpus, TextCorpus) else None
+
+
+def has_prompts(corpus: Corpus) -> bool:
+    """Whether any of some samples begins with tokens that are not learned."""
+    if isinstance(corpus, OutlinedCorpus):
+        return corpus.outline.has_prompts
+    if not isinstance(windows := corpus.train, Packed):
+        return False
+    targets = windows.batch(range(0, len(windows), -(-len(windows) // _SAMPLED)))[1]
+    return bool((targets[:, 0] == IGNORE).any())
+
+
+def _data_files(job: Job) -> list[Path]:
+    lists = (job.data.files, job.data.validation)
+    return [path for patterns in lists if patterns for path in find_files(patterns, job.base)]
+
+
+def stamp_of(job: Job) -> str | None:
+    """A hash of the sizes and modification times of the data files, which moving keeps. None if some are missing."""
+    try:
+        stats = [path.stat() for path in _data_files(job)]
+    except (UserError, OSError):
+        return None
+    return hashlib.sha256(repr([(stat.st_size, stat.st_mtime_ns) for stat in stats]).encode()).hexdigest()[:16]
+
+
+def contents_of(job: Job) -> str:
+    """A hash of the bytes of the data files; empty if there are none, or some cannot be read."""
+    digests = list[str]()
+    try:
+        for path in _data_files(job):
+            with path.open("rb") as file:
+                digests.append(hashlib.file_digest(file, "sha256").hexdigest())
+    except (UserError, OSError):
+        return ""
+    return hashlib.sha256(repr(sorted(digests)).encode()).hexdigest()[:16] if digests else ""
+
+
+def reads_copy(job: Job) -> bool:
+    """Whether the data files have changed or gone, and the job's run has a copy of their tokens."""
+    if job.inputs is None or not (job.inputs / TOKENS).is_file() or (record := record_in(job.inputs)) is None:
+        return False
+    return record.stamp is None or stamp_of(job) != record.stamp
+
+
+def with_token_file(job: Job, path: str) -> Job:
+    """`job` with its data in a token file, which fixes the fields and the held-out split."""
+    values: dict[str, Any] = {"data.files": [path], "data.validation": None}
+    if job.data.source != "images":
+        values |= {"data.source": "tokens", "data.encoding": None, "data.fields": None}
+    return with_values(job, values)
+
+
+def with_available_data(job: Job) -> Job:
+    """`job` with the run's copy of its data, if it `reads_copy`."""
+    return with_token_file(job, str(job.inputs / TOKENS)) if job.inputs and reads_copy(job) else job
+
+
+def restore_model(job: Job) -> None:
+    """Put what the run has kept of a joined member's base model back into the cache, if that was cleared."""
+    if job.inputs is not None and job.model.pretrained is not None:
+        partial.restore(job.inputs / PRETRAINED, job.base / job.model.pretrained)
