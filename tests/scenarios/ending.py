@@ -9,8 +9,8 @@ from pathlib import Path
 from . import actions, materials
 from .session import PERIOD, STEPS, Inconclusive, Member, Session, Violation
 
-ROUNDING = 2e-5
-"""How far float32 sums in another order move a weight during a run. A single step moves it a hundred times as far."""
+ROUNDING = 5e-5
+"""How far float32 sums in another order move a weight during a run. A single step moves it about 2e-3."""
 
 
 def finish(session: Session, references: Path) -> list[str]:

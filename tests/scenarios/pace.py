@@ -19,7 +19,7 @@ from .materials import LAYERS
 
 STALL_S, BETWEEN_STALLS_S = 5.0, 12.0
 """A stall lasts longer than the peer deadline of an elastic run."""
-UPDATE_S = 0.03
+UPDATE_S = 0.08
 """The time that an optimizer takes for one bucket, on a member whose slowness is 1."""
 SLICE_S = 0.1
 

@@ -23,7 +23,7 @@ LAST_STEPS = 8
 ACTION_S = 2.5
 """The expected time for which an action needs the members to train."""
 HOLD_S, LONGEST_STEP_S = 3.0, 6.0
-POOL_BYTES = 1.25e6
+POOL_BYTES = 1.6e6
 """Two members with this much beyond their overhead can hold the model, and one cannot."""
 POLL_S = 0.05
 REFUSED = (2, 3)
@@ -156,6 +156,8 @@ class Session:
             "run.sample=2",
             f"batch.size={self.batch}",
             "model.adapt.targets=['q_proj']",
+            "model.adapt.rank=128",  # a smaller update would run on the event loop, unlike a real model's
+            "optimizer.eps=1e-5",  # with less, Adam makes whole steps of the rounding in gradients near zero
             *([f"mixing.period={PERIOD}"] if private else []),
             *script.settings,
         ]
