@@ -19,7 +19,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from shoal.errors import ShoalError
+from shoal.errors import ShoalError, UserError
 from shoal.models.decoding import Prompt
 from shoal.runtime.launch.credentials import is_going_on
 from shoal.runtime.worker.chat import Reply
@@ -71,8 +71,11 @@ class FolderMailbox:
 
     def reply(self, reply: Reply) -> None:
         assert self._taken is not None
-        with suppress(OSError), (self._taken / REPLIES).open("a", encoding="utf-8") as file:
-            file.write(json.dumps(asdict(reply)) + "\n")
+        try:
+            with (self._taken / REPLIES).open("a", encoding="utf-8") as file:
+                file.write(json.dumps(asdict(reply)) + "\n")
+        except OSError:
+            shutil.rmtree(self._taken, ignore_errors=True)  # this tells the command, and needs no disk space
 
     def wanted(self) -> bool:
         """Also deletes the files of a command that was killed."""
@@ -98,6 +101,7 @@ def ask(run: Path, prompt: Prompt, *, within: float, alive: Callable[[], bool]) 
 
     Raises:
         NoAnswer: they report a failure, end, or stay silent.
+        UserError: the prompt cannot be written.
     """
     ended = NoAnswer("the run's workers ended before the answer was complete")
     try:
@@ -105,10 +109,13 @@ def ask(run: Path, prompt: Prompt, *, within: float, alive: Callable[[], bool]) 
     except FileNotFoundError:
         raise ended from None
     except OSError as error:
-        raise NoAnswer(f"{run / FOLDER} cannot be written: {error.strerror}") from error
+        raise _unwritable(run, error) from error
     try:
         with locked(folder):
-            write_whole(folder / PROMPT, json.dumps(asdict(prompt)))
+            try:
+                write_whole(folder / PROMPT, json.dumps(asdict(prompt)))
+            except OSError as error:
+                raise _unwritable(run, error) from error
             for line in _lines(folder / REPLIES, within, alive):
                 reply = Reply(**json.loads(line))
                 if reply.error:
@@ -123,6 +130,10 @@ def ask(run: Path, prompt: Prompt, *, within: float, alive: Callable[[], bool]) 
         shutil.rmtree(folder, ignore_errors=True)
 
 
+def _unwritable(run: Path, error: OSError) -> UserError:
+    return UserError(f"cannot be written: {error.strerror}", file=str(run / FOLDER), hint="free some disk space there")
+
+
 def _lines(file: Path, within: float, alive: Callable[[], bool]) -> Iterator[bytes]:
     """The complete lines of a file that grows, until its writer has ended."""
     done, until, running = 0, time.monotonic() + within, True
@@ -133,6 +144,8 @@ def _lines(file: Path, within: float, alive: Callable[[], bool]) -> Iterator[byt
             for line in content.read().split(b"\n")[:-1]:
                 yield line
                 done, until = done + len(line) + 1, time.monotonic() + within
+        if not file.parent.exists():
+            raise NoAnswer(f"the run's workers cannot write their answer to {file.parent.parent}; is the disk full?")
         if time.monotonic() > until:
             raise NoAnswer(f"the run's workers have not replied for {within:g} s (run.wait_deadline)")
         time.sleep(POLL_S)
