@@ -47,6 +47,7 @@ from shoal.cli.commands import Shoal
 from shoal.errors import Notice, PeerLost, ShoalError, UserError
 from shoal.runtime.launch.heap import reserve_less
 from shoal.runtime.launch.ranks import place
+from shoal.runtime.launch.signals import exit_on_second_interrupt
 from shoal.utils.imports import own_lines
 
 app = typer.Typer(
@@ -81,12 +82,15 @@ doctor.add_to(app)
 
 @app.callback()
 def _common(
+    context: typer.Context,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of any error.")] = False,
     version: Annotated[
         bool, typer.Option("--version", is_eager=True, callback=listing.show_version, help="Show Shoal's version.")
     ] = False,
 ) -> None:
     """Options before the command."""
+    if context.invoked_subcommand in ("finetune", "host", "join", "relay"):
+        context.with_resource(exit_on_second_interrupt())
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

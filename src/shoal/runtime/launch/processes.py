@@ -33,6 +33,8 @@ FAILURE_GRACE = 5.0
 """Seconds that the others have to stop by themselves after the first failure."""
 EXIT_GRACE = 10.0
 """Seconds that a process has to exit once every worker has given its outcome."""
+JOINER_GRACE = 1.0
+"""Seconds that a member of an elastic run has after a signal if it has not begun to train, so has nothing to save."""
 TICK = 0.05
 STOPPED = 128 + signal.SIGTERM
 LOG_TAIL_BYTES = 2000
@@ -208,7 +210,8 @@ class _Supervisor:
         self._children: list[_Child] = []
         self._selector = selectors.DefaultSelector()
         self._forwarded = False
-        self._deadline = math.inf
+        self._joining = open_run  # until a worker begins to train or becomes a spare
+        self._deadline = self._signalled_at = math.inf
 
     def add(self, child: _Child) -> None:
         assert child.process.stdout is not None
@@ -222,8 +225,12 @@ class _Supervisor:
                 self._read(key.data)
             self._reap()
             self._pass_on_signals()
-            if time.monotonic() >= self._deadline:
+            if time.monotonic() >= self._deadline or self._abandons_join:
                 self.kill_all()
+
+    @property
+    def _abandons_join(self) -> bool:
+        return self._joining and time.monotonic() >= self._signalled_at + JOINER_GRACE
 
     def kill_all(self) -> None:
         """End every process that is left, at once, and close the pipes."""
@@ -247,6 +254,7 @@ class _Supervisor:
         leaving = self._as_one and any(child.outcome and child.outcome.stopped for child in self._children)
         if (self._signals.asked or leaving) and not self._forwarded:
             self._forwarded = True
+            self._signalled_at = time.monotonic()
             self._end_within(self._grace)
             for child in self._children:
                 if not child.ended:
@@ -271,6 +279,7 @@ class _Supervisor:
 
     def _handle(self, child: _Child, message: Message | None) -> None:
         if isinstance(message, Report):
+            self._joining = self._joining and message.kind not in ("start", "plan")
             if self._tolerant and message.kind == "members" and child.kill_at == math.inf:
                 for other in (c for c in self._children if c.peer not in message.fields["peers"]):
                     other.kill_at = min(other.kill_at, time.monotonic() + self._grace)
@@ -292,7 +301,7 @@ class _Supervisor:
         for child in self._children:
             if child.end(now=now or time.monotonic() >= child.kill_at):
                 self._read(child)
-                if child.outcome is None and child.failure is None:
+                if child.outcome is None and child.failure is None and not (child.killed and self._abandons_join):
                     child.failure = _exit_failure(child)
                     self._failed()
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
 
 _WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
@@ -12,6 +14,9 @@ _WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
 FROM_SYSTEM = (signal.SIGTERM, *_WARNINGS)
 """Signals that may reach a worker directly, bypassing its launcher: such a warning, or a spot preemption notice."""
 _ASKED = (signal.SIGINT, signal.SIGHUP, *FROM_SYSTEM)
+FORCED_EXIT_S = 1.5
+"""Seconds that a command has to end by itself after a second Ctrl-C."""
+_SHOW_CURSOR = b"\x1b[?25h\n"
 
 
 class StopSignals(ExitStack):
@@ -55,3 +60,39 @@ class StopSignals(ExitStack):
         self.received.append(number)
         if self._patience is not None and len(self.received) > self._patience:
             raise KeyboardInterrupt
+
+
+@contextmanager
+def exit_on_second_interrupt() -> Iterator[None]:
+    """End the process `FORCED_EXIT_S` after a second Ctrl-C. Its workers end with it.
+
+    Python runs handlers in the main thread, which may be in a long native call. So a thread counts the signals.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    previous = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))  # a child would report the same Ctrl-C
+    ended = threading.Event()
+    threading.Thread(target=_count_interrupts, args=(reader, ended), name="interrupts", daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
+        signal.set_wakeup_fd(previous)
+        os.close(writer)
+
+
+def _count_interrupts(reader: int, ended: threading.Event) -> None:
+    interrupts = 0
+    with os.fdopen(reader, "rb", buffering=0) as signals:
+        while interrupts < 2 and (numbers := signals.read(64)):
+            interrupts += numbers.count(signal.SIGINT)
+    if ended.wait(FORCED_EXIT_S):
+        return
+    if os.isatty(2):
+        with suppress(OSError):
+            os.write(2, _SHOW_CURSOR)  # a progress display has hidden it
+    os._exit(128 + signal.SIGINT)
