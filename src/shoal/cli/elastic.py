@@ -10,9 +10,11 @@ from types import TracebackType
 from shoal.analysis.report.progress import json_line
 from shoal.cli import running
 from shoal.cli.members import invitation_json, invitation_text, machines_of, more_members_text, public_address_text
+from shoal.cli.stalls import stall_cause
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import NetworkFolder, View, noted
 from shoal.runtime.launch.forkserver import ForkServer
+from shoal.runtime.launch.member import may_train_alone
 from shoal.runtime.launch.prepare import Prepared
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import size
@@ -34,11 +36,17 @@ def in_open_run(
         watching = stack.enter_context(running.Watching(prepared, shown))
         stack.enter_context(noted(prepared.folder.root))
         network = NetworkFolder(prepared.folder.root)
-        if prepared.resume and not prepared.joined and network.contacts():
+        if _continues_alone(prepared) and network.contacts():
             watching.note("no other member answers: continuing alone, and merging with members that appear")
         stack.enter_context(_MembershipNotifier(network, watching, shown, invite_for, joined=prepared.joined))
         ending = running.launch_workers(prepared, watching.tell, server, open_run=True, as_one=prepared.as_one)
     return watching.finish(ending.outcomes, ending.failures, ending.exit_status)
+
+
+def _continues_alone(prepared: Prepared) -> bool:
+    if prepared.joined or prepared.job.data.private or prepared.job.run.serve:
+        return False
+    return prepared.resume and may_train_alone(prepared.folder)
 
 
 class _MembershipNotifier:
@@ -81,6 +89,7 @@ class _MembershipNotifier:
             elif self._made is not None:
                 self._reprint_invitation(self._made)
             self._report_download(views[0])
+            self._report_stall(views[0])
             others = [seen for view in views for seen in view.others if seen.part == "member"]
             if all(seen.doing for seen in others):  # until its status arrives, a worker's machine is unknown
                 said = {seen.peer: seen.doing for seen in others} | {view.me: view.doing for view in views}
@@ -119,6 +128,10 @@ class _MembershipNotifier:
         if received > self._received + DOWNLOAD_NOTE_BYTES and time.monotonic() > self._told_at + DOWNLOAD_NOTE_S:
             self._received, self._told_at = received, time.monotonic()
             self._watching.note(f"downloading the model: {size(received)} so far")
+
+    def _report_stall(self, view: View) -> None:
+        contacts = [contact.peer for contact in self._network.contacts() if contact.peer != view.me]
+        self._watching.explain(stall_cause(view, contacts))
 
     def _tell(self, members: set[str]) -> None:
         if self._there is None and len(members) < 2 and self._joined:

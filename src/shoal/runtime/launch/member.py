@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 
+from shoal.core.state.checkpoint import MANIFEST
 from shoal.core.world import World
 from shoal.errors import PeerLost
 from shoal.runtime.launch import manifest, reachability
@@ -14,6 +15,7 @@ from shoal.runtime.launch.status import StatusLobby, WorkerStatus
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.ledger import LedgerFiles
 from shoal.runtime.worker.weights import Weights
+from shoal.runtime.worlds.process import ProcessWorld
 from shoal.runtime.worlds.rendezvous import from_environment
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.endpoint import Endpoint
@@ -28,6 +30,7 @@ class Member:
 
     Attributes:
         known: the members that it dials first; empty if it begins the run.
+        founder: whether it continues alone if none of them answers.
         host: as for `run_open`; None if it is its machine's only worker, or must reach the others over iroh.
         ledger: its spent privacy budget.
     """
@@ -38,9 +41,12 @@ class Member:
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
         self.ledger = ledger_of(prepared.folder, peer)
-        self.known = {contact.peer: contact.address for contact in network.contacts()} if prepared.joined else {}
+        self.founder = may_train_alone(prepared.folder)
+        self.known: dict[str, str] = {}
+        if prepared.joined or not self.founder:
+            self.known = {contact.peer: contact.address for contact in network.contacts()}
         self.host = (from_environment(), peer, prepared.workers) if prepared.as_one else None
-        if not prepared.as_one and not prepared.joined and self._number:
+        if not prepared.as_one and not self.known and self._number:
             self.known = _first(network, prepared.workers[0])
 
     def links(self) -> StatusLobby:
@@ -55,6 +61,12 @@ class Member:
         self._lobby = StatusLobby(endpoint, admission, artifacts, network=network, doing=self.doing)
         return self._lobby
 
+    def attach(self, world: ProcessWorld) -> None:
+        """Publish what `world` is doing, and end its wait for admission if the members reject this machine."""
+        assert self._lobby is not None
+        self.doing.activity = world.activity
+        self._lobby.on_refused = world.depart
+
     def weights(self, world: World) -> Weights:
         assert self._lobby is not None
         return manifest.weights(self._network.root, self._lobby.downloader, world.event)
@@ -63,6 +75,13 @@ class Member:
     def turned_away(self) -> str:
         """The reason why the other members reject this machine, or an empty string."""
         return "" if self._lobby is None else self._lobby.turned_away
+
+
+def may_train_alone(folder: RunFolder) -> bool:
+    """Whether this machine began the run or has a checkpoint of it. Any other would train a model of its own."""
+    if not NetworkFolder(folder.root).came_with:
+        return True
+    return any(folder.checkpoints.glob(f"*/{MANIFEST}")) or any(folder.replicas("").rglob(MANIFEST))
 
 
 def ledger_of(folder: RunFolder, peer: str) -> LedgerFiles:

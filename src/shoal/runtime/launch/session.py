@@ -85,6 +85,8 @@ def run_session(
         consent.check_plan(theirs, consent.named_in(job), job.base)  # what the job names was allowed on joining
 
     async def program(world: ProcessWorld) -> Outcome:
+        if member is not None:
+            member.attach(world)
         paths = _paths(world, prepared, hosted=member is not None)
         return await work(
             world,
@@ -131,6 +133,7 @@ def run_session(
             WorldSettings.of(job),
             links=through.links,
             known=through.known,
+            founder=through.founder,
             host=through.host,
             site=fast_links.site_of_member(job),
             device=device,

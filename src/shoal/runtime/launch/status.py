@@ -35,7 +35,7 @@ SPEED_S = 20.0
 class WorkerStatus:
     """Derives a worker's status from its events; called with each of them.
 
-    Once `trace` is set, the status includes a time breakdown.
+    Once `trace` and `activity` are set, the status includes a time breakdown, and what the worker is doing now.
 
     Args:
         workers: all workers of its machine.
@@ -46,6 +46,7 @@ class WorkerStatus:
         self._task = {"task": task} if task else {}
         self._machine = {"machine": sorted(workers)} if len(workers) > 1 else {}
         self.trace: Trace | None = None
+        self.activity: Callable[[], dict[str, Any]] = dict
         self._steps = steps
         self._spent: Spent | None = None
         self._spent_at = -math.inf
@@ -67,7 +68,7 @@ class WorkerStatus:
 
     def told(self) -> dict[str, Any]:
         """The status as a JSON-serialisable dict."""
-        holds = ({"holds": self._holds} if self._holds else {}) | self._machine
+        holds = ({"holds": self._holds} if self._holds else {}) | self._machine | self.activity()
         if self._idle or self._step is None:
             return {"doing": self._idle or ("starting" if self._started else JOINING), **holds}
         doing = "training" if self._step < self._steps else "done"
@@ -113,6 +114,8 @@ class StatusLobby(Lobby):
         self._others = dict[Peer, Spent]()
         self._news = asyncio.Event()
         self._forgotten: dict[Peer, float] = {}
+        self.on_refused: Callable[[], None] = unheard
+        """Called while the members reject a worker that waits for admission."""
         self.more_seen: Callable[[], Iterable[MemberView]] = tuple
         """Returns further peers to list: those of a relay's other runs."""
 
@@ -163,6 +166,8 @@ class StatusLobby(Lobby):
         self.revoke(self._network.revoked())
         self.expel(self._network.expelled())
         self.turned_away = self.turned_away or next(filter(None, map(self.told, self.addresses)), "")
+        if self.turned_away and doing.get("newcomer"):
+            self.on_refused()
         self.say(doing)
         for view in self._network.views():  # the other workers of this machine
             if view.me != self.me and self.addresses.get(view.me) != view.address:

@@ -181,6 +181,10 @@ class Inbox:
         """Describe the pending receives."""
         return [str(wait) for waits in self._waits.values() for wait in waits]
 
+    def awaited(self) -> Peer | None:
+        """The source of the newest pending receive. Older ones may be background listeners."""
+        return next((source for source, _ in reversed(self._waits) if source is not None), None)
+
     def __len__(self) -> int:
         return sum(len(messages) for messages in self._kinds.values())
 

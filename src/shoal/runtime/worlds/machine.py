@@ -122,6 +122,17 @@ class MachineWorld(PeerWorld):
         round_trip = self._links.way(to).round_trip_s if to != self.me and to in self.present else None
         return known if round_trip is None else replace(known, latency_s=round_trip / 2)
 
+    def activity(self) -> dict[str, Any]:
+        """For this peer's status: whether it is a ``newcomer``, and what it is ``computing`` or whom it ``awaits``."""
+        activity: dict[str, Any] = {}
+        if self.roster is not None and self.roster.members is None:
+            activity["newcomer"] = True
+        if labels := list(self._lanes.running.values()):
+            activity["computing"] = labels[0]
+        elif (peer := self._inbox.awaited()) is not None:
+            activity["awaits"] = peer
+        return activity
+
     def event(self, kind: str, **fields: Any) -> None:
         self._trace.event(Event(self.me, kind, self.now(), fields))
         if kind == "step" and isinstance(fields.get("step"), int):

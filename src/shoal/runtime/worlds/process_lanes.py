@@ -96,6 +96,8 @@ class Lanes:
         self._rng_lock = (
             threading.Lock()
         )  # the default generators belong to the process: one seeded computation at a time
+        self.running: dict[str, str] = {}
+        """Lane → the label of its computation in progress."""
         self._stopped = False
         self._loop = asyncio.get_running_loop()
 
@@ -243,13 +245,17 @@ class Lanes:
         start = monotonic()
         if self._gpu is not None and asked is not None:
             self._gpu.follow(asked)
-        with (
-            self._rng_lock if work.seed else nullcontext(),
-            seeded(self._seed, work.seed, self._device),
-            nullcontext() if self._gpu is None else self._gpu.computing(),
-        ):
-            result = fn()
-        self.until_done()
+        self.running[work.lane] = work.label
+        try:
+            with (
+                self._rng_lock if work.seed else nullcontext(),
+                seeded(self._seed, work.seed, self._device),
+                nullcontext() if self._gpu is None else self._gpu.computing(),
+            ):
+                result = fn()
+            self.until_done()
+        finally:
+            self.running.pop(work.lane, None)
         if self._pace is not None:
             return result, start, self._pace.hold(work.lane, self._pace.seconds(work), start)
         return result, start, monotonic()
