@@ -17,11 +17,11 @@ if TYPE_CHECKING:
 
 compat.install()
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
-PROTOCOL = 2
+PROTOCOL = 3
 """Peers with the same protocol can train together, whatever their `__version__`. Increase it when a message, job or
-plan that peers exchange changes its format or meaning. Shoal 0.1.0 has protocol 1."""
+plan that peers exchange changes its format or meaning. docs/formats.md lists the releases' protocols."""
 
 WINDOWS = "Shoal runs on Linux; on Windows use WSL: type wsl --install, and install Shoal there"
 """Shown before importing modules that Windows lacks."""
