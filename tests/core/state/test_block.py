@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
+import gc
 import math
+import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
@@ -214,7 +216,7 @@ def test_zeroing_gradients_by_hand_loses_nothing() -> None:
 
 def test_a_gradient_with_a_graph_is_refused() -> None:
     model = nn.Linear(2, 1)
-    blocks_of(model)
+    _blocks = blocks_of(model)
     with pytest.raises(UserError, match="create_graph"):
         model(torch.ones(2)).square().sum().backward(create_graph=True)
 
@@ -436,3 +438,9 @@ def test_a_step_on_trial_moves_the_parameters_and_is_forgotten(
         if on_trial:
             block.step(before, 0.0)
         assert_same(model, plain)
+
+
+def test_a_bucket_is_freed_with_its_model() -> None:
+    bucket = weakref.ref(blocks_of(nn.Linear(3, 3))[0])
+    gc.collect()
+    assert bucket() is None

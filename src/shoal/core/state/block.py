@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Any
+from weakref import WeakMethod
 
 import torch
 from torch import Tensor, nn
@@ -118,7 +119,7 @@ class Block:
             for k, p in enumerate(params):
                 gradient = self._view(self.g, k)
                 p.grad = self._home.grad(p, gradient)
-                p.register_post_accumulate_grad_hook(partial(self._accept, k, gradient))
+                p.register_post_accumulate_grad_hook(partial(_call_if_alive, WeakMethod(self._accept), k, gradient))
             matrices = [as_matrix(v) if s.name in hidden else None for s, v in zip(spec.slices, parts, strict=True)]
             self.stepper = stepper = LocalOptimizer(self.x, self.layout, optimizer, matrices, self._home.keep)
             self.group = lambda: stepper.group
@@ -408,6 +409,12 @@ class Block:
                 f"checkpoint: {self.spec.slices[k].name}: shape {tuple(value.shape)}, this model has {shape}",
                 hint="resume with the model that was saved",
             )
+
+
+def _call_if_alive(method: WeakMethod[Callable[..., None]], *arguments: Any) -> None:
+    """The garbage collector cannot see through autograd's hooks, so a hook that held its bucket would never free it."""
+    if (alive := method()) is not None:
+        alive(*arguments)
 
 
 def _check_params(spec: BlockSpec, params: Sequence[Tensor]) -> None:

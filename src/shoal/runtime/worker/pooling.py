@@ -74,6 +74,8 @@ WAIT_S = 24 * 3600.0
 """How long to wait for more members: the default lifetime of an invitation."""
 PLANNER_BYTES = 250e6
 """An upper estimate of the memory that planning a published model takes: its skeleton, adapters and traces."""
+LARGE_MODEL = 4_000_000
+"""Trained parameters from which a former stage is worth a garbage collection before the next is loaded."""
 REPLICATE_S, REPLICATION_SHARE = 30.0, 0.05
 """The least time between checkpoints, and the largest share of the time for which one is being written or copied."""
 
@@ -407,7 +409,7 @@ class Pool(Membership):
             self._tell("waiting", text="waiting for all members to download and load their layers")
         began = world.now()
         if self._holdings.parts is None:
-            loaded = await world.run(partial(_load_part, active, job, plan, collect=bool(job.model.pretrained)), LOAD)
+            loaded = await world.run(partial(_load_part, active, job, plan), LOAD)
         before, parts = self._holdings.parts, assemble(active, job, plan, before=self._holdings.parts, preloaded=loaded)
         if before is not None and isinstance(before.trainer, FlowTrainer) and ways is None:
             await world.run(lambda: [block.drop() for block in parts.blocks], Work("recover", lane="update"))
@@ -526,7 +528,7 @@ def _parameter_names(job: Job) -> list[str]:
     return [name for name, _ in loading.skeleton(job).model.named_parameters()]
 
 
-def _load_part(world: World, job: Job, plan: Plan, *, collect: bool) -> Any:
-    if collect:
+def _load_part(world: World, job: Job, plan: Plan) -> Any:
+    if job.model.pretrained or sum(piece.numel for spec in plan.blocks for piece in spec.slices) >= LARGE_MODEL:
         gc.collect()  # modules and their hooks form cycles, which keep the former stage in memory
     return load(world, job, plan)
