@@ -213,7 +213,7 @@ class Group:
             keep_training=local if self._adaptive else keep_training,
             on_progress=ProgressText(self._world, "the model", self._show_waiting),
         )
-        self._pending.add(receivers.values())
+        self._pending.add(receivers)
         return receivers
 
     async def await_transfers(self, t: int) -> None:
@@ -377,7 +377,7 @@ class Group:
         ahead = parts.mixing.awaited(since)
         if (turns := phases_of(world, self._job, self.plan, parts)) is not None:
             ahead = min(ahead, turns.next(since))
-        # Where no step waits for another member, rounds would pile up in a joiner's memory without this limit.
+        # Where no step waits for another member, the rounds for a joiner would pile up without this limit.
         self._needs_all_at = since + _period(parts) if parts.mixing.traits.alone else ahead
         if ahead == since or not recovery.late or not world.numeric:
             return since

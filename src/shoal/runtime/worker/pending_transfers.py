@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, cast
 
-from shoal.core.world import Message, Peer, Tag, Task, World
+from shoal.core.world import Message, Payload, Peer, Tag, Task, World
 from shoal.errors import Late
 
 
@@ -15,22 +17,31 @@ class PendingTransfers:
 
     A member that is still receiving its state answers nothing else, so any wait may depend on it, directly or through
     a third member. The default deadlines of `world` therefore run out only after these transfers, which have deadlines
-    of their own.
+    of their own. Messages to that member are held back meanwhile, since they would only take its bandwidth and memory.
     """
 
     def __init__(self, world: World) -> None:
-        self._tasks: list[Task[None]] = []
+        self._tasks: dict[Peer, Task[None]] = {}
+        self._queues: defaultdict[Peer, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.world = cast(World, _PatientWorld(world, self))
 
     def __bool__(self) -> bool:
-        return any(not task.done() for task in self._tasks)
+        return any(not task.done() for task in self._tasks.values())
 
-    def add(self, tasks: Iterable[Task[None]]) -> None:
-        self._tasks = [task for task in (*self._tasks, *tasks) if not task.done()]
+    def add(self, receivers: Mapping[Peer, Task[None]]) -> None:
+        """Register a task for each receiver, which ends when it has its state."""
+        self._tasks |= receivers
 
     async def wait(self) -> None:
-        for task in [task for task in self._tasks if not task.done()]:
-            await task
+        for receiver in sorted(self._tasks):
+            await self.wait_for(receiver)
+
+    async def wait_for(self, receiver: Peer) -> None:
+        """Callers continue in the order in which they came. Cancelling one does not cancel the transfer."""
+        if receiver in self._tasks:
+            async with self._queues[receiver]:
+                if not (task := self._tasks[receiver]).done():
+                    await asyncio.shield(task)
 
 
 class _PatientWorld:
@@ -39,6 +50,10 @@ class _PatientWorld:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._world, name)
+
+    async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
+        await self._pending.wait_for(to)
+        await self._world.send(to, tag, body, priority=priority)
 
     async def recv(self, tag: Tag, *, source: Peer, within: float | None = None) -> Message:
         return await self._outlast(partial(self._world.recv, tag, source=source, within=within), within)
