@@ -197,11 +197,23 @@ def test_a_stalled_transfer_is_blamed_on_the_member_that_stalls(
         return await original(world, *arguments, **keywords)
 
     monkeypatch.setattr(VirtualWorld, method, stalling)
-    job = make_job(*JOBS[name], "run.steps=8")
+    job = make_job(*JOBS[name])
     result = join(job, tmp_path)
     assert {peer for peer, _ in result.excluded} == {peers[1]}
     assert all(DEADLINE_S < at < 3 * DEADLINE_S for _, at in result.excluded)
-    assert {outcome.step for outcome in result.outcomes.values()} == {8}
+    assert {outcome.step for outcome in result.outcomes.values()} == {job.run.steps}
+
+
+@pytest.mark.parametrize("name", ["all-reduce", "pool"])
+def test_a_joiner_that_loses_its_contacts_during_the_transfer_waits_for_them(
+    make_job: MakeJob, tmp_path: Path, name: str
+) -> None:
+    job = make_job(*JOBS[name], "run.steps=40")
+    result = join(job, tmp_path, replace(slow_link(), seconds=2.0), Partition(((JOINER,),), 1.5, 1.0))
+    (start,) = [report.fields for peer, _, report in result.reports if (peer, report.kind) == (JOINER, "start")]
+    assert start["first_step"] > 0
+    assert FIRST in start["peers"]
+    assert len({outcome.digest for outcome in result.outcomes.values()}) == 1
 
 
 def test_a_receiver_keeps_its_whole_state_if_its_sender_fails_halfway(make_job: MakeJob) -> None:
