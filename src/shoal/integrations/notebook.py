@@ -23,7 +23,7 @@ from shoal.analysis.report.summary import Summary
 from shoal.errors import ShoalError, UserError
 from shoal.job.model import Task
 from shoal.runtime.launch import finetuning
-from shoal.runtime.launch.prepare import saved
+from shoal.runtime.launch.prepare import last_ended
 from shoal.utils import toml
 from shoal.utils.files import write_whole
 
@@ -120,7 +120,7 @@ def finetune(
     options = [f"--runs={runs}", *["--resume"] * resume, *[f"--workers={workers}"] * (workers is not None)]
     _run(["host" if host else "train", str(file), *options], _show)
     name = next(setting.value for setting in chosen if setting.key == "name")
-    folder = saved(runs, f"{name}-open" if host else name)
+    folder = last_ended(runs, f"{name}-open" if host else name)
     if folder is None or (summary := Summary.read(folder)) is None:
         raise ShoalError(f"the run ended without a summary in {runs}")
     return Finetuned(

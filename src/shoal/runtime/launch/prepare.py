@@ -416,10 +416,10 @@ def _planned_by(job: Job) -> dict[str, Any]:
     return without_local_keys(job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"}))
 
 
-def saved(runs: Path, name: str) -> RunFolder | None:
-    """The newest run of this name that has a checkpoint, or else the newest run."""
-    before = RunFolder.newest_first(runs, name)
-    return next((folder for folder in before if committed(folder.checkpoints)), before[0] if before else None)
+def last_ended(runs: Path, name: str) -> RunFolder | None:
+    """The run of this name whose summary was written last."""
+    ended = [folder for folder in RunFolder.newest_first(runs, name) if folder.summary.is_file()]
+    return max(ended, key=lambda folder: folder.summary.stat().st_mtime_ns, default=None)
 
 
 def interrupted_step(before: RunFolder) -> int:
