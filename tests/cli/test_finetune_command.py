@@ -6,6 +6,7 @@ import signal
 import tomllib
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -14,6 +15,8 @@ import shoal as package
 from cli.test_joining import machines, started, until
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.core import loading
+from shoal.data import tokens
 from shoal.errors import UserError
 from shoal.integrations import notebook
 from shoal.runtime.launch import finetuning
@@ -48,6 +51,18 @@ def test_the_task_follows_from_the_model_and_the_data(shoal, tmp_path, monkeypat
     (file,) = tmp_path.glob("*.toml")
     assert jobs.load(file).model.task == case.task and f'model.task = "{case.task}"' in ran.out
     assert shoal("data", file).status == 0 and not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize("name", [name for name, case in CASES.items() if case.records])
+def test_records_are_tokenised_once(tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    CASES[name].write(tmp_path)
+    with mock.patch.object(tokens, "write", wraps=tokens.write) as write:
+        job = jobs.load(finetuning.write_job(finetuning.choose("model", [CASES[name].file])))
+        digest = loading.load_corpus(job).digest()
+    assert write.call_count == 1
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "empty"))
+    assert loading.load_corpus(job).digest() == digest
 
 
 def test_the_sequence_holds_the_records_but_not_an_outlier(home):

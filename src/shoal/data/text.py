@@ -208,6 +208,12 @@ def documents_in(paths: Sequence[Path], splits: Splits, encoding: str | None, ac
     return list(found.documents)
 
 
+def cache_path(splits: Splits, parts: Sequence[object]) -> Path:
+    """Where `cached` keeps the tokens. Raises `OSError` if a file is missing."""
+    key = tokens.key_of(splits.files, len(splits.train), len(splits.validation), *parts)
+    return tokens.cache_folder() / f"{key}.tokens"
+
+
 def cached(splits: Splits, parts: Sequence[object], write: Callable[[Path], None]) -> tokens.Tokens:
     """The cached tokens of `splits`. On a cache miss, `write` creates the token file at the given path.
 
@@ -218,8 +224,7 @@ def cached(splits: Splits, parts: Sequence[object], write: Callable[[Path], None
         UserError: a file cannot be read, or the cache cannot be written.
     """
     try:
-        key = tokens.key_of(splits.files, len(splits.train), len(splits.validation), *parts)
-        path = tokens.cache_folder() / f"{key}.tokens"
+        path = cache_path(splits, parts)
         found = tokens.read(path)
         if found is None:
             write(path)

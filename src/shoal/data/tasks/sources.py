@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from shoal.data import stdlib, text, tokens
+from shoal.data.accounting import Accounting
 from shoal.data.chat import load_template
 from shoal.data.splits import Splits, find_splits
 from shoal.data.tasks import labelled, masked, preferences, seq2seq, store
@@ -91,11 +94,33 @@ def load_sequences(
             labels=labels,
         )
 
-    key = (FORMAT, task, source, words.digest, renderer and renderer.digest, limit, float(held_out), encoding, fields)
+    key = (FORMAT, task, source, words.digest, renderer and renderer.digest, float(held_out), encoding, fields)
     key += ([*saved_labels], *(labels or ()))
-    corpus = SequenceCorpus(text.cached(splits, key, write), layout, lambda: words, splits.unalias)
+    rows = _cached_records(splits, key, limit, write) if records else text.cached(splits, (*key, limit), write)
+    corpus = SequenceCorpus(rows, layout, lambda: words, splits.unalias)
     corpus.accounting.warn()
     return corpus
+
+
+def _cached_records(
+    splits: Splits, key: tuple[object, ...], limit: int, write: Callable[[Path], None]
+) -> tokens.Tokens:
+    """As `text.cached`. Records that the limit has not cut are the same under any other limit that holds them."""
+    with suppress(OSError):
+        rows = tokens.read(text.cache_path(splits, (*key, "uncut")))
+        if rows is not None and _is_uncut(rows, limit):
+            return rows
+    rows = text.cached(splits, (*key, limit), write)
+    if _is_uncut(rows, limit):
+        with suppress(OSError):
+            os.link(rows.path, text.cache_path(splits, (*key, "uncut")))
+    return rows
+
+
+def _is_uncut(rows: tokens.Tokens, limit: int) -> bool:
+    accounting = Accounting.from_json(rows.about["accounting"])
+    dropped_for_length = any(reason.endswith(" tokens") and reason != "no tokens" for reason in accounting.dropped)
+    return accounting.length(1.0) <= limit and not accounting.truncated and not dropped_for_length
 
 
 def _check(

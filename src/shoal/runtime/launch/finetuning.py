@@ -182,7 +182,7 @@ def _choose_sequence(draft: _Draft, task: str) -> None:
     longest = min([LONGEST, *(value for value in known if isinstance(value, int) and value > 1)])
     accounting = None
     if job.data.source == "records":
-        accounting = accounting_of(loading.load_corpus(draft.job(data__sequence=longest, data__held_out=0.0)))
+        accounting = accounting_of(loading.load_corpus(draft.job(data__sequence=longest)))
     if accounting is None or not accounting.lengths:
         draft.default("data.sequence", min(TEXT_SEQUENCE, longest), "tokens in a window of text")
         return
