@@ -1,4 +1,4 @@
-"""Text about the members of a run with private data: how a dataset is split among them, and their held-out results."""
+"""Text about the members of a run with private data: how a dataset is split among them, their rounds and results."""
 
 from __future__ import annotations
 
@@ -44,4 +44,16 @@ def result_lines(results: Results) -> list[str]:
         accuracy = f", accuracy {result['accuracy']:.1%}" if "accuracy" in result else ""
         remark = f"  ({remarks[name]} of {len(names):,})" if remarks else ""
         lines.append(f"{name:<{width}}  held-out loss {nats(result['loss'])}{accuracy}{remark}")
+    return lines
+
+
+def round_lines(member_rounds: Mapping[str, int], rounds: int) -> list[str]:
+    """How many of the run's `rounds` each member took part in; of many members, only for those with the fewest."""
+    if not rounds:
+        return []
+    names = sorted(sorted(member_rounds, key=lambda name: member_rounds[name])[:MOST_LISTED])
+    width = max(map(len, names), default=0)
+    lines = [f"{name:<{width}}  took part in {member_rounds[name]:,} of {plural(rounds, 'round')}" for name in names]
+    if more := len(member_rounds) - len(names):
+        lines.append(f"and {more:,} more, each in at least {max(member_rounds[name] for name in names):,}")
     return lines

@@ -134,6 +134,8 @@ class Progress:
                 self.peers = (*fields["layers"], *fields["spares"])
             case "waiting":
                 self.steps, self.waiting = fields["steps"], fields["text"]
+                if self.started is None:  # it may receive a finished model, and never start
+                    self.first_step = fields.get("step", 0)
             case "refused":
                 self.refused.setdefault(fields["source"], fields["by"])
             case "privacy":

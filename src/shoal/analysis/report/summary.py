@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 from typing import Any, Literal
 
-from shoal.analysis.report.members import Results, result_lines
+from shoal.analysis.report.members import Results, result_lines, round_lines
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, export
@@ -41,6 +42,9 @@ class Summary:
         held_out_before, sample_before: from a pretrained model, before the first step. Samples begin with `prompt`.
         privacy: with differential privacy, the fields of the last report on the budget.
         held_out_members: with private data, each member's result on its own held-out data.
+        rounds, member_rounds: of an elastic run with private data, the rounds over all its sessions, and how many of
+            them had each member's update.
+        missing: the members of a finished elastic run that are not known to have its model.
         task: for classifiers and DPO, losses are per sample, and there are accuracies from 0 to 1.
     """
 
@@ -81,6 +85,9 @@ class Summary:
     memory_above_plan: Excess = field(default_factory=dict)
     privacy: Mapping[str, Any] | None = None
     held_out_members: Results = field(default_factory=dict)
+    rounds: int = 0
+    member_rounds: Mapping[str, int] = field(default_factory=dict)
+    missing: Sequence[str] = field(default_factory=list)
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -98,7 +105,7 @@ class Summary:
     def lines(self) -> list[str]:
         """The summary for a terminal: a label and a text per line."""
         rows = [*self._ending(), *self._data(), *self._learned(), *self._speed(), *self._memory(), *self._files()]
-        rows += self._samples()
+        rows += [*self._samples(), *self._missing()]
         rows += [("next" if n == 0 else "", command) for n, command in enumerate(self.next)]
         return [f"{label:<12}{text}".rstrip() for label, text in rows]
 
@@ -131,6 +138,7 @@ class Summary:
                 ("accuracy", text + " of pairs have the higher reward for the chosen answer" * (self.task == "dpo"))
             ]
         rows += [("" if n else "members", line) for n, line in enumerate(result_lines(self.held_out_members))]
+        rows += [("" if n else "rounds", line) for n, line in enumerate(round_lines(self.member_rounds, self.rounds))]
         counts = {"drawn again after a failure": self.again, "trained twice during a network partition": self.twice}
         if text := ", ".join(f"{number:,} {what}" for what, number in counts.items() if number):
             rows += [("samples", text)]
@@ -142,6 +150,14 @@ class Summary:
                 )
             ]
         return rows
+
+    def _missing(self) -> list[tuple[str, str]]:
+        if not self.missing:
+            return []
+        return [
+            ("missing", f"{', '.join(self.missing)} may not have the final model; they get it with `shoal join`"),
+            ("", f"while you run: shoal join {shlex.quote(self.folder)} --serve"),
+        ]
 
     def _samples(self) -> list[tuple[str, str]]:
         """With samples from before and after training, their common prompt is shown once."""
@@ -208,7 +224,8 @@ def summarize(
     """
     ends = [outcomes[peer] for peer in sorted(outcomes)]
     status: Literal["done", "stopped", "failed"] = "done"
-    if exit_status != 0:
+    finished = bool(ends) and not failures and not any(end.stopped for end in ends)  # a signal may end its serving
+    if exit_status != 0 and not finished:
         stopped = any(end.stopped for end in ends) and not any(f.cause for f in failures)
         status = "stopped" if stopped or exit_status > 128 else "failed"
     held_out = next((e.eval_loss for e in ends if e.eval_loss is not None), progress.held_out)
@@ -259,6 +276,9 @@ def summarize(
         next=_next(commands, folder, world, progress, kept, done=status == "done", workers_here=len(ends)),
         pace_debt=pace_debt or {},
         memory_above_plan=memory_above_plan or {},
+        rounds=max([0, *(e.rounds for e in ends)]),
+        member_rounds=next((e.member_rounds for e in ends), {}),
+        missing=next((list(e.missing) for e in ends), []),
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),
     )
