@@ -33,6 +33,7 @@ class Metrics(ExitStack):
     def __init__(self, folder: RunFolder, *, tensorboard: bool = False, resume: bool = False) -> None:
         super().__init__()
         self._folder, self._resume = folder, resume
+        self._opened = False
         self._file: LogFile | None = None
         self._writer_class = _summary_writer() if tensorboard else None
         self._writer: Any = None
@@ -41,14 +42,20 @@ class Metrics(ExitStack):
         if report.kind == "start":
             self._open(report.fields["first_step"])
         elif report.kind in _KEPT:
-            if self._file is None:
-                self._open(0)
-            assert self._file is not None
-            self._file.write(to_json({"kind": report.kind, **report.fields}) + "\n")
+            if not self._opened:
+                self._open(report.fields["step"] - 1)
+            if self._file is not None:
+                self._file.write(to_json({"kind": report.kind, **report.fields}) + "\n")
             if self._writer is not None:
-                self._to_tensorboard(report)
+                with suppress(OSError):
+                    self._to_tensorboard(report)
 
     def _open(self, first_step: int) -> None:
+        self._opened = True
+        with suppress(OSError):  # a full disk must not end the run
+            self._create_files(first_step)
+
+    def _create_files(self, first_step: int) -> None:
         path = self._folder.metrics
         lines = path.read_bytes().splitlines() if self._resume and path.exists() else []
         kept = [line for line in lines if _step_of(line) <= first_step]
@@ -57,7 +64,12 @@ class Metrics(ExitStack):
         if self._writer_class is not None:
             purge = {"purge_step": first_step + 1} if self._resume else {}
             made = self._writer_class(log_dir=str(self._folder.root / "tensorboard"), **purge)
-            self._writer = self.enter_context(made)
+            self._writer = made
+            self.callback(self._close_writer)
+
+    def _close_writer(self) -> None:
+        with suppress(OSError):
+            self._writer.close()
 
     def _to_tensorboard(self, report: Report) -> None:
         step = report.fields["step"]

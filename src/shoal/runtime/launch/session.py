@@ -20,6 +20,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Link
 from shoal.errors import Notice, UserError
 from shoal.runtime.launch import consent, heap
+from shoal.runtime.launch.disk_space import DiskWatch, checkpoint_bytes
 from shoal.runtime.launch.logs import EventLog, span_file
 from shoal.runtime.launch.mailbox import FolderMailbox
 from shoal.runtime.launch.member_logs import MemberLogs
@@ -80,6 +81,9 @@ def run_session(
     if pooled and member is not None:
         cluster = with_speed(cluster, peer, device, job.run.threads or 1)
         cluster = less_overhead(cluster) if job.model.pretrained is not None else cluster
+
+    if member is not None:
+        tell = DiskWatch(prepared.folder.root, checkpoint_bytes(job, plan), tell)
 
     def check_plan(theirs: Plan) -> None:
         consent.check_plan(theirs, consent.named_in(job), job.base)  # what the job names was allowed on joining
