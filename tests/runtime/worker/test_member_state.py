@@ -102,6 +102,14 @@ def test_who_began_later_has_done_less() -> None:
     assert found.leases == Leases(84, ((64, 66), (70, 72)))
 
 
+def test_first_steps_of_an_earlier_lineage_are_ignored() -> None:
+    """Member c returns with the checkpoint of a time when b had just joined."""
+    current = at(12, merged=0, lines={"w": 0, "x": 60}, trunk="w")
+    returning = replace(current, line="w", lines={"w": 0}, done=4, met=(4, 4, 4))
+    expected = plan_recovery({"b": current, "c": returning}, SIZES)
+    assert plan_recovery({"b": current, "c": replace(returning, first={"b": 3})}, SIZES) == expected
+
+
 def halves() -> dict[str, MemberState]:
     """Three were together until step 10. Then a went on alone for 9 steps of 6 samples, b and c for 3."""
     one = Drawn(leases=Leases(60), since=10, shares=((10, {"a": 6}),))

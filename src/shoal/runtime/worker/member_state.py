@@ -253,7 +253,7 @@ def _progress(line: str, partition: Mapping[Peer, MemberState]) -> _Progress:
     one = next(iter(here.values()))
     drawn, upto = one.drawn, max(one.done for one in partition.values())
     assert drawn is not None
-    first = {peer: step for one in partition.values() for peer, step in one.first.items()}
+    first = {peer: step for one in here.values() for peer, step in one.first.items()}
     workers = {peer for _, shares in drawn.shares for peer in shares}
     merged = {peer: max(one.merged.get(peer, 0) for one in partition.values()) for peer in workers}
     last = merged | {peer: max(merged[peer], one.done) for peer, one in partition.items() if peer in workers}
