@@ -131,7 +131,9 @@ def resume(session: Session, member: Member, how: str = "") -> bool:
         ambiguous = any(owner is member for owner, _, _ in session.other_runs)
         if _reopen(session, member, [*member.commands[0].words, "--resume"], may_refuse=ambiguous):
             return True
-    return _reopen(session, member, resume_words(session, member))
+    if _reopen(session, member, resume_words(session, member)):
+        return True
+    return member.machine.is_full and free(session, member) and resume(session, member)
 
 
 def false_start(session: Session, member: Member, seconds: str) -> bool:
@@ -142,7 +144,7 @@ def false_start(session: Session, member: Member, seconds: str) -> bool:
     member.may_end = True
     session.wait(lambda: system.descendants(command.pid) or not member.running, f"{command} to begin", hold=True)
     session.pause(float(seconds))
-    _interrupt(session, command, may_fail=member.was_full or member.lost_cache or not member.has_trained)
+    _interrupt(session, command, may_fail=member.was_full or not member.has_trained)
     return True
 
 
@@ -186,7 +188,7 @@ def chat(session: Session, member: Member, _: str = "") -> bool:
     pooled = session.script.kind == "pooled"
     if pooled and member.running:
         return _chat_through_stages(session, member)
-    has_model = member is session.host or not (pooled or member.lost_cache)
+    has_model = member is session.host or not pooled
     may_refuse = not (member.has_checkpoint and has_model) or member.machine.is_full
     command = session.run(member.machine, "chat", member.run, PROMPTS[0], "--max-tokens", "3", may_refuse=may_refuse)
     return command.status == 0
@@ -199,7 +201,7 @@ def _chat_through_stages(session: Session, member: Member) -> bool:
         for prompt in PROMPTS[:2]:
             command = session.start(member.machine, ["chat", member.run, prompt, "--max-tokens", "3"])
             session.wait(lambda command=command: command.status is not None, f"{command} to answer")
-            require_success(command)
+            require_success(command, may_refuse=member.machine.is_full)
         return True
     command = session.start(member.machine, ["chat", member.run, PROMPTS[0], "--max-tokens", "3"])
     session.wait(lambda: command.status is not None or command.last("(waiting|loading their)"), f"{command} to reply")
@@ -244,7 +246,6 @@ def clear_cache(session: Session, member: Member, _: str = "") -> bool:
     if not member.machine.cache.exists():
         return False
     shutil.rmtree(member.machine.cache, ignore_errors=True)  # a running command may write to it meanwhile
-    member.lost_cache = member is not session.host
     return True
 
 

@@ -23,6 +23,7 @@ from shoal.runtime.launch import kernel
 
 from . import actions, ending, materials, system
 from .machines import DUMP_STACKS
+from .pace import STALL_S
 from .scripts import LEAST_ACTIONS, UNCOUNTED, Script
 from .session import Inconclusive, Session, Violation
 
@@ -139,8 +140,11 @@ def _play(session: Session, references: Path) -> Result:
 
 def _act(session: Session, effective: list[str]) -> None:
     actions.host(session)
-    for number, action in enumerate(session.script.actions):
-        session.actions_left = len(session.script.actions) - number
+    script = session.script
+    for number, action in enumerate([*script.actions, *script.reserve]):
+        session.actions_left = max(len(script.actions) - number, LEAST_ACTIONS - len(effective))
+        if session.actions_left <= 0:
+            break
         session.log(str(action))
         if not actions.BY_VERB[action.verb](session, session.members[action.member], action.argument):
             session.log("    no effect")
@@ -149,7 +153,10 @@ def _act(session: Session, effective: list[str]) -> None:
             effective.append(str(action))
         if action.hurried:
             session.pause(HURRIED_S)
-        elif action.verb not in ("export", "move", "free") and not session.settle():
+            continue
+        if action.verb == "suspend":
+            session.pause(STALL_S)
+        if action.verb not in ("export", "move", "free") and not session.settle():
             actions.await_workers(session)
     session.actions_left = 0
 

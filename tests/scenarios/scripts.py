@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import tomllib
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 
 import tomli_w
 
@@ -21,6 +21,7 @@ _SETTINGS = {
     "pooled": (["plan.name=equal-compute"], ["plan.name=op-fence"]),
     "private": ([], [], ["mixing.secure=true"]),
 }
+_ACTION_LISTS = ("actions", "reserve")
 _CHECKPOINTS = ([], ["run.checkpoint_every=6"], ["run.checkpoint_interval='5 s'"])
 
 
@@ -50,6 +51,7 @@ class Script:
         settings: its ``--set`` options, beyond those of all scenarios.
         stalls: loading and some steps take longer than the peer deadline.
         late: a member that, if it is away after the last action, returns only when the run has finished.
+        reserve: further actions, which are played only while too few have taken effect.
         members: the slowness of each; the first is the host.
     """
 
@@ -60,6 +62,7 @@ class Script:
     stalls: bool = False
     late: str = ""
     actions: list[Action]
+    reserve: list[Action] = field(default_factory=list)
     members: dict[str, float]
 
     @property
@@ -67,12 +70,14 @@ class Script:
         return next(iter(self.members))
 
     def to_toml(self) -> str:
-        return tomli_w.dumps(asdict(self) | {"actions": [str(action) for action in self.actions]})
+        lists = {key: [str(action) for action in getattr(self, key)] for key in _ACTION_LISTS}
+        return tomli_w.dumps(asdict(self) | lists)
 
     @classmethod
     def from_toml(cls, text: str) -> Script:
         table = tomllib.loads(text)
-        return cls(**table | {"actions": [Action.parse(action) for action in table["actions"]]})
+        lists = {key: [Action.parse(action) for action in table.get(key, ())] for key in _ACTION_LISTS}
+        return cls(**table | lists)
 
 
 def members_needed(kind: str) -> int:
@@ -85,14 +90,7 @@ def draw(seed: int) -> Script:
     kind = KINDS[seed % len(KINDS)]
     names = generator.sample(NAMES, generator.choice((2, 3)))
     cast = _Cast(kind, names, generator)
-    actions = list[Action]()
-    length = LEAST_ACTIONS + generator.randint(1, 3)
-    while sum(action.verb not in UNCOUNTED for action in actions) < length:
-        options = list(cast.options())
-        (action,) = generator.choices([option for option, _ in options], [weight for _, weight in options])
-        hurried = action.verb in ("join", "resume", "ctrl-c", "kill", "suspend") and generator.random() < 0.25
-        actions.append(Action(action.verb, action.member, action.argument, hurried))
-        cast.apply(action)
+    actions = cast.draw(LEAST_ACTIONS + generator.randint(1, 3))
     return Script(
         name=str(seed),
         kind=kind,
@@ -102,6 +100,7 @@ def draw(seed: int) -> Script:
         late=generator.choice(["", *cast.may_be_late()]),
         actions=actions,
         members={name: generator.choice(SLOWNESS) for name in names},
+        reserve=cast.draw(2 * LEAST_ACTIONS),
     )
 
 
@@ -124,7 +123,17 @@ class _Cast:
             return []
         return [name for name in self._in("stopped") if name != self._host or self._kind != "pooled"]
 
-    def options(self) -> Iterator[tuple[Action, float]]:
+    def draw(self, count: int) -> list[Action]:
+        actions = list[Action]()
+        while sum(action.verb not in UNCOUNTED for action in actions) < count:
+            options, weights = zip(*self._options(), strict=True)
+            (action,) = self._generator.choices(options, weights)
+            self._apply(action)
+            may_hurry = action.verb in ("join", "resume", "ctrl-c", "kill", "suspend")
+            actions.append(replace(action, hurried=may_hurry and self._generator.random() < 0.25))
+        return actions
+
+    def _options(self) -> Iterator[tuple[Action, float]]:
         """Each possible action with its weight. What has happened already is less likely."""
         for action, weight in self._possible():
             if action.verb not in ("join", "resume", *UNCOUNTED):
@@ -170,7 +179,7 @@ class _Cast:
             return []
         return [name for name in self._in("running", "stopped") if name != self._host]
 
-    def apply(self, action: Action) -> None:
+    def _apply(self, action: Action) -> None:
         self._history.append(action)
         match action.verb:
             case "join" | "resume" | "wake":

@@ -62,7 +62,6 @@ class Member:
     suspended: bool = False
     expelled: bool = False
     moved: bool = False
-    lost_cache: bool = False
     was_full: bool = False
     present_since: float = 0.0
 
@@ -220,7 +219,7 @@ class Session:
         """Whether the manual promises that `members` find each other and train."""
         if len(members) < self.needed:
             return False
-        if self.host not in members and (self.script.kind == "pooled" or any(each.lost_cache for each in members)):
+        if self.host not in members and self.script.kind == "pooled":
             return False  # nobody else need have all of the base model
         if self.host not in members and not any(member.has_trained for member in members):
             return False
@@ -296,9 +295,9 @@ class Session:
             return
         if command.status == 0 and self.actions_left is not None and self.step == STEPS:
             raise Inconclusive("the run finished before the last action")
-        lacks_model = member is not self.host and (member.lost_cache or not member.has_trained) and not command.steps
+        lacks_model = member is not self.host and not member.has_trained
         others = (other for other in self.healthy if other is not member and other in member.acquainted)
-        helpers = [other for other in others if other is self.host or (other.has_trained and not other.lost_cache)]
+        helpers = [other for other in others if other is self.host or other.has_trained]
         deserted = not any(other.present_since < command.began for other in helpers)
         require_success(command, may_refuse=member.was_full or (lacks_model and deserted))
         if command.status == 0 and self.actions_left is not None:
