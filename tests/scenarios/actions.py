@@ -14,6 +14,8 @@ from .pace import Brake, Pace
 from .session import PERIOD, Member, Session, Violation, require_success
 
 INTERRUPTED = 128 + signal.SIGINT
+WAITING = "(waiting for|no member answers|loading their layers)"
+"""How a command says why it makes no progress."""
 PROMPTS = ("cod eel", "pike ray", "tuna bass")
 
 
@@ -56,9 +58,7 @@ def _invitation(session: Session, inviter: Member) -> str:
 def _await_worker(session: Session, member: Member) -> None:
     """Wait until the worker of `member` trains or says what it waits for."""
     command = member.command
-    session.wait(
-        lambda: not member.running or command.steps or command.last("(waiting for)"), f"{command} to train or to wait"
-    )
+    session.wait(lambda: not member.running or command.steps or command.last(WAITING), f"{command} to train or to wait")
 
 
 def await_workers(session: Session) -> None:
@@ -204,7 +204,7 @@ def _chat_through_stages(session: Session, member: Member) -> bool:
             require_success(command, may_refuse=member.machine.is_full)
         return True
     command = session.start(member.machine, ["chat", member.run, PROMPTS[0], "--max-tokens", "3"])
-    session.wait(lambda: command.status is not None or command.last("(waiting|loading their)"), f"{command} to reply")
+    session.wait(lambda: command.status is not None or command.last(WAITING), f"{command} to reply")
     if command.status is None:
         _interrupt(session, command, may_fail=True)
         return True
