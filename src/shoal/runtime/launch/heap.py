@@ -8,6 +8,7 @@ third. Instead, the holes are returned to the system whenever the process nears 
 from __future__ import annotations
 
 import ctypes
+import gc
 import math
 import os
 import threading
@@ -24,6 +25,8 @@ RESERVED_BYTES = 220e6
 """Thread stacks and BLAS buffers, which count against ``ulimit -d`` although little of them is ever touched."""
 MEMBER_BYTES = 110e6
 """Overhead of an elastic run's member beyond its planned memory: connections, downloads and the planner."""
+TRIMMED_MEMBER_BYTES = 45e6
+"""The resident part of that overhead when the heap is trimmed."""
 STACK_BYTES = 2 << 20
 POLL_S = 0.01
 _STATM = Path("/proc/self/statm")
@@ -50,6 +53,13 @@ def within(budget_bytes: float) -> Iterator[None]:
     finally:
         over.set()
         thread.join()
+
+
+def release() -> None:
+    """Collect garbage, and return the free heap to the system."""
+    gc.collect()
+    if (libc := _glibc()) is not None:
+        libc.malloc_trim(0)
 
 
 def private_bytes() -> int:

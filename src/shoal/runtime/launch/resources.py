@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import torch
 
-from shoal.cluster import Cluster
+from shoal.cluster import Cluster, Device
 from shoal.job import Job
-from shoal.runtime.launch.heap import MEMBER_BYTES
+from shoal.planners._overhead import TORCH_BYTES
+from shoal.runtime.launch import heap
 
+LAUNCHER_BYTES = 110e6
+"""The launcher's memory while its workers run, without the pages that it shares with them since the fork."""
+LATE_IMPORT_BYTES = 130e6
+"""What it adds if it imports transformers after the fork, as a joining machine does to fit a whole model."""
 CPU_SIZE, GPU_SIZE = 512, 4096
 """Side of the square matrices whose product is timed."""
 MEASURE_S = 0.5
@@ -20,7 +26,7 @@ MEASURE_S = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resources:
-    """Limits for each worker of this machine; None means all that is available."""
+    """Limits for each worker of this machine, with its share of the launcher; None means all that is available."""
 
     memory_bytes: float | None = None
     threads: int | None = None
@@ -36,10 +42,35 @@ class Resources:
         return job.model_copy(update={"run": job.run.model_copy(update={"threads": self.threads})})
 
 
-def less_overhead(cluster: Cluster) -> Cluster:
-    """`cluster` with the main memory that is left for the stages of a published model."""
-    left = {d.name: max(1.0, d.memory_bytes - MEMBER_BYTES * (d.kind == "cpu")) for d in cluster.devices}
-    return replace(cluster, devices=tuple(replace(d, memory_bytes=left[d.name]) for d in cluster.devices))
+def less_launcher(cluster: Cluster, launcher_bytes: float = LAUNCHER_BYTES) -> Cluster:
+    """`cluster`, which is this machine, with the memory that its launcher leaves to each worker."""
+    share = launcher_bytes / len(cluster.devices)
+    return _less(cluster, lambda device: share if _covers_launcher(device) else 0.0)
+
+
+def less_overhead(cluster: Cluster, *, pretrained: bool = True) -> Cluster:
+    """`cluster`, which is this machine, with the memory that is left for a pool's stages."""
+
+    def overhead(device: Device) -> float:
+        if _covers_launcher(device):
+            return heap.TRIMMED_MEMBER_BYTES + LAUNCHER_BYTES / len(cluster.devices)
+        return heap.MEMBER_BYTES if pretrained and device.kind == "cpu" else 0.0
+
+    return _less(cluster, overhead)
+
+
+def _covers_launcher(device: Device) -> bool:
+    """Whether the launcher counts against the device's memory.
+
+    ``ulimit -d`` limits each process separately. An offer that could not even hold Python is for a scale model, of
+    which only the tensors count.
+    """
+    return device.kind == "cpu" and TORCH_BYTES <= device.memory_bytes < heap.usable_bytes()
+
+
+def _less(cluster: Cluster, reserved: Callable[[Device], float]) -> Cluster:
+    devices = (replace(each, memory_bytes=max(1.0, each.memory_bytes - reserved(each))) for each in cluster.devices)
+    return replace(cluster, devices=tuple(devices))
 
 
 def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int) -> Cluster:

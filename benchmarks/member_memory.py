@@ -1,0 +1,105 @@
+"""Whether everything that a member of an elastic run starts stays within its ``--memory``.
+
+    python benchmarks/member_memory.py          the README's pool; about two minutes on two cores; needs Linux and root
+
+A host and a friend with separate homes train for three steps, in a network that has only loopback. The friend's model
+cache is empty. A member's memory is the sum over its processes of their proportional set size, so pages that forked
+processes share count once. Mapped files, such as libraries, are left out. Exits with 1 if a member exceeds its offer.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from shoal.utils.text import size
+from shoal.utils.units import byte_count
+
+ROOT = Path(__file__).parents[1]
+sys.path.append(str(ROOT / "tests"))
+from offline import offline  # noqa: E402  # pyright: ignore[reportMissingImports]
+
+SAMPLE_S = 0.15
+DEADLINE_S = 900.0
+SHORT = ("--steps=3", "--set=run.eval_batches=1", "--set=run.sample=4", "--set=run.peer_deadline=60 s")
+
+
+class Member:
+    """A running command, and the peak memory of its processes."""
+
+    def __init__(self, home: Path, model_cache: Path, *words: str) -> None:
+        home.mkdir()
+        self.name = home.name
+        self.invitation: str | None = None
+        self.peak_bytes = 0
+        folders = {f"XDG_{kind}_HOME": str(home / kind.lower()) for kind in ("CONFIG", "CACHE", "STATE")}
+        environment = os.environ | folders | {"HF_HOME": str(model_cache), "HF_HUB_OFFLINE": "1"}
+        argv = [sys.executable, "-m", "shoal", *words, "--threads=1", f"--name={self.name}", "--json"]
+        self.process = subprocess.Popen(argv, cwd=home, env=environment, stdout=subprocess.PIPE, text=True)
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def _read(self) -> None:
+        for line in self.process.stdout or ():
+            self.invitation = json.loads(line).get("invitation", self.invitation)
+
+    def sample(self) -> None:
+        with suppress(OSError):  # a process has just ended
+            self.peak_bytes = max(self.peak_bytes, tree_bytes(self.process.pid))
+
+
+def tree_bytes(pid: int) -> int:
+    """The proportional anonymous and shared memory of a process and its descendants."""
+    process = Path(f"/proc/{pid}")
+    lines = (process / "smaps_rollup").read_text().splitlines()
+    own = sum(1024 * int(line.split()[1]) for line in lines if line.startswith(("Pss_Anon:", "Pss_Shmem:")))
+    children = [int(child) for file in process.glob("task/*/children") for child in file.read_text().split()]
+    return own + sum(map(tree_bytes, children))
+
+
+def measure(job: Path, memory: str, root: Path) -> list[Member]:
+    """Run a host and a friend to the end."""
+    model_cache = Path(os.environ.get("HF_HOME", Path.home() / ".cache" / "huggingface"))
+    offer = f"--memory={memory}"
+    deadline = time.monotonic() + DEADLINE_S
+    with ExitStack() as stack:
+        host = Member(root / "host", model_cache, "host", str(job.resolve()), offer, *SHORT)
+        stack.callback(host.process.kill)
+        members = [host]
+        while None in (statuses := [member.process.poll() for member in members]) and not any(statuses):
+            if time.monotonic() > deadline:
+                sys.exit(f"the run has not ended within {DEADLINE_S:g} s")
+            if host.invitation is not None and len(members) == 1:
+                members.append(Member(root / "friend", root / "empty", "join", host.invitation, offer))
+                stack.callback(members[-1].process.kill)
+            for member in members:
+                member.sample()
+            time.sleep(SAMPLE_S)
+    if any(statuses):
+        sys.exit("a member has failed")
+    return members
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("job", nargs="?", type=Path, default=ROOT / "examples" / "finetune" / "job.toml")
+    parser.add_argument("--memory", default="800 MB")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as root, offline() as inside:
+        if not inside:
+            sys.exit("this needs a network namespace of its own")
+        members = measure(options.job, options.memory, Path(root))
+    for member in members:
+        print(f"{member.name}: {size(member.peak_bytes)} of {options.memory}")
+    sys.exit(any(member.peak_bytes > byte_count(options.memory) for member in members))
+
+
+if __name__ == "__main__":
+    main()
