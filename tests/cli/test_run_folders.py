@@ -131,6 +131,24 @@ def test_the_printed_commands_continue_their_own_run(shoal: Shoal, tiny_job: Pat
     succeed(shoal, *shlex.split(resumed["next"][1])[1:])
 
 
+@pytest.mark.parametrize("setting", ["run.keep=1", "run.on_failure=continue"])
+def test_a_replay_that_would_be_refused_is_not_suggested(shoal: Shoal, tiny_job: Path, setting: str) -> None:
+    command = ("simulate", tiny_job, "--workers", 1, "--resume", "--set", setting, "--steps")
+    succeed(shoal, *command, 1)
+    assert succeed(shoal, *command, 3)[-1]["next"] == ["shoal simulate runs/tiny-virtual/1 --resume --steps 6"]
+
+
+def test_a_base_model_that_has_moved_is_named_in_the_stored_job(shoal: Shoal, project: Path) -> None:
+    train(shoal, "llama", QUESTIONS, model__adapt__name="lora")
+    Path("model").rename("base")
+    refused = shoal("export", RUN)
+    assert refused.status == 2 and f"{RUN}/job.toml: model.pretrained: the base model is no longer at" in refused.err
+    stored = Path(RUN, "job.toml")
+    stored.write_text(stored.read_text().replace('pretrained = "model"', 'pretrained = "base"'))
+    succeed(shoal, "export", RUN)
+    succeed(shoal, "simulate", RUN, "--resume", "--steps", 3)
+
+
 def test_the_printed_export_keeps_an_earlier_one_and_names_a_worker_if_needed(shoal: Shoal, project: Path) -> None:
     train(shoal, "llama", QUESTIONS, model__adapt__name="lora", mixing__name="none")
     summary = succeed(shoal, "simulate", "job.toml", "--workers", 2)[-1]

@@ -88,9 +88,11 @@ def chat(
         from shoal.analysis.report.measured import run_folder
         from shoal.cli import conversation
         from shoal.runtime.launch.prepare import read
+        from shoal.runtime.launch.relocation import check_base_model
 
     with ExitStack() as stack:
         prepared = read(run_folder(run))
+        check_base_model(prepared.job, prepared.folder)
         models = ("base", "trained") if compare else ("base",) if base else ("trained",)
         settings = conversation.Settings(
             system=system,

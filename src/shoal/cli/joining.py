@@ -267,7 +267,7 @@ def join(
 def _refuse_stray_paths(words: Sequence[str], data: Sequence[str]) -> None:
     """Words around an invitation are ignored, so files that a shell has expanded after ``--data`` would be lost."""
     names_run = bool(words) and os.path.isdir(os.path.join(words[0], "network"))
-    for word in words[1:] if names_run else words:
+    for word in words[1:] if names_run or len(words) == 1 else words:
         if os.path.isfile(word) or (data and os.path.isdir(word)):
             hint = "write --data before each path, or put a glob in quotes"
             raise UserError("this path would not be used", key="--data", value=word, hint=hint)

@@ -25,7 +25,7 @@ from shoal.analysis.report.progress import UNPRINTED, Live, json_line
 from shoal.analysis.report.summary import World
 from shoal.cli.waiting import Heartbeat
 from shoal.core import loading, private
-from shoal.core.state.checkpoint import latest
+from shoal.core.state.checkpoint import committed, latest
 from shoal.errors import Notice, PeerLost, ShoalError, UserError
 from shoal.job import published
 from shoal.runtime.launch.forkserver import ForkServer
@@ -45,8 +45,10 @@ from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
 from shoal.simulation.jobs import Rehearsal, planned, rehearse
 from shoal.simulation.lab import Change
+from shoal.transport.peering.admission import expelled_text
 from shoal.utils import registry
 from shoal.utils.text import plural
+from shoal.utils.trace import Event
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,7 +147,7 @@ class Watching:
             failures=failures,
             exit_status=status,
             checkpoint=None if outcomes else _newest_checkpoint(self._prepared),
-            command=self._commands(status),
+            command=self._commands(status, failures, logs),
             pace_debt=pace_debts(logs),
             memory_above_plan=above_plan(self._prepared, peak_memory(logs)),
         )
@@ -159,12 +161,28 @@ class Watching:
             Console().print("\n".join(summary.lines()), markup=False, highlight=False, soft_wrap=True)
         return status
 
-    def _commands(self, status: int) -> Commands:
+    def _commands(self, status: int, failures: Sequence[Failure], logs: Mapping[str, Sequence[Event]]) -> Commands:
         job, start = self._prepared.job, self._shown.command
         if status and self._shown.steps:
             start += f" --steps {self._shown.steps}"
         can_chat = job.data.source in (*published.TEXT_SOURCES, "images") and job.model.pretrained is not None
-        return Commands(start=start, options=self._shown.options, peer=_own_model(self._prepared), can_chat=can_chat)
+        return Commands(
+            start=start,
+            options=self._shown.options,
+            peer=_own_model(self._prepared),
+            can_chat=can_chat,
+            can_replay=_can_replay(self._prepared, logs),
+            expelled=any(expelled_text("") in each.text for each in failures),
+        )
+
+
+def _can_replay(prepared: Prepared, logs: Mapping[str, Sequence[Event]]) -> bool:
+    """Whether the session has steps that followed no measured times, and the checkpoint that it began with."""
+    job = prepared.job
+    steps = [event.fields["step"] for events in logs.values() for event in events if event.kind == "step"]
+    if not steps or job.compress.every or job.run.on_failure == "continue":
+        return False
+    return min(steps) == 0 or min(steps) in committed(prepared.folder.checkpoints)
 
 
 def _own_model(prepared: Prepared) -> str | None:

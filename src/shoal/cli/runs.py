@@ -165,6 +165,7 @@ def export(
     from shoal.core.tasks import task_of
     from shoal.models.heads import CLASSIFIERS
     from shoal.runtime.launch.prepare import read
+    from shoal.runtime.launch.relocation import check_base_model
     from shoal.runtime.worker.export import ADAPTER, FILE, LAYOUTS, newest
     from shoal.runtime.worker.export import export as write
     from shoal.runtime.worker.export_files import GGUF, MODELFILE, check_gguf
@@ -174,6 +175,7 @@ def export(
         raise UserError("no such layout", key="--layout", value=layout, hint=f"write {' or '.join(LAYOUTS)}")
     folder = run_folder(run)
     prepared = read(folder)
+    check_base_model(prepared.job, folder)
     target = out or folder.root / ("gguf" if gguf else "export")
     if target.exists() and not target.is_dir():
         raise UserError("is a file", key="--out", value=str(target), hint="name a folder")

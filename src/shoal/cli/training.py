@@ -263,19 +263,21 @@ class _RunOptions:
                 **found,
             )
         if not self.as_json and not made.resume:
-            self._mention_earlier_run(made.folder)
+            self._mention_earlier_run(made.folder, world)
         return suggest(made, silent=self.as_json)
 
-    def _mention_earlier_run(self, new: RunFolder) -> None:
+    def _mention_earlier_run(self, new: RunFolder, world: str) -> None:
         """Say if ``--resume`` found nothing, or if the run before the `new` one was interrupted and can be resumed."""
         from shoal.runtime.launch.prepare import interrupted_step
+        from shoal.runtime.launch.resuming import COMMANDS
 
         runs = new.root.parent
         if self.resume:
             typer.echo(f"nothing to resume in {runs}: starting at the first step", err=True)
         for before in new.newest_first(runs.parent, runs.name)[1:2]:
             if steps := interrupted_step(before):
-                hint = "to resume it instead, press Ctrl-C twice and add --resume"
+                command = f"shoal {COMMANDS[world]} {shlex.quote(str(before.root))} --resume"
+                hint = f"to resume it instead, press Ctrl-C twice and type: {command}"
                 typer.echo(f"{before.root} was interrupted, with a checkpoint at step {steps:,}; {hint}", err=True)
 
     def command_for(self, prepared: Prepared, name: str, words: list[str]) -> str:

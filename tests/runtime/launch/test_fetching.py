@@ -25,9 +25,10 @@ from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.models.trained import digests
 from shoal.planners import planning
-from shoal.runtime.launch import fetching, manifest
+from shoal.runtime.launch import fetching, manifest, relocation
 from shoal.runtime.launch.fitting import fitted
 from shoal.runtime.launch.prepare import Prepared, here, prepare
+from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.export import export, newest
 from shoal.runtime.worker.weights import Weights, WeightsUnavailable
 from shoal.simulation.jobs import rehearse
@@ -391,6 +392,29 @@ def test_too_little_memory_is_reported_before_the_weights_are_downloaded(pool: P
         with pytest.raises(UserError, match=r"needs [\d.]+ MB more memory than the 5 MB of a worker .*shoal join"):
             await pool.join("joiner", host.catalogue, fit=fit)
         assert sum(lobby.downloader.received_bytes for lobby in pool.run.lobbies.values()) < 1e6
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_a_member_continues_after_its_cache_is_cleared_and_its_folder_holds_no_weights_of_the_hub(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        joiner = await pool.join("joiner", host.catalogue)
+        await joiner.fetch(1)
+        folder, network = RunFolder(pool.root / "joiner"), pool.root / "joiner" / "run"
+        relocation.store(joiner.job, folder, "open", skeleton=manifest.skeleton_in(manifest.stored_in(network)))
+        assert sum(path.stat().st_size for path in folder.inputs.rglob("*")) < 2 * pieces.PIECE_BYTES
+        joiner.job = relocation.restored(joiner.job, folder)
+        names = joiner.names(1)
+
+        shutil.rmtree(pool.root / "joiner" / "cache")
+        assert loading.describe(loading.skeleton(joiner.job).model) == loading.describe(
+            loading.skeleton(host.job).model
+        )
+        shutil.rmtree(pool.root / "joiner" / "cache" / "shoal" / Path(joiner.job.model.pretrained or "").name)
+        await joiner.weights.fetch(names, lambda done, of: None)
+        assert_same_values(joiner, host, 1)
         await pool.run.close()
 
     asyncio.run(test())

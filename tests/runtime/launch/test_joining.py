@@ -251,7 +251,11 @@ def test_a_machine_that_returns_does_not_give_up_secure_aggregation(
         NetworkFolder(first.folder.root).know([Contact(peer=door.me, address=address)])
         with pytest.raises(UserError, match=r"mixing.secure: .* was true and is now false; ask the members"):
             prepare_rejoin(first.folder, home=home)
-    assert read(first.folder).job.mixing.extra["secure"] is True
+        with pytest.raises(UserError, match="with an invitation and --data"):
+            prepare_rejoin(first.folder, home=home, invitation=invitation(door, address))
+        assert read(first.folder).job.mixing.extra["secure"] is True
+        prepare_rejoin(first.folder, home=home, invitation=invitation(door, address), data=["own.txt"])
+    assert read(first.folder).job.mixing.extra["secure"] is False
 
 
 def _private_run(home: Path, *overrides: str) -> Prepared:

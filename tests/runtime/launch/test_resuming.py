@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from runtime.launch.test_hosting import job
-from shoal.errors import UserError
+from shoal.core.loading import load_corpus
+from shoal.errors import Notice, UserError
 from shoal.runtime.launch.hosting import begin
 from shoal.runtime.launch.joining import prepare_alone
-from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.prepare import Prepared, read
 from shoal.runtime.launch.reachability import Reach
 from shoal.runtime.worker import RunFolder
 
@@ -79,7 +80,18 @@ def test_private_data_that_was_edited_stays_in_its_run(host: Host) -> None:
     first = host("patients.txt")
     host("public.txt")
     Path("patients.txt").write_text("fewer patients. " * 90)
-    assert host("patients.txt", resume=True).folder == first.folder
+    with pytest.warns(Notice, match="the data has changed since the run's last session"):
+        assert host("patients.txt", resume=True).folder == first.folder
+
+
+def test_a_named_run_keeps_its_shared_data_when_the_file_changes(host: Host) -> None:
+    first = host("public.txt", private=False)
+    digest = load_corpus(first.job).digest()
+    shutil.copyfile("patients.txt", "public.txt")
+    with pytest.warns(Notice, match="public.txt has been modified: the run continues with its own copy"):
+        resumed = begin(first.folder.root, label=None, resume=True)
+    assert load_corpus(read(resumed.folder).job).digest() == digest
+    assert b"about patients" not in (first.folder.root / "network" / "served" / "tokens").read_bytes()
 
 
 def test_a_private_run_is_not_resumed_as_one_that_shares_its_data(host: Host) -> None:

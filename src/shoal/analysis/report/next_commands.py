@@ -18,29 +18,33 @@ class Commands:
         options: of an elastic run, this machine's options for ``shoal join``.
         peer: the worker to name in chat and export, where the workers hold different models.
         can_chat: the model is pretrained and takes prompts.
+        can_replay: `shoal replay` accepts this session of the run.
+        expelled: the members of the elastic run refuse this machine.
     """
 
     start: str
     options: tuple[str, ...] = ()
     peer: str | None = None
     can_chat: bool = True
+    can_replay: bool = True
+    expelled: bool = False
 
 
 def after_fixed_run(
     commands: Commands, folder: RunFolder, *, done: bool, steps: int, checkpoint: str | None, pretrained: bool
 ) -> tuple[str, ...]:
     """The commands after a run with fixed membership."""
-    replay = shlex.join(["shoal", "replay", str(folder.root)])
+    replay = (shlex.join(["shoal", "replay", str(folder.root)]),) if commands.can_replay else ()
     resume = f"{commands.start} --resume"
     if not checkpoint:
-        return (replay,)
+        return replay
     if not (done or _is_final(checkpoint, steps)):
-        return resume, replay
+        return resume, *replay
     if not steps:
-        return (replay,)
+        return replay
     longer = f"{resume} --steps {2 * steps}"
     if not pretrained:
-        return longer, replay
+        return longer, *replay
     if not commands.can_chat:
         return export(commands, folder, checkpoint), longer
     chat = shlex.join(["shoal", "chat", str(folder.root), *_peer_option(commands)])
@@ -59,11 +63,12 @@ def after_elastic_run(
     resume = f"{commands.start} --resume"
     rejoin = shlex.join(["shoal", "join", str(folder.root), *commands.options])
     is_whole = checkpoint is not None and Path(checkpoint).parent == folder.checkpoints
-    if checkpoint is not None and is_whole and (done or _is_final(checkpoint, steps)):
-        if not hosted:
+    is_over = done or commands.expelled
+    if checkpoint is not None and is_whole and (is_over or _is_final(checkpoint, steps)):
+        if not hosted or commands.expelled:
             return (export(commands, folder, checkpoint),)
         return export(commands, folder, checkpoint), f"{resume} --steps {2 * steps}"
-    if done:
+    if is_over:
         return ()
     return (resume,) if hosted and alone else (rejoin,)
 

@@ -154,7 +154,7 @@ def prepare_rejoin(
 
     Args:
         data: private files, which replace those that this member has used so far.
-        invitation: to the same run. It names further members, and accepts the run's current settings.
+        invitation: to the same run. It names further members and, with `data`, accepts the run's current settings.
 
     Raises:
         UserError: this machine was expelled or is already in the run, or as for `download_run`.
@@ -196,9 +196,9 @@ def prepare_rejoin(
     except OSError as error:
         raise cannot_write(error, folder.root) from error
     if brought is None:
-        resuming.note_changed_data(stored.job)
+        resuming.note_changed_data(stored.job, folder)
         return _started(replace(_prepare_local(stored.job, stored.plan, folder, names, resources), resume=True), reach)
-    if invitation is None:
+    if invitation is None or not data:
         private_data.refuse_less_privacy(stored.job, brought.taken.job)
     job = _with_settings(_updated(stored.job, brought.taken), settings)
     try:
@@ -213,7 +213,7 @@ def prepare_rejoin(
             resources=resources,
             settings=settings,
         )
-    resuming.note_changed_data(job)
+    resuming.note_changed_data(job, folder)
     prepared = _prepare_local(job, brought.taken.plan, folder, names, resources)
     return _started(replace(prepared, resume=True), reach, brought.taken)
 
@@ -242,7 +242,7 @@ def prepare_alone(
     hint = f"type `shoal export {shlex.quote(str(folder.root))}`, or add --serve to give the model to late members"
     refuse_to_resume(folder.checkpoints, stored.job, if_finished=hint)
     fetch_base_model(stored.job)
-    resuming.note_changed_data(stored.job)
+    resuming.note_changed_data(stored.job, folder)
     prepared = _prepare_local(stored.job, stored.plan, folder, names, resources)
     return _started(replace(prepared, joined=False, resume=True), reach)
 
@@ -257,6 +257,7 @@ def _stored_run(folder: RunFolder, files: Sequence[str], settings: Mapping[str, 
     """The run in `folder`, with `files` as this member's private data if there are any. That data is checked."""
     stored = read(folder)
     job = stored.job
+    relocation.check_base_model(job, folder)
     is_new = bool(files) and not (job.data.private and list(files) == absolute(job.data.files, job.base))
     if is_new:
         job = private_data.with_files(job, files)

@@ -128,9 +128,10 @@ def prepare(
     else:
         wanted = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
     resume = wanted.folder is not None
+    described = _file(wanted.job, cluster_file)
     if wanted.named and wanted.folder is not None and not (cluster_file or workers or slots or names):
-        own_file = _file(wanted.job, None)
-        cluster_file = own_file if own_file is not None and own_file.is_file() else wanted.folder.cluster
+        described = described if described is not None and described.is_file() else None
+        cluster_file = described or wanted.folder.cluster
     asked, cluster = _with_cluster(wanted.job, cluster_file, workers, slots, names)
     if world != "virtual" and not slots and len(cluster.peers) > limits.PROCESSES:
         problem = f"{len(cluster.peers):,} worker processes would start here, and the limit is {limits.PROCESSES}"
@@ -146,7 +147,7 @@ def prepare(
     taken = numbered(taken, [device.kind for device in cluster.devices])
     gpus = 0
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
-        gpus = _gpus(cluster, taken, ours=not (slots or names) and _file(asked, cluster_file) is not None)
+        gpus = _gpus(cluster, taken, ours=not (slots or names) and described is not None)
         if gpus < sum(device.kind != "cpu" for device in cluster.devices):
             cluster = priced(asked, cluster, shared_gpus=True)
     asked = located(asked, partial(published.pinned, asked, weights=weights))
@@ -204,6 +205,7 @@ def prepare(
     if resume:
         refuse_to_resume(folder.checkpoints, job)
         resuming.refuse_other_classes(job, folder)
+        resuming.note_changed_data(job, folder)
     before = wanted.stored if resume else asked
     if resume and before is not None and before.mixing == job.mixing:
         plan = _with_stored_graphs(plan, cluster, folder)

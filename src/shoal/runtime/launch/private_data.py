@@ -74,7 +74,7 @@ def refuse_less_privacy(agreed: Job, current: Job) -> None:
     for key, (before, now) in weaker.items():
         change = "is no longer set" if now is None else f"was {toml.inline(before)} and is now {toml.inline(now)}"
         problem = f"the run was resumed with settings that may reveal more of your data: it {change}"
-        hint = "ask the members to restore it, or accept it by joining with an invitation"
+        hint = "ask the members to restore it, or accept it by joining with an invitation and --data"
         raise UserError(problem, key=f"mixing.{key}", hint=hint)
 
 

@@ -21,7 +21,7 @@ from shoal.data import Corpus
 from shoal.data.chat import BUILT_IN
 from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
-from shoal.errors import Notice
+from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.paths import PATH_KEYS, absolute, paths_of, value_of, with_values
 from shoal.models import partial
@@ -162,9 +162,25 @@ def restored(job: Job, folder: RunFolder, *, given: Collection[str] = ()) -> Job
             values[key] = str(copy)
     if job.model.pretrained and (root / inputs.PRETRAINED).is_dir() and "model.pretrained" not in given:
         values["model.pretrained"] = str(cache_folder() / Path(job.model.pretrained).name)  # the name is a hash
+    is_settled = "data.tokenizer" in (*values, *given) or job.data.source not in (*published.TEXT_SOURCES, "images")
+    if not is_settled and job.model.pretrained and _is_missing(job, job.data.tokenizer):
+        values["data.tokenizer"] = job.model.pretrained  # any other would have been copied
     job = with_values(job, values).with_inputs(root)
     inputs.restore_model(job)
     return job
+
+
+def _is_missing(job: Job, name: str) -> bool:
+    return name != "bytes" and not hub.is_name(name, job.base) and not (job.base / name).exists()
+
+
+def check_base_model(job: Job, folder: RunFolder) -> None:
+    """Raise a `UserError` that says what to do if the base model of the run in `folder` is no longer at its place."""
+    for key in ("model.pretrained", "model.weights"):
+        for path in paths_of(job, key):
+            if _is_missing(job, path) and not is_received(job.base / path):
+                problem = f"the base model is no longer at {job.base / path}"
+                raise UserError(problem, file=str(folder.job), key=key, hint="write its new path into this file")
 
 
 def _relocated(job: Job, folder: RunFolder, record: Record | None, keys: Sequence[str]) -> Job:

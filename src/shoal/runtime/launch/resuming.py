@@ -10,7 +10,7 @@ import shlex
 import warnings
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -30,7 +30,8 @@ from shoal.utils.text import plural
 
 World = Literal["processes", "virtual", "lab", "open"]
 """Runs of different worlds are kept apart, so that ``--resume`` never mistakes one for the other."""
-_COMMANDS = {"processes": "train", "virtual": "simulate", "lab": "train --world lab", "open": "host"}
+COMMANDS = {"processes": "train", "virtual": "simulate", "lab": "train --world lab", "open": "host"}
+"""World → the command that starts its runs."""
 LISTED = 5
 """The runs that a refusal describes."""
 
@@ -72,7 +73,7 @@ def request(
         if _world_of(folder) == world:
             return _named(folder, overrides, world)
         if file != path:
-            hint = f"type: shoal {_COMMANDS[_world_of(folder)]} {shlex.quote(str(path))} --resume"
+            hint = f"type: shoal {COMMANDS[_world_of(folder)]} {shlex.quote(str(path))} --resume"
             raise UserError("another command has started this run", file=str(path), hint=hint)
     job = jobs.load(file, overrides)
     folders = RunFolder.newest_first(runs, run_name(job, world)) if resume else []
@@ -120,6 +121,8 @@ def _named(folder: RunFolder, overrides: Sequence[str], world: World) -> Request
     flags = [".".join(map(str, path)) for path in job.source.flags]
     given = [key for key in LOCAL_KEYS if any(f"{key}.".startswith(f"{flag}.") for flag in flags)]
     job = relocation.restored(job, folder, given=given)
+    if not {*given} & {*MODEL_KEYS}:
+        relocation.check_base_model(job, folder)
     if {*given} & {*DATA_KEYS} and inputs.stamp_of(job) is not None:
         job = job.with_inputs(None)
     chosen = Request(job=job, folder=folder, stored=stored_job(folder), named=True)
@@ -128,7 +131,6 @@ def _named(folder: RunFolder, overrides: Sequence[str], world: World) -> Request
     if world == "open" and chosen.stored is not None and chosen.stored.data.private != job.data.private:
         raise job.error("data.private", "the members have joined with the other value", hint="start a new run")
     _refuse_other_inputs(chosen, as_written=world != "open")
-    note_changed_data(job)
     return chosen
 
 
@@ -281,9 +283,7 @@ def _with_copy_of_missing_data(chosen: Request) -> Request:
     stored = chosen.stored
     if stored is None or inputs.stamp_of(chosen.job) is not None or _other_key(chosen, DATA_KEYS, as_written=True):
         return chosen
-    job = chosen.job.with_inputs(stored.inputs)
-    note_changed_data(job)
-    return Request(job=job, folder=chosen.folder, stored=stored)
+    return replace(chosen, job=chosen.job.with_inputs(stored.inputs))
 
 
 def names_other_data(chosen: Request) -> bool:
@@ -293,13 +293,24 @@ def names_other_data(chosen: Request) -> bool:
     return not _has_same_corpus(chosen)
 
 
-def note_changed_data(job: Job) -> None:
-    """Say so if `job` reads the run's copy instead of files of the user's."""
-    received = job.data.source == "tokens" or any(path.endswith(".tokens") for path in job.data.files)
-    if inputs.reads_copy(job) and not received:
-        state = "is missing" if inputs.stamp_of(job) is None else "has been modified"
-        text = f"{', '.join(job.data.files)} {state}: the run continues with its own copy of the earlier data"
-        warnings.warn(f"data.files: {text}", Notice, stacklevel=2)
+def note_changed_data(job: Job, folder: RunFolder) -> None:
+    """Say which data a resumed run uses if the user's files have changed since it last ran."""
+    record = inputs.record_in(folder.inputs)
+    stamp = inputs.stamp_of(job)
+    received = any(relocation.is_received(job.base / path) or path.endswith(".tokens") for path in job.data.files)
+    if record is None or received or stamp == record.stamp:
+        return
+    files = ", ".join(job.data.files)
+    if inputs.reads_copy(job):
+        state = "is missing" if stamp is None else "has been modified"
+        text = f"{files} {state}: the run continues with its own copy of the earlier data"
+    elif record.world != "open":
+        return  # the workers compare the data with their checkpoint's
+    elif record.digest != (inputs.contents_of(job) if job.data.private else loading.load_corpus(job).digest()):
+        text = f"the data has changed since the run's last session: it continues with {files}"
+    else:
+        return
+    warnings.warn(f"data.files: {text}", Notice, stacklevel=2)
 
 
 def refuse_other_classes(job: Job, folder: RunFolder) -> None:
