@@ -77,7 +77,9 @@ Here = Annotated[
 Memory = Annotated[
     str | None,
     typer.Option(
-        "--memory", metavar="SIZE", help='Memory limit per worker, such as "6 GB" (default: all of its device).'
+        "--memory",
+        metavar="SIZE",
+        help='Memory per worker, launcher included, such as "6 GB" (default: all).',
     ),
 ]
 Threads = Annotated[
@@ -207,18 +209,19 @@ def join(
     invitation. If no member answers, a folder continues from its last checkpoint until one appears.
     """
     from shoal.runtime.launch.forkserver import ForkServer
-    from shoal.transport.peering.invitation import Invitation
 
     memory_bytes = None if memory is None else read("--memory", memory, byte_count)
     if device is not None:
         use_only(device, key="--device")
     _refuse_stray_paths(invitation or (), data or ())
+    server = ForkServer.start(starting(silent=as_json))
+    from shoal.transport.peering.invitation import Invitation  # it imports torch, after which nothing can be forked
+
     if invitation and os.path.isdir(invitation[0]):  # Path.is_dir would raise: an invitation is too long for a path
         found = Path(invitation[0])
     else:
         found = Invitation.find(" ".join(invitation)) if invitation else _read_invitation()
 
-    server = ForkServer.start(starting(silent=as_json))
     with starting(silent=as_json):
         from shoal.cli import elastic, running
     from shoal.runtime.launch import known_runs

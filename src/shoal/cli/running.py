@@ -36,6 +36,7 @@ from shoal.runtime.launch.prepare import Prepared
 from shoal.runtime.launch.private_data import protection
 from shoal.runtime.launch.processes import Ending, child_command, launch
 from shoal.runtime.launch.ranks import RankInfo
+from shoal.runtime.launch.resources import shrink_launcher
 from shoal.runtime.launch.signals import StopSignals
 from shoal.runtime.launch.torchrun import Make, assemble
 from shoal.runtime.worker import Outcome, Report
@@ -243,6 +244,7 @@ def launch_workers(
 ) -> Ending:
     """Start this machine's workers and wait for them to exit. Further arguments are passed to `launch`."""
     run = prepared.job.run
+    shrink_launcher()
     return launch(
         prepared.folder,
         prepared.workers,

@@ -267,6 +267,11 @@ def _pretrained(folder: Path, version: object) -> Pretrained:
     return Pretrained(folder)
 
 
+def clear_cache() -> None:
+    """Free the tokenizers that were kept for the next corpus."""
+    _pretrained.cache_clear()
+
+
 def has_tokenizer(folder: Path) -> bool:
     """Whether `folder` has a vocabulary. Without one, ``AutoTokenizer`` may build an empty tokenizer."""
     return any((folder / name).is_file() for name in VOCABULARIES)

@@ -30,7 +30,7 @@ from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.defaults import ample_pool, open_defaults, whole_or_pooled
 from shoal.runtime.launch.devices import check_devices, warn_of_unusable_gpus
 from shoal.runtime.launch.precision import check_precision, with_precision
-from shoal.runtime.launch.resources import Resources
+from shoal.runtime.launch.resources import Resources, less_launcher
 from shoal.runtime.launch.resuming import Request, World
 from shoal.runtime.launch.slots import Slot, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.runtime.worker import RunFolder
@@ -174,7 +174,9 @@ def prepare(
             _check_survivable(job, hosted=world == "open")
         job = without_unreachable_losses(job)
         nominal = world == "open" and is_pooled(job)
-        devices = ample_pool(job) if nominal else cluster
+        devices = less_launcher(cluster) if world == "open" else cluster
+        if nominal:
+            devices = ample_pool(job)
         fitted = located(job, partial(planning.fit, job, devices, judge=judge, progress=progress))
         if not (fitted.plan.pipelined or (nominal and job.plan.name != "data-parallel")):
             return fitted

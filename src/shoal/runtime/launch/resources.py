@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from shoal.cluster import Cluster, Device
+from shoal.data import tokenizer
 from shoal.job import Job
 from shoal.planners._overhead import TORCH_BYTES
 from shoal.runtime.launch import heap
@@ -71,6 +72,12 @@ def _covers_launcher(device: Device) -> bool:
 def _less(cluster: Cluster, reserved: Callable[[Device], float]) -> Cluster:
     devices = (replace(each, memory_bytes=max(1.0, each.memory_bytes - reserved(each))) for each in cluster.devices)
     return replace(cluster, devices=tuple(devices))
+
+
+def shrink_launcher() -> None:
+    """Free what planning has left in this process, before it starts the workers."""
+    tokenizer.clear_cache()
+    heap.release()
 
 
 def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int) -> Cluster:
