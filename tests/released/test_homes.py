@@ -76,16 +76,19 @@ def test_both_members_resume_together(name: str, members: Homes) -> None:
     host = members.start(HOST, *members.run.words, "--resume", f"--steps={HOSTED_STEPS}")
     until(host, "invitation")
     friend = members.start(FRIEND, "join", folders[1])
-    if name == "pooled":
-        assert len(plan_of(friend, 2)["layers"]) == 2
-    friends_step = until(friend, "step")["step"]
-    while until(host, "step")["step"] < friends_step:
+    # In a pool, the measured speeds decide whether a member gets layers or is a spare, which reports no steps.
+    together_at = (plan_of(friend, 2) if name == "pooled" else until(friend, "step"))["step"]
+    trainer = host
+    if name == "pooled" and any(peer.startswith(HOST) for peer in plan_of(host, 2)["spares"]):
+        trainer = friend
+    while until(trainer, "step")["step"] <= together_at:
         pass
     summaries = homes.stop(friend, host)
 
     resumed = [row for row in losses(folders[0]) if row[0] == "step" and row[1] > stored_step]
     assert resumed[0][2] < 1.05 * stored_loss  # the untrained model's loss is a quarter higher
-    assert all(summary["checkpoint"] and summary["step"] > stored_step for summary in summaries)
+    assert all(summary["checkpoint"] and not summary["failures"] for summary in summaries)
+    assert max(summary["step"] for summary in summaries) > together_at >= stored_step
     assert [members.folder(member) for member in (HOST, FRIEND)] == folders
     for settings_before, folder in zip(before, folders, strict=True):
         assert_settings_kept(settings_before, folder)
