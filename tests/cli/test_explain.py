@@ -172,3 +172,14 @@ def test_the_log_shows_each_share_of_a_tensor_parallel_stage(shoal: Shoal, tiny_
     assert "plan: a pipeline of 1 stage with tensor parallelism" in ran.out, ran.err
     shares = [int(share) for share in re.findall(r"worker-\d +(\d+)% of embed", ran.out)]
     assert len(shares) == 2 and sum(shares) == pytest.approx(100, abs=1)
+
+
+def test_a_question_about_job_keys_needs_only_the_run_folder(shoal: Shoal, tiny_job: Path) -> None:
+    Path("text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 200)
+    data = ("--set", "data.source=files", "--set", 'data.files=["text.txt"]')
+    assert shoal("train", "job.toml", "--workers", "1", "--steps", "8", *data).status == 0
+    question = ("explain", "runs/tiny/1", "--what-if", "batch.micro=2", "--json")
+    before = shoal(*question)
+    Path("text.txt").unlink()
+    after = shoal(*question)
+    assert (after.status, after.out) == (0, before.out), after.err

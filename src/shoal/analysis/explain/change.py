@@ -20,6 +20,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.stored import load_stored
 from shoal.planners import planning
+from shoal.runtime.launch import relocation
 from shoal.runtime.worker import RunFolder, placement
 from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worker.tuning import is_adaptive
@@ -223,7 +224,8 @@ def with_keys(case: Case, folder: RunFolder, overrides: Sequence[str], *, what: 
     Raises:
         UserError: an override is invalid.
     """
-    job = load_stored(folder.job, overrides)
+    given = [override.partition("=")[0].strip() for override in overrides]
+    job = relocation.restored(load_stored(folder.job, overrides), folder, given=given)
     return Change(
         what=what or ", ".join(overrides),
         case=replanned(case, job),
