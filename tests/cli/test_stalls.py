@@ -59,7 +59,8 @@ def member(peer: str, *, received: float = 0.0, sent: float = 0.0, **doing: Any)
     [
         ({"newcomer": True}, [], "no member answers: dialling a, b"),
         ({"newcomer": True}, [member("b", newcomer=True)], "no member answers: dialling a, b"),
-        ({"newcomer": True}, [member("a")], "waiting to be admitted by a"),
+        ({"newcomer": True}, [member("a", computing="plan")], "waiting to be admitted by a, which is planning"),
+        ({"doing": "spare", "awaits": "a"}, [member("a", computing="forward")], ""),
         ({"computing": "evaluate"}, [], "evaluating"),
         ({"computing": "forward"}, [], ""),
         ({"awaits": "a"}, [member("a", computing="load")], "waiting for a, which is loading the model"),

@@ -29,16 +29,15 @@ def stall_cause(view: View, contacts: Sequence[str]) -> str:
         contacts: the other members that this machine has ever known.
     """
     members = {other.peer: other for other in view.others if other.part == "member"}
-    if view.doing.get("newcomer"):
-        admitted = [peer for peer, other in members.items() if not other.doing.get("newcomer")]
-        if not admitted:
-            return f"no member answers: dialling {', '.join(contacts)}"
+    admitted = [other for other in members.values() if not other.doing.get("newcomer")]
+    if view.doing.get("newcomer") and not admitted:
+        return f"no member answers: dialling {', '.join(contacts)}"
     if "computing" in view.doing:
         return ACTIVITIES.get(view.doing["computing"], "")
     if view.doing.get("newcomer"):
-        return f"waiting to be admitted by {', '.join(members)}"
+        return f"waiting to be admitted by {admitted[0].peer}{_reason(admitted[0], view)}"
     awaited = members.get(view.doing.get("awaits", ""))
-    if awaited is None:
+    if awaited is None or view.doing.get("doing") == "spare":
         return ""
     return f"waiting for {awaited.peer}{_reason(awaited, view)}"
 
