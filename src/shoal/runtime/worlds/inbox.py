@@ -67,6 +67,7 @@ class Inbox:
         self._call_later: CallLater = call_later or loop.call_later
         self._me, self._members = me, members
         self._lost: dict[Peer, str] = {}
+        self._broken: dict[Peer, str] = {}  # lost under the current members, even if connected again
         self._arrivals = 0
         self._kinds: dict[str, dict[int, Message]] = {}  # kind → arrival number → message, oldest first
         self._queues: dict[tuple[Peer, Tag], list[int]] = {}  # arrival numbers, oldest first; lists, as most hold one
@@ -101,8 +102,11 @@ class Inbox:
         self._kinds.setdefault(message.tag.kind, {})[self._arrivals] = message
         self._queues.setdefault(key, []).append(self._arrivals)
 
-    async def take(self, tag: Tag, source: Peer, within: float | None = None) -> Message:
+    async def take(self, tag: Tag, source: Peer, within: float | None = None, *, unbroken: bool = False) -> Message:
         """The next message with this tag from `source`.
+
+        Args:
+            unbroken: a source that was lost counts as gone until the members change, even if it is connected again.
 
         Raises:
             PeerLost: `source` is gone and no such message had arrived.
@@ -113,6 +117,8 @@ class Inbox:
             return self._remove(source, tag, queue.pop(0))
         if source in self._lost:
             raise PeerLost(source, tag.step, self._lost[source])
+        if unbroken and source in self._broken:
+            raise PeerLost(source, tag.step, self._broken[source])
         seconds = self._deadline if within is None else within
         return await self._wait(_Wait(self._loop.create_future(), seconds, source, tag), within)
 
@@ -156,13 +162,14 @@ class Inbox:
         """`peer` is gone: fail the waits for it. Its messages that have arrived can still be taken."""
         if peer in self._lost:
             return
-        self._lost[peer] = why
+        self._lost[peer] = self._broken[peer] = why
         self._fail(peer, peer, why)
         self._give_up()
 
     def regroup(self, members: Members) -> None:
         """Change the set of senders."""
         self._members = members
+        self._broken.clear()
         self._give_up()
 
     def greet(self, peer: Peer) -> None:

@@ -217,7 +217,9 @@ class PeerWorld(ABC):
     async def recv(self, tag: Tag, *, source: Peer, within: float | None = None) -> Message:
         self._notice(tag.step)
         since = self.now()
-        message = await self._inbox.take(tag, source, within)
+        # no interruption would end an undisturbed wait for a member that has gone on without this peer
+        unbroken = bool(self._undisturbed) and source in self.members.peers
+        message = await self._inbox.take(tag, source, within, unbroken=unbroken)
         self._waited(since, message)
         return message
 
