@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from functools import partial
 from pathlib import Path
 
@@ -87,5 +88,28 @@ def test_a_user_sees_all_who_are_connected_and_revokes_by_a_file(tmp_path: Path)
         assert network.revoked() == ["aaaaaaaa", "bbbbbbbb"]
         await run.close()
         assert network.views() == []
+
+    asyncio.run(test())
+
+
+def test_a_member_with_a_full_disk_applies_an_expulsion_and_stays_connected(tmp_path: Path) -> None:
+    class FullFolder(NetworkFolder):
+        def _append(self, name: str, lines: object) -> None:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    async def test() -> None:
+        run = Run()
+        NetworkFolder(tmp_path).make(CHARTER)
+        one = await run.peer("one")
+        two = await run.peer("two", make=partial(StatusLobby, network=FullFolder(tmp_path), doing=WorkerStatus(9)))
+        await asyncio.sleep(0.01)
+        two.revoke(["aaaaaaaa"])
+        two.expel({"bbbbbbbb": "faulty GPU"})
+        one.expel({"cccccccc": ""})
+        await asyncio.sleep(0.05)
+        assert run.doors[one.me].revoked == {"aaaaaaaa": None}
+        assert run.doors[one.me].expelled.keys() == run.doors[two.me].expelled.keys() == {"bbbbbbbb", "cccccccc"}
+        assert one.me in two.here
+        await run.close()
 
     asyncio.run(test())

@@ -142,12 +142,14 @@ class Lobby(DelegatingLinks):
         """Gossip the revocations and expulsions that admission control has learned since the last call."""
         if news := [name for name in self._door.revoked if name not in self._known]:
             self._known.update(news)
-            self._on_revoked(news)
+            with suppress(OSError):  # on a full disk they still apply, and members repeat them after a restart
+                self._on_revoked(news)
             for peer in self._insiders:
                 self._tell(peer, _REVOKED, *news)
         if out := {part: why for part, why in self._door.expelled.items() if part not in self._known}:
             self._known.update(out)
-            self._on_expelled(out)
+            with suppress(OSError):
+                self._on_expelled(out)
             for peer in self._insiders:
                 self._tell(peer, _EXPELLED, json.dumps(out))
             asyncio.get_running_loop().call_later(LAST_WORD_S, self._show_out, out)
