@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import suppress
 
 from shoal.core.state.checkpoint import MANIFEST
 from shoal.core.world import World
@@ -104,4 +105,5 @@ def _first(network: NetworkFolder, first: str) -> dict[str, str]:
 
 
 def _say(line: str) -> None:
-    print(line, file=sys.stderr, flush=True)  # noqa: T201 - the worker's log
+    with suppress(OSError):  # the disk may be full
+        print(line, file=sys.stderr, flush=True)  # noqa: T201 - the worker's log
