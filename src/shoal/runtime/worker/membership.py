@@ -21,7 +21,7 @@ from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.handshake import agree
 from shoal.runtime.worker.replanning import remaining
 from shoal.runtime.worker.reporting import Outcome, Report
-from shoal.runtime.worker.setup import Parts, assemble, hello, load
+from shoal.runtime.worker.setup import Loaded, Parts, assemble, hello, load
 from shoal.runtime.worker.stopping import Stopping
 
 LOAD = Work("load", lane="to_device", slow=True)
@@ -134,6 +134,13 @@ class Membership(ABC):
     def outcome(self, outcome: Outcome) -> Outcome:
         return outcome
 
+    async def _preload(self, plan: Plan) -> Loaded | None:
+        """Load pretrained weights off the event loop: that takes minutes, and peers expect heartbeats."""
+        world, job = self._world, self._job
+        if world.numeric and (job.model.pretrained or job.model.weights):
+            return await world.run(partial(load, world, job, plan), Work("load", slow=True))
+        return None
+
     def _reader(self, parts: Parts) -> Saver | None:
         """Reads the checkpoint to resume from, if that is wanted."""
         if not self._run_options.resume:
@@ -145,10 +152,7 @@ class Fixed(Membership):
     """All workers begin together. A failure ends the run; whole-model workers may leave at planned steps."""
 
     async def prepare(self) -> None:
-        world, job, preloaded = self._world, self._job, None
-        if world.numeric and (job.model.pretrained or job.model.weights):  # takes minutes; peers expect heartbeats
-            preloaded = await world.run(partial(load, world, job, self._plan), Work("load", slow=True))
-        self._first = assemble(world, job, self._plan, preloaded=preloaded)
+        self._first = assemble(self._world, self._job, self._plan, preloaded=await self._preload(self._plan))
 
     async def regroup(self) -> Members:
         before, members = self._plan.peers, await super().regroup()

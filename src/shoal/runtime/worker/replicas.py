@@ -72,7 +72,9 @@ class Replicas(Membership):
     async def prepare(self) -> None:
         world, job, plan = self._world, self._job, self._plan
         self._group = (ExpertGroup if plan.experts else Group)(world, job, plan, self._run_options)
-        self._first = parts = assemble(world, job, remaining(plan, world.members), clients=plan.peers)
+        own_plan = remaining(plan, world.members)
+        preloaded = await self._preload(own_plan)
+        self._first = parts = assemble(world, job, own_plan, clients=plan.peers, preloaded=preloaded)
         if (reader := self._reader(parts)) is not None and (found := await world.run(reader.load_alone, LOAD)):
             self._history.done = self._history.seen_to = found[0]
             self._group.resume(parts, *found)
