@@ -26,7 +26,7 @@ from shoal.runtime.launch.mailbox import FolderMailbox
 from shoal.runtime.launch.member_logs import MemberLogs
 from shoal.runtime.launch.peak_memory import PeakMemory
 from shoal.runtime.launch.prepare import Prepared
-from shoal.runtime.launch.resources import less_overhead, with_speed
+from shoal.runtime.launch.resources import less_launcher, less_overhead, with_speed
 from shoal.runtime.launch.self_test import self_test
 from shoal.runtime.worker import Outcome, Report, work
 from shoal.runtime.worker.pooling import is_pooled
@@ -80,7 +80,7 @@ def run_session(
     pooled, cluster = (member is not None or job.run.on_failure == "continue") and is_pooled(job), prepared.cluster
     if pooled and member is not None:
         cluster = with_speed(cluster, peer, device, job.run.threads or 1)
-        cluster = less_overhead(cluster) if job.model.pretrained is not None else cluster
+        cluster = less_overhead(cluster, pretrained=job.model.pretrained is not None)
 
     if member is not None:
         tell = DiskWatch(prepared.folder.root, checkpoint_bytes(job, plan), tell)
@@ -111,7 +111,8 @@ def run_session(
             serve=job.run.serve,
         )
 
-    budget = heap.within(mine.memory_bytes) if pooled and device.type == "cpu" else within_plan(plan, peer, device)
+    offer = mine if member is None else less_launcher(prepared.cluster).device(peer)
+    budget = heap.within(offer.memory_bytes) if pooled and device.type == "cpu" else within_plan(plan, peer, device)
     logs = nullcontext(Trace()) if only_chat else logged(prepared, peer, session, device, member and member.doing)
     in_stages = pooled or (plan.pipelined and can_generate(plan.routes[0]))
     with logs as trace, budget, FolderMailbox(prepared.folder.root) if in_stages else nullcontext() as mailbox:
