@@ -95,7 +95,7 @@ class Progress:
         fields = report.fields
         if report.kind in ("start", "members", "plan", "waiting"):
             self._timed_from = None
-        if report.kind in ("start", "step", "members", "plan", "done"):
+        if report.kind in ("start", "step", "members", "plan", "checkpoint", "done"):
             self.waiting = ""
         match report.kind:
             case "start":

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,14 +26,23 @@ class Holdings:
     Args:
         folder: None if nothing is stored.
         attendance: is kept up to date, and stored with each checkpoint.
+        on_wait: as for `Replicator`.
         synchronous: between steps the workers' whole state is their parameters and optimizer state, equal at all
             replicas. Only then can training continue from live state instead of a checkpoint.
     """
 
     def __init__(
-        self, world: World, job: Job, folder: RunFolder | None, attendance: Attendance, *, synchronous: bool
+        self,
+        world: World,
+        job: Job,
+        folder: RunFolder | None,
+        attendance: Attendance,
+        on_wait: Callable[[str], None],
+        *,
+        synchronous: bool,
     ) -> None:
         self._attendance = attendance
+        self._on_wait = on_wait
         self._world, self._job, self._synchronous = world, job, synchronous
         self._store = None if folder is None else Store(folder, world.me, job)
         self.parts: Parts | None = None
@@ -107,7 +116,9 @@ class Holdings:
             return None
         hosts, epoch = {device.name: device.host for device in cluster.devices}, self._world.members.epoch
         known = {"world": self._world, "job": self._job, "store": self._store, "hosts": hosts, "epoch": epoch}
-        return Replicator(version=version, writers=tuple(sorted(writers)), attendance=self._attendance, **known)
+        return Replicator(
+            version=version, writers=tuple(sorted(writers)), attendance=self._attendance, on_wait=self._on_wait, **known
+        )
 
     async def save_live(self, state: State, cluster: Cluster) -> Path | str | None:
         """Checkpoint `state` if it exists only in memory. All members call this; returns as `Replicator.replicate`."""
@@ -118,4 +129,4 @@ class Holdings:
         for shard in self.shards(state).values():
             write = partial(replicator.write, state.step, shard, {"job": self.meta["trained_by"]})
             mine = await self._world.run(write, DISK) | {"meta": self.meta}
-        return await replicator.replicate(state.step, mine)
+        return await replicator.replicate(state.step, mine, stopped=True)

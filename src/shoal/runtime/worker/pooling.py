@@ -103,7 +103,14 @@ class Pool(Membership):
         self._placement = Placement(plan, self._own) if given else None
         self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
         self._names: list[str] = []  # of the parameters, where weights are downloaded
-        self._holdings = Holdings(world, job, run_options.folder, history.attendance, synchronous=self._synchronous)
+        self._holdings = Holdings(
+            world,
+            job,
+            run_options.folder,
+            history.attendance,
+            lambda text: self._tell("waiting", text=text),
+            synchronous=self._synchronous,
+        )
         self._version: Version | None = None  # of the epoch in which this worker trains
         self._replicator: Replicator | None = None
         self._notices = Notices(world, world.me, ())

@@ -9,8 +9,8 @@ It keeps its older checkpoints, and nobody else notices.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -34,11 +34,13 @@ from shoal.runtime.worker.resharding import Held, Shard, State, Version
 from shoal.runtime.worker.resume_checks import manifest_meta
 from shoal.runtime.worker.setup import Parts
 from shoal.runtime.worker.spares import among
+from shoal.utils.text import size
 
 HEADER, PIECE, STORED = "replica-header", "replica-piece", "replica-stored"
 PIECE_BYTES = 1 << 18
 """A training message waits for at most one piece: 0.1 s at 20 Mbit/s."""
 BACKGROUND = -1
+REPORT_S = 3.0
 COPIES = 2
 """The number of disks that should have each shard, including that of its writer."""
 _INFOS = TypeAdapter(list[ShardInfo])
@@ -93,6 +95,7 @@ class Replicator:
     Args:
         writers: the members that have a shard.
         hosts: of all members.
+        on_wait: is told what a checkpoint waits for, if training has stopped for it and the wait is long.
     """
 
     world: World
@@ -103,10 +106,12 @@ class Replicator:
     hosts: Mapping[Peer, str]
     epoch: int
     attendance: Attendance
+    on_wait: Callable[[str], None]
     _full: set[Peer] = field(default_factory=set[Peer])
     """The members that could not store the last checkpoint."""
     _unwritten: dict[int, bytes] = field(default_factory=dict[int, bytes])
     """Step → this member's shard, while it is sent from memory."""
+    _waits: list[str] = field(default_factory=list[str])
 
     def write(self, step: int, shard: Shard, meta: Mapping[str, Any]) -> dict[str, Any]:
         """Write this member's `shard` with this `meta`, or keep a copy in memory. Returns its description."""
@@ -118,12 +123,17 @@ class Replicator:
             return {"shards": [asdict(info)], "problem": cannot_write(self.world.me, error)}
         return {"shards": [asdict(info)]}
 
-    async def replicate(self, step: int, mine: Mapping[str, Any]) -> Path | str:
+    async def replicate(self, step: int, mine: Mapping[str, Any], *, stopped: bool = False) -> Path | str:
         """Called by all members. Returns the checkpoint's folder, or why this member has none.
 
         Args:
             mine: of a writer, the result of `write` and the manifest's ``"meta"``.
+            stopped: training has stopped for it, as it has for the last checkpoint.
         """
+        with self._reporting_waits() if stopped or step >= self.job.run.steps else nullcontext():
+            return await self._replicate(step, mine)
+
+    async def _replicate(self, step: int, mine: Mapping[str, Any]) -> Path | str:
         world, members = self.world, sorted(self.hosts)
         self.attendance.add_members(members)
         mine = {**mine, attendance.KEY: asdict(self.attendance)}
@@ -151,9 +161,8 @@ class Replicator:
     async def _commit(self, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path | str:
         if step >= self.job.run.steps:
             self.attendance.add_results(step, self.hosts)
-        commit = partial(
-            self.store.commit, self.version, step, infos, {**meta, attendance.KEY: asdict(self.attendance)}
-        )
+        meta = {**meta, attendance.KEY: asdict(self.attendance)}
+        commit = partial(self.store.commit, self.version, step, infos, meta)
         try:
             return await self.world.run(partial(self.store.with_room, commit), DISK, timing=self._path(step))
         except OSError as error:
@@ -197,9 +206,10 @@ class Replicator:
     async def _exchange_results(self, step: int, result: Path | str) -> dict[Peer, _Stored]:
         """Learn which members have stored the checkpoint."""
         world, mine = self.world, _Stored(result if isinstance(result, str) else "")
-        reports = await all_gather(
-            among(world, tuple(sorted(self.hosts))), self._tag(STORED, step), mine, within=LONG_WAIT_S
-        )
+        members = among(world, tuple(sorted(self.hosts)))
+        others = ", ".join(peer for peer in members.peers if peer != world.me)
+        with self._waiting(f"waiting until the checkpoint is stored at {others}"):
+            reports = await all_gather(members, self._tag(STORED, step), mine, within=LONG_WAIT_S)
         self._full.clear()
         self._full.update(peer for peer, report in reports.items() if report.problem)
         if step >= self.job.run.steps:
@@ -220,12 +230,14 @@ class Replicator:
         return result
 
     async def _header(self, writer: Peer, step: int) -> dict[str, Any]:
-        return read(await self.world.recv(self._tag(HEADER, step), source=writer, within=LONG_WAIT_S), {})
+        with self._waiting(f"waiting for {writer} to write its part of the checkpoint"):
+            return read(await self.world.recv(self._tag(HEADER, step), source=writer, within=LONG_WAIT_S), {})
 
     async def _send(self, info: ShardInfo, to: Peer, step: int) -> None:
-        for start in range(0, info.nbytes, PIECE_BYTES):
-            piece = await self.world.run(partial(self._piece, info, step, start), DISK)
-            await self.world.send(to, self._tag(PIECE, step), dense(piece), priority=BACKGROUND)
+        with self._waiting(f"sending {size(info.nbytes)} of the checkpoint to {to}"):
+            for start in range(0, info.nbytes, PIECE_BYTES):
+                piece = await self.world.run(partial(self._piece, info, step, start), DISK)
+                await self.world.send(to, self._tag(PIECE, step), dense(piece), priority=BACKGROUND)
 
     def _piece(self, info: ShardInfo, step: int, start: int) -> torch.Tensor:
         stop = min(info.nbytes, start + PIECE_BYTES)
@@ -245,7 +257,8 @@ class Replicator:
         world, problem = self.world, ""
         copy = checkpoint.Copy(self._path(step), info)
         for start in range(0, info.nbytes, PIECE_BYTES):
-            message = await world.recv(self._tag(PIECE, step), source=source, within=LONG_WAIT_S)
+            with self._waiting(f"receiving the checkpoint from {source}: {size(start)} of {size(info.nbytes)}"):
+                message = await world.recv(self._tag(PIECE, step), source=source, within=LONG_WAIT_S)
             piece = message.one(torch.empty(min(PIECE_BYTES, info.nbytes - start), dtype=torch.uint8), finite=False)
             try:
                 if not problem:
@@ -255,6 +268,30 @@ class Replicator:
             except checkpoint.DamagedError as error:
                 raise BadMessage(source, step, f"{PIECE}: {error.problem}") from None
         return problem
+
+    @contextmanager
+    def _waiting(self, text: str) -> Iterator[None]:
+        self._waits.append(text)
+        try:
+            yield
+        finally:
+            self._waits.remove(text)
+
+    @contextmanager
+    def _reporting_waits(self) -> Iterator[None]:
+        async def report() -> None:
+            shown = ""
+            while True:
+                await self.world.sleep(REPORT_S)
+                if self._waits and self._waits[-1] != shown:
+                    shown = self._waits[-1]
+                    self.on_wait(shown)
+
+        task = self.world.spawn(report(), "waiting")
+        try:
+            yield
+        finally:
+            task.cancel()
 
     def _path(self, step: int) -> Path:
         return checkpoint.step_folder(self.store.root / self.version.name, step)
