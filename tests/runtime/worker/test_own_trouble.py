@@ -18,7 +18,9 @@ from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.runtime.worker import placement
 from shoal.runtime.worker.checkpointing import Saver
+from shoal.runtime.worker.training import Training
 from shoal.simulation.virtual.faults import Arrive, Crash
+from soak import some
 
 __all__ = ["plans_once"]
 
@@ -151,3 +153,56 @@ def test_no_room_is_made_at_the_cost_of_the_last_intact_checkpoint(tmp_path: Pat
     (checkpoint.step_folder(tmp_path, 6) / checkpoint.shard_name(A)).write_bytes(b"damaged")
     assert [checkpoint.make_room(tmp_path), checkpoint.make_room(tmp_path)] == [True, False]
     assert checkpoint.committed(tmp_path) == [4, 6]
+
+
+@pytest.mark.system
+def test_member_that_is_stopped_during_anothers_stall_saves_in_time(
+    make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its launcher kills it after ``run.stop_grace``."""
+    members = members_of("all-reduce", make_job, tmp_path, "run.checkpoint_every=0", 'run.stop_grace="6 s"')
+    advance = Training.advance
+
+    async def stalling(training: Training) -> None:
+        if training._world.me == B and training._history.done == 3 and training._world.now() < 2.0:
+            await training._world.sleep(15.0)
+        await advance(training)
+
+    monkeypatch.setattr(Training, "advance", stalling)
+    session = members.run((A, B, C), leaves={A: 2.0})
+    assert session.ended_at[A] < 2.0 + 6.0 and members.saved(A) == [3]
+    members.check_exports((B, C))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", ["all-reduce", "private", "pooled"])
+@pytest.mark.parametrize("failing", some([A, B], 1))
+def test_failure_during_the_last_checkpoint_leaves_the_others_their_model(
+    make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, failing: Peer
+) -> None:
+    members, save = members_of(kind, make_job, tmp_path), Saver.save
+
+    async def delayed(saver: Saver, step: int, **options: Any) -> None:
+        if saver._world.me == failing and step == 6:
+            await saver._world.sleep(15.0)
+        await save(saver, step, **options)
+
+    monkeypatch.setattr(Saver, "save", delayed)
+    session = members.run((A, B, C), Crash(failing, at=10.0))
+    members.check_exports({A, B, C} - {failing})
+    for peer, outcome in session.outcomes.items():
+        assert outcome.missing == (failing,)
+        assert any(failing in wait["text"] and "checkpoint" in wait["text"] for wait in session.fields(peer, "waiting"))
+
+
+@pytest.mark.system
+def test_site_that_cannot_record_its_privacy_budget_releases_no_update(
+    make_job: Callable[..., Job], tmp_path: Path
+) -> None:
+    members = members_of("private", make_job, tmp_path, "mixing.privacy={clip=0.1, noise=2.0, epsilon=20}")
+    (tmp_path / B).mkdir()
+    (tmp_path / B / "privacy").symlink_to("nowhere")
+    session = members.run((A, B, C))
+    assert "the privacy budget cannot be recorded" in str(session.errors[B])
+    assert session.outcomes[A].member_rounds == {A: 3, B: 0, C: 3}
+    members.check_exports((A, C))

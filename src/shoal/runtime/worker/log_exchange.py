@@ -4,7 +4,6 @@ so that `shoal explain` works on any of them."""
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
@@ -56,8 +55,10 @@ async def receive_logs(
             await world.run(partial(logs.store, message.source, to_bytes(packed).cpu().numpy().tobytes()), _DISK)
 
 
-async def unsaved_members(world: World, *, saved: bool, on_wait: Callable[[str], None]) -> list[Peer]:
-    """The members that could not save the last checkpoint, as far as they say so in time. All members call this."""
+async def exchange_results(
+    world: World, *, saved: bool, on_saved: Callable[[Peer], None], on_wait: Callable[[str], None]
+) -> None:
+    """Call `on_saved` with each other member that says in time that it has saved the last checkpoint."""
     tag = Tag(SAVED, part=(world.members.epoch,))
     for peer in world.peers:
         if peer != world.me:
@@ -66,25 +67,29 @@ async def unsaved_members(world: World, *, saved: bool, on_wait: Callable[[str],
     def waiting(peer: Peer) -> None:
         on_wait(f"waiting for {peer} to save the last checkpoint")
 
-    answers = _from_each(world, tag, world.peers, waiting)
-    unsaved = [message.source async for message in answers if not read(message, {}).get("saved")]
-    return unsaved if saved else [world.me, *unsaved]
+    async for message in _from_each(world, tag, world.peers, waiting):
+        if read(message, {}).get("saved"):
+            on_saved(message.source)
 
 
 async def _from_each(
     world: World, tag: Tag, senders: Iterable[Peer], on_wait: Callable[[Peer], None]
 ) -> AsyncIterator[Message]:
     """The messages of the other `senders` that arrive in time."""
-    deadline = world.now() + DEADLINE_S
-    for peer in senders:
-        if peer == world.me:
-            continue
+    began, awaited = world.now(), [peer for peer in senders if peer != world.me]
+    reported: list[Peer] = []
+    while awaited and world.now() < began + DEADLINE_S:
+        arrived = [message.source for message in world.inbox(tag.kind) if message.tag == tag]
+        peer = next((peer for peer in awaited if peer in arrived), awaited[0])
         try:
-            yield await world.recv(tag, source=peer, within=QUIET_S)
+            message = await world.recv(tag, source=peer, within=QUIET_S)
         except Late:
-            on_wait(peer)
-            with suppress(Late):
-                yield await world.recv(tag, source=peer, within=max(QUIET_S, deadline - world.now()))
+            if peer not in reported:
+                reported.append(peer)
+                on_wait(peer)
+            continue
+        awaited.remove(peer)
+        yield message
 
 
 def _tag(world: World) -> Tag:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -64,6 +65,15 @@ class Membership(ABC):
     async def await_members(self) -> bool:
         """Wait for the next epoch, since this one `lacks_members`. False if this worker was stopped instead."""
         return False
+
+    def watching(self) -> AbstractContextManager[object]:
+        """Entered for each attempt of an elastic run."""
+        return nullcontext()
+
+    @property
+    def has_model(self) -> bool:
+        """Whether this worker's parts hold a state that is worth saving."""
+        return True
 
     async def before_step(self) -> None:  # noqa: B027 - optional
         """Wait for whatever the next step needs."""

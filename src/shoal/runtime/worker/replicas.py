@@ -7,7 +7,8 @@ train, wait until a private run has enough sites, or give the final model to mem
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -33,6 +34,8 @@ from shoal.runtime.worker.setup import Parts, assemble
 ROLL_CALL = "roll-call"
 MEMBERS_WAIT_S, POLL_S = 24 * 3600.0, 0.2
 """How long a run with private data waits for members, and how often it looks."""
+GRACE_SHARE = 1 / 3
+"""The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,6 +69,7 @@ class Replicas(Membership):
         """The clock less the step."""
         self._min_members = job.data.min_members
         self._assembled = False
+        self._awaits_final_model = False
         self._finished_with: tuple[Peer, ...] = ()
         self._waiting_since: float | None = None
 
@@ -104,6 +108,31 @@ class Replicas(Membership):
         if self._run_options.should_stop() and len(self._world.peers) > 1 and not self._departing:
             self._departing = True
             self._world.depart()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        hosted = self._run_options.local_workers is not None
+        task = self._world.spawn(self._leave_in_time(), "leaving") if hosted else None
+        try:
+            yield
+        finally:
+            if task is not None:
+                task.cancel()
+
+    async def _leave_in_time(self) -> None:
+        """Abort the attempt if this member was asked to stop but is kept from leaving, by a member that stalls or is
+        receiving the model. It then has time to save before its launcher kills it."""
+        world = self._world
+        while not self._run_options.should_stop():
+            await world.sleep(POLL_S)
+        await world.sleep(GRACE_SHARE * self._job.run.stop_grace)
+        if len(world.peers) > 1 and world.me in world.peers:
+            self._depart_if_asked()
+            raise PeerLost(world.me, self._history.done, "was stopped")
+
+    @property
+    def has_model(self) -> bool:
+        return not self._awaits_final_model
 
     async def before_step(self) -> None:
         await self._group.await_transfers(self._history.done)
@@ -186,6 +215,7 @@ class Replicas(Membership):
             parts, history.done, earliest=earliest, seen_to=history.seen_to, unsaved=history.unsaved
         )
         history.done = group.since
+        self._awaits_final_model = False
         self._ahead = max(0, members.since - group.since)
         self._assembled = self._assembled or len(members.peers) >= self._min_members
         if finished:
@@ -232,6 +262,7 @@ class Replicas(Membership):
         it, since others may have exported it."""
         if not self._history.finished:
             self._group.forget()
+            self._awaits_final_model = True
             self._history.done = 0
         for block in () if parts.mixing.traits.federated else parts.blocks:
             block.mixing_state.clear()  # or a joiner would get the model of the last outer step

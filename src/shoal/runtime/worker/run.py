@@ -20,7 +20,7 @@ from shoal.job import Job
 from shoal.runtime.worker.chat import Chat
 from shoal.runtime.worker.epoch import Epoch, History, RunOptions
 from shoal.runtime.worker.federation import refuse_unfederated_plan
-from shoal.runtime.worker.log_exchange import receive_logs, send_logs, unsaved_members
+from shoal.runtime.worker.log_exchange import exchange_results, receive_logs, send_logs
 from shoal.runtime.worker.membership import Fixed
 from shoal.runtime.worker.pooling import Pool, is_pooled
 from shoal.runtime.worker.replicas import Replicas
@@ -109,7 +109,7 @@ class Run:
 
     async def _run_epochs(self) -> Outcome:
         """Train until the run ends or is stopped, or this worker leaves."""
-        with nullcontext() if self._chat is None else self._chat.listening():
+        with nullcontext() if self._chat is None else self._chat.listening(), self._membership.watching():
             while (epoch := await self._enter()) is not None:
                 if await self._run_epoch(epoch):
                     break
@@ -178,25 +178,29 @@ class Run:
         stays = self._membership.stays()
         if not stays:
             self._outcome = await self._close()
+        if history.finished:
+            await self._learn_results()
         await training.release()
         await self._membership.leave(training.parts, over=True)
-        await self._take_leave(training)
+        if (logs := self._run_options.logs) is not None and not self._job.data.private:  # they have every loss
+            await send_logs(self._world, logs)
+            await receive_logs(self._world, logs, training.peers, self._tell_waiting)
         return not stays or await self._stay(training)
 
-    async def _take_leave(self, training: Training) -> None:
-        """Learn which members have saved the final model, and exchange logs."""
-        world, history, logs = self._world, self._history, self._run_options.logs
+    async def _learn_results(self) -> None:
+        """Count another member as having the final model only once it says so."""
+        world, history = self._world, self._history
+        history.attendance.add_results(history.done, (), unsaved={*world.peers} - {world.me})
+        await exchange_results(
+            world,
+            saved=not history.save_problem,
+            on_saved=lambda peer: history.attendance.add_results(history.done, [peer]),
+            on_wait=self._tell_waiting,
+        )
 
-        def on_wait(text: str) -> None:
-            fields = {"step": history.done, "steps": self._job.run.steps, "text": text}
-            self._run_options.tell(Report(kind="waiting", fields=fields))
-
-        if history.finished:
-            unsaved = await unsaved_members(world, saved=not history.save_problem, on_wait=on_wait)
-            history.attendance.add_results(history.done, (), unsaved)
-        if logs is not None and not self._job.data.private:  # they have every loss
-            await send_logs(world, logs)
-            await receive_logs(world, logs, training.peers, on_wait)
+    def _tell_waiting(self, text: str) -> None:
+        fields = {"step": self._history.done, "steps": self._job.run.steps, "text": text}
+        self._run_options.tell(Report(kind="waiting", fields=fields))
 
     async def _stay(self, training: Training) -> bool:
         """Keep a finished run up for members that come late. True once this worker is stopped."""
@@ -262,7 +266,7 @@ class Run:
         """Finish after leaving the run. Saves a checkpoint if this worker holds the whole model or was the last."""
         training = self._training
         keeps = training is not None and (training.holds_all or not self._world.peers)
-        keeps = keeps and not self._history.finished and not self._last_round_interrupted
+        keeps = keeps and self._membership.has_model and not self._last_round_interrupted
         if training is not None and keeps and self._world.open and not self._membership.reshards:
             await training.save_alone()
         return await self._close()
