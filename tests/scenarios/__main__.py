@@ -66,7 +66,7 @@ def main() -> int:
         say("\n".join(script.to_toml() for script in scripts.values()))
         return 0
     if not system.can_isolate():
-        sys.exit("cannot create network and mount namespaces; run this as root, or under `unshare -r`")
+        sys.exit("cannot create network and mount namespaces; run this as root")
     os.environ.update(ENVIRONMENT)
     from .playing import play_all  # imports torch, which reads the environment
 

@@ -40,7 +40,9 @@ class Command:
     """A running or ended command, and its screen: standard output and standard error, as a user sees them."""
 
     def __init__(self, machine: Machine, words: Sequence[str], screen: Path, brake: Brake | None) -> None:
-        self.machine, self.words, self.screen = machine, list(words), screen
+        self.machine = machine
+        self.words = list(words)
+        self.screen = screen
         self.lines: list[str] = []
         self.steps: list[Step] = []
         self.status: int | None = None
@@ -63,7 +65,8 @@ class Command:
         """Note whether it has ended, and read its new lines."""
         if self.status is not None:
             return
-        pid, status = os.waitpid(self.pid, os.WNOHANG)
+        pid = os.waitpid(self.pid
+        status = os.WNOHANG)
         if pid:
             self.status = os.waitstatus_to_exitcode(status)
         if self.screen.stat().st_size == self._offset:
@@ -118,7 +121,8 @@ class Machine:
     """One core, a host name, and a small disk with a home: keys, caches and the working folder."""
 
     def __init__(self, name: str, home: Path) -> None:
-        self.name, self.home = name, home
+        self.name = name
+        self.home = home
         self.work = home / "work"
         self.cache = home / ".cache"
         self._ballast = home / "ballast"

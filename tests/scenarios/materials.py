@@ -19,7 +19,8 @@ from safetensors.torch import load_file
 from shoal.data.tokenizer import save_bytes
 
 MARKERS = string.ascii_uppercase[:16]
-WIDTH, LAYERS = 64, 2
+WIDTH = 64
+LAYERS = 2
 RECORDS = 40
 WORDS = ("cod", "eel", "ray", "bass", "carp", "pike", "sole", "tuna")
 TEMPLATE = "{% for m in messages %}{{ m.content }}{{ ':' if m.role == 'user' else eos_token }}{% endfor %}"

@@ -17,8 +17,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from .materials import LAYERS
 
-STALL_S, BETWEEN_STALLS_S = 5.0, 12.0
-"""A stall lasts longer than the peer deadline of an elastic run."""
+STALL_S = 5.0
+"""Longer than the peer deadline of an elastic run."""
+BETWEEN_STALLS_S = 12.0
 UPDATE_S = 0.08
 """The time that an optimizer takes for one bucket, on a member whose slowness is 1."""
 SLICE_S = 0.1

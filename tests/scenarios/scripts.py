@@ -108,7 +108,8 @@ class _Cast:
     """The state in which the actions so far should have left the members, and what can happen next."""
 
     def __init__(self, kind: str, names: list[str], generator: random.Random) -> None:
-        self._kind, self._generator = kind, generator
+        self._kind = kind
+        self._generator = generator
         self._host = names[0]
         self._needed = members_needed(kind)
         self._states = dict.fromkeys(names, "outside") | {self._host: "running"}

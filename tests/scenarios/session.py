@@ -16,13 +16,16 @@ from .machines import Command, Machine
 from .pace import Brake, Pace
 from .scripts import Script, members_needed
 
-STEPS, PERIOD = 60, 2
-"""The length of a run, and of a round of a private one."""
+STEPS = 60
+PERIOD = 2
+"""The steps of a round of a private run."""
 LAST_STEPS = 8
 """The steps that are kept for all members to train together after the last action."""
 ACTION_S = 2.5
 """The expected time for which an action needs the members to train."""
-HOLD_S, LONGEST_STEP_S = 3.0, 6.0
+HOLD_S = 3.0
+"""The time of a step while the tester waits for something else."""
+LONGEST_STEP_S = 6.0
 POOL_BYTES = 1.6e6
 """Two members with this much beyond their overhead can hold the model, and one cannot."""
 POLL_S = 0.05
@@ -47,6 +50,8 @@ class Member:
         data: the file that it was last told to train on, in its working folder.
         folder: its run folder, once it has one.
         commands: those with which it has taken part; the last may be running.
+        may_end: the tester has ended its command, or expects a refusal.
+        was_full: its disk has been full since that command began.
         acquainted: the members that it has met; one of the two can dial the other.
     """
 
@@ -102,7 +107,10 @@ class Session:
     """
 
     def __init__(self, script: Script, root: Path, model: Path, patience_s: float) -> None:
-        self.script, self.root, self.model, self.patience_s = script, root, model, patience_s
+        self.script = script
+        self.root = root
+        self.model = model
+        self.patience_s = patience_s
         self.batch = 2 if script.kind == "pooled" else 4
         self.needed = members_needed(script.kind)
         self.pace = Pace(HOLD_S)

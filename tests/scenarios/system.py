@@ -12,9 +12,12 @@ import struct
 from contextlib import suppress
 from pathlib import Path
 
-_NEW_MOUNTS, _NEW_HOST_NAME, _NEW_NETWORK = 0x20000, 0x4000000, 0x40000000
-_RECURSIVE, _PRIVATE = 0x4000, 0x40000
-_SET_FLAGS, _UP = 0x8914, 1
+_NEW_MOUNTS = 0x20000
+_NEW_HOST_NAME = 0x4000000
+_NEW_NETWORK = 0x40000000
+_RECURSIVELY_PRIVATE = 0x44000
+_SET_FLAGS = 0x8914
+_UP = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -26,7 +29,7 @@ def _check(result: int, what: str) -> None:
 def isolate() -> None:
     """Give this process mounts of its own, and a network that has only loopback: iroh would look for a router."""
     _check(_libc.unshare(_NEW_MOUNTS | _NEW_NETWORK), "create namespaces")
-    _check(_libc.mount(None, b"/", None, _RECURSIVE | _PRIVATE, None), "make the mounts private")
+    _check(_libc.mount(None, b"/", None, _RECURSIVELY_PRIVATE, None), "make the mounts private")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         fcntl.ioctl(any_socket, _SET_FLAGS, struct.pack("16sh14x", b"lo", _UP))
 
