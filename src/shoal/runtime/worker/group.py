@@ -16,13 +16,12 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, cast
 
-import torch
 from pydantic import TypeAdapter
 
-from shoal.core.decisions import all_gather, read, to_payload
+from shoal.core.decisions import all_gather
 from shoal.core.plan import Plan
 from shoal.core.state import Block
-from shoal.core.world import Members, Message, Peer, Tag, Task, Work, World
+from shoal.core.world import Members, Peer, Tag, Task, Work, World
 from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, NotAdmitted, UserError
 from shoal.job import Job
@@ -30,6 +29,7 @@ from shoal.mixing import Setting, mixing_of, traits_of, unfit
 from shoal.mixing._protocol import Lagging
 from shoal.runtime.worker.epoch import RunOptions
 from shoal.runtime.worker.handshake import align_members, brief, refuse_mismatch
+from shoal.runtime.worker.late_joiners import first_step
 from shoal.runtime.worker.links import LinkMeter
 from shoal.runtime.worker.lora_phases import freeze_a, phases_of
 from shoal.runtime.worker.member_state import (
@@ -50,7 +50,7 @@ from shoal.runtime.worker.state_transfer import ProgressText
 from shoal.runtime.worker.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
 from shoal.utils import registry
 
-MEMBER_STATE, WHERE, BEGINS = "standing", "where", "begins"
+MEMBER_STATE = "standing"
 RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
 LAST_RESORT_LINK = (1e9, 1.0)
@@ -368,8 +368,6 @@ class Group:
         )
         self.inherited = recovery.kept
 
-    # ---------------------------------------------------------------------------------------------------- late joiners
-
     async def _begin(self, parts: Parts, recovery: RecoveryPlan, receivers: Mapping[Peer, Task[None]]) -> int:
         """This worker's first step. The others may have advanced while a joiner waited for the model."""
         world, since = self.world, self.since
@@ -381,33 +379,15 @@ class Group:
         self._needs_all_at = since + _period(parts) if parts.mixing.traits.alone else ahead
         if ahead == since or not recovery.late or not world.numeric:
             return since
-        for peer in recovery.late:
-            if peer != world.me:
-                world.spawn(self._receive_first_step(peer), BEGINS)
-        if world.me not in recovery.late:
-            for peer in recovery.late:
-                if world.me in _senders_to(peer, recovery):
-                    world.spawn(self._send_progress(peer, receivers[peer]), WHERE)
-            return since
-        senders = _senders_to(world.me, recovery)
-        where = [_number(await world.recv(Tag(WHERE, since), source=sender)) for sender in senders]
-        self._first[world.me] = first = max(since, min(ahead, *where))
-        for peer in world.peers:
-            if peer != world.me:
-                world.spawn(world.send(peer, Tag(BEGINS, since), to_payload(torch.tensor([first]))), BEGINS)
-        return first
-
-    async def _send_progress(self, to: Peer, transfer: Task[None]) -> None:
-        await transfer
-        await self._world.send(to, Tag(WHERE, self.since), to_payload(torch.tensor([self.doing])))
-
-    async def _receive_first_step(self, peer: Peer) -> None:
-        tag = Tag(BEGINS, self.since)
-        self._first[peer] = _number(await self.world.recv(tag, source=peer))
-
-
-def _senders_to(receiver: Peer, recovery: RecoveryPlan) -> list[Peer]:
-    return sorted({sender for move in recovery.transfers if move.to == receiver for sender in move.senders})
+        return await first_step(
+            world,
+            recovery,
+            receivers,
+            since=since,
+            latest=ahead,
+            current_step=lambda: self.doing,
+            first_steps=self._first,
+        )
 
 
 def _period(parts: Parts) -> int:
@@ -440,7 +420,3 @@ def _finish(block: Block, scale: float) -> None:
     """Apply a counted step's update unless it is already applied, in which case the bucket holds no gradient."""
     if block.weight():
         block.step(scale=scale)
-
-
-def _number(message: Message) -> int:
-    return int(read(message, torch.zeros(1, dtype=torch.int64)))
