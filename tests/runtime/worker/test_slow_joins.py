@@ -216,6 +216,16 @@ def test_a_joiner_that_loses_its_contacts_during_the_transfer_waits_for_them(
     assert len({outcome.digest for outcome in result.outcomes.values()}) == 1
 
 
+def test_a_joiner_that_loses_its_contacts_before_its_first_plan_makes_none_of_its_own(
+    make_job: MakeJob, tmp_path: Path
+) -> None:
+    job = make_job(*RUN, "run.steps=60", 'plan={name="even"}')
+    result = join(job, tmp_path, replace(slow_link(), seconds=1.0), Partition(((JOINER,),), 0.8, 0.6))
+    plans = [report.fields for peer, _, report in result.reports if (peer, report.kind) == (JOINER, "plan")]
+    assert plans
+    assert all(FIRST in plan["layers"] for plan in plans)
+
+
 def test_a_receiver_keeps_its_whole_state_if_its_sender_fails_halfway(make_job: MakeJob) -> None:
     """It has slept, and goes on from where it was; so it ends like one process."""
     job = make_job(*replicas.RUN, replicas.ALL_REDUCE, "run.steps=40")
