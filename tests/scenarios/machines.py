@@ -65,8 +65,7 @@ class Command:
         """Note whether it has ended, and read its new lines."""
         if self.status is not None:
             return
-        pid = os.waitpid(self.pid
-        status = os.WNOHANG)
+        pid, status = os.waitpid(self.pid, os.WNOHANG)
         if pid:
             self.status = os.waitstatus_to_exitcode(status)
         if self.screen.stat().st_size == self._offset:
