@@ -40,7 +40,7 @@ class DiskWatch:
             self._tell(report)
         if report.kind in ("start", "step", "plan") and time.monotonic() >= self._looked_at + EVERY_S:
             self._looked_at = time.monotonic()
-            self._look(report.fields.get("step", report.fields.get("first_step")))
+            self._look(report.fields["first_step" if report.kind == "start" else "step"])
 
     def _look(self, step: int) -> None:
         try:
