@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import sys
@@ -188,6 +189,13 @@ def test_an_expected_error_is_one_line_and_its_status(
     ran = shoal("list")
     assert ran.status == status and ran.out == ""
     assert ran.err.startswith("shoal: ") and text in ran.err and ran.err.count("\n") == 1
+
+
+def test_a_full_disk_is_one_line_wherever_a_command_meets_it(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> None:
+    _make_listing_raise(monkeypatch, OSError(errno.ENOSPC, "No space left on device", "runs/job/1/job.toml"))
+    ran = shoal("list")
+    assert ran.status == 2 and ran.err.count("\n") == 1
+    assert "runs/job/1/job.toml" in ran.err and "No space left on device" in ran.err
 
 
 def test_debug_shows_the_traceback(shoal: Shoal, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ traceback means a bug in Shoal or in the model's code.
 from __future__ import annotations
 
 import atexit
+import errno
 import gc
 import io
 import os
@@ -14,8 +15,8 @@ import sys
 import time
 import traceback
 import warnings
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Annotated, Any
 
@@ -111,10 +112,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     atexit.register(gc.freeze)  # saves a second of garbage collection over torch's objects at exit
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     try:
-        if not _another_rank_reports(os.environ):
-            app(args=arguments, prog_name="shoal")
-        warnings.simplefilter("ignore", Notice)
-        sys.exit(_run_quietly(arguments))
+        with _explaining_a_full_disk():
+            if not _another_rank_reports(os.environ):
+                app(args=arguments, prog_name="shoal")
+            warnings.simplefilter("ignore", Notice)
+            sys.exit(_run_quietly(arguments))
     except ShoalError as error:
         if isinstance(error, PeerLost) and _another_rank_reports(os.environ):
             time.sleep(REPORTER_PRINT_SECONDS)  # let the reporting rank print first
@@ -123,6 +125,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
         else:
             print(*own_lines(error), f"shoal: {' '.join(str(error).split())}", sep="\n", file=sys.stderr)  # noqa: T201
         sys.exit(error.exit_status)
+
+
+@contextmanager
+def _explaining_a_full_disk() -> Iterator[None]:
+    """Any write may find the disk full, which is no defect."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        file = None if error.filename is None else str(error.filename)
+        hint = "free some disk space, and repeat the command"
+        raise UserError(f"cannot write: {error.strerror}", file=file, hint=hint) from None
 
 
 REPORTER_START_SECONDS = 30.0
