@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
 from random import Random
+from statistics import median
 from typing import Any, cast
 
 import pytest
@@ -18,7 +20,7 @@ from shoal.core.state import checkpoint
 from shoal.core.world import Peer, World
 from shoal.errors import ShoalError, UserError
 from shoal.job import Job
-from shoal.runtime.worker import Outcome, Report, RunFolder, placement, pooling, work
+from shoal.runtime.worker import Outcome, Report, RunFolder, placement, pooling, replication, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
@@ -252,6 +254,25 @@ def test_checkpoints_by_the_clock_are_replicated(make_job: Callable[..., Job], l
 
 
 @pytest.mark.system
+def test_copies_leave_room_on_the_link_unless_training_has_stopped_for_them(
+    make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_times: dict[tuple[Peer, int], list[float]] = {}
+    read_piece = replication.Replicator._piece
+
+    def timed(replicator: replication.Replicator, info: Any, step: int, start: int) -> Any:
+        read_times.setdefault((replicator.world.me, step), []).append(replicator.world.now())
+        return read_piece(replicator, info, step, start)
+
+    monkeypatch.setattr(replication, "PIECE_BYTES", 1000)
+    monkeypatch.setattr(replication.Replicator, "_piece", timed)
+    train(make_job(*RUN), tmp_path, first=(A, B))
+    full_speed_s = 1000 / 2e6
+    during_training, at_the_end = (median(b - a for a, b in pairwise(read_times[A, step])) for step in (2, STEPS))
+    assert during_training >= 0.99 * full_speed_s / replication.LINK_SHARE
+    assert at_the_end < 0.8 * during_training
+
+
 def test_frequent_changes_do_not_postpone_timed_checkpoints(make_job: Callable[..., Job], tmp_path: Path) -> None:
     """No membership epoch lasts as long as the interval."""
     job = make_job(*RUN, "run.steps=60", "run.checkpoint_every=0", 'run.checkpoint_interval="0.6 s"')

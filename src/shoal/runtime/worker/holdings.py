@@ -114,10 +114,18 @@ class Holdings:
         """Replicates checkpoints of `version` among the members in `cluster`; None if nothing is stored."""
         if self._store is None:
             return None
-        hosts, epoch = {device.name: device.host for device in cluster.devices}, self._world.members.epoch
-        known = {"world": self._world, "job": self._job, "store": self._store, "hosts": hosts, "epoch": epoch}
+        me = self._world.me
         return Replicator(
-            version=version, writers=tuple(sorted(writers)), attendance=self._attendance, on_wait=self._on_wait, **known
+            world=self._world,
+            job=self._job,
+            store=self._store,
+            version=version,
+            writers=tuple(sorted(writers)),
+            hosts={device.name: device.host for device in cluster.devices},
+            bandwidths={peer: cluster.link(me, peer).bandwidth_bytes_per_s for peer in cluster.peers if peer != me},
+            epoch=self._world.members.epoch,
+            attendance=self._attendance,
+            on_wait=self._on_wait,
         )
 
     async def save_live(self, state: State, cluster: Cluster) -> Path | str | None:

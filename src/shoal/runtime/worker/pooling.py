@@ -76,7 +76,7 @@ PLANNER_BYTES = 250e6
 """An upper estimate of the memory that planning a published model takes: its skeleton, adapters and traces."""
 LARGE_MODEL = 4_000_000
 """Trained parameters from which a former stage is worth a garbage collection before the next is loaded."""
-REPLICATE_S, REPLICATION_SHARE = 30.0, 0.05
+REPLICATE_S, REPLICATION_SHARE = 30.0, 0.1
 """The least time between checkpoints, and the largest share of the time for which one is being written or copied."""
 
 

@@ -40,6 +40,9 @@ HEADER, PIECE, STORED = "replica-header", "replica-piece", "replica-stored"
 PIECE_BYTES = 1 << 18
 """A training message waits for at most one piece: 0.1 s at 20 Mbit/s."""
 BACKGROUND = -1
+LINK_SHARE = 0.5
+"""The share of a link that copies take while training goes on. A full link would queue them in its buffers, where no
+training message can overtake them."""
 REPORT_S = 3.0
 COPIES = 2
 """The number of disks that should have each shard, including that of its writer."""
@@ -95,6 +98,7 @@ class Replicator:
     Args:
         writers: the members that have a shard.
         hosts: of all members.
+        bandwidths: in bytes/s, to each other member.
         on_wait: is told what a checkpoint waits for, if training has stopped for it and the wait is long.
     """
 
@@ -104,6 +108,7 @@ class Replicator:
     version: Version
     writers: tuple[Peer, ...]
     hosts: Mapping[Peer, str]
+    bandwidths: Mapping[Peer, float]
     epoch: int
     attendance: Attendance
     on_wait: Callable[[str], None]
@@ -111,6 +116,8 @@ class Replicator:
     """The members that could not store the last checkpoint."""
     _unwritten: dict[int, bytes] = field(default_factory=dict[int, bytes])
     """Step → this member's shard, while it is sent from memory."""
+    paced_steps: set[int] = field(default_factory=set[int])
+    """The checkpoints that nobody waits for, whose copies leave room on the links."""
     _waits: list[str] = field(default_factory=list[str])
 
     def write(self, step: int, shard: Shard, meta: Mapping[str, Any]) -> dict[str, Any]:
@@ -146,7 +153,8 @@ class Replicator:
             self.attendance.restore(header)
         full = self._full | {peer for peer, header in headers.items() if "problem" in header}
         goes_to = targets(self.writers, self.hosts, everywhere=to_all(self.job, step), full=full)
-        sends = [world.spawn(self._send(infos[world.me], to, step), PIECE) for to in goes_to.get(world.me, ())]
+        receivers = goes_to.get(world.me, ())
+        sends = [world.spawn(self._send(infos[world.me], to, step, len(receivers)), PIECE) for to in receivers]
         incoming = [(infos[peer], peer) for peer, to in goes_to.items() if world.me in to]
         problem = await self._receive_all(incoming, step)
         result = str(mine.get("problem", problem))
@@ -233,11 +241,18 @@ class Replicator:
         with self._waiting(f"waiting for {writer} to write its part of the checkpoint"):
             return read(await self.world.recv(self._tag(HEADER, step), source=writer, within=LONG_WAIT_S), {})
 
-    async def _send(self, info: ShardInfo, to: Peer, step: int) -> None:
+    async def _send(self, info: ShardInfo, to: Peer, step: int, receivers: int = 1) -> None:
+        """Send a shard to one of the `receivers` that share this member's uplink."""
+        world = self.world
+        interval_s = PIECE_BYTES * receivers / (LINK_SHARE * self.bandwidths[to])
+        due = world.now()
         with self._waiting(f"sending {size(info.nbytes)} of the checkpoint to {to}"):
             for start in range(0, info.nbytes, PIECE_BYTES):
-                piece = await self.world.run(partial(self._piece, info, step, start), DISK)
-                await self.world.send(to, self._tag(PIECE, step), dense(piece), priority=BACKGROUND)
+                if step in self.paced_steps:
+                    await world.sleep(max(0.0, due - world.now()))
+                due = world.now() + interval_s
+                piece = await world.run(partial(self._piece, info, step, start), DISK)
+                await world.send(to, self._tag(PIECE, step), dense(piece), priority=BACKGROUND)
 
     def _piece(self, info: ShardInfo, step: int, start: int) -> torch.Tensor:
         stop = min(info.nbytes, start + PIECE_BYTES)
@@ -334,6 +349,11 @@ class ReplicatingSaver(Saver):
     async def save(self, step: int, *, counted: bool = True) -> None:
         self._began = self._world.now()
         await super().save(step, counted=counted)
+        self._replicator.paced_steps.add(step)
+
+    async def flush(self) -> None:
+        self._replicator.paced_steps.clear()
+        await super().flush()
 
     def _write(self, step: int) -> dict[str, Any]:
         tensors, scalars, meta = self._shard(step)
