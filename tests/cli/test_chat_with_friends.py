@@ -85,7 +85,7 @@ def test_members_chat_while_they_train_and_after_resuming_to_serve(
     assert host.communicate() and friend.communicate() and not any((run / "chat").exists() for run in runs)
     wanted = generated(shoal, runs[0], base)
     assert live["tokens"] == wanted[0] and 0 < live["step"] < done
-    assert "--resume --serve" in shoal("chat", runs[0], *ASK, "--stages").err
+    assert f"shoal join {runs[0]} --serve" in shoal("chat", runs[0], *ASK, "--stages").err
 
     started.append(host := a.start("host", "job.toml", "--resume", "--serve", "--steps", done, *MEMORY, "--json"))
     invitation = until(host, "invitation")["invitation"]

@@ -175,3 +175,11 @@ def test_run_that_has_spent_its_privacy_budget_is_served(make_job: MakeJob, tmp_
     session = members.run((B,), Arrive(C, 3.0), serving={B}, leaves={B: 8.0})
     assert step < 40 and (session.outcomes[C].step, session.outcomes[C].stopped) == (step, False)
     members.with_job(members_of("private", make_job, tmp_path, privacy, f"run.steps={step}").job).check_exports((A, C))
+
+
+@system
+def test_member_that_only_waited_reports_its_earlier_checkpoint(make_job: MakeJob, tmp_path: Path) -> None:
+    members = members_of("private", make_job, tmp_path)
+    members.run((A, B), Crash(A, step=5), Crash(B, step=5))
+    outcome = members.run((A,), leaves={A: 2.0}).outcomes[A]
+    assert (outcome.stopped, outcome.checkpoint) == (True, str(tmp_path / A / "checkpoints" / "step-00000004"))

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from shoal.core.plan import Plan
+from shoal.core.state import checkpoint
 from shoal.core.tasks import task_of
 from shoal.core.world import Members, World
 from shoal.data.accounting import accounting_of
@@ -277,6 +278,14 @@ class Run:
         training = self._training
         return training is not None and self._history.done >= self._job.run.steps and training.round_interrupted
 
+    def _earlier_checkpoint(self) -> str | None:
+        """The newest checkpoint of a member that has saved none since it returned, as a spare or to wait."""
+        folder = self._run_options.folder
+        if folder is None or self._run_options.local_workers is None:
+            return None
+        steps = checkpoint.committed(folder.checkpoints)
+        return str(checkpoint.step_folder(folder.checkpoints, steps[-1])) if steps else None
+
     async def _close(self) -> Outcome:
         world, history, training = self._world, self._history, self._training
         digest = "" if training is None else await training.digest(history.done)
@@ -293,6 +302,6 @@ class Run:
             seconds=world.now(),
             sent_bytes=world.sent_bytes,
             received_bytes=world.received_bytes,
-            checkpoint=history.checkpoint,
+            checkpoint=history.checkpoint or self._earlier_checkpoint(),
         )
         return self._membership.outcome(outcome)
