@@ -152,13 +152,18 @@ class Federated(Base):
 
     # ---------------------------------------------------------------------------------------------------- local steps
 
-    async def enter(self, done: int) -> None:
-        """Begin an epoch after `done` steps, and complete a round that a failure has interrupted."""
+    async def open(self, done: int) -> int:
+        """Make this member's model the global one, unless there is one. Returns the step at which that was made."""
         work = Work("round", touched_bytes=2.0 * self.shared.nbytes, lane="update", slow=self.options.secure)
         self._closed, self._trained = await self.world.run(partial(self._open, done), work, timing=(done, False))
+        return self._closed
+
+    async def enter(self, done: int) -> None:
+        """Begin an epoch after `done` steps, and complete a round that a failure has interrupted."""
+        closed = await self.open(done)
         await self._check_budget()
         self._warn_of_noise()
-        if self._closed < self._last_end(done):
+        if closed < self._last_end(done):
             await self._close_round(done - 1)
 
     def round_interrupted(self, done: int) -> bool:

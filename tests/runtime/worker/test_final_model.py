@@ -183,3 +183,15 @@ def test_member_that_only_waited_reports_its_earlier_checkpoint(make_job: MakeJo
     members.run((A, B), Crash(A, step=5), Crash(B, step=5))
     outcome = members.run((A,), leaves={A: 2.0}).outcomes[A]
     assert (outcome.stopped, outcome.checkpoint) == (True, str(tmp_path / A / "checkpoints" / "step-00000004"))
+
+
+@system
+def test_host_without_a_checkpoint_helps_to_complete_the_interrupted_first_round(
+    make_job: MakeJob, tmp_path: Path
+) -> None:
+    members = members_of("private", make_job, tmp_path)
+    members.run((A, B), Crash(A, step=1, silent=True), leaves={B: 5.0})
+    assert (members.saved(A), members.saved(B)) == ([], [2])
+    session = members.run((A,), Arrive(B, 2.0))
+    assert max(session.ended_at.values()) < 5.0  # neither has waited until its deadline
+    members.check_exports((A, B))

@@ -149,6 +149,7 @@ class Run:
     async def _wait(self, training: Training) -> bool:
         """Spend an epoch that has too few members. True if this worker was stopped as the last of them."""
         history = self._history
+        await training.begin_waiting()
         await training.release()
         if history.first < history.done < self._job.run.steps:
             await training.save_alone()

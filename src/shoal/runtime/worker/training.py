@@ -95,6 +95,11 @@ class Training:
         if epoch.owes_checkpoint:
             await self._save(done)
 
+    async def begin_waiting(self) -> None:
+        """Instead of `begin`, in an epoch with too few members. Those that come may be further in the same round."""
+        if self._federation is not None:
+            await self._federation.mixing.open(self._history.done)
+
     async def advance(self) -> None:
         """Run the next step and the periodic work after it."""
         t = self._history.done
