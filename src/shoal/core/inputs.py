@@ -178,7 +178,8 @@ def with_available_data(job: Job) -> Job:
     return with_token_file(job, str(job.inputs / TOKENS)) if job.inputs and reads_copy(job) else job
 
 
-def restore_model(job: Job) -> None:
-    """Put what the run has kept of a joined member's base model back into the cache, if that was cleared."""
-    if job.inputs is not None and job.model.pretrained is not None:
-        partial.restore(job.inputs / PRETRAINED, job.base / job.model.pretrained)
+def restore_model(job: Job) -> bool:
+    """Put what the run has kept of a joined member's base model back into the cache. Returns whether it was gone."""
+    if job.inputs is None or job.model.pretrained is None:
+        return False
+    return partial.restore(job.inputs / PRETRAINED, job.base / job.model.pretrained)

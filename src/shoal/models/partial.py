@@ -194,16 +194,16 @@ def keep(folder: Path, kept: Path, skeleton: Iterable[Extent]) -> None:
                 pieces.link(folder / name, kept / name)
 
 
-def restore(kept: Path, folder: Path) -> None:
-    """Rebuild a member's copy in `folder` from what `keep` has stored, if any of its files is missing.
+def restore(kept: Path, folder: Path) -> bool:
+    """Rebuild a member's copy in `folder` from what `keep` has stored. Returns whether any of its files was missing.
 
     Raises:
         UserError: `folder` cannot be written.
     """
     if (manifest := manifest_in(kept)) is None:
-        return
+        return False
     if (folder / MANIFEST).is_file() and all(pieces.exists(folder / name) for name in manifest.files):
-        return
+        return False
     try:
         folder.mkdir(parents=True, exist_ok=True)
         Copy(folder, manifest).link_cached()
@@ -216,6 +216,7 @@ def restore(kept: Path, folder: Path) -> None:
     except OSError as error:
         hint = "free some space, or set XDG_CACHE_HOME to a folder on another disk"
         raise UserError(f"cannot be written: {error.strerror}", file=str(folder), hint=hint) from error
+    return True
 
 
 def _restore_weights(kept: Path, file: Path, nbytes: int) -> None:

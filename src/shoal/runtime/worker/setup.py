@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from shoal import optim, topology
+from shoal.core.inputs import restore_model
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.private import own_corpus
@@ -162,6 +163,15 @@ def _check_peers(world: World, plan: Plan) -> None:
 def load(world: World, job: Job, plan: Plan) -> Loaded:
     """The slow part of `assemble`, which may run inside a computation. Errors as there."""
     _check_peers(world, plan)
+    try:
+        return _load(world, job, plan)
+    except (UserError, OSError):
+        if not restore_model(job):
+            raise
+    return _load(world, job, plan)  # the cache was cleared while the model was being read
+
+
+def _load(world: World, job: Job, plan: Plan) -> Loaded:
     mine = plan.segments_of(world.me)
     names, cut = {name for segment in mine for name in segment.blocks}, bool(mine[0].ops)
     specs = [spec for spec in plan.blocks if spec.name in names or not cut]
