@@ -61,6 +61,9 @@ ELSEWHERE = {
     ),
     "shoal invite": POOL,
     "shoal join runs/job-open/1": POOL,
+    "shoal join runs/job-open/1 --serve": (
+        "cli/test_results.py::test_friend_with_a_full_disk_fails_alone_and_fetches_the_model_later"
+    ),
     "shoal host my-job/job.toml": JOIN,
     "shoal join INVITATION": JOIN,
     "shoal peers": JOIN,
