@@ -190,7 +190,8 @@ def keys() -> Iterator[tuple[str, list[str]]]:
 
 def defaults() -> Iterator[tuple[str, str]]:
     """Each key of a job and each option of a strategy → its default."""
-    yield from ((key, repr(value)) for key, value in flattened(Job().model_dump(mode="json")))
+    job = Job().model_dump(mode="json", exclude={"folder"})  # which is the current folder
+    yield from ((key, repr(value)) for key, value in flattened(job))
     for seam in registry.SEAMS:
         for name in registry.names(seam):
             options = getattr(registry.load(seam, name), "Options", registry.NoOptions)
