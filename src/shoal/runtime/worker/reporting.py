@@ -97,3 +97,6 @@ class Outcome:
     rounds: int = 0
     member_rounds: Mapping[str, int] = field(default_factory=dict[str, int])
     missing: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "missing", tuple(self.missing))  # it is a list after JSON
