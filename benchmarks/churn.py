@@ -80,7 +80,7 @@ count = {count}
 speed = "0.41 GFLOP/s"
 memory = "2 GiB"
 """
-JOIN = ("join", "--allow", "slow_gpt:SlowGPT")
+JOIN = ("join", "--threads", "1", "--allow", "slow_gpt:SlowGPT")
 LOOK_S = 0.1
 QUIET_STEPS = 12
 """Before the last one, in which nobody dies: the others notice a loss, and evaluate the model together."""

@@ -60,7 +60,7 @@ def main() -> None:
         friends.homes(root := options.keep or Path(scratch), "50 Mbps") as start,
     ):
         (job := root / "job.toml").write_text(JOB.format(model=MODEL, data=options.data.resolve(), every=EVERY))
-        relay, flags = start("relay", "relay").until(None)["invitation"], ("--memory", "850 MB")
+        relay, flags = start("relay", "relay").until(None)["invitation"], ("--memory", "850 MB", "--threads", "1")
         witness = start("first", "host", str(job), "--relay", relay, *flags, hub=True)
         invitation = witness.until("invitation")["invitation"]
         victim = start("second", "join", invitation, *flags, hub=True)
