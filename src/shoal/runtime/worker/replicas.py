@@ -84,8 +84,8 @@ class Replicas(Membership):
             self._group.resume(parts, *found)
             self._restore(*found)
             world.event("resume", step=found[0])
-        if len(world.present) > len(world.peers):
-            await parts.trainer.measure()
+        if world.members.mark == 0 or len(world.present) > len(world.peers):
+            await parts.trainer.measure()  # before it asks to join, so that nobody waits for this
 
     def _restore(self, done: int, meta: Mapping[str, Any]) -> None:
         """Restore what `_kept` has added to the group's metadata."""
