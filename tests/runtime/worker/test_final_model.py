@@ -72,6 +72,16 @@ def test_serving_member_stays_when_the_others_finish(make_job: MakeJob, tmp_path
 
 
 @system
+def test_member_that_has_finished_alone_takes_the_served_model(make_job: MakeJob, tmp_path: Path) -> None:
+    members = members_of("diloco", make_job, tmp_path, "run.steps=7")
+    members.run((A, B), Crash(A, step=5))
+    final = members.exported(B)
+    members.run((A,))
+    members.run((B,), Arrive(A, 2.0), serving={B}, leaves={B: 8.0})
+    members.check_exports((A, B), final)
+
+
+@system
 def test_training_alone_does_not_change_the_final_model(make_job: MakeJob, tmp_path: Path) -> None:
     members = members_of("all-reduce", make_job, tmp_path, "run.steps=12")
     members.run((A, B, C), Crash(A, step=3))

@@ -7,7 +7,7 @@ train, wait until a private run has enough sites, or give the final model to mem
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -46,6 +46,8 @@ class RollCall:
         min_members: its ``data.min_members``. The lowest counts, since any member's user may lower it.
         assembled: that many members have been together since it started.
         finished: it holds the final model.
+        restored: that model is from its own checkpoint, which it may have finished without the others.
+        serves: it keeps the finished run up.
         idle: it has evaluated and saved that model together with all present members.
     """
 
@@ -53,7 +55,14 @@ class RollCall:
     min_members: int
     assembled: bool
     finished: bool
+    restored: bool
+    serves: bool
     idle: bool
+
+    def has_final_model(self, calls: Sequence[RollCall]) -> bool:
+        """A restored model gives way to one that is served."""
+        served = any(call.finished and call.serves for call in calls)
+        return self.finished and (self.serves or not (self.restored and served))
 
 
 class Replicas(Membership):
@@ -69,7 +78,7 @@ class Replicas(Membership):
         """The clock less the step."""
         self._min_members = job.data.min_members
         self._assembled = False
-        self._awaits_final_model = False
+        self._awaits_final_model = self._restored = False
         self._finished_with: tuple[Peer, ...] = ()
         self._waiting_since: float | None = None
 
@@ -94,6 +103,7 @@ class Replicas(Membership):
         if self._run_options.local_workers is not None and not self._plan.experts:
             complete = done >= self._job.run.steps
             history.finished = complete or (self._run_options.serve and bool(meta.get("exhausted")))
+            self._restored = history.finished
 
     def _kept(self, parts: Parts, done: int) -> dict[str, Any]:
         """The metadata of this member's shard."""
@@ -206,9 +216,11 @@ class Replicas(Membership):
     async def enter(self, last: Parts | None) -> Epoch:
         group, history, members = self._group, self._history, self._world.members
         parts = last or self._first
-        calls = await self._roll_call()
+        by_member = await self._roll_call()
+        calls = list(by_member.values())
         finished = any(call.finished for call in calls)
-        if finished and not all(call.finished for call in calls):
+        if finished and not all(call.has_final_model(calls) for call in calls):
+            history.finished = by_member[self._world.me].has_final_model(calls)
             self._prepare_handover(parts)
         earliest = 0 if finished or has_sites(self._job) else members.since
         parts, begins = await group.enter(
@@ -216,6 +228,7 @@ class Replicas(Membership):
         )
         history.done = group.since
         self._awaits_final_model = False
+        self._restored = self._restored and len(members.peers) == 1
         self._ahead = max(0, members.since - group.since)
         self._assembled = self._assembled or len(members.peers) >= self._min_members
         if finished:
@@ -236,25 +249,27 @@ class Replicas(Membership):
             fields={} if last is None else {"kept": dict(group.inherited), "again": group.again, "twice": group.twice},
         )
 
-    async def _roll_call(self) -> list[RollCall]:
+    async def _roll_call(self) -> dict[Peer, RollCall]:
         """Every member's `RollCall`; none where members neither wait for each other nor come after the last step."""
         world, history = self._world, self._history
         if self._run_options.local_workers is None and not has_sites(self._job):
-            return []
+            return {}
         history.attendance.add_members(world.peers)
         own = RollCall(
             attendance=history.attendance,
             min_members=self._job.data.min_members,
             assembled=self._assembled,
             finished=history.finished,
+            restored=self._restored,
+            serves=self._run_options.serve,
             idle={*world.peers} <= {*self._finished_with},
         )
         tag = Tag(ROLL_CALL, part=(world.members.epoch,))
-        calls = [*(await all_gather(self._group.world, tag, own)).values()]
-        for call in calls:
+        calls = await all_gather(self._group.world, tag, own)
+        for call in calls.values():
             history.attendance.merge(call.attendance)
-        self._min_members = min(call.min_members for call in calls)
-        self._assembled = any(call.assembled for call in calls)
+        self._min_members = min(call.min_members for call in calls.values())
+        self._assembled = any(call.assembled for call in calls.values())
         return calls
 
     def _prepare_handover(self, parts: Parts) -> None:
