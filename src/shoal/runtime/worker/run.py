@@ -114,6 +114,7 @@ class Run:
             while (epoch := await self._enter()) is not None:
                 if await self._run_epoch(epoch):
                     break
+                del epoch  # so that its stages can be freed before the next ones are loaded
                 if self._world.me not in self._world.peers:
                     return await self._left()
         return self._outcome or await self._close()
