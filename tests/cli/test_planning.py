@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -119,7 +121,12 @@ def test_a_pipeline_is_rehearsed_by_recipe(shoal: Shoal, job: str, tmp_path: Pat
     )  # fmt: skip
     assert ran.status == 0, ran.err
     assert "2 of 2 steps" in ran.out
-    assert "--recipe fusionllm --set" in ran.out.partition("next ")[2]  # else a resume would go on as another system
+    (stored,) = tmp_path.glob("runs/*/1/job.toml")
+    before = tomllib.loads(stored.read_text())
+    resumed = shoal(*shlex.split(ran.out.partition("next ")[2].splitlines()[0])[1:])
+    assert "4 of 4 steps" in resumed.out, resumed.err
+    after = tomllib.loads(stored.read_text())
+    assert after | {"run": before["run"]} == before  # else it would have gone on as another system
 
 
 @pytest.mark.parametrize("name", ["ppll", "protocol-models", "mapl"])
