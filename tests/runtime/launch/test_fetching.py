@@ -23,6 +23,7 @@ from shoal.core import loading
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import UserError
 from shoal.job import Job, published
+from shoal.models.partial import manifest_in
 from shoal.models.trained import digests
 from shoal.planners import planning
 from shoal.runtime.launch import fetching, manifest, relocation
@@ -415,6 +416,28 @@ def test_a_member_continues_after_its_cache_is_cleared_and_its_folder_holds_no_w
         shutil.rmtree(pool.root / "joiner" / "cache" / "shoal" / Path(joiner.job.model.pretrained or "").name)
         await joiner.weights.fetch(names, lambda done, of: None)
         assert_same_values(joiner, host, 1)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_a_running_member_still_serves_newcomers_after_its_cache_is_cleared(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        joiner = await pool.join("joiner", host.catalogue)
+        folder = RunFolder(pool.root / "joiner")
+        network = folder.root / "run"
+        skeleton = manifest.skeleton_in(manifest.stored_in(network))
+        relocation.store(joiner.job, folder, "open", skeleton=skeleton)
+        listed = manifest_in(Path(joiner.job.model.pretrained or ""))
+        assert listed is not None
+        file, start, _ = skeleton[0]
+        request = (listed.files[file].name, start // pieces.PIECE_BYTES)
+        served, _ = manifest.shelf(network)
+        piece = served.piece(*request)
+
+        shutil.rmtree(pool.root / "joiner" / "cache")
+        assert piece and served.piece(*request) == piece
         await pool.run.close()
 
     asyncio.run(test())

@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
@@ -35,7 +36,7 @@ from shoal.data.text import TextCorpus
 from shoal.errors import BadMessage, ShoalError, UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED, Model
-from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in
+from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in, restore
 from shoal.runtime.launch import consent, private_data, published_files, relocation
 from shoal.runtime.launch.fetching import Fetcher
 from shoal.runtime.launch.fitting import TooSmall, check_extras
@@ -208,15 +209,23 @@ def stored_in(folder: Path) -> bytes:
 
 def shelf(folder: Path) -> tuple[ArtifactStore, Artifact]:
     """The artifacts recorded by `keep`, ready to serve, and the manifest's own artifact."""
-    found, content = ArtifactStore(), (folder / _RUN_MANIFEST).read_bytes()
+    content = (folder / _RUN_MANIFEST).read_bytes()
     manifest = RunManifest.model_validate_json(content)
     held = _held(folder)
+    found = ArtifactStore(partial(_restore_weights, folder, held.get(published_files.PRETRAINED)))
     for label in held.keys() & manifest.artifacts.keys():
         found.put(held[label], manifest.artifacts[label])
     if (copy := _copy(held)) is not None:
         for name, artifact in copy.files.items():
             found.put(copy.folder / name, artifact)
     return found, found.put(content)
+
+
+def _restore_weights(folder: Path, copy: Path | None) -> None:
+    """Rebuild a member's `copy` of the base model from its run folder, if the cache has been cleared."""
+    if copy is not None and not copy.is_dir():
+        with suppress(UserError):  # the piece is reported as missing
+            restore(RunFolder(folder.parent).inputs / inputs.PRETRAINED, copy)
 
 
 def weights(folder: Path, downloader: Downloader, log: Callable[..., None]) -> Weights:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import threading
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
@@ -46,9 +47,15 @@ def _silent(done: int, of: int) -> None:
 
 
 class ArtifactStore:
-    """The artifacts that this peer serves, by name."""
+    """The artifacts that this peer serves, by name.
 
-    def __init__(self) -> None:
+    Args:
+        restore: called when a file cannot be read, before it is tried once more.
+    """
+
+    def __init__(self, restore: Callable[[], None] = lambda: None) -> None:
+        self._restore = restore
+        self._restoring = threading.Lock()
         self._held: dict[str, bytes | Path] = {}
 
     def put(self, content: bytes | Path, artifact: Artifact | None = None) -> Artifact:
@@ -64,9 +71,17 @@ class ArtifactStore:
             return b""
         if isinstance(content, bytes):
             return content[start : start + PIECE_BYTES]
-        with suppress(OSError), open_range(content, start, start + PIECE_BYTES) as file:
-            return file.read(PIECE_BYTES)
-        return b""
+        if piece := _read_piece(content, start):
+            return piece
+        with self._restoring:
+            self._restore()
+        return _read_piece(content, start)
+
+
+def _read_piece(path: Path, start: int) -> bytes:
+    with suppress(OSError), open_range(path, start, start + PIECE_BYTES) as file:
+        return file.read(PIECE_BYTES)
+    return b""
 
 
 @dataclass(slots=True, eq=False)
