@@ -18,7 +18,7 @@ class Commands:
         options: of an elastic run, this machine's options for ``shoal join``.
         peer: the worker to name in chat and export, where the workers hold different models.
         can_chat: the model is pretrained and takes prompts.
-        can_replay: `shoal replay` accepts this session of the run.
+        can_replay: `shoal replay` accepts the run as it has just ended.
         expelled: the members of the elastic run refuse this machine.
     """
 
