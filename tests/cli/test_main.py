@@ -284,6 +284,20 @@ def _make_listing_raise(monkeypatch: pytest.MonkeyPatch, error: BaseException) -
 
 
 @pytest.mark.system
+def test_an_interrupt_while_the_commands_are_built_prints_no_traceback() -> None:
+    program = """
+import typer.main
+from shoal.cli.main import main
+def interrupted(*arguments):
+    raise KeyboardInterrupt
+typer.main.get_command = interrupted
+main(["version"])
+"""
+    ran = forks.run([sys.executable, "-c", program])
+    assert (ran.returncode, ran.stderr) == (130, "")
+
+
+@pytest.mark.system
 def test_a_transport_that_is_gone_is_one_line(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text('run = { transport = "in-process", steps = 0 }')
     words = [sys.executable, "-m", "shoal", "plan", str(tmp_path / "job.toml")]

@@ -11,6 +11,7 @@ import errno
 import gc
 import io
 import os
+import signal
 import sys
 import time
 import traceback
@@ -117,6 +118,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 app(args=arguments, prog_name="shoal")
             warnings.simplefilter("ignore", Notice)
             sys.exit(_run_quietly(arguments))
+    except KeyboardInterrupt:  # typer handles it only once it has built the commands
+        sys.exit(128 + signal.SIGINT)
     except ShoalError as error:
         if isinstance(error, PeerLost) and _another_rank_reports(os.environ):
             time.sleep(REPORTER_PRINT_SECONDS)  # let the reporting rank print first
