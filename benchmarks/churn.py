@@ -53,6 +53,7 @@ from shoal.utils.trace import Event, Span
 HERE = Path(__file__).parent
 sys.path.append(str(HERE.parent / "tests"))
 import forks  # noqa: E402  # pyright: ignore[reportMissingImports]
+from offline import stay_offline  # noqa: E402  # pyright: ignore[reportMissingImports]
 
 JOB = HERE.parent / "examples" / "first-light" / "job.toml"
 STEP_S = 0.5
@@ -366,6 +367,8 @@ def main() -> None:
     if chosen.simulated:
         found = simulated(**storm_of)
     else:
+        if not stay_offline():  # iroh would search the local network for a router
+            raise SystemExit("cannot create a network namespace; run this as root, or under `unshare -r`")
         with nullcontext(chosen.keep) if chosen.keep else tempfile.TemporaryDirectory() as root:
             found = measured(storm(Path(root), **storm_of))
     for name, value in found.items():

@@ -52,6 +52,13 @@ def offline() -> Iterator[bool]:
         os.close(home)
 
 
+def stay_offline() -> bool:
+    """Leave this thread without a way out for good; returns whether that is so. If the process of forks.py is started
+    afterwards, its programs have none either."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    return hasattr(libc, "unshare") and _enter(libc)
+
+
 def unavailable(reason: str) -> NoReturn:
     """Skip a test that needs network namespaces where there are none. In CI (``CI=true``) it fails instead."""
     if os.environ.get("CI", "").lower() == "true":
