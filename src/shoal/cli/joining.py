@@ -208,13 +208,13 @@ def join(
     Ctrl-C or suspending the machine leaves the run, and the others continue. To rejoin, pass the run's folder or an
     invitation. If no member answers, a folder continues from its last checkpoint until one appears.
     """
-    from shoal.runtime.launch.forkserver import ForkServer
+    from shoal.runtime.launch.forkserver import ForkServer, modules_to_join
 
     memory_bytes = None if memory is None else read("--memory", memory, byte_count)
     if device is not None:
         use_only(device, key="--device")
     _refuse_stray_paths(invitation or (), data or ())
-    server = ForkServer.start(starting(silent=as_json))
+    server = ForkServer.start(starting(silent=as_json), modules_to_join(invitation[0] if invitation else ""))
     from shoal.transport.peering.invitation import Invitation  # it imports torch, after which nothing can be forked
 
     if invitation and os.path.isdir(invitation[0]):  # Path.is_dir would raise: an invitation is too long for a path

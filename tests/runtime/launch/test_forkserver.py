@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 import forks
+from shoal.cli import joining
+from shoal.runtime.launch import forkserver
 from shoal.runtime.launch.forkserver import ForkServer
 
 pytestmark = pytest.mark.system
@@ -87,3 +89,22 @@ def test_a_server_started_early_is_closed_if_the_command_launches_nothing(monkey
             raise KeyError
     assert ForkServer.start() is None
     assert server.fork([sys.executable, "-m", "site"], environment={}, stderr=2) is None
+
+
+@pytest.mark.parametrize(
+    ("model", "preloaded"),
+    [(None, forkserver.PRETRAINED_MODULES), ('pretrained = "a/b"', forkserver.PRETRAINED_MODULES), ("args = {}", ())],
+    ids=["invitation", "pretrained", "own-model"],
+)
+def test_join_shares_the_libraries_of_a_pretrained_model_with_its_workers(
+    model: str | None, preloaded: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start(importing: object = None, preload: tuple[str, ...] = ()) -> None:
+        raise SystemExit(preload)
+
+    monkeypatch.setattr(forkserver, "has_gpu_driver", lambda: False)
+    monkeypatch.setattr(ForkServer, "start", start)
+    (tmp_path / "job.toml").write_text(f"[model]\n{model}\n")
+    with pytest.raises(SystemExit) as ended:
+        joining.join(["shoal1" + "a" * 300 if model is None else str(tmp_path)])
+    assert ended.value.args == (preloaded,)

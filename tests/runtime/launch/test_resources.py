@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from shoal.cluster import Cluster, local
+from shoal.planners._overhead import TRANSFORMERS_BYTES
 from shoal.runtime.launch import heap
 from shoal.runtime.launch.heap import MEMBER_BYTES, TRIMMED_MEMBER_BYTES
 from shoal.runtime.launch.resources import LAUNCHER_BYTES, less_launcher, less_overhead
@@ -42,6 +43,12 @@ def test_the_workers_of_a_machine_share_one_launcher() -> None:
 def test_the_launcher_counts_for_any_model_but_a_scale_model() -> None:
     assert total(less_overhead(machine(1e9), pretrained=False)) < 1e9 - LAUNCHER_BYTES
     assert less_overhead(machine(2e6), pretrained=False) == less_launcher(machine(2e6)) == machine(2e6)
+
+
+def test_libraries_that_a_joiner_preloads_in_vain_count_against_its_offer() -> None:
+    assert less_overhead(machine(1e9), joined=True) == less_overhead(machine(1e9))
+    hosted = total(less_overhead(machine(1e9), pretrained=False))
+    assert total(less_overhead(machine(1e9), pretrained=False, joined=True)) == hosted - TRANSFORMERS_BYTES
 
 
 def test_the_launcher_does_not_count_against_a_limit_per_process(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -20,7 +20,7 @@ from shoal.planners._check import DoesNotFit
 from shoal.planners._overhead import TORCH_BYTES, is_miniature
 from shoal.runtime.launch import heap
 from shoal.runtime.launch.prepare import within_limit
-from shoal.runtime.launch.resources import LATE_IMPORT_BYTES, LAUNCHER_BYTES, less_launcher
+from shoal.runtime.launch.resources import joined_launcher_bytes, less_launcher
 from shoal.utils.text import size
 
 T = TypeVar("T", bound=BaseModel)
@@ -63,7 +63,7 @@ def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
     """
     if plan.experts is not None:  # this machine's share of the experts is not known yet
         return plan
-    cluster = less_launcher(cluster, LAUNCHER_BYTES + (LATE_IMPORT_BYTES if job.model.pretrained else 0.0))
+    cluster = less_launcher(cluster, joined_launcher_bytes(pretrained=job.model.pretrained is not None))
     usable = heap.usable_bytes()
     if usable < math.inf and loading.inspect_job(job, lambda found: is_miniature(found.model)):
         usable -= TORCH_BYTES  # which the planner counts only for larger models

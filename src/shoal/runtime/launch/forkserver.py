@@ -165,6 +165,17 @@ def modules_for(job: Path, overrides: Sequence[str] | None) -> tuple[str, ...]:
     return ()
 
 
+def modules_to_join(run: str) -> tuple[str, ...]:
+    """The modules to preload for a run's folder or an invitation.
+
+    An invitation does not name its model, so a pretrained one is assumed. Launcher and workers would otherwise import
+    its libraries separately, which takes twice the time and memory.
+    """
+    if os.path.isdir(run):  # Path.is_dir would raise: an invitation is too long for a path
+        return modules_for(Path(run) / "job.toml", None)
+    return pretrained_modules()
+
+
 def import_libraries(more: Sequence[str] = ()) -> None:
     """Import the libraries needed for planning, unless torch is already imported."""
     if "torch" not in sys.modules:

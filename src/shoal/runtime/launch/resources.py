@@ -12,13 +12,11 @@ import torch
 from shoal.cluster import Cluster, Device
 from shoal.data import tokenizer
 from shoal.job import Job
-from shoal.planners._overhead import TORCH_BYTES
+from shoal.planners._overhead import TORCH_BYTES, TRANSFORMERS_BYTES
 from shoal.runtime.launch import heap
 
 LAUNCHER_BYTES = 110e6
 """The launcher's memory while its workers run, without the pages that it shares with them since the fork."""
-LATE_IMPORT_BYTES = 130e6
-"""What it adds if it imports transformers after the fork, as a joining machine does to fit a whole model."""
 CPU_SIZE, GPU_SIZE = 512, 4096
 """Side of the square matrices whose product is timed."""
 MEASURE_S = 0.5
@@ -43,18 +41,28 @@ class Resources:
         return job.model_copy(update={"run": job.run.model_copy(update={"threads": self.threads})})
 
 
+def joined_launcher_bytes(*, pretrained: bool) -> float:
+    """A joining launcher preloads the libraries of pretrained models, which a plan counts only for such a model."""
+    return LAUNCHER_BYTES if pretrained else LAUNCHER_BYTES + TRANSFORMERS_BYTES
+
+
 def less_launcher(cluster: Cluster, launcher_bytes: float = LAUNCHER_BYTES) -> Cluster:
     """`cluster`, which is this machine, with the memory that its launcher leaves to each worker."""
     share = launcher_bytes / len(cluster.devices)
     return _less(cluster, lambda device: share if _covers_launcher(device) else 0.0)
 
 
-def less_overhead(cluster: Cluster, *, pretrained: bool = True) -> Cluster:
-    """`cluster`, which is this machine, with the memory that is left for a pool's stages."""
+def less_overhead(cluster: Cluster, *, pretrained: bool = True, joined: bool = False) -> Cluster:
+    """`cluster`, which is this machine, with the memory that is left for a pool's stages.
+
+    Args:
+        joined: see `joined_launcher_bytes`.
+    """
+    shared_bytes = joined_launcher_bytes(pretrained=pretrained) if joined else LAUNCHER_BYTES
 
     def overhead(device: Device) -> float:
         if _covers_launcher(device):
-            return heap.TRIMMED_MEMBER_BYTES + LAUNCHER_BYTES / len(cluster.devices)
+            return heap.TRIMMED_MEMBER_BYTES + shared_bytes / len(cluster.devices)
         return heap.MEMBER_BYTES if pretrained and device.kind == "cpu" else 0.0
 
     return _less(cluster, overhead)
