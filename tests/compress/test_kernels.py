@@ -189,3 +189,11 @@ def test_without_numba_the_reference_is_used_after_one_notice(monkeypatch):
     with pytest.warns(Notice, match="without Numba") as notices:
         packets = [parse("int4").encode(x) for _ in range(2)]
     assert len(notices) == 1 and torch.equal(packets[1].parts[0], expected.parts[0])
+
+
+@pytest.mark.parametrize("numel", [_fused.LEAST - 1, _fused.LEAST])
+def test_kernels_are_loaded_early_only_for_a_model_that_needs_them(numel, monkeypatch):
+    load = mock.Mock(wraps=_fused._load)
+    monkeypatch.setattr(_fused, "_load", load)
+    _fused.load_kernels(numel)
+    assert load.called == (numel == _fused.LEAST)

@@ -14,6 +14,7 @@ import torch
 from torch import Generator, Tensor
 
 from shoal.compress._device import at_hand
+from shoal.compress._name import parse
 from shoal.compress._protocol import Codec, Packet
 from shoal.errors import Notice
 
@@ -39,6 +40,14 @@ def kernels_for(*tensors: Tensor, least: int | None = None) -> ModuleType | None
         _elements_seen += numel
         least = LEAST if _elements_seen < CUMULATIVE_FACTOR * LEAST else 1
     return _load() if numel >= least else None
+
+
+def load_kernels(numel: int) -> None:
+    """Load the kernels now if a model of `numel` trained elements will use them, so that no step waits for that."""
+    if numel >= LEAST:
+        codec = parse("int8")
+        values = torch.zeros(LEAST)
+        codec.decode(codec.encode(values), values)
 
 
 @cache

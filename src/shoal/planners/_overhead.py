@@ -85,6 +85,10 @@ def is_miniature(model: nn.Module) -> bool:
     return sum(p.numel() for p in model.parameters()) < MINIATURE
 
 
+def compresses_gradients(job: Job) -> bool:
+    return any(getattr(part.options.get("mixing"), "codec", "none") != "none" for part in job.by_mixing)
+
+
 def overhead_of(job: Job, cluster: Cluster, model: nn.Module, mapped_share: float | None = None) -> Overhead:
     """The overhead of the workers that train `model`.
 
@@ -96,8 +100,7 @@ def overhead_of(job: Job, cluster: Cluster, model: nn.Module, mapped_share: floa
     item = float(loading.DTYPES[job.run.precision].itemsize)
     traits = [mixing.traits_of(part.mixing.name, part.options.get("mixing")) for part in job.by_mixing]
     cpu_slack = CPU_SLACK if mapped_share is None else max(GPU_SLACK, WHOLE_CPU_SLACK * (1.0 - mapped_share))
-    compresses = any(getattr(part.options.get("mixing"), "codec", "none") != "none" for part in job.by_mixing)
-    kernels = KERNEL_BYTES if compresses else 0.0
+    kernels = KERNEL_BYTES if compresses_gradients(job) else 0.0
     return Overhead(
         process_bytes=TORCH_BYTES + (TRANSFORMERS_BYTES if job.model.pretrained is not None else 0.0) + kernels,
         context_bytes=CONTEXT_BYTES,

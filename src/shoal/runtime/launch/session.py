@@ -16,9 +16,11 @@ from typing import TYPE_CHECKING
 import torch
 
 from shoal.cluster import Cluster
+from shoal.compress._fused import load_kernels
 from shoal.core.plan import Plan
 from shoal.core.world import Link
 from shoal.errors import Notice, UserError
+from shoal.planners._overhead import compresses_gradients
 from shoal.runtime.launch import consent, heap
 from shoal.runtime.launch.disk_space import DiskWatch, checkpoint_bytes
 from shoal.runtime.launch.logs import EventLog, span_file
@@ -80,10 +82,12 @@ def run_session(
     pooled, cluster = (member is not None or job.run.on_failure == "continue") and is_pooled(job), prepared.cluster
     if pooled and member is not None:
         cluster = with_speed(cluster, peer, device, job.run.threads or 1)
-        cluster = less_overhead(cluster, pretrained=job.model.pretrained is not None)
+        cluster = less_overhead(cluster, pretrained=job.model.pretrained is not None, joined=prepared.joined)
 
     if member is not None:
         tell = DiskWatch(prepared.folder.root, checkpoint_bytes(job, plan), tell)
+        if device.type == "cpu" and not pooled and compresses_gradients(job):
+            load_kernels(sum(piece.numel for block in plan.blocks for piece in block.slices))
 
     def check_plan(theirs: Plan) -> None:
         consent.check_plan(theirs, consent.named_in(job), job.base)  # what the job names was allowed on joining
