@@ -5,7 +5,8 @@
 SmolLM2-135M with LoRA in two stages, one core each, behind home routers at 50 Mbit/s. All members have the model on
 disk and use the default deadline for silent members.
 
-* replication: steps that overlap a checkpoint against steps that do not, spread over the default interval.
+* replication: steps that overlap a checkpoint against steps that do not, spread over the interval that the
+  defaults choose for copies of this duration.
 * recovery: a third member joins, and a stage's only holder is killed; the time until the other two train again.
 """
 
@@ -20,7 +21,7 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
-from shoal.runtime.worker.pooling import REPLICATE_S
+from shoal.runtime.worker.pooling import REPLICATE_S, REPLICATION_SHARE
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 import friends  # pyright: ignore[reportMissingImports]
@@ -81,8 +82,11 @@ def main() -> None:
     cost = statistics.median(
         sum(seconds[n : n + OVERLAPPING]) - OVERLAPPING * usual for n in range(0, len(seconds), EVERY)
     )
-    print(f"step {usual:.2f} s; a replicated checkpoint adds {cost:.2f} s,", end=" ")
-    print(f"{cost / REPLICATE_S:.1%} of the default interval of {REPLICATE_S:g} s")
+    saved = {line["step"]: line["at"] for line in witness.lines if line.get("kind") == "checkpoint"}
+    copying = statistics.median(saved[end["step"]] - end["at"] for end in ends[:-1:EVERY])
+    interval = max(REPLICATE_S, copying / REPLICATION_SHARE)
+    print(f"step {usual:.2f} s; a replicated checkpoint takes {copying:.1f} s and adds {cost:.2f} s,", end=" ")
+    print(f"{cost / interval:.1%} of the default interval of {interval:.0f} s")
     print(
         f"training resumed {resumed['at'] - killed:.1f} s after the kill, {resumed['rolled_back']} steps back;", end=" "
     )
