@@ -44,8 +44,8 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.data.order import samples_of
 from shoal.job import Job, published
-from shoal.runtime.launch.devices import cpu_has_bfloat16
 from shoal.runtime.launch.logs import read_events
+from shoal.runtime.launch.preparation.devices import cpu_has_bfloat16
 from shoal.simulation import lab as labs
 
 JOB = """

@@ -19,7 +19,7 @@ from rows import EXAMPLES, Row, at_once, run
 from safetensors.torch import load_file
 
 from shoal import job as jobs
-from shoal.runtime.worker.export import export, newest
+from shoal.runtime.export.export import export, newest
 
 GAN = EXAMPLES / "gan"
 MIXINGS = {

@@ -29,8 +29,8 @@ import torch
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.planners import planning
+from shoal.runtime.hooks.drop_compute import select_threshold
 from shoal.runtime.worker import Report
-from shoal.runtime.worker.drop_compute import select_threshold
 from shoal.simulation.jobs import rehearse
 
 JOB = Path(__file__).parent.parent.parent / "examples" / "first-light" / "job.toml"

@@ -34,12 +34,12 @@ from shoal.core.world import Payload, Peer, Tag, Work, World
 from shoal.errors import PeerLost
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.worker.compute import micro_batches
-from shoal.runtime.worker.flow_log import StepLog
-from shoal.runtime.worker.flow_step import FlowStep
-from shoal.runtime.worker.flow_trainer import FlowTrainer
-from shoal.runtime.worker.pools import FlowPaths, crossing, pools
-from shoal.runtime.worker.setup import assemble
+from shoal.runtime.flows.flow_log import StepLog
+from shoal.runtime.flows.flow_step import FlowStep
+from shoal.runtime.flows.flow_trainer import FlowTrainer
+from shoal.runtime.flows.stage_replicas import FlowPaths, crossing, pools
+from shoal.runtime.step.compute import micro_batches
+from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
 

@@ -19,8 +19,8 @@ from shoal.core import loading
 from shoal.data import tokens
 from shoal.errors import UserError
 from shoal.integrations import notebook
-from shoal.runtime.launch import finetuning
-from shoal.runtime.launch.slots import Slot
+from shoal.runtime.launch.preparation import finetuning
+from shoal.runtime.launch.preparation.slots import Slot
 from shoal.utils.devices import GpuInfo
 from task_jobs import CASES, FILMS, QUESTIONS, save_model, write_records
 

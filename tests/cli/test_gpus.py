@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from shoal.cli.running import _opening_line
-from shoal.runtime.launch import slots
-from shoal.runtime.launch.prepare import prepare
+from shoal.runtime.launch.preparation import slots
+from shoal.runtime.launch.preparation.prepare import prepare
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from shoal.cli.members import machines_of, peer_lines
 from shoal.core.world import Members
 from shoal.runtime.launch.credentials import MemberView, View
 from shoal.runtime.launch.logs import read_events
-from shoal.runtime.worlds.peer_view import PeerView
+from shoal.runtime.worlds.membership.peer_view import PeerView
 
 __all__ = ["machines", "node_a", "started"]
 

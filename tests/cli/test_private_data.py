@@ -18,10 +18,10 @@ from runtime.launch.test_manifest import hand_over
 from shoal import job as jobs
 from shoal.core import loading, private
 from shoal.errors import UserError
-from shoal.runtime.launch import finetuning, private_data
-from shoal.runtime.launch.prepare import Prepared, prepare
-from shoal.runtime.launch.resources import Resources
-from shoal.runtime.worker.federation import members_needed, refuse_unfederated_plan
+from shoal.runtime.hooks.federation import members_needed, refuse_unfederated_plan
+from shoal.runtime.launch.preparation import finetuning, private_data
+from shoal.runtime.launch.preparation.prepare import Prepared, prepare
+from shoal.runtime.launch.preparation.resources import Resources
 from task_jobs import CASES, FILMS, PREFERENCES, QUESTIONS, write_images, write_job, write_records
 
 Shoal = Callable[..., Any]

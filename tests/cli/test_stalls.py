@@ -38,7 +38,7 @@ session.run_open = held
 LONG_FIRST_STEP = """
 import os, time
 from shoal.core.world import Work
-from shoal.runtime.worker.training import Training
+from shoal.runtime.loop.epoch_loop import Training
 begin = Training.begin
 def evaluate():
     while not os.path.exists("evaluated"):

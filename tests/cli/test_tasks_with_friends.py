@@ -20,7 +20,7 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.planners import planning
 from shoal.runtime.launch.heap import MEMBER_BYTES
-from shoal.runtime.launch.prepare import prepare
+from shoal.runtime.launch.preparation.prepare import prepare
 from task_jobs import CASES, save_model
 
 __all__ = ["machines", "started"]

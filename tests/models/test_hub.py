@@ -17,9 +17,9 @@ from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
 from shoal.job import load
 from shoal.models import hugging_face
-from shoal.runtime.launch import published_files
-from shoal.runtime.launch.prepare import prepare, read
-from shoal.runtime.worker.export import export, newest
+from shoal.runtime.export.export import export, newest
+from shoal.runtime.launch.members import published_files
+from shoal.runtime.launch.preparation.prepare import prepare, read
 from shoal.simulation.jobs import rehearse
 from shoal.utils import hub
 

@@ -14,7 +14,7 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Costs, Edge, Plan, Route, Segment, Work
 from shoal.planners import Draft, Estimator, Problem, Stage, routes_of
 from shoal.planners._partition import StageCosts
-from shoal.runtime.worker.stage import segment_work
+from shoal.runtime.step.stage import segment_work
 
 pytestmark = pytest.mark.quick
 

@@ -18,7 +18,7 @@ from shoal.core.state.layout import block_bytes
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.planners import _overhead, planning
-from shoal.runtime.launch.prepare import prepare
+from shoal.runtime.launch.preparation.prepare import prepare
 
 SMALL = ("model.args={layers=8, width=128, heads=4}", "data.sequence=64", "batch.size=8", 'mixing.bucket="300 kB"')
 LARGE = ("model.args={layers=2, width=1024, heads=4}", "data.sequence=16", "batch={size=2, micro=1}")

@@ -16,8 +16,9 @@ from pathlib import Path
 from typing import NoReturn
 
 from shoal.cli.main import main
-from shoal.runtime.launch import forkserver, kernel, resources
+from shoal.runtime.launch import forkserver, kernel
 from shoal.runtime.launch.forkserver import ForkServer
+from shoal.runtime.launch.preparation import resources
 
 from . import system
 from .pace import Brake

@@ -18,10 +18,10 @@ from shoal.core.streaming import refusal
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.memory._place import Host
-from shoal.runtime.launch.devices import check_devices, torch_device, warn_of_unusable_gpus
 from shoal.runtime.launch.messages import failure
-from shoal.runtime.launch.precision import check_precision
-from shoal.runtime.launch.slots import cluster_for, on_this_machine
+from shoal.runtime.launch.preparation.devices import check_devices, torch_device, warn_of_unusable_gpus
+from shoal.runtime.launch.preparation.precision import check_precision
+from shoal.runtime.launch.preparation.slots import cluster_for, on_this_machine
 from shoal.utils import devices
 from shoal.utils.gpu import Gpu
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from shoal.cli.conversation import Partner
     from shoal.runtime.launch.answering import Answerer, LocalModel
     from shoal.runtime.launch.forkserver import ForkServer
-    from shoal.runtime.launch.prepare import Prepared
+    from shoal.runtime.launch.preparation.prepare import Prepared
 
 EXAMPLES = """\
 \b
@@ -87,8 +87,8 @@ def chat(
     with starting(silent=as_json):
         from shoal.analysis.report.measured import run_folder
         from shoal.cli import conversation
-        from shoal.runtime.launch.prepare import read
-        from shoal.runtime.launch.relocation import check_base_model
+        from shoal.runtime.launch.preparation.prepare import read
+        from shoal.runtime.launch.preparation.relocation import check_base_model
 
     with ExitStack() as stack:
         prepared = read(run_folder(run))
@@ -156,8 +156,8 @@ def _typed() -> Iterator[str]:
 
 
 def _local(prepared: Prepared, step: int | None, peer: str | None) -> LocalModel:
+    from shoal.runtime.export.export import newest
     from shoal.runtime.launch.answering import LocalModel
-    from shoal.runtime.worker.export import newest
 
     return LocalModel(prepared.job, newest(prepared.folder.checkpoints, step), peer)
 
@@ -170,10 +170,10 @@ def _answerer(
     peer: str | None,
     server: ForkServer | None,
 ) -> Answerer:
+    from shoal.runtime.export.export import newest
     from shoal.runtime.launch import answering, mailbox
-    from shoal.runtime.worker.chat import OPERATOR_GRAPH
-    from shoal.runtime.worker.export import newest
-    from shoal.runtime.worker.sampling import can_generate
+    from shoal.runtime.loop.chat import OPERATOR_GRAPH
+    from shoal.runtime.loop.sampling import can_generate
 
     plan, root, problem = prepared.plan, prepared.folder.root, "the run is not active"
     able = can_generate(plan.routes[0])

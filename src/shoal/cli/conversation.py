@@ -27,7 +27,7 @@ from shoal.job import Job, published
 from shoal.models import hugging_face
 from shoal.models.decoding import Prompt
 from shoal.runtime.launch.answering import Answerer, LocalModel
-from shoal.runtime.worker.chat import Reply, longest_context
+from shoal.runtime.loop.chat import Reply, longest_context
 
 SHOWN_LABELS = 5
 _HELD_TOKENS = 32

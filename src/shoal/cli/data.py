@@ -47,7 +47,7 @@ def data(
         from shoal.core.epochs import with_steps
         from shoal.data.accounting import accounting_of
         from shoal.job import published
-        from shoal.runtime.launch.prepare import located
+        from shoal.runtime.launch.preparation.prepare import located
 
     loaded = jobs.load(job, overrides or ())
     loaded = located(loaded, partial(published.pinned, loaded, weights=False))

@@ -14,8 +14,8 @@ from shoal.cli.stalls import stall_cause
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import NetworkFolder, View, noted
 from shoal.runtime.launch.forkserver import ForkServer
-from shoal.runtime.launch.member import may_train_alone
-from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.members.member import may_train_alone
+from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import size
 

@@ -82,7 +82,7 @@ def finetune(
     with ForkServer.started_early(starting(silent=as_json), pretrained_modules()):
         with starting(silent=as_json):
             from shoal.analysis.report.progress import json_line
-            from shoal.runtime.launch import finetuning
+            from shoal.runtime.launch.preparation import finetuning
 
         with waiting("reading the data and the model's configuration", silent=as_json):
             settings = finetuning.choose(

@@ -24,7 +24,7 @@ from shoal.utils.devices import gpus, listed_gpus, use_only
 from shoal.utils.units import byte_count, seconds
 
 if TYPE_CHECKING:
-    from shoal.runtime.launch.resources import Resources
+    from shoal.runtime.launch.preparation.resources import Resources
     from shoal.transport.peering.invitation import Invitation
 
 HOST_EXAMPLES = """\
@@ -140,8 +140,8 @@ def host(
     server = ForkServer.start(starting(silent=as_json), modules_for(job_file_of(job), overrides))
     with starting(silent=as_json):
         from shoal.cli import elastic, running
-    from shoal.runtime.launch.hosting import begin
-    from shoal.runtime.launch.reachability import Reach
+    from shoal.runtime.launch.members.hosting import begin
+    from shoal.runtime.launch.members.reachability import Reach
     from shoal.transport.peering.invitation import Invitation
 
     with waiting(PLANNING, silent=as_json) as tell:
@@ -224,9 +224,15 @@ def join(
 
     with starting(silent=as_json):
         from shoal.cli import elastic, running
-    from shoal.runtime.launch import known_runs
-    from shoal.runtime.launch.joining import download_run, prepare_alone, prepare_joined, prepare_rejoin, this_machine
-    from shoal.runtime.launch.reachability import Reach
+    from shoal.runtime.launch.members import known_runs
+    from shoal.runtime.launch.members.joining import (
+        download_run,
+        prepare_alone,
+        prepare_joined,
+        prepare_rejoin,
+        this_machine,
+    )
+    from shoal.runtime.launch.members.reachability import Reach
     from shoal.runtime.worker import RunFolder
 
     local: dict[str, Any] = {
@@ -288,7 +294,7 @@ def _own_options(memory: str | None, threads: int | None, device: str | None, *,
 
 
 def _resources(memory_bytes: float | None, threads: int | None, device: str | None) -> Resources:
-    from shoal.runtime.launch.resources import Resources
+    from shoal.runtime.launch.preparation.resources import Resources
 
     if device not in (None, "cpu") and not gpus():
         for gpu in listed_gpus():
@@ -316,9 +322,9 @@ def relay(
 
     A relay does not train and cannot decrypt what it forwards. Ctrl-C stops it.
     """
-    from shoal.runtime.launch.joining import this_machine
-    from shoal.runtime.launch.reachability import Reach
-    from shoal.runtime.launch.relaying import serve
+    from shoal.runtime.launch.members.joining import this_machine
+    from shoal.runtime.launch.members.reachability import Reach
+    from shoal.runtime.launch.members.relaying import serve
     from shoal.transport.peering.invitation import Invitation
     from shoal.utils import units
 

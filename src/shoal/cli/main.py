@@ -47,8 +47,8 @@ from shoal.cli import (
 )
 from shoal.cli.commands import Shoal
 from shoal.errors import Notice, PeerLost, ShoalError, UserError
+from shoal.runtime.launch.external.ranks import place
 from shoal.runtime.launch.heap import reserve_less
-from shoal.runtime.launch.ranks import place
 from shoal.runtime.launch.signals import exit_on_second_interrupt
 from shoal.utils.imports import own_lines
 

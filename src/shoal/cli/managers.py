@@ -14,7 +14,7 @@ import typer
 from shoal.errors import Notice, UserError
 
 if TYPE_CHECKING:
-    from shoal.runtime.launch.ranks import RankInfo
+    from shoal.runtime.launch.external.ranks import RankInfo
 
 
 class Manager(enum.StrEnum):
@@ -67,7 +67,7 @@ def launch_on(
     from shoal import job as jobs
     from shoal.runtime.launch.managers.driver import launch
     from shoal.runtime.launch.managers.protocol import Request
-    from shoal.runtime.launch.slots import DEFAULT_WORKERS
+    from shoal.runtime.launch.preparation.slots import DEFAULT_WORKERS
 
     with warnings.catch_warnings(action="ignore", category=Notice):  # rank 0 shows them
         job = jobs.load(job_file, overrides)

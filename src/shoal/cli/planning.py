@@ -74,7 +74,7 @@ def plan(
         import_libraries(modules_for(job, overrides))
     from shoal.analysis.report.planning import bucket_line, constants, plan_json, plan_lines
     from shoal.analysis.report.predicting import remarks
-    from shoal.runtime.launch.prepare import load
+    from shoal.runtime.launch.preparation.prepare import load
     from shoal.utils.files import write_whole
 
     settings = all_overrides(job, overrides, recipe=recipe)
@@ -146,7 +146,7 @@ def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Plan
     from shoal.analysis.predict.buckets import USUAL, with_bucket
     from shoal.analysis.predict.planners import fitted, predicted
     from shoal.job import AUTO
-    from shoal.runtime.launch.prepare import located
+    from shoal.runtime.launch.preparation.prepare import located
 
     def planned(job: Job) -> Plan:
         return located(job, lambda: predicted(job, cluster, rehearse=rehearse))

@@ -20,8 +20,8 @@ from shoal.utils.text import plural
 if TYPE_CHECKING:
     from shoal.analysis.probe import Change, Progress, Settings, Survey
     from shoal.cluster import Cluster
+    from shoal.runtime.launch.external.ranks import RankInfo
     from shoal.runtime.launch.forkserver import ForkServer
-    from shoal.runtime.launch.ranks import RankInfo
 
 EXAMPLES = """\
 \b
@@ -84,8 +84,8 @@ def probe(
     By itself it measures this machine. Under torchrun, or any launcher that sets RANK and WORLD_SIZE, it measures all
     participating machines and the links between them, and rank 0 writes the file.
     """
+    from shoal.runtime.launch.external.ranks import place
     from shoal.runtime.launch.forkserver import ForkServer
-    from shoal.runtime.launch.ranks import place
 
     here = place()
     server = ForkServer.start() if here is None else None
@@ -169,8 +169,8 @@ def _measure(
     from shoal.analysis.probe.measure import Spec
     from shoal.analysis.probe.one_peer import take_part
     from shoal.cluster import local
-    from shoal.runtime.launch.gather import gathered
-    from shoal.runtime.launch.slots import Slot, threads_each
+    from shoal.runtime.launch.external.gather import gathered
+    from shoal.runtime.launch.preparation.slots import Slot, threads_each
     from shoal.runtime.worlds.slurm import as_torchrun
 
     # A later `shoal train` under the same launcher gives rank n the n-th device in sorted order, so devices are named

@@ -28,20 +28,20 @@ from shoal.core import loading, private
 from shoal.core.state.checkpoint import committed, latest
 from shoal.errors import Notice, PeerLost, ShoalError, UserError
 from shoal.job import published
+from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.export.export import newest, peers_of
+from shoal.runtime.launch.external.ranks import RankInfo
+from shoal.runtime.launch.external.torchrun import Make, assemble
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.log_reader import SIMULATED
 from shoal.runtime.launch.logs import EventLog, last_session, read_events, write_spans
 from shoal.runtime.launch.messages import Failure, failure
-from shoal.runtime.launch.prepare import Prepared
-from shoal.runtime.launch.private_data import protection
+from shoal.runtime.launch.preparation.prepare import Prepared
+from shoal.runtime.launch.preparation.private_data import protection
+from shoal.runtime.launch.preparation.resources import shrink_launcher
 from shoal.runtime.launch.processes import Ending, child_command, launch
-from shoal.runtime.launch.ranks import RankInfo
-from shoal.runtime.launch.resources import shrink_launcher
 from shoal.runtime.launch.signals import StopSignals
-from shoal.runtime.launch.torchrun import Make, assemble
 from shoal.runtime.worker import Outcome, Report
-from shoal.runtime.worker.export import newest, peers_of
-from shoal.runtime.worker.pooling import is_pooled
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
 from shoal.simulation.jobs import Rehearsal, planned, rehearse

@@ -65,7 +65,7 @@ def replay(
     from shoal.analysis.report import Live, Progress
     from shoal.runtime.launch.logs import last_session, read_events
     from shoal.runtime.launch.messages import failure
-    from shoal.runtime.launch.prepare import read
+    from shoal.runtime.launch.preparation.prepare import read
     from shoal.runtime.launch.signals import StopSignals
     from shoal.runtime.worker import RunFolder
     from shoal.simulation.jobs import Recording
@@ -164,12 +164,12 @@ def export(
     from shoal.analysis.report.measured import run_folder
     from shoal.core.tasks import task_of
     from shoal.models.heads import CLASSIFIERS
-    from shoal.runtime.launch.prepare import read
-    from shoal.runtime.launch.relocation import check_base_model
-    from shoal.runtime.worker.export import ADAPTER, FILE, LAYOUTS, newest
-    from shoal.runtime.worker.export import export as write
-    from shoal.runtime.worker.export_files import GGUF, MODELFILE, check_gguf
-    from shoal.runtime.worker.pooling import is_pooled
+    from shoal.runtime.elastic.elastic_pipeline import is_pooled
+    from shoal.runtime.export.export import ADAPTER, FILE, LAYOUTS, newest
+    from shoal.runtime.export.export import export as write
+    from shoal.runtime.export.export_files import GGUF, MODELFILE, check_gguf
+    from shoal.runtime.launch.preparation.prepare import read
+    from shoal.runtime.launch.preparation.relocation import check_base_model
 
     if layout is not None and layout not in LAYOUTS:
         raise UserError("no such layout", key="--layout", value=layout, hint=f"write {' or '.join(LAYOUTS)}")

@@ -19,7 +19,7 @@ from shoal.cli.waiting import PLANNING, Silence, settled, starting, suggest, wai
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
-    from shoal.runtime.launch.prepare import Prepared
+    from shoal.runtime.launch.preparation.prepare import Prepared
     from shoal.runtime.worker import RunFolder
     from shoal.simulation.lab import Change
 
@@ -118,8 +118,8 @@ def train(
     if lab is not None and world is not World.lab:
         raise UserError("only used when training in a lab", key="--lab", value=lab, hint="add --world lab")
     overrides = [*(overrides or ()), *["run.serve=true"] * serve]
+    from shoal.runtime.launch.external.ranks import as_started, place
     from shoal.runtime.launch.forkserver import ForkServer, modules_for
-    from shoal.runtime.launch.ranks import as_started, place
     from shoal.utils.files import job_file_of
 
     job_file = job_file_of(job)
@@ -244,9 +244,9 @@ class _RunOptions:
     silence: Silence
 
     def prepare(self, world: Literal["processes", "lab", "virtual"], **found: Any) -> Prepared:
-        """Plan the run and create its folder. `found` is passed to `shoal.runtime.launch.prepare.prepare`."""
+        """Plan the run and create its folder. `found` is passed to `prepare`."""
         with waiting(PLANNING, silent=self.as_json, silence=self.silence) as tell:
-            from shoal.runtime.launch.prepare import prepare
+            from shoal.runtime.launch.preparation.prepare import prepare
             from shoal.simulation.jobs import judge
 
             made = prepare(
@@ -268,8 +268,8 @@ class _RunOptions:
 
     def _mention_earlier_run(self, new: RunFolder, world: str) -> None:
         """Say if ``--resume`` found nothing, or if the run before the `new` one was interrupted and can be resumed."""
-        from shoal.runtime.launch.prepare import interrupted_step
-        from shoal.runtime.launch.resuming import COMMANDS
+        from shoal.runtime.launch.preparation.prepare import interrupted_step
+        from shoal.runtime.launch.preparation.resuming import COMMANDS
 
         runs = new.root.parent
         if self.resume:

@@ -17,7 +17,7 @@ from shoal.utils.text import clock
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
     from shoal.job import Job
-    from shoal.runtime.launch.prepare import Prepared
+    from shoal.runtime.launch.preparation.prepare import Prepared
 
 PATIENCE_S = 2.0
 """Shorter phases show no progress."""

@@ -28,7 +28,7 @@ from shoal.dropin.stepping import Numbered, Stepping
 from shoal.errors import UserError
 from shoal.mixing import Context, Mixing
 from shoal.mixing._protocol import LocalStep
-from shoal.runtime.worker.consensus import sizes_of
+from shoal.runtime.loop.consensus import sizes_of
 from shoal.runtime.worlds.process_addresses import machine_name
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings

@@ -19,7 +19,7 @@ from shoal.dropin.island import Island
 from shoal.dropin.stepping import Stepping
 from shoal.errors import UserError
 from shoal.mixing import Traits
-from shoal.runtime.worker.consensus import mean_of
+from shoal.runtime.loop.consensus import mean_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.dropin.background import Background
 from shoal.dropin.digests import differing
 from shoal.errors import UserError
-from shoal.runtime.worker.handshake import Hello, agree, engine
+from shoal.runtime.step.handshake import Hello, agree, engine
 from shoal.utils.gpu import is_graphed
 from shoal.utils.tensors import held, pieces, to_bytes, write_bytes
 

@@ -22,8 +22,8 @@ from typing import Any
 from shoal.analysis.report.summary import Summary
 from shoal.errors import ShoalError, UserError
 from shoal.job.model import Task
-from shoal.runtime.launch import finetuning
-from shoal.runtime.launch.prepare import last_ended
+from shoal.runtime.launch.preparation import finetuning
+from shoal.runtime.launch.preparation.prepare import last_ended
 from shoal.utils import toml
 from shoal.utils.files import write_whole
 

@@ -2,7 +2,7 @@
 
 The mean of products is not the product of means, but the update is linear in each factor: if workers hold the same A,
 any weighted mean of their B gives the mean of their models, and vice versa. Algorithms that average parameters
-therefore train one factor at a time (`shoal.runtime.worker.lora_phases`) or keep A frozen.
+therefore train one factor at a time (`shoal.runtime.hooks.lora_phases`) or keep A frozen.
 
 Sources: Hu et al., "LoRA", ICLR 2022; Sun et al., "Improving LoRA in Privacy-preserving Federated Learning" (FFA-LoRA:
 A stays frozen), ICLR 2024; Koo et al., "Towards Robust and Efficient Federated Low-Rank Adaptation with Heterogeneous

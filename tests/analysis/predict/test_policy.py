@@ -20,7 +20,7 @@ from shoal.errors import Notice, UserError
 from shoal.job import load
 from shoal.job.stored import load_stored
 from shoal.planners import planning
-from shoal.runtime.launch.defaults import open_defaults
+from shoal.runtime.launch.preparation.defaults import open_defaults
 
 __all__ = ["job_file", "shoal"]
 

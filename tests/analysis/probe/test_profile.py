@@ -26,7 +26,7 @@ from shoal.core.world import Work
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._profile import Profile, Timing, read
-from shoal.runtime.worker.compute import fetch
+from shoal.runtime.step.compute import fetch
 
 pytestmark = pytest.mark.system
 

@@ -22,8 +22,8 @@ from shoal.cli.running import Shown, Watching
 from shoal.data.accounting import Accounting, Place
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.hosting import begin
-from shoal.runtime.launch.prepare import prepare
+from shoal.runtime.launch.members.hosting import begin
+from shoal.runtime.launch.preparation.prepare import prepare
 from shoal.runtime.launch.time_breakdown import Spent
 from shoal.runtime.worker import RunFolder
 

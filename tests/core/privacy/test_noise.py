@@ -8,7 +8,7 @@ import torch
 
 from shoal.core.privacy.noise import Budget, clipped, epsilon, gaussian
 from shoal.errors import UserError
-from shoal.runtime.worker.ledger import LedgerFiles
+from shoal.runtime.hooks.ledger import LedgerFiles
 
 
 def test_updates_are_clipped_to_the_norm():

@@ -15,7 +15,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.models import clip, games, gpt, hugging_face, local, losses, mixture_gpt, projected, subspace
 from shoal.planners import planning
-from shoal.runtime.launch.consent import HARMLESS, check, check_plan
+from shoal.runtime.launch.preparation.consent import HARMLESS, check, check_plan
 
 
 def job(**tables: Any) -> Job:

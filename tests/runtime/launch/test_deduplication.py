@@ -4,8 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from shoal.runtime.launch import deduplication
-from shoal.runtime.launch.deduplication import ErrorDeduplicator
+from shoal.runtime.launch.external import deduplication
+from shoal.runtime.launch.external.deduplication import ErrorDeduplicator
 from shoal.transport.engines import HashStore
 
 Failed = tuple[str, str, bool]

@@ -12,7 +12,7 @@ from shoal import job as jobs
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._check import DoesNotFit
-from shoal.runtime.launch.defaults import POOLING, whole_or_pooled
+from shoal.runtime.launch.preparation.defaults import POOLING, whole_or_pooled
 
 
 @pytest.fixture

@@ -26,12 +26,13 @@ from shoal.job import Job, published
 from shoal.models.partial import manifest_in
 from shoal.models.trained import digests
 from shoal.planners import planning
-from shoal.runtime.launch import fetching, manifest, relocation
-from shoal.runtime.launch.fitting import fitted
-from shoal.runtime.launch.prepare import Prepared, here, prepare
+from shoal.runtime.export.export import export, newest
+from shoal.runtime.launch.members import fetching, manifest
+from shoal.runtime.launch.members.fitting import fitted
+from shoal.runtime.launch.preparation import relocation
+from shoal.runtime.launch.preparation.prepare import Prepared, here, prepare
+from shoal.runtime.loop.weights import Weights, WeightsUnavailable
 from shoal.runtime.worker import RunFolder
-from shoal.runtime.worker.export import export, newest
-from shoal.runtime.worker.weights import Weights, WeightsUnavailable
 from shoal.simulation.jobs import rehearse
 from shoal.transport.peering.lobby import Lobby
 from shoal.utils import pieces, placeholders

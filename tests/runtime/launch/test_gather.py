@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from shoal.runtime.launch.gather import gathered
-from shoal.runtime.launch.ranks import RankInfo
+from shoal.runtime.launch.external.gather import gathered
+from shoal.runtime.launch.external.ranks import RankInfo
 from shoal.runtime.worlds.rendezvous import keep_store
 
 

@@ -11,9 +11,9 @@ from shoal.cli.main import app
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
 from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.hosting import begin
-from shoal.runtime.launch.prepare import read
-from shoal.runtime.launch.resources import Resources
+from shoal.runtime.launch.members.hosting import begin
+from shoal.runtime.launch.preparation.prepare import read
+from shoal.runtime.launch.preparation.resources import Resources
 from shoal.runtime.worker import RunFolder
 
 JOB = """

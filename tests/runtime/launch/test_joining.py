@@ -15,13 +15,13 @@ import pytest
 from offline import offline
 from shoal.errors import Notice, UserError
 from shoal.runtime.launch.credentials import NetworkFolder, View, noted
-from shoal.runtime.launch.hosting import begin
-from shoal.runtime.launch.joining import download_run, prepare_alone, prepare_joined, prepare_rejoin
-from shoal.runtime.launch.manifest import shelf
-from shoal.runtime.launch.prepare import Prepared, read
-from shoal.runtime.launch.reachability import Reach
-from shoal.runtime.launch.relaying import serve
-from shoal.runtime.launch.visit import GuestConnection
+from shoal.runtime.launch.members.hosting import begin
+from shoal.runtime.launch.members.joining import download_run, prepare_alone, prepare_joined, prepare_rejoin
+from shoal.runtime.launch.members.manifest import shelf
+from shoal.runtime.launch.members.reachability import Reach
+from shoal.runtime.launch.members.relaying import serve
+from shoal.runtime.launch.members.visit import GuestConnection
+from shoal.runtime.launch.preparation.prepare import Prepared, read
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.endpoint import Endpoint
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
@@ -160,7 +160,7 @@ async def _visit(to: Invitation) -> None:
 def test_an_unreachable_member_is_named_with_its_port_and_the_remedies(
     hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shoal.runtime.launch.visit.MEET_S", 0.2)
+    monkeypatch.setattr("shoal.runtime.launch.members.visit.MEET_S", 0.2)
     with member(hosted, []) as (door, address):
         to = invitation(door, address)
     _live(tmp_path / "guest", monkeypatch)
@@ -194,7 +194,7 @@ def test_a_machine_that_finds_nobody_goes_on_from_its_folder(
     hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With either command it keeps its names, the run's plan and its contacts, so that it can merge later."""
-    monkeypatch.setattr("shoal.runtime.launch.joining.RETURN_S", 0.2)
+    monkeypatch.setattr("shoal.runtime.launch.members.joining.RETURN_S", 0.2)
     home = tmp_path / "guest"
     with member(hosted, []) as (door, address):
         _live(home, monkeypatch)
@@ -217,9 +217,9 @@ def test_a_machine_that_returns_takes_the_settings_of_those_who_train(
     with member(hosted, []) as (door, address):
         _live(home, monkeypatch)
         first = joined(door, address, home)
-    monkeypatch.setattr("shoal.runtime.launch.joining.RETURN_S", 0.2)
+    monkeypatch.setattr("shoal.runtime.launch.members.joining.RETURN_S", 0.2)
     longer = begin(first.folder.job, label=None, runs=home / "runs", resume=True, overrides=["run.steps=77777"])
-    monkeypatch.setattr("shoal.runtime.launch.joining.RETURN_S", 30.0)
+    monkeypatch.setattr("shoal.runtime.launch.members.joining.RETURN_S", 30.0)
     with member(longer, []) as (door, address):
         _live(host, monkeypatch)
         NetworkFolder(hosted.folder.root).know([Contact(peer=door.me, address=address)])

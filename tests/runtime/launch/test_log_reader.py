@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from shoal.runtime.launch.log_reader import Logs, Tail
-from shoal.runtime.launch.prepare import prepare
+from shoal.runtime.launch.preparation.prepare import prepare
 from shoal.runtime.worker import RunFolder
 
 

@@ -11,7 +11,7 @@ import pytest
 from shoal.errors import UserError
 from shoal.models.decoding import Prompt
 from shoal.runtime.launch import mailbox
-from shoal.runtime.worker.chat import Reply
+from shoal.runtime.loop.chat import Reply
 
 PROMPT = Prompt(ids=(1, 2), max_tokens=2, context=8)
 

@@ -15,11 +15,11 @@ from shoal import job as jobs
 from shoal.cli.managers import Manager, check_options
 from shoal.data.splits import find_files
 from shoal.errors import UserError
+from shoal.runtime.launch.external.ranks import RankInfo
 from shoal.runtime.launch.managers import ray, spark, task
 from shoal.runtime.launch.managers.driver import Driver, exit_status, launch
 from shoal.runtime.launch.managers.protocol import LOOPBACK, Assignment, Channel, Request
 from shoal.runtime.launch.managers.submitter import root_cause
-from shoal.runtime.launch.ranks import RankInfo
 from shoal.runtime.launch.signals import StopSignals
 
 

@@ -20,9 +20,9 @@ from shoal.core.tokenizing import template_of
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import BadMessage, UserError
 from shoal.models.gpt import GPT
-from shoal.runtime.launch.manifest import DownloadedRun, RunManifest, pack, shelf, take
-from shoal.runtime.launch.prepare import Prepared, prepare
-from shoal.runtime.launch.published_files import name_of
+from shoal.runtime.launch.members.manifest import DownloadedRun, RunManifest, pack, shelf, take
+from shoal.runtime.launch.members.published_files import name_of
+from shoal.runtime.launch.preparation.prepare import Prepared, prepare
 from shoal.utils.pieces import Artifact
 
 pytestmark = pytest.mark.system

@@ -10,10 +10,10 @@ import pytest
 
 from miniatures import miniature
 from shoal.job import Job
-from shoal.runtime.launch.precision import with_precision
-from shoal.runtime.launch.prepare import prepare, read
+from shoal.runtime.launch.preparation.precision import with_precision
+from shoal.runtime.launch.preparation.prepare import prepare, read
+from shoal.runtime.launch.preparation.slots import Slot, cluster_for
 from shoal.runtime.launch.processes import launch
-from shoal.runtime.launch.slots import Slot, cluster_for
 from shoal.utils.devices import GpuInfo
 
 OLD = Slot(machine="a", local=0, processors=(0,))

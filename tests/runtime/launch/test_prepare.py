@@ -6,9 +6,9 @@ import pytest
 
 from shoal.core.state import checkpoint
 from shoal.errors import UserError
-from shoal.runtime.launch import devices, slots
-from shoal.runtime.launch.prepare import interrupted_step, prepare, read
-from shoal.runtime.launch.slots import DEFAULT_WORKERS, on_this_machine
+from shoal.runtime.launch.preparation import devices, slots
+from shoal.runtime.launch.preparation.prepare import interrupted_step, prepare, read
+from shoal.runtime.launch.preparation.slots import DEFAULT_WORKERS, on_this_machine
 from shoal.runtime.worker import RunFolder
 from shoal.utils import cgroups
 from shoal.utils.devices import GpuInfo

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import UserError
-from shoal.runtime.launch.ranks import RankInfo, as_started, place
+from shoal.runtime.launch.external.ranks import RankInfo, as_started, place
 from shoal.runtime.worlds.rendezvous import from_environment
 from shoal.runtime.worlds.slurm import first_host, tasks_on
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import UserError
-from shoal.runtime.launch.reachability import Reach, links
+from shoal.runtime.launch.members.reachability import Reach, links
 
 
 def test_a_run_keeps_its_port_as_long_as_that_is_free(tmp_path: Path) -> None:

@@ -13,9 +13,9 @@ import pytest
 from offline import offline
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.hosting import begin
-from shoal.runtime.launch.relaying import RelayServer
-from shoal.runtime.launch.visit import GuestConnection
+from shoal.runtime.launch.members.hosting import begin
+from shoal.runtime.launch.members.relaying import RelayServer
+from shoal.runtime.launch.members.visit import GuestConnection
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.endpoint import Endpoint
@@ -37,7 +37,7 @@ OWN = RunCredentials(bytes(32))
 def _at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for name in ("CONFIG", "CACHE", "STATE"):
         monkeypatch.setenv(f"XDG_{name}_HOME", str(tmp_path / name.lower()))
-    monkeypatch.setattr("shoal.runtime.launch.relaying.machine_secret", lambda: b"another machine")
+    monkeypatch.setattr("shoal.runtime.launch.members.relaying.machine_secret", lambda: b"another machine")
     with offline():
         yield
 
@@ -159,7 +159,7 @@ def test_a_runs_invitation_registers_no_run(tmp_path: Path) -> None:
 
 
 def test_a_full_relay_forgets_its_oldest_idle_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shoal.runtime.launch.relaying.MOST_RUNS", 2)
+    monkeypatch.setattr("shoal.runtime.launch.members.relaying.MOST_RUNS", 2)
 
     async def test() -> None:
         async with relay(tmp_path) as line:

@@ -10,7 +10,7 @@ from shoal.cluster import Cluster, local
 from shoal.planners._overhead import TRANSFORMERS_BYTES
 from shoal.runtime.launch import heap
 from shoal.runtime.launch.heap import MEMBER_BYTES, TRIMMED_MEMBER_BYTES
-from shoal.runtime.launch.resources import LAUNCHER_BYTES, less_launcher, less_overhead
+from shoal.runtime.launch.preparation.resources import LAUNCHER_BYTES, less_launcher, less_overhead
 
 
 def machine(memory: float, *, kind: str = "cpu", workers: int = 1) -> Cluster:

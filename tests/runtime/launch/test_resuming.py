@@ -11,10 +11,10 @@ import pytest
 from runtime.launch.test_hosting import job
 from shoal.core.loading import load_corpus
 from shoal.errors import Notice, UserError
-from shoal.runtime.launch.hosting import begin
-from shoal.runtime.launch.joining import prepare_alone
-from shoal.runtime.launch.prepare import Prepared, read
-from shoal.runtime.launch.reachability import Reach
+from shoal.runtime.launch.members.hosting import begin
+from shoal.runtime.launch.members.joining import prepare_alone
+from shoal.runtime.launch.members.reachability import Reach
+from shoal.runtime.launch.preparation.prepare import Prepared, read
 from shoal.runtime.worker import RunFolder
 
 __all__ = ["job"]

@@ -12,9 +12,9 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core.plan import Costs, Plan
 from shoal.errors import UserError
-from shoal.runtime.launch import devices
-from shoal.runtime.launch.devices import torch_device
-from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.preparation import devices
+from shoal.runtime.launch.preparation.devices import torch_device
+from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.processes import launch, log_path
 from shoal.runtime.worker import RunFolder
 from shoal.utils.devices import GpuInfo

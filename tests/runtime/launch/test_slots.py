@@ -2,7 +2,14 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.runtime.launch.slots import DEFAULT_WORKERS, Slot, cluster_for, numbered, on_this_machine, threads_each
+from shoal.runtime.launch.preparation.slots import (
+    DEFAULT_WORKERS,
+    Slot,
+    cluster_for,
+    numbered,
+    on_this_machine,
+    threads_each,
+)
 from shoal.utils import cgroups
 from shoal.utils.devices import GpuInfo
 
@@ -66,7 +73,7 @@ def test_workers_take_gpus_in_turn_whoever_else_is_on_their_machine() -> None:
 
 
 def test_this_machine_has_a_worker_for_each_gpu_or_two(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shoal.runtime.launch.slots.gpus", lambda: ())
+    monkeypatch.setattr("shoal.runtime.launch.preparation.slots.gpus", lambda: ())
     assert len(on_this_machine()) == DEFAULT_WORKERS == 2
-    monkeypatch.setattr("shoal.runtime.launch.slots.gpus", lambda: (GpuInfo("a", 1e9),) * 3)
+    monkeypatch.setattr("shoal.runtime.launch.preparation.slots.gpus", lambda: (GpuInfo("a", 1e9),) * 3)
     assert len(on_this_machine()) == 3 and len(on_this_machine(5)) == 5

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from lobbies import CHARTER, Run
 from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.status import StatusLobby, WorkerStatus
+from shoal.runtime.launch.members.status import StatusLobby, WorkerStatus
 from shoal.runtime.launch.time_breakdown import Spent
 from shoal.transport.peering.invitation import Contact
 from shoal.utils.trace import Event

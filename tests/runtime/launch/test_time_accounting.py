@@ -10,7 +10,7 @@ import pytest
 
 from lobbies import CHARTER
 from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.status import WorkerStatus
+from shoal.runtime.launch.members.status import WorkerStatus
 from shoal.runtime.launch.time_accounting import spent
 from shoal.runtime.launch.time_breakdown import MOST, Spent
 from shoal.utils.trace import Event, Span, Trace

@@ -23,9 +23,9 @@ from shoal.core.world import Peer, World
 from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.elastic.tuning import Tuner
+from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
-from shoal.runtime.worker.trainer import Trainer
-from shoal.runtime.worker.tuning import Tuner
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part, Partition
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.speed import Seconds

@@ -20,8 +20,8 @@ from shoal.core.world import Payload, Peer, Tag, World
 from shoal.errors import BadMessage
 from shoal.job import Job, load
 from shoal.planners import Draft, Estimator, planning
-from shoal.runtime.worker.adaptive_codecs import CODECS
-from shoal.runtime.worker.setup import assemble
+from shoal.runtime.hooks.adaptive_codecs import CODECS
+from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Event
 

@@ -12,8 +12,8 @@ from runtime.worker.networks import DATA, LOSS
 from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import planning
+from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
-from shoal.runtime.worker.export import export, newest
 from shoal.simulation.jobs import rehearse
 
 SETS = ("run.eval_every=2", "run.eval_batches=1", "batch={size=4, micro=2}", "run.checkpoint_every=2")

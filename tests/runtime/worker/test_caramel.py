@@ -23,8 +23,8 @@ from shoal.core.world import Payload, Peer, Tag, World
 from shoal.job import load
 from shoal.mixing.caramel import MAX_DEPTH, depth
 from shoal.planners import planning
+from shoal.runtime.hooks.windows import BeforeFirstUse
 from shoal.runtime.worker import Outcome
-from shoal.runtime.worker.windows import BeforeFirstUse
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.jobs.evaluator import rehearsed
 from shoal.simulation.virtual.faults import Crash

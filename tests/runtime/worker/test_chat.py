@@ -18,10 +18,12 @@ from shoal.core.world import Peer, World
 from shoal.errors import ShoalError
 from shoal.job import Job
 from shoal.models.decoding import Decoder, Prompt
-from shoal.runtime.worker import Outcome, RunFolder, placement, sampling, work
-from shoal.runtime.worker.chat import Reply
-from shoal.runtime.worker.export import export, newest
-from shoal.runtime.worker.training import Training
+from shoal.runtime.elastic import placement
+from shoal.runtime.export.export import export, newest
+from shoal.runtime.loop import sampling
+from shoal.runtime.loop.chat import Reply
+from shoal.runtime.loop.epoch_loop import Training
+from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.faults import Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
 

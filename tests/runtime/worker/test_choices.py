@@ -17,8 +17,8 @@ from shoal.errors import UserError
 from shoal.job import Job, load, validate_options
 from shoal.planners import planning
 from shoal.planners.planning import plan
-from shoal.runtime.worker.consensus import MeanModel, sizes_of
-from shoal.runtime.worker.setup import assemble
+from shoal.runtime.loop.consensus import MeanModel, sizes_of
+from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.simulation import Simulation
 
 MakeJob = Callable[..., Job]

@@ -15,8 +15,8 @@ from shoal.core.world import Payload, Tag, World
 from shoal.errors import UserError
 from shoal.job import load, recipes
 from shoal.planners import Draft
-from shoal.runtime.worker.codec_check import lossy_activation_codecs
-from shoal.runtime.worker.setup import assemble
+from shoal.runtime.hooks.codec_check import lossy_activation_codecs
+from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 

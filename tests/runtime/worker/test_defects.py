@@ -22,8 +22,8 @@ from shoal.core.world import World
 from shoal.errors import UserError
 from shoal.job import Job, load
 from shoal.planners import planning
+from shoal.runtime.step.handshake import Hello, judge
 from shoal.runtime.worker import Outcome, Report, work
-from shoal.runtime.worker.handshake import Hello, judge
 from shoal.simulation.virtual.simulation import Simulation
 
 MODULE = '''

@@ -21,10 +21,11 @@ from shoal.data import share, step_samples
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.worker import RunFolder, drop_compute, work
-from shoal.runtime.worker.compute import micro_batches
-from shoal.runtime.worker.drop_compute import CHOICES, select_threshold
-from shoal.runtime.worker.setup import assemble
+from shoal.runtime.hooks import drop_compute
+from shoal.runtime.hooks.drop_compute import CHOICES, select_threshold
+from shoal.runtime.step.compute import micro_batches
+from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker import RunFolder, work
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 
 MakeJob = Callable[..., Job]

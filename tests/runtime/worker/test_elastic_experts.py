@@ -17,8 +17,8 @@ from shoal.core.world import Peer, World
 from shoal.errors import PeerLost, UserError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
-from shoal.runtime.worker.export import export, newest
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Trace

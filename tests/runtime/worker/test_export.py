@@ -20,9 +20,9 @@ from shoal.errors import BadMessage, Notice, UserError
 from shoal.job import Job, load
 from shoal.models.generate import sample
 from shoal.planners import Draft, planning
+from shoal.runtime.export.export import FILE, export, newest
+from shoal.runtime.loop.gathering import gather
 from shoal.runtime.worker import Report, RunFolder
-from shoal.runtime.worker.export import FILE, export, newest
-from shoal.runtime.worker.gathering import gather
 from shoal.runtime.worlds.seeds import generator
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation

@@ -29,11 +29,11 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.mixing.federated import GLOBAL, Federated
 from shoal.planners import planning
-from shoal.runtime.launch import fitting
-from shoal.runtime.launch.member import ledger_of
+from shoal.runtime.export.export import FILE, export, newest
+from shoal.runtime.launch.members import fitting
+from shoal.runtime.launch.members.member import ledger_of
+from shoal.runtime.step.initial import VALUES
 from shoal.runtime.worker import Report, RunFolder
-from shoal.runtime.worker.export import FILE, export, newest
-from shoal.runtime.worker.initial import VALUES
 from shoal.simulation.jobs import Rehearsal, rehearse
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Part, Partition
 from shoal.simulation.virtual.world import VirtualWorld

@@ -15,7 +15,7 @@ from runtime.worker.test_pooled_faults import plans_once
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.worker import placement
+from shoal.runtime.elastic import placement
 from shoal.simulation.virtual.faults import Arrive, Crash, Partition
 
 __all__ = ["plans_once"]

@@ -19,10 +19,10 @@ from shoal.core.world import World
 from shoal.errors import PeerLost
 from shoal.job import load
 from shoal.planners import Draft
-from shoal.runtime.worker.compute import micro_batches
-from shoal.runtime.worker.flow_step import FlowStep
-from shoal.runtime.worker.flow_trainer import FlowTrainer
-from shoal.runtime.worker.setup import assemble
+from shoal.runtime.flows.flow_step import FlowStep
+from shoal.runtime.flows.flow_trainer import FlowTrainer
+from shoal.runtime.step.compute import micro_batches
+from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some

@@ -14,7 +14,7 @@ from shoal.core.world import Tag, World
 from shoal.errors import BadMessage
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.worker.gathering import gather
+from shoal.runtime.loop.gathering import gather
 from shoal.simulation.virtual.simulation import Simulation
 
 

@@ -20,8 +20,8 @@ from shoal.core.world import World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.step.initial import alike
 from shoal.runtime.worker import Outcome, work
-from shoal.runtime.worker.initial import alike
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.simulation import Simulation
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shoal.runtime.worker.links import LinkMeter
+from shoal.runtime.elastic.links import LinkMeter
 
 
 class NewConnection:

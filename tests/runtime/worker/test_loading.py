@@ -21,9 +21,9 @@ from shoal.job import Job
 from shoal.memory import _spill
 from shoal.models import hugging_face, saving, weight_files
 from shoal.planners import planning
+from shoal.runtime.export.export import export, newest
+from shoal.runtime.loop.consensus import MeanModel
 from shoal.runtime.worker import RunFolder
-from shoal.runtime.worker.consensus import MeanModel
-from shoal.runtime.worker.export import export, newest
 from shoal.simulation.jobs import rehearse
 from shoal.utils import placeholders
 

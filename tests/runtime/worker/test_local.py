@@ -17,8 +17,8 @@ from shoal.core import loading
 from shoal.errors import UserError
 from shoal.job import load
 from shoal.planners import Draft, planning
+from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import RunFolder
-from shoal.runtime.worker.export import export, newest
 from shoal.simulation.jobs import judge, rehearse
 from shoal.simulation.virtual.simulation import Simulation
 

@@ -24,10 +24,10 @@ from shoal.job import Job
 from shoal.models import lora
 from shoal.models.compact import Kind, compact
 from shoal.planners import planning
+from shoal.runtime.export.export import ADAPTER, export, newest
+from shoal.runtime.step.handshake import brief, refuse_mismatch
+from shoal.runtime.step.setup import assemble, hello
 from shoal.runtime.worker import RunFolder
-from shoal.runtime.worker.export import ADAPTER, export, newest
-from shoal.runtime.worker.handshake import brief, refuse_mismatch
-from shoal.runtime.worker.setup import assemble, hello
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
 

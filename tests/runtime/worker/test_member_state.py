@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from shoal.data import Drawn, Leases
-from shoal.runtime.worker.member_state import NEW, BucketMove, MemberState, RecoveryPlan, owed, plan_recovery
+from shoal.runtime.elastic.member_state import NEW, BucketMove, MemberState, RecoveryPlan, owed, plan_recovery
 from shoal.utils.deserialize import rebuilt
 
 pytestmark = pytest.mark.quick

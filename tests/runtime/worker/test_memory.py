@@ -17,7 +17,7 @@ from shoal.core.world import Peer, World
 from shoal.errors import UserError
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.worker.setup import assemble
+from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.simulation import Simulation
 
 GPT = ("model.args={layers=8, width=64, heads=4}", "data.sequence=64", "batch={size=16, micro=2}", "run.threads=1",

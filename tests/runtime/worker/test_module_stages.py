@@ -15,8 +15,8 @@ from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job, load
 from shoal.planners import Draft, planning
+from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import RunFolder, work
-from shoal.runtime.worker.export import export, newest
 from shoal.simulation.virtual.simulation import Simulation
 
 EXACT = 1e-10

@@ -17,9 +17,9 @@ from shoal.core.world import World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.hooks.omnilearn import BatchController
+from shoal.runtime.step.setup import assemble
 from shoal.runtime.worker import Outcome, RunFolder, work
-from shoal.runtime.worker.omnilearn import BatchController
-from shoal.runtime.worker.setup import assemble
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 
 MakeJob = Callable[..., Job]

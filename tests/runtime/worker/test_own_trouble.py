@@ -16,9 +16,9 @@ from runtime.worker.test_pooled_faults import plans_once
 from shoal.core.state import checkpoint
 from shoal.core.world import Peer
 from shoal.job import Job
-from shoal.runtime.worker import placement
-from shoal.runtime.worker.checkpointing import Saver
-from shoal.runtime.worker.training import Training
+from shoal.runtime.elastic import placement
+from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.epoch_loop import Training
 from shoal.simulation.virtual.faults import Arrive, Crash
 from soak import some
 
@@ -64,7 +64,7 @@ def test_full_disk_costs_only_its_member_the_checkpoints(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, full: Peer, hosted: bool
 ) -> None:
     members = members_of(kind, make_job, tmp_path)
-    monkeypatch.setattr("shoal.runtime.worker.replication.to_all", lambda job, step: True)
+    monkeypatch.setattr("shoal.runtime.elastic.replication.to_all", lambda job, step: True)
     fill_disk(monkeypatch, tmp_path / full, lambda step: step > 2)
     session = members.run((A, B, C), hosted=hosted)
     check_only_failure(session, full)

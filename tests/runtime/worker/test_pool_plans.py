@@ -10,7 +10,7 @@ import pytest
 from runtime.worker.pipelines import BASE
 from shoal.core.world import Link
 from shoal.job import load
-from shoal.runtime.worker.placement import Chooser, Machine, Placement, assumed, cluster_of, planned
+from shoal.runtime.elastic.placement import Chooser, Machine, Placement, assumed, cluster_of, planned
 
 pytestmark = pytest.mark.system
 

@@ -20,7 +20,8 @@ from shoal.core.state import checkpoint
 from shoal.core.world import Peer, World
 from shoal.errors import ShoalError, UserError
 from shoal.job import Job
-from shoal.runtime.worker import Outcome, Report, RunFolder, placement, pooling, replication, work
+from shoal.runtime.elastic import elastic_pipeline, placement, replication
+from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
@@ -65,7 +66,7 @@ def plans_once() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(placement, "planned", cached)
-        patch.setattr(pooling, "WAIT_S", 20.0)
+        patch.setattr(elastic_pipeline, "WAIT_S", 20.0)
         yield
 
 
@@ -159,7 +160,7 @@ def test_whatever_happens_every_sample_counts_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Every member gets all shards here, as of an adapter: with one copy, two failures may lose a stage for good."""
-    monkeypatch.setattr("shoal.runtime.worker.replication.to_all", lambda job, step: True)
+    monkeypatch.setattr("shoal.runtime.elastic.replication.to_all", lambda job, step: True)
     faults, leaves = storm(seed, undisturbed.seconds)
     check(train(job, tmp_path, *faults, leaves=leaves, seed=seed), loss)
 
@@ -240,7 +241,7 @@ def test_a_member_may_free_its_stage_in_order_to_plan(
     job: Job, loss: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     """As one does whose memory is full. Its live state survives that, whether or not the run rolls back."""
-    monkeypatch.setattr(pooling.Pool, "_make_room", lambda pool: pool._holdings.unload())
+    monkeypatch.setattr(elastic_pipeline.Pool, "_make_room", lambda pool: pool._holdings.unload())
     ran = train(job, tmp_path, Arrive(D, 0.05), Crash(B, step=step))
     check(ran, loss)
     assert len(ran.fields(A, "plan")) > 1

@@ -11,7 +11,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Members
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.worker.replanning import remaining
+from shoal.runtime.elastic.replanning import remaining
 
 
 @pytest.fixture(scope="module")

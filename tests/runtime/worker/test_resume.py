@@ -12,8 +12,8 @@ from shoal import cluster as clusters
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.step.handshake import Hello, judge
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
-from shoal.runtime.worker.handshake import Hello, judge
 from shoal.simulation.virtual.simulation import Simulation
 
 MakeJob = Callable[..., Job]

@@ -8,7 +8,7 @@ import pytest
 
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.worker.resume_checks import refuse_other_job, trained_by
+from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
 
 HOST = {
     "model": {"pretrained": "model", "task": "causal-lm", "adapt": {"name": "lora", "initial": "adapter"}},

@@ -21,7 +21,9 @@ from shoal.core.state import packing
 from shoal.core.world import Peer, Tag, World
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.worker import Outcome, Report, RunFolder, pooling, replication, state_transfer, work
+from shoal.runtime.elastic import elastic_pipeline, replication
+from shoal.runtime.step import state_transfer
+from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partition, Strain
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
@@ -87,7 +89,7 @@ def join(job: Job, root: Path, *faults: Fault, measure: bool = False) -> Result:
     async def program(world: World) -> Outcome:
         def tell(report: Report) -> None:
             result.reports.append((world.me, world.now(), report))
-            if report.kind == "waiting" and pooling.is_pooled(job) and len(result.texts(world.me)) == 1:
+            if report.kind == "waiting" and elastic_pipeline.is_pooled(job) and len(result.texts(world.me)) == 1:
                 allocations.peak[world.me] = 0  # planning has a budget of its own
             if (world.me, report.kind) == (JOINER, "start"):
                 result.peak_bytes = dict(allocations.peak)
@@ -117,7 +119,7 @@ def miniature_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     """The plan of a miniature model counts only tensors, so the fixed buffers are scaled down with it."""
     monkeypatch.setattr(state_transfer, "WINDOW_BYTES", 16 << 10)
     monkeypatch.setattr(state_transfer, "MAX_PIECE_BYTES", 8 << 10)
-    monkeypatch.setattr(pooling, "LARGE_MODEL", 0)
+    monkeypatch.setattr(elastic_pipeline, "LARGE_MODEL", 0)
     monkeypatch.setattr(replication, "PIECE_BYTES", 8 << 10)
     monkeypatch.setattr(packing, "MEMORY_BYTES", 16 << 10)
 

@@ -14,8 +14,8 @@ from shoal.core import loading
 from shoal.data import step_samples
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import RunFolder
-from shoal.runtime.worker.export import export, newest
 from shoal.simulation.jobs import rehearse
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")

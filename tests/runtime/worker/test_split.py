@@ -23,8 +23,8 @@ from shoal.core.state import checkpoint
 from shoal.errors import UserError
 from shoal.job import Job, load
 from shoal.planners import Draft, Estimator, Stage, planning
+from shoal.runtime.export.export import export
 from shoal.runtime.worker import Report, RunFolder
-from shoal.runtime.worker.export import export
 from shoal.simulation.jobs import rehearse
 from shoal.utils import slices
 from soak import some

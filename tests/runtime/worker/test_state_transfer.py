@@ -12,8 +12,8 @@ from shoal.core.state.packing import Packed, pack
 from shoal.core.state.transfer import State
 from shoal.core.world import Payload, Peer, Tag, World
 from shoal.errors import BadMessage
-from shoal.runtime.worker import state_transfer
-from shoal.runtime.worker.state_transfer import Move, no_install, no_source, transfer
+from shoal.runtime.step import state_transfer
+from shoal.runtime.step.state_transfer import Move, no_install, no_source, transfer
 from shoal.simulation.virtual.faults import Delay
 from shoal.simulation.virtual.simulation import Simulation
 

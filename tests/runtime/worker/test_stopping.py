@@ -6,7 +6,7 @@ import pytest
 
 from shoal import cluster as clusters
 from shoal.core.world import Payload, Peer, Tag, World
-from shoal.runtime.worker.stopping import WHEN, Stopping
+from shoal.runtime.loop.stopping import WHEN, Stopping
 from shoal.simulation.virtual.simulation import Simulation
 
 

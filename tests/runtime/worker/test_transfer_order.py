@@ -17,8 +17,8 @@ from shoal.core.coflows import POLICIES, order
 from shoal.core.world import Payload, Tag, World, only_bytes
 from shoal.job import load
 from shoal.planners import Draft
-from shoal.runtime.worker.step_coflows import step_graph
-from shoal.runtime.worker.transfer_order import OrderedWorld
+from shoal.runtime.hooks.step_coflows import step_graph
+from shoal.runtime.hooks.transfer_order import OrderedWorld
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 from soak import some

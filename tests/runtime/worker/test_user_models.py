@@ -15,8 +15,8 @@ from shoal.cli.main import main
 from shoal.core import costs, loading
 from shoal.errors import UserError
 from shoal.planners import planning
+from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
-from shoal.runtime.worker.export import export, newest
 from shoal.simulation.jobs import rehearse
 
 JOB = """

@@ -8,9 +8,9 @@ from torch.distributed import HashStore
 
 import shoal
 from shoal.errors import UserError
-from shoal.runtime.launch import torchrun
-from shoal.runtime.worker import handshake
-from shoal.runtime.worker.handshake import Hello, brief, judge, refuse_mismatch
+from shoal.runtime.launch.external import torchrun
+from shoal.runtime.step import handshake
+from shoal.runtime.step.handshake import Hello, brief, judge, refuse_mismatch
 from shoal.transport import _protocol as transport
 
 

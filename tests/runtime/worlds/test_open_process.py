@@ -14,7 +14,7 @@ from cables import Cables, MemoryLinks
 from runtime.worlds.test_open import counting
 from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import PeerLost
-from shoal.runtime.worlds import roster
+from shoal.runtime.worlds.membership import roster
 from shoal.runtime.worlds.process import take_part
 from shoal.transport import Frame
 

@@ -17,7 +17,7 @@ from runtime.worlds.processes import Crowd, Ending, Launch
 from runtime.worlds.test_process_failures import arrive, lost, nothing_is_left
 from shoal.core.world import Key, Peer, Tag, World
 from shoal.errors import BadMessage, Late
-from shoal.runtime.worlds import process_engine
+from shoal.runtime.worlds.engine import engine as process_engine
 from shoal.runtime.worlds.seeds import derive, generator
 from shoal.transport.engines import HashStore
 

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from shoal.errors import PeerError, PeerLost
-from shoal.runtime.worlds.process_order import Call, SharedOrder
+from shoal.runtime.worlds.engine.order import Call, SharedOrder
 from shoal.transport import Frame
 from soak import some
 

@@ -8,14 +8,14 @@ from functools import partial
 
 import pytest
 
-from shoal.runtime.worlds.ballot import first_members
-from shoal.runtime.worlds.roster import Roster
+from shoal.runtime.worlds.membership.ballot import first_members
+from shoal.runtime.worlds.membership.roster import Roster
 
 
 def test_a_newcomer_that_is_dropped_right_after_its_admission_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     """A repeated note from before its admission makes it look restarted. It sorts first, so it ignores the
     question that follows, and would wait for the other forever."""
-    monkeypatch.setattr("shoal.runtime.worlds.roster.GUEST_S", 0.05)
+    monkeypatch.setattr("shoal.runtime.worlds.membership.roster.GUEST_S", 0.05)
 
     async def test() -> None:
         loop, notes = asyncio.get_running_loop(), list[tuple[str, str, str]]()

@@ -7,7 +7,7 @@ import pytest
 
 from shoal.errors import Diverged, UserError
 from shoal.runtime.launch.logs import EventLog, last_session, read_events
-from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import Recording, Rehearsal, rehearse, replay
 from shoal.utils.trace import Event

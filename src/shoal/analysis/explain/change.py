@@ -20,10 +20,11 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.stored import load_stored
 from shoal.planners import planning
-from shoal.runtime.launch import relocation
-from shoal.runtime.worker import RunFolder, placement
-from shoal.runtime.worker.pooling import is_pooled
-from shoal.runtime.worker.tuning import is_adaptive
+from shoal.runtime.elastic import placement
+from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.tuning import is_adaptive
+from shoal.runtime.launch.preparation import relocation
+from shoal.runtime.worker import RunFolder
 from shoal.utils import registry, toml
 from shoal.utils.schema import nearest
 from shoal.utils.units import BANDWIDTH, FLOPS, SECONDS, WrongValueError

@@ -13,7 +13,7 @@ from shoal.analysis.steps import StepTable, covered
 from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.runtime.launch.log_reader import SIMULATED, Logs
-from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs.steady_state import measured_steps
 from shoal.utils.intervals import Interval

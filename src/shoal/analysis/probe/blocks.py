@@ -26,7 +26,7 @@ from shoal.core.world import Work, World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._protocol import Took
-from shoal.runtime.worker.compute import fetch, precision
+from shoal.runtime.step.compute import fetch, precision
 from shoal.runtime.worlds.process import run_process
 from shoal.utils import placeholders
 from shoal.utils.gpu import is_out_of_memory, synchronize

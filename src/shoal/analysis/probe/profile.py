@@ -32,7 +32,7 @@ from shoal.core.world import Work, World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._profile import Profile, Timing, read, shapes_of
-from shoal.runtime.worker.compute import fetch, precision
+from shoal.runtime.step.compute import fetch, precision
 from shoal.runtime.worlds.process import run_process
 from shoal.utils.files import write_whole
 from shoal.utils.gpu import is_out_of_memory, seed_generators, synchronize

@@ -21,15 +21,15 @@ from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.models import hugging_face, weight_files
 from shoal.models.decoding import Decoder, Prompt, answering
+from shoal.runtime.export import export
 from shoal.runtime.launch import heap, mailbox
 from shoal.runtime.launch.credentials import is_going_on
 from shoal.runtime.launch.forkserver import ForkServer
-from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.processes import Ending, child_command, launch
 from shoal.runtime.launch.signals import StopSignals
-from shoal.runtime.worker import export
-from shoal.runtime.worker.chat import Reply
-from shoal.runtime.worker.compute import precision
+from shoal.runtime.loop.chat import Reply
+from shoal.runtime.step.compute import precision
 from shoal.utils import cgroups, devices, placeholders
 from shoal.utils.text import size
 
@@ -49,7 +49,7 @@ class LocalModel:
     """A checkpoint's model in this process, with its frozen weights quantised as they were in training.
 
     Args:
-        peer: as for `shoal.runtime.worker.export.export`.
+        peer: as for `shoal.runtime.export.export.export`.
 
     Raises:
         TooLarge: before any weight is read.

@@ -44,8 +44,8 @@ Say = Callable[[Message], None]
 
 def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
     """Run the worker `peer` of the run in the folder `root`."""
-    from shoal.runtime.launch.devices import torch_device
-    from shoal.runtime.launch.prepare import read
+    from shoal.runtime.launch.preparation.devices import torch_device
+    from shoal.runtime.launch.preparation.prepare import read
     from shoal.runtime.launch.session import run_session
     from shoal.runtime.worker import RunFolder
     from shoal.runtime.worlds.rendezvous import from_environment
@@ -55,7 +55,7 @@ def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
     device = torch_device(prepared.cluster, peer, played="--played" in options)
     member = None
     if "--open" in options:
-        from shoal.runtime.launch.member import Member
+        from shoal.runtime.launch.members.member import Member
 
         member = Member(prepared, peer)
     return run_session(

@@ -3,14 +3,14 @@
     runs/NAME-open/1/network/
       charter          the run's secret, which proves membership
       invitations      name and expiry of each invitation created here
-      reach.json       port, address and relays: see `shoal.runtime.launch.reachability`
+      reach.json       port, address and relays: see `shoal.runtime.launch.members.reachability`
       contacts.json    last known addresses of members and relays, including former ones
       joined           present if this machine's workers last entered a run in progress, absent if they began alone
       clock            seconds by which the run's clock is ahead of this machine's
       revoked          names of invitations revoked by any member
       came-with        name of the invitation that this machine joined with
       expelled         expelled members, with reasons
-      luggage.json  held.json  job.toml  plan.json   served to joining machines: see `shoal.runtime.launch.manifest`
+      luggage.json  held.json  job.toml  plan.json   served to joining machines: see `members.manifest`
       peers/PEER.json  a local worker's view of its peers, written about once a second
       met/PEER.json    the members that it has met, with their machines and invitations
       spent/PEER.json  the time breakdowns that it has received from peers, including former ones

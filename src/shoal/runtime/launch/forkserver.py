@@ -31,7 +31,7 @@ from shoal.utils import limits
 from shoal.utils.devices import has_gpu_driver
 from shoal.utils.imports import is_module, run_module
 
-SHARED_MODULES = ("torch", "shoal.runtime.launch.prepare", "shoal.runtime.launch.session")
+SHARED_MODULES = ("torch", "shoal.runtime.launch.preparation.prepare", "shoal.runtime.launch.session")
 """Modules that the launcher and the workers both import."""
 PRETRAINED_MODULES = ("transformers", "peft")
 _REQUEST_BYTES = 1 << 20

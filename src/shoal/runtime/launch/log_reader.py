@@ -13,7 +13,7 @@ from typing import Any
 
 from shoal.core.world import Peer
 from shoal.runtime.launch.logs import dropped_in, event_in, last_session, objects, read_events, span_in
-from shoal.runtime.launch.prepare import Prepared, read
+from shoal.runtime.launch.preparation.prepare import Prepared, read
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 

@@ -22,7 +22,7 @@ from pydantic import TypeAdapter
 from shoal.errors import ShoalError, UserError
 from shoal.models.decoding import Prompt
 from shoal.runtime.launch.credentials import is_going_on
-from shoal.runtime.worker.chat import Reply
+from shoal.runtime.loop.chat import Reply
 from shoal.utils.files import locked, write_whole
 
 FOLDER, PROMPT, REPLIES = "chat", "prompt.json", "replies.jsonl"
@@ -37,7 +37,7 @@ class NoAnswer(ShoalError):
 
 
 class FolderMailbox:
-    """A worker's side; see `shoal.runtime.worker.chat.Mailbox`. No file error ends the run."""
+    """A worker's side; see `shoal.runtime.loop.chat.Mailbox`. No file error ends the run."""
 
     def __init__(self, run: Path) -> None:
         self._root = run / FOLDER

@@ -1,7 +1,7 @@
 """Runs one worker inside its process: sets up its world, logs and memory budget, and returns its outcome.
 
 Used by workers of Shoal's own launcher (`shoal.runtime.launch.child`) and by those of torchrun, Slurm and the like
-(`shoal.runtime.launch.torchrun`).
+(`shoal.runtime.launch.external.torchrun`).
 """
 
 from __future__ import annotations
@@ -21,18 +21,19 @@ from shoal.core.plan import Plan
 from shoal.core.world import Link
 from shoal.errors import Notice, UserError
 from shoal.planners._overhead import compresses_gradients
-from shoal.runtime.launch import consent, heap
+from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.launch import heap
 from shoal.runtime.launch.disk_space import DiskWatch, checkpoint_bytes
 from shoal.runtime.launch.logs import EventLog, span_file
 from shoal.runtime.launch.mailbox import FolderMailbox
 from shoal.runtime.launch.member_logs import MemberLogs
 from shoal.runtime.launch.peak_memory import PeakMemory
-from shoal.runtime.launch.prepare import Prepared
-from shoal.runtime.launch.resources import less_launcher, less_overhead, with_speed
+from shoal.runtime.launch.preparation import consent
+from shoal.runtime.launch.preparation.prepare import Prepared
+from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead, with_speed
 from shoal.runtime.launch.self_test import self_test
+from shoal.runtime.loop.sampling import can_generate
 from shoal.runtime.worker import Outcome, Report, work
-from shoal.runtime.worker.pooling import is_pooled
-from shoal.runtime.worker.sampling import can_generate
 from shoal.runtime.worlds import fast_links
 from shoal.runtime.worlds.process import ProcessWorld, run_open, run_process
 from shoal.runtime.worlds.rendezvous import Coordinator
@@ -40,7 +41,7 @@ from shoal.runtime.worlds.settings import WorldSettings
 from shoal.utils.trace import Event, Trace
 
 if TYPE_CHECKING:
-    from shoal.runtime.launch.member import Member
+    from shoal.runtime.launch.members.member import Member
 
 START_SECONDS, SECONDS_PER_WORKER = 60.0, 10.0
 """Rendezvous timeout. Many workers on few cores are slow to import torch; a supervising launcher still detects a

@@ -6,11 +6,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 
 from shoal.core.world import Peer
+from shoal.runtime.elastic.replication import HEADER, PIECE, STORED
+from shoal.runtime.elastic.spares import NOTICE
 from shoal.runtime.launch.time_breakdown import Spent
-from shoal.runtime.worker.checkpointing import WHOLE
-from shoal.runtime.worker.replication import HEADER, PIECE, STORED
-from shoal.runtime.worker.spares import NOTICE
-from shoal.runtime.worker.stopping import AFTER, ASK, AT, WHEN
+from shoal.runtime.loop.checkpointing import WHOLE
+from shoal.runtime.loop.stopping import AFTER, ASK, AT, WHEN
 from shoal.utils.intervals import Interval, common, length, union
 from shoal.utils.trace import Span
 

@@ -3,8 +3,8 @@
 The caller chooses the world; `work` is the same in processes and in virtual time.
 """
 
-from shoal.runtime.worker.folder import RunFolder
-from shoal.runtime.worker.reporting import Outcome, Report
+from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.worker.worker import work
 
 __all__ = ["Outcome", "Report", "RunFolder", "work"]

@@ -9,14 +9,14 @@ from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Ledger
 from shoal.core.world import Peer, World
 from shoal.job import Job
-from shoal.runtime.worker.chat import Mailbox
-from shoal.runtime.worker.epoch import RunOptions
-from shoal.runtime.worker.folder import RunFolder
-from shoal.runtime.worker.ledger import LedgerFiles
-from shoal.runtime.worker.log_exchange import SharedLogs
-from shoal.runtime.worker.reporting import Outcome, Report
-from shoal.runtime.worker.run import Run
-from shoal.runtime.worker.weights import LocalWeights, Weights
+from shoal.runtime.elastic.log_exchange import SharedLogs
+from shoal.runtime.hooks.ledger import LedgerFiles
+from shoal.runtime.loop.chat import Mailbox
+from shoal.runtime.loop.epoch import RunOptions
+from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.runtime.loop.run import Run
+from shoal.runtime.loop.weights import LocalWeights, Weights
 
 
 async def work(

@@ -14,7 +14,7 @@ from torch import Generator, Tensor
 from shoal.core.world import Key, Members, Message, Peer, Tag
 from shoal.errors import PeerLost, ShoalError
 from shoal.runtime.worlds.inbox import Inbox, Match
-from shoal.runtime.worlds.roster import Roster
+from shoal.runtime.worlds.membership.roster import Roster
 from shoal.runtime.worlds.seeds import generator
 from shoal.runtime.worlds.task_group import TaskGroup
 from shoal.utils.trace import Span, Trace

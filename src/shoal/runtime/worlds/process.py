@@ -18,15 +18,15 @@ import torch
 
 from shoal.core.world import Link, Members, Message, Payload, Peer, Tag, Work
 from shoal.errors import PeerLost, UserError
-from shoal.runtime.worlds.ballot import first_members
 from shoal.runtime.worlds.fast_links import Site
 from shoal.runtime.worlds.host_links import HostLinks
+from shoal.runtime.worlds.membership.ballot import first_members
+from shoal.runtime.worlds.membership.roster import Roster
 from shoal.runtime.worlds.mesh import Mesh
 from shoal.runtime.worlds.peer import ROSTER
 from shoal.runtime.worlds.process_backend import BackendWorld
 from shoal.runtime.worlds.process_peers import Peers
 from shoal.runtime.worlds.rendezvous import Coordinator, from_environment, meet
-from shoal.runtime.worlds.roster import Roster
 from shoal.runtime.worlds.settings import WorldKeywords, WorldSettings
 from shoal.transport import Frame, Meeting
 from shoal.transport.peering import Links

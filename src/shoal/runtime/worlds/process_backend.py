@@ -14,10 +14,10 @@ from torch import Tensor
 from shoal.core.world import Key, Members, Message, Peer, Tag
 from shoal.runtime.worlds import fast_links
 from shoal.runtime.worlds import process_addresses as addresses
+from shoal.runtime.worlds.engine.engine import Engine
+from shoal.runtime.worlds.engine.transfers import Transfers
 from shoal.runtime.worlds.fast_links import Facts, Site
 from shoal.runtime.worlds.machine import MachineWorld
-from shoal.runtime.worlds.process_engine import Engine
-from shoal.runtime.worlds.process_transfers import Transfers
 from shoal.runtime.worlds.ring import position, ring_all_reduce
 from shoal.transport import URGENT, Frame, Meeting
 from shoal.transport.engines import backend_for

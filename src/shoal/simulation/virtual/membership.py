@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from typing import Any
 
 from shoal.core.world import Members, Peer
-from shoal.runtime.worlds.ballot import first_members
-from shoal.runtime.worlds.roster import Roster
+from shoal.runtime.worlds.membership.ballot import first_members
+from shoal.runtime.worlds.membership.roster import Roster
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.delivery import Address
 from shoal.simulation.virtual.faults import Arrive, Fault, Part

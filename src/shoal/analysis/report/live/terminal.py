@@ -17,8 +17,8 @@ from shoal.analysis.report.progress import Display, JsonLines, Live, Plain, Prog
 from shoal.analysis.report.summary import Summary
 from shoal.analysis.report.tables import cause_table, layer_table
 from shoal.runtime.launch.log_reader import Tail
+from shoal.runtime.loop.reporting import Kind
 from shoal.runtime.worker import Report
-from shoal.runtime.worker.reporting import Kind
 
 MOST_WORKERS, MOST_CAUSES = 12, 3
 """Only the slowest workers and the largest causes fit into a terminal."""

@@ -27,7 +27,7 @@ from shoal.cluster import Cluster, Link
 from shoal.core.plan import Prediction
 from shoal.errors import ShoalError, UserError
 from shoal.runtime.launch.log_reader import Logs, Tail
-from shoal.runtime.launch.prepare import Prepared
+from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 

@@ -1,0 +1,541 @@
+"""Elastic runs whose members pool their memory: each membership epoch has a plan of its own.
+
+At each change the members
+
+1. tell each other their devices, links and which shards of the training state they have;
+2. find the latest whole state, live or in a checkpoint (`shoal.runtime.elastic.resharding`);
+3. get a plan from a member that knows the last one (`shoal.runtime.elastic.placement`), or wait for more members;
+4. download and load their stages, and fetch their parameters' state from its holders.
+
+A failure at any point starts this over. Samples and random numbers are functions of the step, so steps that were rolled
+back are repeated exactly. Members outside the plan are spares: they keep copies of checkpoints and prefetch weights.
+
+Steps may go back, but `World.regroup` counts only forwards. It is therefore given a clock of its own: the epoch's
+`Members.since` plus the steps done in it.
+"""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+import math
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from shoal.core import loading
+from shoal.core.decisions import LONG_WAIT_S, all_gather, checked, read, to_payload, validated
+from shoal.core.plan import Plan
+from shoal.core.world import Members, Peer, Tag, Work, World
+from shoal.errors import FINISHED, BadMessage, NotAdmitted, PeerError, PeerLost, UserError
+from shoal.job import Job
+from shoal.planners.sync import traits_of
+from shoal.runtime.elastic import replication, resharding
+from shoal.runtime.elastic.group import finish_step
+from shoal.runtime.elastic.links import LinkMeter
+from shoal.runtime.elastic.local_state import Holdings
+from shoal.runtime.elastic.log_exchange import receive_logs
+from shoal.runtime.elastic.placement import (
+    ANY,
+    Chooser,
+    Machine,
+    Placement,
+    assumed,
+    cluster_of,
+    layers_of,
+    neighbours_of,
+    parameters_of,
+)
+from shoal.runtime.elastic.pool_messages import Loaded, Order, Status, Unmeasured, interrupted
+from shoal.runtime.elastic.replication import Replicator
+from shoal.runtime.elastic.resharding import Shard, State, Version
+from shoal.runtime.elastic.spares import Notices, among
+from shoal.runtime.flows.flow_trainer import FlowTrainer
+from shoal.runtime.flows.stage_replicas import FlowPaths
+from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.membership import LOAD, Membership
+from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.resume_checks import manifest_meta
+from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.loop.weights import LocalWeights, download
+from shoal.runtime.step.handshake import agree, brief, refuse_mismatch
+from shoal.runtime.step.setup import Parts, assemble, hello, load
+from shoal.runtime.step.state_transfer import ProgressText
+from shoal.utils import registry
+from shoal.utils.text import size
+
+T = TypeVar("T")
+
+WAIT_S = 24 * 3600.0
+"""How long to wait for more members: the default lifetime of an invitation."""
+PLANNER_BYTES = 250e6
+"""An upper estimate of the memory that planning a published model takes: its skeleton, adapters and traces."""
+LARGE_MODEL = 4_000_000
+"""Trained parameters from which a former stage is worth a garbage collection before the next is loaded."""
+REPLICATE_S, REPLICATION_SHARE = 30.0, 0.1
+"""The least time between checkpoints, and the largest share of the time for which one is being written or copied."""
+
+
+def is_pooled(job: Job) -> bool:
+    """Whether an elastic run of `job` replans at each change. It does unless every member holds the whole model and
+    the survivors of a failure can keep synchronising without rolling back."""
+    whole = getattr(registry.load("planners", job.plan.name), "whole", False)
+    return not whole or not all(traits_of(part).reforms for part in job.by_mixing)
+
+
+class Pool(Membership):
+    reshards = True
+
+    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
+        super().__init__(world, job, plan, run_options, history)
+        if not world.numeric:
+            raise UserError("a pooled elastic run cannot be simulated in timing mode", hint="leave out --timing")
+        self._own = run_options.cluster or assumed({*plan.peers, world.me})
+        self._links, self._chooser = LinkMeter(world), Chooser(job, self._make_room)
+        traits = [traits_of(part) for part in job.by_mixing]
+        self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
+        """Whether the state between steps is only parameters and optimizer state, equal at all replicas."""
+        given = plan.pipelined and {*plan.peers} <= {*self._own.peers}
+        self._placement = Placement(plan, self._own) if given else None
+        self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
+        self._names: list[str] = []  # of the parameters, where weights are downloaded
+        self._holdings = Holdings(
+            world,
+            job,
+            run_options.folder,
+            history.attendance,
+            lambda text: self._tell("waiting", text=text),
+            synchronous=self._synchronous,
+        )
+        self._version: Version | None = None  # of the epoch in which this worker trains
+        self._replicator: Replicator | None = None
+        self._notices = Notices(world, world.me, ())
+        self._upcoming: Collection[str] = ()  # parameters to download before asking for a new plan
+        self._offset = self._confirmed = 0  # the clock less the step; as in `Status`
+        self._move_s, self._waiting_since, self._leaving = 0.0, None, False
+        self._why, self._servers = "", set[Peer]()  # what the members wait for; those that keep the run up
+        self._admitted = world.founder
+        self._checkpoint_due = math.inf
+        self._reported_waiting = False  # the user sees the reason until another report replaces it
+
+    async def prepare(self) -> None:
+        if not isinstance(self._run_options.weights, LocalWeights):
+            self._names = await self._world.run(partial(_parameter_names, self._job), LOAD)
+        await self._holdings.open(resume=self._run_options.resume)
+
+    # ---------------------------------------------------------------------------------------------- while training
+
+    async def regroup(self) -> Members:
+        if self._version is not None:
+            if self._run_options.should_stop() and not self._leaving:
+                self._leaving = True  # the next epoch saves this member's state, and then it departs
+                self._world.renew()
+            self._poll_downloads()
+        return await self._world.regroup(self._clock)
+
+    @property
+    def _clock(self) -> int:
+        return self._offset + self._history.done
+
+    def saver(
+        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
+    ) -> Saver | None:
+        if self._replicator is None:
+            return None
+        return replication.ReplicatingSaver(
+            epoch.world,
+            epoch.parts,
+            self._replicator,
+            partial(self._saved, whole),
+            partial(self._saved, failed),
+            self._saving,
+        )
+
+    def _saving(self, step: int, began: float) -> None:
+        self._saving_since = began
+        self._notices.tell(save=step)
+
+    def _saved(self, tell: Callable[[int, Any], None], step: int, result: Any) -> None:
+        self._checkpoint_due = math.inf
+        self._schedule_checkpoint((self._world.now() - self._saving_since) / REPLICATION_SHARE)
+        tell(step, result)
+
+    def _schedule_checkpoint(self, at_least_s: float) -> None:
+        """A membership change does not postpone a checkpoint, or frequent changes would prevent all."""
+        if self._replicator is not None and (interval := self._job.run.checkpoint_interval):
+            now = self._world.now()
+            self._checkpoint_due = min(self._checkpoint_due, now + min(interval, max(REPLICATE_S, at_least_s)))
+            self._stopping.save_in(self._checkpoint_due - now)
+
+    def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
+        self._stopping = Stopping(
+            epoch.world, lambda: False, self._run_options.last_step, saves=self._run_options.saves or ()
+        )
+        self._schedule_checkpoint(0.0)
+        return self._stopping
+
+    def reported(self, report: Report) -> None:
+        if report.kind in Notices.FORWARDED:
+            self._notices.tell(kind=report.kind, fields=report.fields)
+
+    def saves_on_change(self) -> bool:
+        return not self._synchronous
+
+    def leader(self) -> tuple[Peer | None, str]:
+        if self._waiting_since is not None and self._why:
+            return None, f"waiting for members: {self._why}"
+        if self._placement is None or self._placement.plan.peers[0] not in self._world.peers:
+            return None, "the members are loading their layers"
+        return self._placement.plan.peers[0], ""
+
+    def serves(self) -> bool:
+        return bool(self._servers)
+
+    def ends_serving(self, stopped: set[Peer]) -> bool:
+        return self._servers <= stopped
+
+    def idled(self) -> None:
+        self._offset += 1
+
+    async def leave(self, parts: Parts, *, over: bool) -> None:
+        self._holdings.parts = parts
+        self._keep_live()
+        await self._notices.end(self._clock, self._history.done, over=over)
+
+    async def recover(self, last: Parts | None, error: PeerError) -> None:
+        history, parts = self._history, self._holdings.parts
+        if self._version is not None and parts is not None and self._synchronous:
+            if isinstance(parts.trainer, FlowTrainer) and (parts.gate.decided or (-1,))[0] != history.done:
+                await self._world.run(parts.trainer.take_back, Work("recover", lane="update"))  # its work may be kept
+            else:
+                history.done = await finish_step(self._world, parts, history.done)
+        self._keep_live()
+        if FINISHED in error.why and not self._holdings.held():
+            raise UserError("the run is over: its members have finished", hint="join another run") from error
+
+    def _keep_live(self) -> None:
+        """Training has stopped at a step's boundary."""
+        version, self._version = self._version, None
+        if version is not None:
+            self._holdings.keep_live(version, self._history.done)
+
+    # ---------------------------------------------------------------------------------------------- between epochs
+
+    async def enter(self, last: Parts | None) -> Epoch | None:
+        world, history = self._world, self._history
+        while world.me in (members := await world.regroup(world.members.since)).peers:
+            self._offset = members.since - history.done
+            if self._waiting_since is not None:
+                self._tell("waiting", text=f"measuring links and planning for {', '.join(members.peers)}")
+            reports = await self._meet()
+            state = resharding.newest({peer: status.held for peer, status in reports.items()})
+            self._confirmed = max(status.confirmed for status in reports.values())
+            self._servers = {peer for peer, status in reports.items() if status.serves and not status.leaving}
+            if state is not None and state.saved and state.step >= self._job.run.steps:
+                reports = await self._hand_over(reports, state)
+            order = await self._order(reports, state)
+            entered = await self._reshard(reports, state, order) if order.plan else order.why
+            if isinstance(entered, Epoch):
+                return entered
+            if entered is not None:
+                if state is not None:
+                    cluster = cluster_of({peer: status.machine for peer, status in reports.items()})
+                    if (saved := await self._holdings.save_live(state, cluster)) is not None:
+                        self._replicated(state.step, saved)
+                    history.done = state.step
+                finished = history.done >= self._job.run.steps and entered != ""  # do not wait only to evaluate
+                if (finished and not self._servers) or all(status.leaving for status in reports.values()):
+                    return None
+                self._wait(entered)
+                if finished and self._run_options.serve:
+                    self._tell("serving", chat=False)
+            if await self._stand_by():
+                return None
+        return None
+
+    async def _hand_over(self, reports: Mapping[Peer, Status], state: State) -> dict[Peer, Status]:
+        """Copy the checkpoint of a finished run to the members that lack it. Returns the `reports`, in which those
+        members are leaving if another one keeps the run up."""
+        cluster = cluster_of({peer: status.machine for peer, status in reports.items()})
+        replicator = self._holdings.replicator(state.version, state.holders, cluster)
+        lacking = replication.lacking_members(state, {peer: status.held for peer, status in reports.items()})
+        if replicator is None:
+            return dict(reports)
+        self._history.done = state.step
+        if lacking:
+            self._tell("waiting", text=f"copying the trained model to {', '.join(lacking)}")
+        self._replicated(state.step, await replicator.hand_over(state, lacking))
+        leaving = {*lacking} - self._servers if self._servers else set[Peer]()
+        self._leaving = self._leaving or self._world.me in leaving
+        return {peer: replace(status, leaving=status.leaving or peer in leaving) for peer, status in reports.items()}
+
+    async def _meet(self) -> dict[Peer, Status]:
+        world, weights = self._world, self._run_options.weights
+        unmeasured = await self._gather("links", Unmeasured(tuple(self._links.unmeasured())))
+        await self._links.measure({peer: one.peers for peer, one in unmeasured.items()})
+        self._leaving = self._leaving or self._run_options.should_stop()
+        trainer = None if self._holdings.parts is None else self._holdings.parts.trainer
+        book = trainer.begun if isinstance(trainer, FlowTrainer) else None
+        mine = Status(
+            machine=Machine.of(self._own, world.me, self._links.links()),
+            admitted=self._admitted or bool(self._holdings.held()),
+            held=self._holdings.held(),
+            confirmed=max(self._confirmed, self._holdings.confirmed),
+            seen_to=self._history.seen_to,
+            epoch=self._number,
+            knows_plan=self._placement is not None,
+            missing=tuple(weights.missing_bytes([name]) for name in self._names),
+            move_s=self._move_s,
+            leaving=self._leaving,
+            serves=self._run_options.serve,
+            ways=book.ways if book is not None and book.t == self._history.done else None,
+        )
+        reports = await self._gather("status", mine)
+        if not any(status.admitted for status in reports.values()):
+            raise NotAdmitted  # they would begin another run from step 0
+        return reports
+
+    async def _gather(self, what: str, mine: T) -> dict[Peer, T]:
+        return await all_gather(self._world, self._tag(what), mine, within=LONG_WAIT_S)
+
+    def _tag(self, what: str) -> Tag:
+        return Tag(f"pool-{what}", part=(self._world.members.epoch,))
+
+    async def _order(self, reports: Mapping[Peer, Status], state: State | None) -> Order:
+        world, step = self._world, 0 if state is None else state.step
+        if any(status.leaving for status in reports.values()):
+            return Order()
+        if step < self._confirmed:
+            return Order(why=f"no member has all of the checkpoint of step {self._confirmed}")
+        planner = _planner(reports, state)
+        if world.me != planner:
+            told = read(await world.recv(self._tag("order"), source=planner, within=LONG_WAIT_S), {})
+            return validated(planner, self._tag("order"), Order, told)
+        order = await world.run(partial(self._choose, reports, self._job.run.steps - step), Work("plan", slow=True))
+        for peer in world.peers:
+            if peer != world.me:
+                await world.send(peer, self._tag("order"), to_payload(asdict(order)))
+        return order
+
+    def _make_room(self) -> None:
+        """Free this member's stages if the planner would not fit beside them."""
+        if self._job.model.pretrained is None or self._placement is None or self._holdings.parts is None:
+            return
+        if self._placement.free_bytes(self._world.me) < PLANNER_BYTES:
+            self._holdings.unload()
+            gc.collect()  # modules and their hooks form reference cycles
+
+    def _choose(self, reports: Mapping[Peer, Status], steps: int) -> Order:
+        def missing(peer: Peer, parameters: Collection[str]) -> float:
+            sizes = zip(self._names, reports[peer].missing, strict=False)
+            return sum(nbytes for name, nbytes in sizes if name in parameters or ANY in parameters)
+
+        machines, move_s = {p: status.machine for p, status in reports.items()}, max(s.move_s for s in reports.values())
+        found = self._chooser.choose(machines, self._placement, steps=steps, move_s=move_s, missing=missing)
+        if self._job.model.pretrained:
+            gc.collect()  # the planner's skeleton of the model
+        upcoming = found.upcoming and {p: tuple(parameters_of(found.upcoming, p)) for p in found.upcoming.peers}
+        return Order(plan="" if found.plan is None else found.plan.to_json(), why=found.why, upcoming=upcoming)
+
+    def _plan_of(self, order: Order, planner: Peer) -> Plan:
+        """Parse and validate the plan that `planner` has made."""
+        plan = checked(planner, self._tag("order"), partial(Plan.from_json, order.plan))
+        if not {*plan.peers} <= {*self._world.peers}:
+            raise BadMessage(planner, self._history.done, "plan: it is for other members")
+        return plan
+
+    async def _reshard(self, reports: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
+        """Carry out `order`. Returns this worker's epoch, None for a spare, or the reason why training cannot start."""
+        world, history = self._world, self._history
+        plan = self._plan_of(order, _planner(reports, state))
+        self._run_options.check_plan(plan)
+        placement = Placement(plan, cluster_of({peer: status.machine for peer, status in reports.items()}))
+        step, active = 0 if state is None else state.step, among(world, plan.peers)
+        current = await self._holdings.set_aside(plan, state)
+        mine = self._holdings.shards(state)
+        others = [] if state is None else [peer for peer in plan.peers if peer != world.me]
+        serving = [world.spawn(resharding.serve(world, peer, mine, self._progress()), "serve") for peer in others]
+        loaded = Loaded()
+        if world.me in plan.peers:
+            ways = interrupted(reports, state) if plan.flows else None
+            loaded = await self._load(
+                active, plan, None if current else state, mine, reports[world.me].machine, step, ways
+            )
+            if state is not None and (current or loaded.problem):
+                await resharding.decline(world)
+        for task in serving:
+            await task
+        ready = await self._gather("loaded", loaded)
+        if any(one.problem for one in ready.values()):
+            return next(one.problem for one in ready.values() if one.problem)
+        example = min(plan.peers, key=lambda peer: state is None or peer not in state.holders)
+        refuse_mismatch(loaded.hello or {}, ready[example].hello or {}, example)
+        if state is None and self._holdings.parts is not None:
+            await agree(active, hello(plan, self._holdings.parts, []))
+        about = (world.members, order.plan, step, state and state.version.name)
+        contents = {peer: ready[peer].contents for peer in plan.peers}
+        equal = self._synchronous and not plan.splits
+        version = Version.of(hashlib.sha256(repr(about).encode()).hexdigest()[:12], contents, equal=equal)
+        self._number = 1 + max(status.epoch for status in reports.values())
+        await self._begin(placement, version, step, order)
+        if self._holdings.parts is None:
+            return None
+        self._version = version
+        owes = state is not None and not state.saved and any(reports[peer].seen_to < step for peer in state.holders)
+        history.seen_to = step - owes
+        counts = {"again": 0, "twice": 0}
+        return Epoch(
+            world=active,
+            plan=plan,
+            parts=self._holdings.parts,
+            owes=owes,
+            baseline=True,
+            saves_last=True,
+            fields=counts,
+        )
+
+    async def _load(
+        self,
+        active: World,
+        plan: Plan,
+        state: State | None,
+        mine: Mapping[Peer, Shard],
+        machine: Machine,
+        step: int,
+        ways: FlowPaths | None,
+    ) -> Loaded:
+        """Build this worker's part of `plan`, with the values of `state` if there is one."""
+        world, job, loaded = self._world, self._job, None
+        if self._holdings.parts is None and (problem := await self._download(plan)):
+            return Loaded(problem=problem)
+        if self._reported_waiting:
+            self._tell("waiting", text="waiting for all members to download and load their layers")
+        began = world.now()
+        if self._holdings.parts is None:
+            loaded = await world.run(partial(_load_part, active, job, plan), LOAD)
+        before, parts = self._holdings.parts, assemble(active, job, plan, before=self._holdings.parts, preloaded=loaded)
+        if before is not None and isinstance(before.trainer, FlowTrainer) and ways is None:
+            await world.run(lambda: [block.drop() for block in parts.blocks], Work("recover", lane="update"))
+        if isinstance(parts.trainer, FlowTrainer):
+            last = before.trainer if before is not None and isinstance(before.trainer, FlowTrainer) else None
+            parts.trainer.go_on(last, step, ways and (ways.flows, ways.pools))
+        self._holdings.parts = parts
+        if state is not None:
+            links = machine.links
+            nearest = [world.me, *sorted(links, key=lambda peer: (-links[peer].bandwidth_bytes_per_s, peer))]
+            await resharding.take(world, parts, state, resharding.sources(state, nearest), mine, self._progress())
+        assert parts.loaded is not None
+        self._holdings.meta = manifest_meta(job, parts.corpus, parts.loaded.frozen)
+        self._move_s = self._move_s if loaded is None else world.now() - began
+        compared = {what: it for what, it in brief(hello(plan, parts, [])).items() if what != "weights"}
+        run = job.run.model_dump(include={"steps", "seed", "log_every", "eval_every", "checkpoint_every", "sample"})
+        compared["plan"] = hashlib.sha256(repr((run, job.batch.size, job.optimizer.lr)).encode()).hexdigest()[:16]
+        return Loaded(contents=tuple(resharding.contents(resharding.live(parts))), hello=compared)
+
+    def _progress(self) -> ProgressText:
+        return ProgressText(self._world, "the training state", lambda text: self._tell("waiting", text=text))
+
+    def _expanded(self, parameters: Collection[str]) -> Collection[str]:
+        return self._names if ANY in parameters else parameters
+
+    async def _download(self, plan: Plan) -> str:
+        def progress(done: int, total: int) -> None:
+            self._tell("waiting", text=f"downloading this member's layers: {size(done)} of {size(total)}")
+
+        run_options, parameters = self._run_options, self._expanded(parameters_of(plan, self._world.me))
+        return await download(self._world, run_options.weights, parameters, progress, run_options.should_stop)
+
+    async def _begin(self, placement: Placement, version: Version, step: int, order: Order) -> None:
+        """All members have their part of the new plan."""
+        world, history, plan, folder = self._world, self._history, placement.plan, self._run_options.folder
+        spares = [peer for peer in world.peers if peer not in plan.peers]
+        rolled_back = max(0, history.done - step)
+        if step != history.done:
+            history.since.loss = history.since.weight = 0.0
+        history.done, history.evaluated, history.saved = step, -1, -1
+        self._admitted = True
+        self._placement, self._waiting_since = placement, None
+        self._offset, self._notices = world.members.since - step, Notices(world, plan.peers[0], spares)
+        self._replicator = self._holdings.replicator(version, plan.peers, placement.cluster)
+        wanted = self._expanded((order.upcoming or {}).get(world.me, ()))
+        self._upcoming = wanted if self._run_options.weights.missing_bytes(wanted) else ()
+        near = (
+            {ANY} if world.me in spares else {n for p in neighbours_of(plan, world.me) for n in parameters_of(plan, p)}
+        )
+        self._run_options.weights.prefetch(self._upcoming or self._expanded(near))
+        layers = {peer: layers_of(plan, peer) for peer in plan.peers}
+        world.event("epoch", number=self._number, step=step, peers=list(plan.peers), layers=layers.get(world.me, ""))
+        fields = {"epoch": self._number, "layers": layers, "spares": spares, "rolled_back": rolled_back}
+        self._tell("plan", **fields)
+        await self._holdings.drop_live()
+        if folder is not None:
+            await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
+
+    def _replicated(self, step: int, result: Path | str) -> None:
+        self._history.record_checkpoint(step, result, self._run_options.tell)
+
+    def _wait(self, why: str) -> None:
+        """Begin an idle epoch, in which no member trains."""
+        world = self._world
+        self._notices, self._replicator = Notices(world, world.peers[0], world.peers[1:], idle=True), None
+        self._waiting_since, self._why = self._waiting_since or world.now() or 1e-9, why
+        if why:
+            world.event("waiting", why=why)
+            self._tell("waiting", text=f"waiting for members: {why}")
+
+    async def _stand_by(self) -> bool:
+        """Be a spare, or wait, until the members change. Returns whether the run has ended instead."""
+        history = self._history
+        while True:
+            notice = await self._notices.next(self._poll)
+            if notice.save is not None and self._replicator is not None:
+                self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
+            elif notice.report is not None:
+                self._run_options.tell(notice.report)
+                history.eval_loss = notice.report.fields["loss"] if notice.report.kind == "eval" else history.eval_loss
+            history.done = history.done if notice.step is None else notice.step
+            if notice.over and self._placement is not None and (logs := self._run_options.logs) is not None:
+                with suppress(PeerLost):  # the run is complete without them
+                    await receive_logs(self._world, logs, self._placement.plan.peers)
+            if notice.last:
+                return notice.over
+
+    def _poll(self) -> None:
+        if (self._leaving or self._run_options.should_stop()) and not self._departing:
+            self._departing = True
+            self._world.depart()
+        if self._waiting_since is not None and self._world.now() > self._waiting_since + WAIT_S:
+            hint = "add more members, and continue with --resume"
+            raise UserError(f"waited {WAIT_S / 3600:g} hours for more members: {self._why}", hint=hint)
+        self._poll_downloads()
+
+    def _poll_downloads(self) -> None:
+        if self._upcoming and not self._run_options.weights.missing_bytes(self._upcoming):
+            self._upcoming = ()
+            self._world.renew()
+
+    def _tell(self, kind: Any, **fields: Any) -> None:
+        self._reported_waiting = kind == "waiting"
+        self._run_options.tell(
+            Report(kind=kind, fields={"step": self._history.done, "steps": self._job.run.steps, **fields})
+        )
+
+
+def _planner(reports: Mapping[Peer, Status], state: State | None) -> Peer:
+    """The member that makes the next plan: preferably one that knows the last."""
+    holders = () if state is None else state.holders
+    return max(reports, key=lambda peer: (reports[peer].knows_plan, peer in holders, reports[peer].epoch))
+
+
+def _parameter_names(job: Job) -> list[str]:
+    return [name for name, _ in loading.skeleton(job).model.named_parameters()]
+
+
+def _load_part(world: World, job: Job, plan: Plan) -> Any:
+    if job.model.pretrained or sum(piece.numel for spec in plan.blocks for piece in spec.slices) >= LARGE_MODEL:
+        gc.collect()  # modules and their hooks form cycles, which keep the former stage in memory
+    return load(world, job, plan)

@@ -1,0 +1,422 @@
+"""The replica group of an elastic run: joining it, and recovering from a failure.
+
+After a membership change all members report their state, and the reports determine the transfers
+(`shoal.runtime.elastic.member_state`). If the next step needs every member, all wait for the transfers. With local
+steps the others train on until their next exchange, so a joiner starts at the step that they have reached.
+
+**Failure during a step.** No bucket is updated before the `Gate` has checked the gradients of all buckets. After that
+check the step needs no more communication: the remaining buckets are updated, and the step counts. Before it nothing
+has changed: the gradients are discarded, and the step's samples are drawn again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from functools import partial
+from typing import Any, cast
+
+from pydantic import TypeAdapter
+
+from shoal.core.decisions import all_gather
+from shoal.core.plan import Plan
+from shoal.core.state import Block
+from shoal.core.world import Members, Peer, Tag, Task, Work, World
+from shoal.data import Drawn, Leases
+from shoal.errors import BadMessage, NotAdmitted, UserError
+from shoal.job import Job
+from shoal.mixing import Setting, mixing_of, traits_of, unfit
+from shoal.mixing._protocol import Lagging
+from shoal.runtime.elastic.late_joiners import first_step
+from shoal.runtime.elastic.links import LinkMeter
+from shoal.runtime.elastic.member_state import (
+    NEW,
+    MemberState,
+    RecoveryPlan,
+    owed,
+    plan_recovery,
+    sides_of,
+    uses_local_steps,
+)
+from shoal.runtime.elastic.pending_transfers import PendingTransfers
+from shoal.runtime.elastic.replanning import remaining
+from shoal.runtime.elastic.replica_transfer import ReplicaTransfer
+from shoal.runtime.elastic.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
+from shoal.runtime.hooks.lora_phases import freeze_a, phases_of
+from shoal.runtime.loop.epoch import RunOptions
+from shoal.runtime.loop.reporting import Report
+from shoal.runtime.step.handshake import align_members, brief, refuse_mismatch
+from shoal.runtime.step.setup import Parts, assemble, hello
+from shoal.runtime.step.state_transfer import ProgressText
+from shoal.utils import registry
+
+MEMBER_STATE = "standing"
+RESUMED = "resumed"
+"""The lineage ID for a checkpoint that records none."""
+LAST_RESORT_LINK = (1e9, 1.0)
+"""(latency in s, bandwidth in B/s) that makes a link the last resort."""
+MAX_ANCESTORS = 64
+"""The number of ancestor lineages that a state records."""
+_MEMBER_STATES = TypeAdapter(MemberState)
+
+
+class Group:
+    """One member's view of the replica group.
+
+    Args:
+        plan: the run's initial plan.
+
+    Raises:
+        UserError: the job uses a feature that cannot survive a failure.
+    """
+
+    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions) -> None:
+        _refuse_inelastic(job, plan)
+        self._world, self._job, self._first_plan = world, job, plan
+        self._tell = run_options.tell
+        self._folder = None if run_options.folder is None else run_options.folder.root
+        self._pending = PendingTransfers(world)
+        self.world = self._pending.world
+        """The world to train in. Its deadlines allow for members that are still receiving their state."""
+        self._needs_all_at = 0
+        """The first step that waits for pending transfers."""
+        self._training_on = False
+        """Whether this member trains while transfers are pending, so that the user need not hear of them."""
+        self.plan = plan
+        """The plan for the current members."""
+        self._state = MemberState()
+        self._is_joiner = not world.founder
+        """Whether this worker joins a run that already exists."""
+        self._clocked_at = world.now()
+        """The time up to which `MemberState.durations` is counted."""
+        self._first: dict[Peer, int] = {}
+        self._distrusted: set[Peer] = set()
+        self._cut_short = False
+        """Whether the last step was completed without its synchronisation."""
+        self._brief: dict[str, str] = {}
+        self._topology = {name: sync.topology for sync in plan.sync for name in sync.blocks}
+        self._adaptive = is_adaptive(job) and plan.experts is None
+        self._links = LinkMeter(world)
+        self._chosen: object = None
+        self.fresh = False
+        """Whether the run begins with this epoch for all members."""
+        self.note = ""
+        """A message for the user about a new choice of synchronisation or shares."""
+        self.since = self.doing = 0
+        """The first step of the present members, and the one in progress."""
+        self.inherited: Mapping[Peer, int] = {}
+        """Member that left at the last change → the step up to which its work survives in other members."""
+        self.owes = self.owes_checkpoint = False
+        """Whether the periodic work before that step, or a background checkpoint, was interrupted."""
+
+    @property
+    def again(self) -> int:
+        """The number of samples that were drawn again because their work was lost in a failure."""
+        return 0 if self._job.data.private else self._state.again
+
+    @property
+    def twice(self) -> int:
+        """The number of samples that both sides of a network partition trained on."""
+        return 0 if self._job.data.private else self._state.twice
+
+    def distrust(self, peer: Peer) -> None:
+        """Take state from `peer` only if no other member has it."""
+        self._distrusted.add(peer)
+
+    def forget(self) -> None:
+        """Give up this member's lineage, so that it takes the others' state like a joiner."""
+        self._state = MemberState()
+        self._first = {}
+
+    async def recover(self, parts: Parts, t: int) -> int:
+        """Recover from an interruption in or after step `t`, once its tasks have ended. Returns the steps done."""
+        if parts.mixing.traits.lags:
+            return await cast(Lagging, parts.mixing).rewind(t)
+        done = await finish_step(self._world, parts, t)
+        self._cut_short = done > t and not parts.mixing.traits.replicas_equal
+        return done
+
+    async def enter(self, parts: Parts, done: int, *, earliest: int = 0, **more: Any) -> tuple[Parts, int]:
+        """Enter a new membership epoch.
+
+        Args:
+            parts: those of the previous epoch.
+            done: the steps that this worker has completed.
+            earliest: the step at which the members have agreed to begin, unless one of them is further.
+            more: fields of `MemberState`.
+
+        Returns:
+            The new parts, and this worker's first step. It skips the steps from `since` up to that one.
+
+        Raises:
+            UserError: the others train a different job.
+            NotAdmitted: no present member has the model.
+        """
+        world, members = self._world, self._world.members
+        self._training_on = False
+        if not parts.trainer.pace.speed and len(members.peers) > 1 and self._first_plan.experts is None:
+            half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
+            await parts.trainer.probe([1, min(parts.trainer.pipeline.micro, half_share)])
+        reports = await self._gather_states(parts, done, more)
+        self.since = since = max(earliest, *(one.done for one in reports.values()))
+        tuner = self._tuner(reports)
+        choice = tuner.choose()
+        local = self._adaptive and choice.options is None
+        continues = local and uses_local_steps(reports)
+        recovery = plan_recovery(reports, [block.nbytes for block in parts.blocks], local=local)
+        if self._adaptive:
+            transfers = (replace(transfer, mixing=LOCAL if continues else ADAPTIVE) for transfer in recovery.transfers)
+            recovery = replace(recovery, transfers=tuple(transfers))
+        # A member that returns from an earlier lineage is behind, and is not counted.
+        lines = {one.line for one in reports.values() if one.line != NEW and one.done == since}
+        partitions = [[one for one in reports.values() if one.line == line] for line in lines]
+        self.owes = owed([one.done == since > one.seen_to for one in partition] for partition in partitions)
+        self.owes_checkpoint = owed([one.unsaved for one in partition] for partition in partitions)
+        if not recovery.lines and world.numeric and (since or not any(one.founder for one in reports.values())):
+            raise NotAdmitted
+        example = min((peer for peer, one in reports.items() if one.line != NEW), default=members.leader)
+        refuse_mismatch(reports[world.me].hello, reports[example].hello, example)
+        briefs = {peer: one.hello for peer, one in reports.items()}
+        aligns = not (parts.mixing.traits.federated and recovery.lines)  # used buffers may hold private data
+        if aligns and await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
+            self._brief = {}
+        for block in parts.blocks if continues and not self._state.local else ():
+            block.mixing_state.clear()
+        receivers = await self._transfer(parts, recovery, reports, local=local)
+        for block in parts.blocks:
+            if not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets:
+                block.mixing_state.clear()
+            if local and not continues:  # more than any earlier state has
+                block.met, block.merged = max(since, *(max(one.met) for one in reports.values())) + 1, {}
+        self.fresh = not recovery.lines
+        self.plan = self._remaining({peer: one.speed for peer, one in reports.items() if one.speed})
+        if self.plan.experts is None:
+            self._apply_choice(parts, tuner, choice)
+        new = assemble(self.world, self._job, self.plan, before=parts)
+        new.trainer.pace = parts.trainer.pace
+        shares = {route.name: route.share for route in self.plan.routes}
+        new.trainer.drawn = Drawn(leases=recovery.leases, since=since, shares=((since, shares),))
+        self.doing = since
+        first = await self._begin(new, recovery, receivers)
+        self._start_lineage(members, recovery, local=local)  # last, since a joiner may still be interrupted until here
+        return new, first
+
+    async def _transfer(
+        self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], *, local: bool
+    ) -> dict[Peer, Task[None]]:
+        """Take part in the moves of `recovery`; as `ReplicaTransfer.run`."""
+        if self._world.me in recovery.late and self.since:
+            self._is_joiner = True  # its initial model is overwritten, so it can no longer begin the run
+        keep_training = parts.mixing.traits.alone or parts.mixing.awaited(self.since) > self.since
+        receivers = await ReplicaTransfer(self._world, parts, reports, self._folder).run(
+            recovery.transfers,
+            keep_training=local if self._adaptive else keep_training,
+            on_progress=ProgressText(self._world, "the model", self._show_waiting),
+        )
+        self._pending.add(receivers)
+        return receivers
+
+    async def await_transfers(self, t: int) -> None:
+        """Before step `t`, wait for members that are still receiving their state, if that step needs them."""
+        if self._pending and t >= self._needs_all_at:
+            self.doing = t
+            self._training_on = False
+            await self._pending.wait()
+        self._training_on = True
+
+    def _show_waiting(self, text: str) -> None:
+        if not self._training_on:
+            self._tell(Report(kind="waiting", fields={"step": self.doing, "steps": self._job.run.steps, "text": text}))
+
+    async def _gather_states(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, MemberState]:
+        """Gather all members' states. A second round follows if links had to be measured or partitions merge."""
+        self._state = replace(self._state, durations=self._durations())
+        self._clocked_at = self._world.now()
+        unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
+        reports = await self._exchange(
+            parts, replace(self._own_state(parts, done), starts={}, unmeasured=unmeasured, **more), 0
+        )
+        wanted = {peer: one.unmeasured for peer, one in reports.items() if one.unmeasured}
+        if not wanted and len(sides_of(reports)) < 2:
+            return reports
+        await self._links.measure(wanted)
+        return await self._exchange(parts, replace(self._own_state(parts, done), **more), 1)
+
+    async def _exchange(self, parts: Parts, mine: MemberState, turn: int) -> dict[Peer, MemberState]:
+        members = self._world.members
+        tag = Tag(MEMBER_STATE, members.since, (members.epoch, turn))
+        reports = await all_gather(self.world, tag, mine)
+        for peer, one in reports.items():
+            if any(one.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
+                raise BadMessage(peer, members.since, f"{MEMBER_STATE}: a link without bandwidth")
+            if len(one.met) != len(parts.blocks) or (one.line != NEW) != (one.drawn is not None):
+                raise BadMessage(peer, members.since, f"{MEMBER_STATE}: not of this model")
+        return reports
+
+    def _tuner(self, reports: Mapping[Peer, MemberState]) -> Tuner:
+        """A tuner with the reported speeds and links."""
+        tuner = Tuner(
+            plan=self._first_plan,
+            micro=max(1, min(one.micro for one in reports.values())),
+            speeds={peer: one.speed for peer, one in reports.items()},
+            links={peer: one.near for peer, one in reports.items()},
+            fixed=self._job.mixing.extra if self._adaptive else None,
+            everyone=self._job.data.private,
+        )
+        return tuner.after_local_steps(self._job.run.steps - self.since) if uses_local_steps(reports) else tuner
+
+    def _apply_choice(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
+        """Apply `choice`."""
+        self.plan = planned(self.plan, choice, adaptive=self._adaptive)
+        parts.trainer.pace.begin(tuner, choice)
+        if self._adaptive:
+            freeze_a(self._job, parts, rests=choice.options is None)
+        chosen = choice.shares, choice.options
+        self.note, self._chosen = "" if chosen == self._chosen else tuner.describe(choice), chosen
+        fields = {"mixing": self.plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
+        self._world.event("synchronisation", step=self.since, step_s=choice.step_s, **fields)
+
+    def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
+        """The plan for the current members."""
+        return remaining(self._first_plan, self._world.members, speeds)
+
+    def kept(self, parts: Parts, done: int) -> dict[str, Any]:
+        """This member's state as checkpoint metadata."""
+        return {
+            "standing": asdict(replace(self._own_state(parts, done), durations=self._durations(), near={}, hello={}))
+        }
+
+    def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
+        """Restore the metadata from `kept`. A fixed-membership checkpoint has none; all its samples count as done."""
+        if "standing" not in meta:
+            shares = {self._world.me: self._job.batch.size}
+            parts.trainer.drawn = Drawn(
+                leases=Leases(done * self._job.batch.size), since=done, shares=((done, shares),)
+            )
+            self._state = MemberState(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
+            return
+        self._state = one = _MEMBER_STATES.validate_python(meta["standing"])
+        assert one.drawn is not None
+        parts.trainer.drawn, self._first = one.drawn, dict(one.first)
+        for block, met in zip(parts.blocks, one.met, strict=True):
+            block.met = max(0, met)
+
+    # ------------------------------------------------------------------------------------------- this member's report
+
+    def _own_state(self, parts: Parts, done: int) -> MemberState:
+        links = self._links.links()
+        near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in links.items()}
+        near |= dict.fromkeys(self._distrusted & near.keys(), LAST_RESORT_LINK)
+        if not self._brief and parts.loaded is not None:
+            self._brief = brief(hello(self._first_plan.with_memory_settings(), parts, []))
+            self._brief["number of steps"] = str(self._job.run.steps)
+        drawn = None if self._state.line == NEW else parts.trainer.drawn
+        workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
+        resumed = self._state.local and parts.mixing.traits.replicas_equal  # its rounds are not known
+        compared = {name: what for name, what in self._brief.items() if name != "weights" or self._state.line == NEW}
+        return replace(
+            self._state,
+            founder=not self._is_joiner,
+            done=done,
+            merged={
+                peer: 0 if resumed else parts.mixing.merged(done - self._cut_short, peer) for peer in sorted(workers)
+            },
+            rested=parts.trainer.rested,
+            met=tuple(self._met(parts, block, done) for block in parts.blocks),
+            drawn=drawn,
+            first=self._first,
+            speed=parts.trainer.pace.speed or parts.trainer.speed,
+            micro=parts.trainer.pipeline.micro,
+            near=near,
+            hello=compared,
+        )
+
+    def _durations(self) -> Mapping[str, float]:
+        """`MemberState.durations` up to now."""
+        line, durations = self._state.line, self._state.durations
+        if line == NEW:
+            return durations
+        return {**durations, line: durations.get(line, 0.0) + self._world.now() - self._clocked_at}
+
+    def _met(self, parts: Parts, block: Block, done: int) -> int:
+        traits = mixing_of(parts.mixing, block).traits
+        if self._state.local:
+            return block.met
+        if traits.replicas_equal:
+            return done
+        return block.met if traits.common and self._topology[block.spec.name] is None else -1
+
+    def _start_lineage(self, members: Members, recovery: RecoveryPlan, *, local: bool) -> None:
+        """Start a new lineage for the state that all members now share."""
+        self._cut_short = False
+        self._clocked_at = self._world.now()
+        name = f"{self.since}.{members.epoch}.{members.leader}"
+        while name in recovery.lines:  # a resumed run restarts its epoch count
+            name += "'"
+        lines = dict([*recovery.lines.items(), (name, recovery.leases.seen)][-MAX_ANCESTORS:])
+        self._state = MemberState(
+            line=name,
+            lines=lines,
+            durations={line: seconds for line, seconds in recovery.durations.items() if line in lines},
+            starts={line: start for line, start in self._state.starts.items() if line in lines}
+            | {name: recovery.leases},
+            trunk=recovery.trunk or name,
+            local=local,
+            alone=recovery.alone,
+            again=recovery.again,
+            twice=recovery.twice,
+        )
+        self.inherited = recovery.kept
+
+    async def _begin(self, parts: Parts, recovery: RecoveryPlan, receivers: Mapping[Peer, Task[None]]) -> int:
+        """This worker's first step. The others may have advanced while a joiner waited for the model."""
+        world, since = self.world, self.since
+        self._first = {}
+        ahead = parts.mixing.awaited(since)
+        if (turns := phases_of(world, self._job, self.plan, parts)) is not None:
+            ahead = min(ahead, turns.next(since))
+        # Where no step waits for another member, the rounds for a joiner would pile up without this limit.
+        self._needs_all_at = since + _period(parts) if parts.mixing.traits.alone else ahead
+        if ahead == since or not recovery.late or not world.numeric:
+            return since
+        return await first_step(
+            world,
+            recovery,
+            receivers,
+            since=since,
+            latest=ahead,
+            current_step=lambda: self.doing,
+            first_steps=self._first,
+        )
+
+
+def _period(parts: Parts) -> int:
+    """The steps of one round of local steps; 1 if the algorithm has no rounds."""
+    return getattr(getattr(parts.mixing, "options", None), "period", 1)
+
+
+def _refuse_inelastic(job: Job, plan: Plan) -> None:
+    """Refuse settings that cannot survive a failure."""
+    for sync in plan.sync:
+        name, _ = registry.split(sync.mixing)
+        for reason in unfit(name, traits_of(name, registry.options("mixing", sync.mixing)), Setting(open=True)):
+            raise UserError(reason.why, key=reason.key, value=name, hint=reason.mend)
+    if job.batch.drop_after == "auto":
+        why, hint = "an elastic run cannot choose the threshold automatically", "set a duration in seconds"
+        raise UserError(why, key="batch.drop_after", value="auto", hint=hint)
+
+
+async def finish_step(world: World, parts: Parts, t: int) -> int:
+    """Complete the interrupted step `t` if the gate had decided on it, else discard it. Returns the steps done."""
+    decided = parts.gate.decided
+    counts = decided is not None and decided[0] == t
+    for block in parts.blocks:
+        finish = partial(_finish, block, decided[1]) if decided and counts else block.drop
+        await world.run(finish, Work("recover", touched_bytes=block.update_bytes, lane="update"))
+    return t + counts
+
+
+def _finish(block: Block, scale: float) -> None:
+    """Apply a counted step's update unless it is already applied, in which case the bucket holds no gradient."""
+    if block.weight():
+        block.step(scale=scale)

@@ -1,0 +1,385 @@
+"""Computes the recovery plan of an elastic run, its state transfers and remaining samples, from the members' reports.
+
+All members receive all reports and compute the same plan. One procedure covers the start of a run, joiners, failures
+during a step and healed network partitions.
+
+**Lineages.** Members that continue together after a change train on one named lineage (`MemberState.line`). A live
+member that is cut off continues on a lineage of its own. Each state records its ancestors. When two states meet, either
+one descends from the other and is ahead, or they have diverged and are averaged, weighted by the samples that each has
+seen since. Between two such merges the states of a lineage and its ancestors form one sequence, so `MemberState.met`
+identifies the buckets that differ.
+
+A member that wakes from a suspension also finds itself alone, and trains its old model until it reaches the others.
+Averaging that model in would set them back, so a lineage that has trained little since the split is *abandoned*: its
+members take the others' state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from shoal.core.world import Peer
+from shoal.data import Drawn, Leases
+from shoal.runtime.step.state_transfer import Move
+
+NEW = ""
+"""Lineage ID of a member that has not trained yet. All such members have the same model."""
+UNMEASURED_LINK = (0.1, 1e6)
+"""Default (latency in s, bandwidth in B/s) for an unmeasured link."""
+FEW_STEPS, SMALL_SHARE, AWAKE_SHARE = 2, 0.1, 2 / 3
+"""A lineage is abandoned if, since its split from the furthest one, it has done at most `FEW_STEPS`, has seen less than
+`SMALL_SHARE` of that one's samples, or has run for less than `AWAKE_SHARE` of its time. The two sides of a network
+partition run equally long, whatever their speeds."""
+SampleRanges = tuple[tuple[int, int, int], ...]
+"""Samples that a worker has trained on, as (step, start, stop) ranges of positions in the data order."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberState:
+    """One member's report. The field names are sent and stored in checkpoints.
+
+    Args:
+        line: its lineage, or `NEW`.
+        lines: that lineage and its ancestors → the number of samples seen when each began.
+        durations: those lineages → the seconds for which each has run, where known.
+        starts: lineage → the samples done when it began, where known. Sent only when partitions merge.
+        trunk: the lineage that began with the last merge, or the first lineage.
+        local: whether this lineage takes local steps, in a run with adaptive synchronisation.
+        founder: whether this member began the run.
+        done: completed steps.
+        seen_to: the last step whose reports, evaluation and checkpoint are complete.
+        unsaved: whether a checkpoint was interrupted.
+        merged: worker → how many of its steps this state contains, even if that worker fails.
+        rested: ranges of steps that it has skipped since the last change.
+        met: per bucket, the version of the shared state (see `Block.met`); -1 if nothing is shared.
+        drawn: the samples that its group has drawn since the last change.
+        first: late joiner → its first step, where known.
+        speed: samples per second; 0.0 if unknown.
+        micro: micro-batch size.
+        near: peer → (latency in seconds, bytes per second).
+        unmeasured: the members whose links it wants to measure.
+        hello: name → digest of its job, data and model.
+        alone, again, twice: as in `RecoveryPlan`.
+    """
+
+    line: str = NEW
+    lines: Mapping[str, int] = field(default_factory=dict)
+    durations: Mapping[str, float] = field(default_factory=dict)
+    starts: Mapping[str, Leases] = field(default_factory=dict)
+    trunk: str = NEW
+    local: bool = False
+    founder: bool = False
+    done: int = 0
+    seen_to: int = 0
+    unsaved: bool = False
+    merged: Mapping[Peer, int] = field(default_factory=dict)
+    rested: tuple[tuple[int, int], ...] = ()
+    met: tuple[int, ...] = ()
+    drawn: Drawn | None = None
+    first: Mapping[Peer, int] = field(default_factory=dict)
+    speed: float = 0.0
+    micro: int = 1
+    near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
+    unmeasured: tuple[Peer, ...] = ()
+    hello: Mapping[str, str] = field(default_factory=dict)
+    alone: Mapping[Peer, SampleRanges] = field(default_factory=dict)
+    again: int = 0
+    twice: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BucketMove(Move):
+    """Peer `to` replaces a bucket with the weighted mean of the senders' copies.
+
+    Args:
+        block: the bucket's index; None for the model's buffers.
+        whole: include the local optimizer state, for a joiner; otherwise only the shared state.
+        mixing: the algorithm whose traits define the shared state; None for the bucket's own.
+    """
+
+    block: int | None
+    whole: bool
+    mixing: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryPlan:
+    """How the members continue after a change.
+
+    Args:
+        transfers: the state transfers.
+        leases: the samples that remain.
+        lines: the ancestry of the resulting state.
+        durations: as in `MemberState`, of that ancestry.
+        trunk: its trunk; None if a new one begins with this change.
+        alone: member → samples whose work only that member holds, and which its failure would lose.
+        kept: departed member → the step up to which its work survives.
+        again: samples drawn again after failures, since the run began.
+        twice: samples that both sides of a partition trained on, since the run began.
+        late: joiners, which wait for a complete state while the others may advance.
+    """
+
+    transfers: tuple[BucketMove, ...]
+    leases: Leases
+    lines: Mapping[str, int]
+    trunk: str | None
+    alone: Mapping[Peer, SampleRanges]
+    kept: Mapping[Peer, int]
+    again: int
+    twice: int
+    late: tuple[Peer, ...]
+    durations: Mapping[str, float] = field(default_factory=dict)
+
+
+def plan_recovery(reports: Mapping[Peer, MemberState], sizes: Sequence[int], *, local: bool = False) -> RecoveryPlan:
+    """The recovery plan that follows from all members' reports.
+
+    Args:
+        sizes: bytes of each bucket, to estimate transfer times.
+        local: whether the next epoch takes local steps. When local steps end, the members' models are averaged.
+    """
+    heads = heads_of(reports)
+    if not heads:
+        return RecoveryPlan(
+            transfers=(), leases=Leases(), lines={}, trunk=None, alone={}, kept={}, again=0, twice=0, late=()
+        )
+    abandoned = sides_of(reports)
+    partitions = {line: abandoned.pop(line) for line in heads}
+    if len(heads) == 1:
+        (partition,) = partitions.values()
+        head = next(iter(partition.values()))
+        behind = {p: one for p, one in reports.items() if one.trunk == head.trunk and one.line in head.lines}
+        incomparable = (-1,) * len(sizes)  # counts of two synchronisations cannot be compared
+        partition |= {
+            p: one if one.local == head.local else replace(one, met=incomparable) for p, one in behind.items()
+        }
+    stays = local and uses_local_steps(reports)
+    averaged = {one.line for one in reports.values() if one.line in heads and one.local and not stays}
+    left = {line: _progress(line, partition) for line, partition in partitions.items()}
+    weights = _merge_weights(partitions, {line: each.leases.seen for line, each in left.items()})
+    leases = Leases()
+    for each in left.values():
+        leases |= each.leases
+    continuing = [one for partition in partitions.values() for one in partition.values()]
+    return RecoveryPlan(
+        transfers=tuple(_transfers(reports, partitions, weights, sizes, averaged)),
+        leases=leases,
+        lines={name: start for one in continuing for name, start in one.lines.items()},
+        durations=_durations(continuing),
+        trunk=next(iter(partitions[heads[0]].values())).trunk if len(heads) == 1 else None,
+        alone={peer: learnt for line in heads if line not in averaged for peer, learnt in left[line].alone.items()},
+        kept={peer: step for each in left.values() for peer, step in each.kept.items() if peer not in reports},
+        again=max(one.again for one in continuing) + sum(each.again for each in left.values()),
+        twice=max(one.twice for one in continuing) + _count_duplicates(partitions | abandoned, heads),
+        late=tuple(peer for peer, one in sorted(reports.items()) if one.line == NEW),
+    )
+
+
+def owed(partitions: Iterable[Iterable[bool]]) -> bool:
+    """Whether all members must repeat periodic work that a failure interrupted.
+
+    Args:
+        partitions: per lineage and member, whether that member missed the work. One lineage that completed it is
+            enough: when partitions merge, the larger one arrives uninterrupted and has already reported and saved.
+    """
+    missing = [any(partition) for partition in partitions]
+    return bool(missing) and all(missing)
+
+
+def uses_local_steps(reports: Mapping[Peer, MemberState]) -> bool:
+    """Whether all members with the newest state take local steps."""
+    heads = heads_of(reports)
+    return bool(heads) and all(one.local for one in reports.values() if one.line in heads)
+
+
+def sides_of(reports: Mapping[Peer, MemberState]) -> dict[str, dict[Peer, MemberState]]:
+    """Each present lineage that has no present descendant → its members."""
+    there = {one.line for one in reports.values()} - {NEW}
+    behind = {line for one in reports.values() for line in one.lines if line != one.line}
+    return {line: {p: one for p, one in reports.items() if one.line == line} for line in sorted(there - behind)}
+
+
+def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
+    """The lineages of `sides_of` that are not abandoned."""
+    sides = sides_of(reports)
+    if len(sides) < 2:
+        return [*sides]
+    furthest = max(sides, key=lambda line: (max(one.done for one in sides[line].values()), len(sides[line])))
+    return [line for line in sides if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
+
+
+def _is_abandoned(side: Mapping[Peer, MemberState], furthest: Mapping[Peer, MemberState]) -> bool:
+    """Whether the members of one lineage have trained little since their split from the `furthest` one."""
+    samples, seconds = _since_split(side, furthest)
+    most_samples, most_seconds = _since_split(furthest, side)
+    drawn = next(iter(side.values())).drawn
+    assert drawn is not None
+    batch = sum(drawn.shares[0][1].values())
+    return samples <= FEW_STEPS * batch or samples < SMALL_SHARE * most_samples or seconds < AWAKE_SHARE * most_seconds
+
+
+def _since_split(side: Mapping[Peer, MemberState], other: Mapping[Peer, MemberState]) -> tuple[int, float]:
+    """The samples and seconds that the members of one lineage have trained since their split from the `other`."""
+    report = next(iter(side.values()))
+    shared = next(iter(other.values())).lines
+    own = {line: start for line, start in report.lines.items() if line not in shared}
+    durations = _durations(side.values())
+    samples = _progress(report.line, side).leases.seen - min(own.values())
+    return samples, sum(durations.get(line, 0.0) for line in own)
+
+
+def _durations(reports: Iterable[MemberState]) -> dict[str, float]:
+    """Lineage → the longest time that any of these members reports for it."""
+    longest: dict[str, float] = {}
+    for report in reports:
+        for line, seconds in report.durations.items():
+            longest[line] = max(seconds, longest.get(line, 0.0))
+    return longest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Progress:
+    """The sample accounting of one lineage. Fields are as in `RecoveryPlan`."""
+
+    leases: Leases
+    alone: Mapping[Peer, SampleRanges]
+    kept: Mapping[Peer, int]
+    again: int
+
+
+def _progress(line: str, partition: Mapping[Peer, MemberState]) -> _Progress:
+    here = {peer: one for peer, one in partition.items() if one.line == line}
+    one = next(iter(here.values()))
+    drawn, upto = one.drawn, max(one.done for one in partition.values())
+    assert drawn is not None
+    first = {peer: step for one in here.values() for peer, step in one.first.items()}
+    workers = {peer for _, shares in drawn.shares for peer in shares}
+    merged = {peer: max(one.merged.get(peer, 0) for one in partition.values()) for peer in workers}
+    last = merged | {peer: max(merged[peer], one.done) for peer, one in partition.items() if peer in workers}
+    rested = {peer: one.rested for peer, one in here.items()}
+    steps = {peer: (first.get(peer, drawn.since), last[peer]) for peer in workers}
+    alone, kept = dict[Peer, SampleRanges](), dict[Peer, int]()
+    for peer in sorted(workers):
+        before = [each for each in one.alone.get(peer, ()) if each[0] >= merged[peer]]
+        if peer in partition:
+            begun = max(steps[peer][0], merged[peer])
+            alone[peer] = (*before, *_trained_on(drawn, peer, range(begun, last[peer]), rested.get(peer, ())))
+        else:
+            kept[peer] = min([step for step, _, _ in before], default=max(merged[peer], steps[peer][0]))
+    left = drawn.closed(upto, steps, rested)
+    left = left.returned(
+        (start, stop) for peer in kept for step, start, stop in one.alone.get(peer, ()) if step >= kept[peer]
+    )
+    size = sum(drawn.shares[0][1].values())
+    again = drawn.leases.seen + (upto - drawn.since) * size - left.seen
+    return _Progress(
+        leases=left, alone={peer: learnt for peer, learnt in alone.items() if learnt}, kept=kept, again=again
+    )
+
+
+def _trained_on(
+    drawn: Drawn, peer: Peer, steps: Collection[int], rested: Collection[tuple[int, int]]
+) -> Iterator[tuple[int, int, int]]:
+    for t in steps:
+        if not any(start <= t < stop for start, stop in rested):
+            yield from ((t, start, stop) for start, stop in drawn.spans(t, peer))
+
+
+def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], heads: Collection[str]) -> int:
+    """The number of samples that several lineages trained on after they diverged.
+
+    Args:
+        partitions: the `heads`, followed by the abandoned lineages, all of whose samples are trained on again.
+    """
+    left = {line: _progress(line, partition) for line, partition in partitions.items()}
+    lines = {line: next(iter(partition.values())).lines for line, partition in partitions.items()}
+    starts = {
+        name: start
+        for partition in partitions.values()
+        for one in partition.values()
+        for name, start in one.starts.items()
+    }
+    first, *others = partitions
+    merged, done, twice = [first], left[first].leases, 0
+    for line in others:
+        relative = max(merged, key=lambda other: len(lines[other].keys() & lines[line].keys()))
+        diverged = [
+            (a, next(name for name in lines[a] if name not in lines[b]))
+            for a, b in ((line, relative), (relative, line))
+        ]
+        both = done & left[line].leases if line in heads else left[line].leases
+        if all(name in starts for _, name in diverged):
+            shared = starts[diverged[0][1]] & starts[diverged[1][1]]
+            twice += (both | shared).seen - shared.seen
+        else:  # no remaining member saw the split, so use a lower bound
+            twice += max(0, both.seen - min(lines[partition][name] for partition, name in diverged))
+        merged, done = [*merged, line], done | left[line].leases
+    return twice
+
+
+def _merge_weights(
+    partitions: Mapping[str, Mapping[Peer, MemberState]], seen: Mapping[str, int]
+) -> Mapping[str, float]:
+    """Each lineage's weight in a merge: its share of the samples seen since the split."""
+    if len(partitions) == 1:
+        return dict.fromkeys(partitions, 1.0)
+    lines = {line: next(iter(partition.values())).lines for line, partition in partitions.items()}
+    shared = set[str].intersection(*(set(each) for each in lines.values()))
+    diverged = {line: min(start for name, start in each.items() if name not in shared) for line, each in lines.items()}
+    since = {line: max(0, seen[line] - diverged[line]) for line in partitions}
+    total = sum(since.values())
+    return {line: count / total if total else 1 / len(partitions) for line, count in since.items()}
+
+
+def _current(line: str, partition: Mapping[Peer, MemberState]) -> list[Peer]:
+    """The members of `partition` that took part in lineage `line`, unlike those that return from an earlier one."""
+    drawn = next(one.drawn for one in partition.values() if one.line == line)
+    assert drawn is not None
+    workers = {peer for _, shares in drawn.shares for peer in shares}
+    return [peer for peer, one in sorted(partition.items()) if one.line == line or peer in workers]
+
+
+def _transfers(
+    reports: Mapping[Peer, MemberState],
+    partitions: Mapping[str, Mapping[Peer, MemberState]],
+    weights: Mapping[str, float],
+    sizes: Sequence[int],
+    averaged: Collection[str],
+) -> Iterator[BucketMove]:
+    """The state transfers of a recovery plan.
+
+    Args:
+        averaged: the lineages in which every member contributes its model.
+    """
+    busy = dict.fromkeys(reports, 0.0)  # seconds of transfers queued on each uplink
+
+    def nearest(to: Peer, holders: Sequence[Peer], size: int) -> Peer:
+        """The holder whose copy would arrive first, given its queued transfers."""
+        if to in holders:
+            return to
+        links = {peer: reports[to].near.get(peer, UNMEASURED_LINK) for peer in holders}
+        sender = min(holders, key=lambda peer: (links[peer][0] + busy[peer] + size / links[peer][1], peer))
+        busy[sender] += size / links[sender][1]
+        return sender
+
+    counting = [line for line, weight in weights.items() if weight]
+    current = {line: _current(line, partitions[line]) for line in counting}
+    for to, one in sorted(reports.items()):
+        for k, size in enumerate(sizes):
+            furthest = {line: max(each.met[k] for each in partitions[line].values()) for line in counting}
+            senders = dict[Peer, float]()
+            for line, met in furthest.items():
+                if line in averaged:
+                    members = sorted(peer for peer, each in partitions[line].items() if each.line == line)
+                    senders |= dict.fromkeys(members, weights[line] / len(members))
+                    continue
+                holders = [peer for peer, each in sorted(partitions[line].items()) if each.met[k] == met]
+                if met < 0:  # each member has parameters of its own
+                    holders = current[line]
+                senders[nearest(to, holders, size)] = weights[line]
+            if [*senders] != [to]:
+                yield BucketMove(to=to, block=k, senders=senders, whole=one.line == NEW)
+        if one.line == NEW:
+            most = max(counting, key=lambda line: weights[line])
+            yield BucketMove(to=to, block=None, senders={nearest(to, sorted(partitions[most]), 0): 1.0}, whole=True)

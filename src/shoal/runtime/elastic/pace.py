@@ -1,0 +1,125 @@
+"""How fast a member of an elastic run computes, and when that calls for new shares.
+
+Shares are fixed for a membership epoch. A member whose speed has changed asks the world for a new epoch with the same
+members: at once if one step takes several times too long, and otherwise when the rest of the run repays it. A spare
+computes a few samples now and then, to notice that it has become faster.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator
+from contextlib import contextmanager
+from statistics import median
+
+from shoal.core.world import World
+from shoal.mixing._spares import window_of
+from shoal.runtime.elastic.tuning import Choice, Tuner
+from shoal.runtime.hooks.omnilearn import DEAD_BAND
+
+RECENT = 9
+"""Steps whose median time counts."""
+SUDDEN = 3.0
+"""A step that takes this many times too long triggers a new epoch at once."""
+GAIN = 1.1
+"""The minimum speed-up that justifies a new epoch."""
+PATIENCE = 50
+"""An epoch lasts this many times as long as a change takes, unless a member slows down suddenly."""
+CHANGE_S, CHANGE_LATENCIES = 0.15, 6
+"""An epoch change takes about this many seconds plus this many link latencies."""
+PROBE_EVERY, PROBE_STEPS = 20, 1.5
+"""A spare spends 1 / `PROBE_EVERY` of its time on probes, each about `PROBE_STEPS` steps long."""
+
+
+class Pace:
+    """Tracks this member's compute speed.
+
+    Args:
+        steps: the length of the run.
+    """
+
+    def __init__(self, world: World, steps: int) -> None:
+        self._world, self._steps = world, steps
+        self._recent = deque[float](maxlen=RECENT)
+        """Seconds per sample."""
+        self._epoch: tuple[Tuner, Choice] | None = None
+        self._began = self._probe_at = self._change_s = 0.0
+        self._alarmed = False
+        self._caution = 1.0
+        """Doubles with each false alarm."""
+
+    @property
+    def speed(self) -> float:
+        """Samples per second; 0.0 before the first measurement."""
+        if not self._recent:
+            return 0.0
+        return 1 / (self._recent[-1] if self._slowed else median(self._recent))
+
+    @property
+    def _slowed(self) -> bool:
+        return self._alarmed and self._recent[-1] > median(self._recent) * SUDDEN / 2
+
+    def note(self, samples: int, seconds: float, *, only: bool = False) -> None:
+        """Record a timing. With `only`, earlier timings are discarded."""
+        if only:
+            self._recent.clear()
+            self._probe_at = self._world.now() + PROBE_EVERY * max(seconds, self._change_s)
+        if samples and seconds > 0:
+            self._recent.append(seconds / samples)
+
+    def begin(self, tuner: Tuner, choice: Choice) -> None:
+        """An epoch begins, for which `tuner` has made `choice`."""
+        if self._recent and self._slowed:
+            self._recent = deque([self._recent[-1]], maxlen=RECENT)
+        elif self._alarmed:
+            self._caution *= 2
+        latency_s = max((link[0] for link in tuner.links[self._world.me].values()), default=0.0)
+        self._change_s, self._alarmed = CHANGE_S + CHANGE_LATENCIES * latency_s, False
+        self._began = self._probe_at = self._world.now()
+        self._epoch = (tuner, choice) if len(choice.shares) > 1 and self._recent else None
+
+    @contextmanager
+    def watching(self, samples: int) -> Generator[None]:
+        """Entered while `samples` are computed; asks for a new epoch if they take far too long."""
+        if self._epoch is None or not samples or self._alarmed:
+            yield
+            return
+        allowed_s = max(SUDDEN * samples / self.speed, self._epoch[1].step_s) + self._caution * self._change_s
+        alarm = self._world.spawn(self._alarm(allowed_s), "pace")
+        try:
+            yield
+        finally:
+            alarm.cancel()
+
+    def excused_until(self) -> int:
+        """After a sudden slowdown, the first step of the next epoch, if the members have agreed on it; else 0."""
+        return (self._world.renew() or 0) if self._alarmed and self._slowed else 0
+
+    def probe(self, micro: int) -> int:
+        """The samples that a spare should compute now; mostly none."""
+        if self._epoch is None or self._world.now() < self._probe_at:
+            return 0
+        tuner, choice = self._epoch
+        if choice.options is None:
+            return 0
+        received = tuner.step_bytes(choice.options["codec"]) * len(choice.shares)
+        if window_of(received) * choice.step_s * self.speed < 1:  # the others would have to wait for it
+            return 0
+        return max(1, min(micro, int(PROBE_STEPS * choice.step_s * self.speed)))
+
+    def review(self, t: int) -> None:
+        """After step `t`, ask for a new epoch if this worker's speed has changed enough."""
+        if self._epoch is None or t % 3 or self._world.now() - self._began < PATIENCE * self._change_s:
+            return
+        (tuner, choice), me = self._epoch, self._world.me
+        if abs(self.speed - tuner.speeds[me]) <= DEAD_BAND * tuner.speeds[me]:
+            return
+        gain = tuner.gain(choice, me, self.speed)
+        if gain > GAIN and (self._steps - t) * choice.step_s * (1 - 1 / gain) > SUDDEN * self._change_s:
+            self._epoch = None
+            self._world.renew()
+
+    async def _alarm(self, seconds: float) -> None:
+        await self._world.sleep(seconds)
+        self._alarmed = True
+        self._world.renew()

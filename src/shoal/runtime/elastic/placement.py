@@ -1,0 +1,400 @@
+"""Which plan the members of a pooled run train with after a membership change.
+
+Placement is sticky. The current plan stays while its members are there, unless the remaining steps repay moving layers;
+a spare takes the place of a lost member; and of members that could hold a stage, the one that has its weights gets it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from itertools import combinations
+from pathlib import Path
+
+from shoal.cluster import Cluster, Device, Host, Island, Links, Rule, dump
+from shoal.cluster.local import LOOPBACK, local
+from shoal.core.plan import Plan, Prediction
+from shoal.core.world import Link, Members, Peer
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.runtime.elastic.replanning import remaining
+from shoal.runtime.flows.stage_replicas import pools, reformed
+from shoal.utils.files import write_whole
+from shoal.utils.text import size
+
+LEAST_GAIN = 0.05
+"""The minimum predicted gain, as a fraction of a step, for which layers are moved."""
+SLOW = 0.5
+"""The planner is also run without members below this fraction of the fastest device's speed."""
+MICROS_PER_STAGE = 4
+"""Micro-batches per stage that a pipeline aims for; its devices then idle for less than a fifth of a step."""
+CPU_TOKENS, GPU_TOKENS = 256, 1024
+"""The smallest micro-batch that is chosen for speed. Below it, reading the weights takes much of a pass."""
+ANY = "*"
+"""Stands for all parameters, where a stage runs an operator graph or the whole model."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Machine:
+    """A member's device and host, and its links to the others. Names of hosts and islands are unique in the run."""
+
+    device: Device
+    host: Host
+    links: Mapping[Peer, Link]
+
+    @classmethod
+    def of(cls, own: Cluster, me: Peer, links: Mapping[Peer, Link]) -> Machine:
+        """The member `me` of the cluster `own`, which describes this machine or all machines of the run."""
+        device, host = own.device(me), own.host_of(me)
+        host = replace(host, name=f"{own.peers[0]}.{host.name}", island=f"{own.peers[0]}.{host.island}.island")
+        return cls(device=replace(device, host=host.name), host=host, links=links)
+
+
+def assumed(peers: Collection[Peer]) -> Cluster:
+    """A default cluster for members whose devices are not described."""
+    found = local(len(peers))
+    return replace(found, devices=tuple(replace(d, name=p) for d, p in zip(found.devices, sorted(peers), strict=True)))
+
+
+def cluster_of(machines: Mapping[Peer, Machine]) -> Cluster:
+    """The members as a cluster. A host's uplink and downlink are no faster than its fastest link."""
+    rules, within = dict[tuple[str, str], Rule](), LOOPBACK
+    for machine in machines.values():
+        for peer, link in machine.links.items():
+            if peer in machines:
+                rule = Rule(latency_s=link.latency_s, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s)
+                ends = machine.host.name, machines[peer].host.name
+                within = rule if ends[0] == ends[1] else within
+                rules |= {} if ends[0] == ends[1] else {ends: rule}
+
+    def limited(host: Host) -> Host:
+        up, down = ([r.bandwidth_bytes_per_s for ends, r in rules.items() if ends[k] == host.name] for k in (0, 1))
+        up, down = (max(rates, default=LOOPBACK.bandwidth_bytes_per_s) for rates in (up, down))
+        return replace(
+            host, up_bytes_per_s=min(up, host.up_bytes_per_s), down_bytes_per_s=min(down, host.down_bytes_per_s)
+        )
+
+    hosts = {machine.host.name: limited(machine.host) for _, machine in sorted(machines.items())}
+    island = {name: host.island for name, host in hosts.items()}
+    return Cluster(
+        name="members",
+        devices=tuple(machine.device for machine in machines.values()),
+        hosts=hosts,
+        islands={name: Island(name=name, number=n) for n, name in enumerate(dict.fromkeys(island.values()))},
+        links=Links(island=island, within_host=within, rules=rules),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """A plan, and the cluster that its prediction is for."""
+
+    plan: Plan
+    cluster: Cluster
+
+    def free_bytes(self, peer: Peer) -> float:
+        """The memory of `peer` that the plan does not use."""
+        used = _memory(self.plan, peer) if peer in self.plan.peers else 0.0
+        return self.cluster.device(peer).memory_bytes - used
+
+    def record(self, folder: Path) -> None:
+        with suppress(OSError):  # a full disk must not end the run
+            folder.mkdir(parents=True, exist_ok=True)
+            write_whole(folder / "plan.json", self.plan.to_json() + "\n")
+            write_whole(folder / "cluster.toml", dump(self.cluster))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
+    """The plan for the next epoch.
+
+    Args:
+        plan: None if the members cannot train; `why` then says what they lack.
+        upcoming: a better plan, which is taken when its members have downloaded their weights.
+    """
+
+    plan: Plan | None
+    why: str = ""
+    upcoming: Plan | None = None
+
+
+def parameters_of(plan: Plan, device: Peer) -> set[str]:
+    """The parameters whose pretrained weights `device` needs."""
+    segments = plan.segments_of(device) if device in plan.peers else []
+    return {name for s in segments for name in ((ANY,) if s.span is None else s.span.parameters)}
+
+
+def layers_of(plan: Plan, peer: Peer) -> str:
+    """The layers of `peer`, for display."""
+    spans = [(s.layers[0], s.layers[-1]) if s.layers else ("the whole model",) for s in plan.segments_of(peer)]
+    return ", ".join(
+        " to ".join(dict.fromkeys(end.removeprefix("base_model.model.") for end in ends)) for ends in spans
+    )
+
+
+def neighbours_of(plan: Plan, device: Peer) -> set[Peer]:
+    """The devices of the stages before and after those of `device`."""
+    routes = [[segment.device for segment in route.segments] for route in plan.routes]
+    return {b for route in routes for k, a in enumerate(route) if a == device for b in route[max(0, k - 1) : k + 2]}
+
+
+def planned(job: Job, cluster: Cluster) -> Plan:
+    """The plan of the job's planner. ``batch.micro`` is an upper limit, and activations are recomputed if need be.
+
+    Raises:
+        UserError: there is none.
+    """
+    plan = _fitted(job, cluster, job.batch.micro)
+    if (micro := _micro_for_overlap(job, plan, cluster)) < plan.micro:
+        with suppress(UserError):
+            plan = min(plan, _fitted(job, cluster, micro), key=lambda each: step_s(each, cluster))
+    speeds = {peer: cluster.device(peer).flops for peer in plan.peers}
+    if job.plan.name != "data-parallel" or len({*speeds.values()}) == 1 or not all(r.share for r in plan.routes):
+        return plan
+    return remaining(plan, Members(0, plan.peers), speeds)  # the planner itself gives equal shares
+
+
+def _fitted(job: Job, cluster: Cluster, largest_micro: int) -> Plan:
+    batch, table = job.batch.model_copy(update={"micro": largest_micro}), job.plan.model_copy()
+    batch.model_fields_set.discard("micro")
+    if not table.recompute:
+        table.model_fields_set.discard("recompute")
+    fitted = planning.fit(job.model_copy(update={"batch": batch, "plan": table}), cluster)
+    return replace(fitted.plan, micro=fitted.plan.micro or fitted.job.batch.micro)
+
+
+def _micro_for_overlap(job: Job, plan: Plan, cluster: Cluster) -> int:
+    """The micro-batch size with which the stages of `plan` mostly compute at the same time."""
+    route = max(plan.routes, key=lambda route: route.share)
+    stages = len({segment.device for segment in route.segments if segment.team is None})
+    if stages < 2 or plan.flows:
+        return job.batch.micro
+    tokens = CPU_TOKENS if all(cluster.device(peer).kind == "cpu" for peer in plan.peers) else GPU_TOKENS
+    return max(route.share // (MICROS_PER_STAGE * stages), math.ceil(tokens / plan.tokens_per_sample))
+
+
+class Chooser:
+    """Chooses plans for one job, and remembers the planner's last answers.
+
+    Args:
+        before_planning: called each time before the planner runs.
+    """
+
+    def __init__(self, job: Job, before_planning: Callable[[], None] = lambda: None) -> None:
+        self._job, self._before_planning, self._answers = job, before_planning, dict[str, Plan | UserError]()
+
+    def choose(
+        self,
+        machines: Mapping[Peer, Machine],
+        current: Placement | None,
+        *,
+        steps: int,
+        move_s: float,
+        missing: Callable[[Peer, Collection[str]], float],
+    ) -> Choice:
+        """The plan that is predicted to finish the run soonest.
+
+        Args:
+            steps: the number of remaining steps.
+            move_s: the pause in training to move layers whose weights are on disk.
+            missing: the bytes that a member would have to download for these parameters.
+        """
+        cluster = cluster_of(machines)
+        costs = _Costs(cluster, current, max(1, steps), missing)
+        kept = None if current is None else costs.continued(current)
+        if current is not None and kept is not None and (kept.flows or costs.is_as_good(kept, current)):
+            return Choice(plan=kept)
+        fastest = max(device.flops for device in cluster.devices)
+        fast = {peer: machine for peer, machine in machines.items() if machine.device.flops >= SLOW * fastest}
+        answers = [self._ask(each) for each in (cluster, *[cluster_of(fast)] * (len(fast) < len(machines)))]
+        fresh = [costs.assigned(Placement(plan, cluster)) for plan in answers if isinstance(plan, Plan)]
+        if not fresh and (plan := self._for_equal_speeds(cluster)) is not None:
+            fresh = [plan]
+        best = min(filter(None, fresh), key=costs.total_s, default=None)
+        if best is None or kept is None:
+            return Choice(plan=best or kept, why="" if best or kept else _lacking(answers[0], cluster))
+        gain = step_s(kept, cluster) - step_s(best, cluster)
+        if current is None or kept != current.plan:  # layers move anyway
+            return Choice(plan=min(kept, best, key=costs.total_s))
+        if (
+            gain < LEAST_GAIN * step_s(kept, cluster)
+            or gain * (steps - costs.download_s(best) / step_s(kept, cluster)) < move_s
+        ):
+            return Choice(plan=kept)
+        return Choice(plan=kept, upcoming=best) if costs.download_s(best) else Choice(plan=best)
+
+    def _for_equal_speeds(self, cluster: Cluster) -> Plan | None:
+        """A plan as if all members were as slow as the slowest, for planners that would overfill the faster ones."""
+        slowest = min(device.flops for device in cluster.devices)
+        devices = tuple(replace(device, flops=slowest) for device in cluster.devices)
+        answer = self._ask(replace(cluster, devices=devices))
+        return answer if isinstance(answer, Plan) else None
+
+    def _ask(self, cluster: Cluster) -> Plan | UserError:
+        key = repr(cluster.devices)
+        if key not in self._answers:
+            self._answers = dict([*self._answers.items()][-3:])
+            self._before_planning()
+            try:
+                self._answers[key] = planned(self._job, cluster)
+            except UserError as error:
+                self._answers[key] = error.with_traceback(None)
+        return self._answers[key]
+
+
+def _lacking(error: Plan | UserError, cluster: Cluster) -> str:
+    assert isinstance(error, UserError)
+    count, have = len(cluster.devices), sum(device.memory_bytes for device in cluster.devices)
+    members = f"{count} member{' has' if count == 1 else 's have'} {size(have)}"
+    if not isinstance(error, planning.DoesNotFit):
+        return f"{error.problem}; {members}"
+    return f"needs {size(max(sum(error.memory.values()), have + error.shortage.lacking))}, {members}"
+
+
+@dataclass(frozen=True, slots=True)
+class _Costs:
+    """Compares plans by the time until the run ends."""
+
+    cluster: Cluster
+    current: Placement | None
+    steps: int
+    missing: Callable[[Peer, Collection[str]], float]
+
+    def download_s(self, plan: Plan) -> float:
+        lacking = {peer: self.missing(peer, parameters_of(plan, peer)) for peer in plan.peers}
+        return max(nbytes / self.cluster.host_of(peer).down_bytes_per_s for peer, nbytes in lacking.items())
+
+    def total_s(self, plan: Plan) -> tuple[float, int]:
+        """The time until the run ends and, to break ties, the number of members that would load other layers."""
+        before = None if self.current is None else self.current.plan
+        moved = sum(before is None or _operators(before, peer) != _operators(plan, peer) for peer in plan.peers)
+        return float(f"{step_s(plan, self.cluster) * self.steps + self.download_s(plan):.3g}"), moved
+
+    def is_as_good(self, kept: Plan, current: Placement) -> bool:
+        """Whether planning can be skipped: no member is new, and `kept` starts at once and is no slower than before."""
+        known = {*self.cluster.peers} <= {*current.cluster.peers} and {*self.cluster.peers} <= {*kept.peers}
+        fast = step_s(kept, self.cluster) <= (1 + LEAST_GAIN) * step_s(current.plan, current.cluster)
+        return known and fast and not self.download_s(kept)
+
+    def continued(self, current: Placement) -> Plan | None:
+        """The current plan, with spares in place of lost members; None if there are none that fit."""
+        plan, there = current.plan, {*self.cluster.peers}
+        if plan.flows and all(there & {*pool} for pool in pools(plan)):
+            return self._refilled(plan)
+        lost = [peer for peer in plan.peers if peer not in there]
+        if not lost or not plan.pipelined:
+            return None if lost else plan
+        holder = {peer: peer for peer in plan.peers}
+        spares = sorted(there - {*plan.peers}, key=lambda peer: (-self.cluster.device(peer).flops, peer))
+        for role in sorted(lost, key=lambda role: -_memory(plan, role)):
+            if (spare := next((peer for peer in spares if self._fits(current, role, peer)), None)) is None:
+                return None
+            holder[role] = spare
+            spares.remove(spare)
+        return self._improved(current, holder, lost) if self._keeps_teams(current, holder) else None
+
+    def assigned(self, fresh: Placement) -> Plan:
+        """`fresh` with its stages at the members that have most of their weights."""
+        plan = fresh.plan
+        return self._improved(fresh, {peer: peer for peer in plan.peers}, plan.peers) if plan.pipelined else plan
+
+    def _improved(self, placed: Placement, holder: dict[Peer, Peer], roles: Collection[Peer]) -> Plan:
+        """Swap the holders of `roles`, with each other and with spares, while that shortens the run."""
+        best = _reassigned(placed, holder, self.cluster)
+        cost, fixed = self.total_s(best), {peer for role, peer in holder.items() if role not in roles}
+        for _ in roles:
+            before = cost
+            for a, b in combinations([peer for peer in self.cluster.peers if peer not in fixed], 2):
+                swapped = {role: {a: b, b: a}.get(peer, peer) for role, peer in holder.items()}
+                fits = swapped != holder and all(self._fits(placed, role, swapped[role]) for role in roles)
+                if fits and self._keeps_teams(placed, swapped):
+                    plan = _reassigned(placed, swapped, self.cluster)
+                    if (found := self.total_s(plan)) < cost:
+                        best, cost, holder = plan, found, swapped
+            if cost == before:
+                break
+        return best
+
+    def _keeps_teams(self, placed: Placement, holder: Mapping[Peer, Peer]) -> bool:
+        """Whether tensor-parallel partners that share a host still do; `_reassigned` does not price their traffic."""
+        hosts: dict[tuple[str, int, str], set[str]] = {}
+        for route in placed.plan.routes:
+            for segment in route.segments:
+                if segment.team is not None:
+                    team = route.name, segment.team, placed.cluster.device(segment.device).host
+                    hosts.setdefault(team, set()).add(self.cluster.device(holder[segment.device]).host)
+        return all(len(each) == 1 for each in hosts.values())
+
+    def _fits(self, placed: Placement, role: Peer, peer: Peer) -> bool:
+        meant, device = placed.cluster.device(role), self.cluster.device(peer)
+        offloads = any(segment.memory != "resident" for segment in placed.plan.segments_of(role))
+        below = not offloads or device.below_bytes >= meant.below_bytes
+        return device.kind == meant.kind and _memory(placed.plan, role) <= device.memory_bytes and below
+
+    def _refilled(self, plan: Plan) -> Plan:
+        """Survivors keep their stages, and a newcomer that has the memory joins the busiest pool."""
+        assert plan.prediction is not None
+        holds = {peer: tuple(plan.places_of(peer)) for peer in plan.peers}
+        most = max(load.memory_bytes for load in plan.prediction.loads.values())
+        able = tuple(
+            device.name for device in self.cluster.devices if device.name in holds or device.memory_bytes >= most
+        )
+        if able == plan.peers:
+            return plan
+        found = reformed(plan, Members(0, able), holds)
+        like = {places: peer for peer, places in holds.items()}
+        loads = {
+            peer: plan.prediction.loads[peer if peer in holds else like[tuple(found.places_of(peer))]] for peer in able
+        }
+        return replace(found, prediction=replace(plan.prediction, loads=loads))
+
+
+def _operators(plan: Plan, peer: Peer) -> list[tuple[str, ...]] | None:
+    return [segment.ops for segment in plan.segments_of(peer)] if peer in plan.peers else None
+
+
+def _memory(plan: Plan, peer: Peer) -> float:
+    return plan.prediction.loads[peer].memory_bytes if plan.prediction else plan.costs.memory_of(peer)
+
+
+def step_s(plan: Plan, cluster: Cluster) -> float:
+    """The predicted time of a step; for whole models without a prediction, the slowest member's computing."""
+    if plan.prediction is not None:
+        return plan.prediction.step_s
+    works = [(cluster.device(r.segments[0].device), plan.work(r.segments[0]), r.share) for r in plan.routes]
+    return max(sum(device.seconds(*work.cost(kind, share)) for kind in "FB") for device, work, share in works)
+
+
+def _bottleneck_s(plan: Plan, prediction: Prediction, cluster: Cluster) -> float:
+    """The time that the busiest device or link needs for a step."""
+    links = [each for route in plan.routes for each in route.link_bytes(route.share).items()]
+    dense = sum(nbytes for _, nbytes in links)
+    coded = min(1.0, sum(load.sent_bytes for load in prediction.loads.values()) / dense) if dense else 1.0
+    sending = [cluster.seconds(*ends, coded * nbytes) for ends, nbytes in links]
+    return max([1e-12, *sending, *(load.compute_s for load in prediction.loads.values())])
+
+
+def _reassigned(placed: Placement, holder: Mapping[Peer, Peer], cluster: Cluster) -> Plan:
+    """The same stages on other devices of `cluster`. The prediction is scaled by the change of the bottleneck."""
+    plan, before = placed.plan, placed.plan.prediction
+    if all(role == peer for role, peer in holder.items()):
+        return plan
+    assert before is not None
+    speed = {role: cluster.device(peer).flops / placed.cluster.device(role).flops for role, peer in holder.items()}
+    loads = {holder[r]: replace(before.loads[r], compute_s=before.loads[r].compute_s / speed[r]) for r in holder}
+    moved = replace(
+        plan,
+        routes=tuple(
+            replace(route, segments=tuple(replace(s, device=holder[s.device]) for s in route.segments))
+            for route in plan.routes
+        ),
+        blocks=tuple(replace(b, owners=b.owners and tuple(sorted(holder[p] for p in b.owners))) for b in plan.blocks),
+        island={peer: cluster.island_of(peer) for peer in sorted(holder.values())},
+        codecs={">".join(holder[end] for end in link.split(">")): codec for link, codec in plan.codecs.items()},
+    )
+    after = replace(before, loads=loads)
+    ratio = _bottleneck_s(moved, after, cluster) / _bottleneck_s(plan, before, placed.cluster)
+    return replace(moved, prediction=replace(after, step_s=before.step_s * ratio))

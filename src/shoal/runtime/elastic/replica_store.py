@@ -1,0 +1,186 @@
+"""The checkpoints of a pooled run that one member has on its disk.
+
+    RUN/replicas/PEER/VERSION/step-00000100/    a member's own shard and its copies of others', as in any checkpoint
+    RUN/checkpoints/step-00000100/              hard links to those that are complete on this machine
+
+`shoal.runtime.elastic.replication` copies them between members.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+from pydantic import TypeAdapter
+
+from shoal.core.state import checkpoint
+from shoal.core.state.checkpoint import Found, ShardInfo
+from shoal.core.world import Peer
+from shoal.job import Job
+from shoal.models import weight_files
+from shoal.runtime.elastic.resharding import Held, Shard, Version
+from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
+
+T = TypeVar("T")
+CONFIRMED = "confirmed"
+_VERSION = TypeAdapter(Version)
+
+
+class Store:
+    """The checkpoints that one member has on its disk."""
+
+    def __init__(self, folder: RunFolder, me: Peer, job: Job) -> None:
+        self.root, self._published, self._job = folder.replicas(me), folder.checkpoints, job
+        self._spilled = self.root / "live" / "shard"
+        self._found: dict[tuple[str, int], tuple[Found, Held]] = {}
+        self.confirmed = 0
+        """The last step that is known to have been replicated."""
+
+    def open(self, *, resume: bool) -> None:
+        """Read what earlier sessions have left; to `resume`, also a checkpoint that was not written by this member.
+
+        Raises:
+            UserError: it is of another job.
+        """
+        for folder in sorted(path for path in self.root.glob("*") if path.is_dir()):
+            for step in checkpoint.committed(folder):
+                with suppress(checkpoint.DamagedError):
+                    self._add(found := checkpoint.find(folder, step))
+                    self.confirmed = max(self.confirmed, step * (found.path / CONFIRMED).exists())
+        known = max((step for _, step in self._found), default=-1)
+        for step in reversed(checkpoint.committed(self._published)) if resume else ():
+            with suppress(checkpoint.DamagedError):
+                if step > known:
+                    self._adopt(checkpoint.find(self._published, step))
+        for found, _ in self._found.values():
+            now = trained_by(self._job)
+            refuse_other_job(found.meta.get("trained_by", now), now, where=str(found.path))
+
+    def held(self) -> list[Held]:
+        return [held for _, held in self._found.values()]
+
+    def metadata(self) -> list[Mapping[str, Any]]:
+        """That of each checkpoint."""
+        return [found.meta for found, _ in self._found.values()]
+
+    def find(self, version: Version, step: int) -> Found:
+        """A checkpoint that is among those `held`."""
+        return self._found[version.name, step][0]
+
+    def published(self, step: int) -> Path:
+        """The user-facing path of a checkpoint that is complete on this disk."""
+        return checkpoint.step_folder(self._published, step)
+
+    def shards(self, version: Version, step: int) -> dict[Peer, Shard]:
+        """The local shards of this checkpoint. Their tensors are read lazily."""
+        found, held = self._found.get((version.name, step), (None, None))
+        if found is None or held is None:
+            return {}
+        return {peer: lazy(found.path / found.shards[peer].file) for peer in held.shards}
+
+    def commit(self, version: Version, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path:
+        """Commit a checkpoint whose local files are all written. Returns its user-facing path."""
+        folder = self.root / version.name
+        checkpoint.step_folder(folder, step).mkdir(parents=True, exist_ok=True)
+        checkpoint.commit(folder, step, infos, {**meta, "version": asdict(version)})
+        found = checkpoint.find(folder, step)
+        if len(self._add(found).shards) < len(found.shards):
+            return found.path
+        _link(found, public := self.published(step))
+        for older in checkpoint.committed(self._published)[: -self._job.run.keep]:
+            checkpoint.withdraw(self._published, older)
+        return public
+
+    def with_room(self, write: Callable[[], T]) -> T:
+        """Call `write`; if the disk is full, again after deleting older checkpoints."""
+        return checkpoint.with_room(self._published, write)
+
+    def discard(self, version: Version, step: int) -> None:
+        """Delete the files of a checkpoint that could not be stored."""
+        self._found.pop((version.name, step), None)
+        shutil.rmtree(checkpoint.step_folder(self.root / version.name, step), ignore_errors=True)
+
+    def confirm(self, version: Version, step: int) -> None:
+        """This checkpoint has been replicated, so earlier ones are not needed."""
+        kept = self._found[version.name, step][0].path
+        (kept / CONFIRMED).touch()
+        self.confirmed = max(self.confirmed, step)
+        self._found = {key: one for key, one in self._found.items() if key[1] > step or one[0].path == kept}
+        stay = {found.path for found, _ in self._found.values()}
+        for path in [path for path in self.root.glob("*/step-*") if path not in stay]:
+            shutil.rmtree(path, ignore_errors=True)
+            with suppress(OSError):  # the version has other steps
+                path.parent.rmdir()
+
+    def spill(self, shard: Shard) -> Shard:
+        """`shard` in a file, until `drop_spilled`; it stays in memory if the disk is full."""
+        try:
+            info = checkpoint.write_shard(self._spilled, 0, "mine", *tensors_and_scalars(shard), {})
+        except OSError:
+            return shard
+        return lazy(checkpoint.step_folder(self._spilled, 0) / info.file)
+
+    def drop_spilled(self) -> None:
+        shutil.rmtree(self._spilled.parent, ignore_errors=True)
+
+    def _add(self, found: Found) -> Held:
+        version, whole = _version_of(found), list[Peer]()
+        for peer in sorted(found.shards):
+            with suppress(checkpoint.DamagedError):  # or on other machines only
+                checkpoint.shard_file(found, peer)
+                whole.append(peer)
+        held = Held(version=version, step=found.step, shards=tuple(whole), saved=True)
+        self._found[version.name, found.step] = found, held
+        return held
+
+    def _adopt(self, found: Found) -> None:
+        folder = self.root / _version_of(found).name
+        _link(found, checkpoint.step_folder(folder, found.step))
+        self._add(checkpoint.find(folder, found.step))
+
+
+def _version_of(found: Found) -> Version:
+    if "version" in found.meta:
+        return _VERSION.validate_python(found.meta["version"])
+    name = "".join(info.sha256[:4] for info in found.shards.values())[:32]  # of a run with fixed membership
+    return Version.of(name, dict.fromkeys(found.shards, ()), equal=False)
+
+
+def _link(found: Found, to: Path) -> None:
+    """The files of `found` appear in the folder `to` all at once, unless a checkpoint is there already."""
+    aside = to.with_name(f".{secrets.token_hex(4)}.part")
+    aside.mkdir(parents=True)
+    try:
+        for name in (checkpoint.MANIFEST, *(info.file for info in found.shards.values())):
+            try:
+                os.link(found.path / name, aside / name)
+            except FileNotFoundError:
+                continue
+            except OSError:  # the file system has no hard links
+                shutil.copyfile(found.path / name, aside / name)
+        if to.exists() and not (to / checkpoint.MANIFEST).exists():
+            shutil.rmtree(to, ignore_errors=True)
+        with suppress(OSError):  # another worker of this machine was first
+            aside.rename(to)
+    finally:
+        shutil.rmtree(aside, ignore_errors=True)
+
+
+def tensors_and_scalars(shard: Shard) -> tuple[dict[str, torch.Tensor], dict[str, checkpoint.Scalar]]:
+    scalars = {key: value for key, value in shard.items() if isinstance(value, int | float)}
+    stored = {key: value for key, value in shard.items() if not isinstance(value, int | float)}
+    tensors = {key: value.read() if isinstance(value, weight_files.Stored) else value for key, value in stored.items()}
+    return tensors, scalars
+
+
+def lazy(file: Path) -> Shard:
+    """The shard in `file`."""
+    return {**weight_files.index(file), **checkpoint.scalars_in(file)}

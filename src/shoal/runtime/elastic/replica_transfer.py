@@ -1,0 +1,148 @@
+"""What whole-model replicas send and install for the moves of a `RecoveryPlan`.
+
+A joiner installs each bucket as it arrives. Any other receiver has a valid state, which a failure must not leave half
+replaced, so it spools what it receives and installs everything at the end. A sender that keeps training spools a
+snapshot; otherwise it sends from its buckets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from shoal.core.state import Block
+from shoal.core.state import transfer as bucket_state
+from shoal.core.state.packing import Packed, Spool, pack, unpack
+from shoal.core.state.transfer import State
+from shoal.core.world import Peer, Tag, Task, Work, World
+from shoal.errors import BadMessage, UserError
+from shoal.mixing import Traits, mixing_of, traits_of
+from shoal.mixing.federated import Federated
+from shoal.runtime.elastic.member_state import NEW, BucketMove, MemberState
+from shoal.runtime.step.setup import Parts
+from shoal.runtime.step.state_transfer import Progress, transfer
+
+STATE = "state"
+STATE_VECTORS = 3
+"""Size of a bucket's state in timing mode, as a multiple of its parameters."""
+
+
+class ReplicaTransfer:
+    """One member's part in the moves of one recovery.
+
+    Args:
+        folder: where state is spooled; see `Spool`.
+    """
+
+    def __init__(self, world: World, parts: Parts, reports: Mapping[Peer, MemberState], folder: Path | None) -> None:
+        self._world, self._parts, self._reports, self._folder = world, parts, reports, folder
+        self._tag = Tag(STATE, world.members.since, (world.members.epoch,))
+        self._spool = Spool(folder)
+        self._received: list[tuple[BucketMove, Packed]] = []
+
+    async def run(
+        self, moves: Sequence[BucketMove], *, keep_training: bool, on_progress: Callable[[Progress], None]
+    ) -> dict[Peer, Task[None]]:
+        """Return once this member has its state. Unless it may `keep_training`, wait until all others have theirs.
+
+        Returns:
+            Other receiver → a task that ends when it has everything.
+        """
+        world = self._world
+        moves = [replace(move, nbytes=self._nbytes(move)) for move in moves]
+        outgoing = [move for move in moves if world.me in move.senders and move.to != world.me]
+        snapshot = None
+        if keep_training and outgoing:
+            work = Work("copy", touched_bytes=float(sum(move.nbytes for move in outgoing)), lane="serve", slow=True)
+            snapshot = await world.run(partial(self._snapshot, outgoing), work, timing={})
+
+        def source(move: BucketMove) -> Packed:
+            return pack(self._state(move)) if snapshot is None else snapshot[move.block, move.whole]
+
+        carry_out = partial(
+            transfer,
+            world,
+            source=source,
+            install=self._receive,
+            tag=self._tag,
+            watchers=world.peers,
+            on_progress=on_progress,
+        )
+        tasks = {
+            receiver: world.spawn(carry_out([move for move in moves if move.to == receiver]), STATE)
+            for receiver in sorted({move.to for move in moves} - {world.me})
+        }
+        incoming = [move for move in moves if move.to == world.me]
+        await carry_out(incoming)
+        if not keep_training or (outgoing and snapshot is None):
+            for task in tasks.values():
+                await task
+        if self._received:
+            touched = float(sum(move.nbytes for move in incoming))
+            await world.run(self._install_received, Work("take", touched_bytes=touched, lane="update", slow=True))
+        if not world.numeric:
+            for move in incoming:
+                self._set_version(move)
+        return tasks
+
+    def _nbytes(self, move: BucketMove) -> int:
+        return 0 if move.block is None else STATE_VECTORS * self._parts.blocks[move.block].nbytes
+
+    def _snapshot(self, moves: Sequence[BucketMove]) -> dict[tuple[int | None, bool], Packed] | None:
+        """Copies of the states that `moves` need; None if the disk is full."""
+        spool = Spool(self._folder)
+        distinct = {(move.block, move.whole): move for move in moves}
+        try:
+            return {key: spool.keep(pack(self._state(move))) for key, move in distinct.items()}
+        except OSError:
+            return None
+
+    def _state(self, move: BucketMove) -> State:
+        parts = self._parts
+        if move.block is None:
+            assert parts.loaded is not None
+            return {} if parts.mixing.traits.federated else bucket_state.buffers(parts.loaded.model)
+        block = parts.blocks[move.block]
+        if isinstance(parts.mixing, Federated):
+            return parts.mixing.public_state(block)
+        traits = self._traits(block, move)
+        return bucket_state.export_state(block, traits.common, equal=traits.replicas_equal, whole=move.whole)
+
+    def _receive(self, move: BucketMove, states: Mapping[Peer, State]) -> None:
+        if move.to in move.senders:
+            states = {**states, move.to: self._state(move)}
+        state = bucket_state.mean([(weight, states[sender]) for sender, weight in move.senders.items()])
+        if self._reports[move.to].line == NEW:
+            self._install(move, state)
+        else:
+            self._received.append((move, self._spool.keep_anyway(pack(state))))
+
+    def _install_received(self) -> None:
+        while self._received:
+            move, packed = self._received.pop(0)
+            try:
+                self._install(move, unpack(packed.read()))
+            except (UserError, ValueError) as error:
+                sender = next(peer for peer in move.senders if peer != move.to)
+                raise BadMessage(sender, self._tag.step, f"{STATE}: {error}") from error
+        self._spool = Spool(self._folder)  # frees the file while the tasks of other receivers go on
+
+    def _install(self, move: BucketMove, state: State) -> None:
+        parts = self._parts
+        if move.block is None:
+            assert parts.loaded is not None
+            bucket_state.take_buffers(parts.loaded.model, state)
+            return
+        block = parts.blocks[move.block]
+        bucket_state.take(block, state, self._traits(block, move).common, goes_on=move.to in move.senders)
+        self._set_version(move)
+
+    def _set_version(self, move: BucketMove) -> None:
+        if move.block is not None:
+            versions = [self._reports[sender].met[move.block] for sender in move.senders]
+            self._parts.blocks[move.block].met = max(0, *versions)
+
+    def _traits(self, block: Block, move: BucketMove) -> Traits:
+        return mixing_of(self._parts.mixing, block).traits if move.mixing is None else traits_of(move.mixing, None)

@@ -1,0 +1,314 @@
+"""The membership of an elastic run in which every member holds the whole model.
+
+`shoal.runtime.elastic.group` makes the members' models agree after a change. This module decides what they do then:
+train, wait until a private run has enough sites, or give the final model to members that have come late.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from shoal.core.decisions import all_gather
+from shoal.core.plan import Plan
+from shoal.core.world import Members, Peer, Tag, World
+from shoal.errors import PeerError, PeerLost, UserError
+from shoal.job import Job
+from shoal.runtime.elastic import attendance
+from shoal.runtime.elastic.attendance import Attendance
+from shoal.runtime.elastic.group import Group
+from shoal.runtime.elastic.replanning import remaining
+from shoal.runtime.experts.expert_group import ExpertGroup
+from shoal.runtime.hooks.federation import has_sites, members_needed
+from shoal.runtime.loop.checkpointing import ReplicaSaver, Saver
+from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.membership import LOAD, Membership
+from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.runtime.step.setup import Parts, assemble
+
+ROLL_CALL = "roll-call"
+MEMBERS_WAIT_S, POLL_S = 24 * 3600.0, 0.2
+"""How long a run with private data waits for members, and how often it looks."""
+GRACE_SHARE = 1 / 3
+"""The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RollCall:
+    """What a member of `Replicas` tells the others before their models are compared.
+
+    Args:
+        min_members: its ``data.min_members``. The lowest counts, since any member's user may lower it.
+        assembled: that many members have been together since it started.
+        finished: it holds the final model.
+        restored: that model is from its own checkpoint, which it may have finished without the others.
+        serves: it keeps the finished run up.
+        idle: it has evaluated and saved that model together with all present members.
+    """
+
+    attendance: Attendance
+    min_members: int
+    assembled: bool
+    finished: bool
+    restored: bool
+    serves: bool
+    idle: bool
+
+    def has_final_model(self, calls: Sequence[RollCall]) -> bool:
+        """A restored model gives way to one that is served."""
+        served = any(call.finished and call.serves for call in calls)
+        return self.finished and (self.serves or not (self.restored and served))
+
+
+class Replicas(Membership):
+    """Every member holds the whole model, so the survivors of a failure go on without rolling back.
+
+    Members also come and go while no step is taken: in a private run that waits, and after the last step.
+    `World.regroup` changes them only from one number to the next, so it is given a clock that may be ahead of the step.
+    """
+
+    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
+        super().__init__(world, job, plan, run_options, history)
+        self._ahead = 0
+        """The clock less the step."""
+        self._min_members = job.data.min_members
+        self._assembled = False
+        self._awaits_final_model = self._restored = False
+        self._finished_with: tuple[Peer, ...] = ()
+        self._waiting_since: float | None = None
+
+    async def prepare(self) -> None:
+        world, job, plan = self._world, self._job, self._plan
+        self._group = (ExpertGroup if plan.experts else Group)(world, job, plan, self._run_options)
+        own_plan = remaining(plan, world.members)
+        preloaded = await self._preload(own_plan)
+        self._first = parts = assemble(world, job, own_plan, clients=plan.peers, preloaded=preloaded)
+        if (reader := self._reader(parts)) is not None and (found := await world.run(reader.load_alone, LOAD)):
+            self._history.done = self._history.seen_to = found[0]
+            self._group.resume(parts, *found)
+            self._restore(*found)
+            world.event("resume", step=found[0])
+        if world.members.mark == 0 or len(world.present) > len(world.peers):
+            await parts.trainer.measure()  # before it asks to join, so that nobody waits for this
+
+    def _restore(self, done: int, meta: Mapping[str, Any]) -> None:
+        """Restore what `_kept` has added to the group's metadata."""
+        history = self._history
+        history.attendance.restore(meta)
+        if self._run_options.local_workers is not None and not self._plan.experts:
+            complete = done >= self._job.run.steps
+            history.finished = complete or (self._run_options.serve and bool(meta.get("exhausted")))
+            self._restored = history.finished
+
+    def _kept(self, parts: Parts, done: int) -> dict[str, Any]:
+        """The metadata of this member's shard."""
+        more = {attendance.KEY: asdict(self._history.attendance), "exhausted": self._history.exhausted}
+        return self._group.kept(parts, done) | more
+
+    async def regroup(self) -> Members:
+        self._depart_if_asked()
+        return await self._world.regroup(self._history.done + self._ahead)
+
+    def _depart_if_asked(self) -> None:
+        if self._run_options.should_stop() and len(self._world.peers) > 1 and not self._departing:
+            self._departing = True
+            self._world.depart()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        hosted = self._run_options.local_workers is not None
+        task = self._world.spawn(self._leave_in_time(), "leaving") if hosted else None
+        try:
+            yield
+        finally:
+            if task is not None:
+                task.cancel()
+
+    async def _leave_in_time(self) -> None:
+        """Abort the attempt if this member was asked to stop but is kept from leaving, by a member that stalls or is
+        receiving the model. It then has time to save before its launcher kills it."""
+        world = self._world
+        while not self._run_options.should_stop():
+            await world.sleep(POLL_S)
+        await world.sleep(GRACE_SHARE * self._job.run.stop_grace)
+        if len(world.peers) > 1 and world.me in world.peers:
+            self._depart_if_asked()
+            raise PeerLost(world.me, self._history.done, "was stopped")
+
+    @property
+    def has_model(self) -> bool:
+        return not self._awaits_final_model
+
+    async def before_step(self) -> None:
+        await self._group.await_transfers(self._history.done)
+
+    def _needed(self) -> int:
+        done = self._history.done
+        return members_needed(self._job, done, min_members=self._min_members, assembled=self._assembled)
+
+    def lacks_members(self) -> bool:
+        return not self._history.finished and len(self._world.peers) < self._needed()
+
+    def stepping(self, t: int) -> None:
+        self._group.doing = t
+        self._waiting_since = None
+
+    async def await_members(self) -> bool:
+        world, history, began = self._world, self._history, self._world.now()
+        if self._waiting_since is None:
+            self._waiting_since = began
+        deadline = self._waiting_since + MEMBERS_WAIT_S
+        fields = {"step": history.done, "steps": self._job.run.steps, "text": self._waiting_text()}
+        self._run_options.tell(Report(kind="waiting", fields=fields))
+
+        def stopped() -> bool:
+            if world.now() > deadline:
+                hint = "continue with --resume when the others are ready"
+                raise UserError(f"waited {MEMBERS_WAIT_S / 3600:g} hours for {self._needed()} members", hint=hint)
+            self._depart_if_asked()
+            return self._stops_all()
+
+        changed = await self._await_change(stopped)
+        history.reported_at += world.now() - began
+        return changed
+
+    def _waiting_text(self) -> str:
+        world, folder = self._world, self._run_options.folder
+        text = f"waiting for members: {len(world.peers)} of {self._needed()} are in the run"
+        absent = sorted(self._history.attendance.members.keys() - {*world.peers})
+        if absent:
+            text += f"; absent: {', '.join(absent)}"
+        possible = members_needed(self._job, 0, min_members=1, assembled=False) <= len(world.peers)
+        if possible and folder is not None and self._history.done:
+            command = f"shoal join {shlex.quote(str(folder.root))} --min-members {len(world.peers)}"
+            text += f"; to go on without them, press Ctrl-C and run `{command}`"
+        return text
+
+    async def leave(self, parts: Parts, *, over: bool) -> None:
+        if over and self._history.finished:
+            self._finished_with = self._world.peers
+
+    def serves(self) -> bool:
+        return False  # a whole model answers prompts from its checkpoint
+
+    def stays(self) -> bool:
+        return self._run_options.serve and self._history.finished
+
+    async def await_latecomers(self) -> bool:
+        return await self._await_change(self._run_options.should_stop)
+
+    async def _await_change(self, stopped: Callable[[], bool]) -> bool:
+        """Wait, without taking a step, until the world has other members. False if `stopped` is true before."""
+        world, members = self._world, self._world.members
+        while not world.change_agreed():
+            if stopped():
+                return False
+            await world.sleep(POLL_S)
+        while await self.regroup() == members:
+            self._ahead += 1
+        return True
+
+    async def enter(self, last: Parts | None) -> Epoch:
+        group, history, members = self._group, self._history, self._world.members
+        parts = last or self._first
+        by_member = await self._roll_call()
+        calls = list(by_member.values())
+        finished = any(call.finished for call in calls)
+        if finished and not all(call.has_final_model(calls) for call in calls):
+            history.finished = by_member[self._world.me].has_final_model(calls)
+            self._prepare_handover(parts)
+        earliest = 0 if finished or has_sites(self._job) else members.since
+        parts, begins = await group.enter(
+            parts, history.done, earliest=earliest, seen_to=history.seen_to, unsaved=history.unsaved
+        )
+        history.done = group.since
+        self._awaits_final_model = False
+        self._restored = self._restored and len(members.peers) == 1
+        self._ahead = max(0, members.since - group.since)
+        self._assembled = self._assembled or len(members.peers) >= self._min_members
+        if finished:
+            history.finished = True
+            history.exhausted = history.done < self._job.run.steps
+            history.evaluated = -1
+        return Epoch(
+            world=group.world,
+            plan=group.plan,
+            parts=parts,
+            begins=begins,
+            baseline=group.fresh,
+            note="" if finished or self.lacks_members() else group.note,
+            saves_last=finished or history.done >= self._job.run.steps,
+            idle=finished and all(call.idle for call in calls),
+            owes=group.owes,
+            owes_checkpoint=group.owes_checkpoint,
+            fields={} if last is None else {"kept": dict(group.inherited), "again": group.again, "twice": group.twice},
+        )
+
+    async def _roll_call(self) -> dict[Peer, RollCall]:
+        """Every member's `RollCall`; none where members neither wait for each other nor come after the last step."""
+        world, history = self._world, self._history
+        if self._run_options.local_workers is None and not has_sites(self._job):
+            return {}
+        history.attendance.add_members(world.peers)
+        own = RollCall(
+            attendance=history.attendance,
+            min_members=self._job.data.min_members,
+            assembled=self._assembled,
+            finished=history.finished,
+            restored=self._restored,
+            serves=self._run_options.serve,
+            idle={*world.peers} <= {*self._finished_with},
+        )
+        tag = Tag(ROLL_CALL, part=(world.members.epoch,))
+        calls = await all_gather(self._group.world, tag, own)
+        for call in calls.values():
+            history.attendance.merge(call.attendance)
+        self._min_members = min(call.min_members for call in calls.values())
+        self._assembled = any(call.assembled for call in calls.values())
+        return calls
+
+    def _prepare_handover(self, parts: Parts) -> None:
+        """Members without the final model take it as it is. Whatever they have trained on their own is not merged into
+        it, since others may have exported it."""
+        if not self._history.finished:
+            self._group.forget()
+            self._awaits_final_model = True
+            self._history.done = 0
+        for block in () if parts.mixing.traits.federated else parts.blocks:
+            block.mixing_state.clear()  # or a joiner would get the model of the last outer step
+
+    async def recover(self, last: Parts | None, error: PeerError) -> None:
+        if not isinstance(error, PeerLost):
+            self._group.distrust(error.peer)
+        if not self._history.finished:
+            self._history.done = await self._group.recover(last or self._first, self._history.done)
+
+    def saver(
+        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
+    ) -> Saver | None:
+        folder, local = self._run_options.folder, self._run_options.local_workers
+        if folder is None or epoch.parts.loaded is None:
+            return None
+        kind = Saver if self._plan.experts else ReplicaSaver
+        saver = kind(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
+        saver.more = partial(self._kept, epoch.parts)
+        saver.settles = not epoch.parts.mixing.traits.alone
+        if local is not None:
+            saver.peers = tuple(peer for peer in saver.peers if peer in local)
+        return saver
+
+    def _stops_all(self) -> bool:
+        """Only the last member stops the run; any other leaves it."""
+        return self._run_options.should_stop() and len(self._world.peers) == 1
+
+    def outcome(self, outcome: Outcome) -> Outcome:
+        outcome = replace(outcome, again=self._group.again, twice=self._group.twice)
+        if not has_sites(self._job):
+            return outcome
+        record = self._history.attendance
+        return replace(outcome, rounds=record.rounds, member_rounds=dict(sorted(record.members.items())))

@@ -1,0 +1,365 @@
+"""Checkpoints of a pooled run, copied to other members while training goes on.
+
+Every member gets all shards of an adapter, and of the last checkpoint. Otherwise each shard has one copy, on the next
+machine. A checkpoint is *confirmed* once each shard is on two disks; only then are older ones deleted.
+
+A member that cannot write sends its shard from memory, and the copies that it should keep go to the next member too.
+It keeps its older checkpoints, and nobody else notices.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from pydantic import TypeAdapter, ValidationError
+
+from shoal.core.decisions import LONG_WAIT_S, all_gather, read, to_payload
+from shoal.core.state import checkpoint
+from shoal.core.state.checkpoint import ShardInfo
+from shoal.core.world import Peer, Tag, Work, World, dense
+from shoal.errors import BadMessage
+from shoal.job import Job
+from shoal.models import weight_files
+from shoal.runtime.elastic import attendance
+from shoal.runtime.elastic.attendance import Attendance
+from shoal.runtime.elastic.replica_store import Store, tensors_and_scalars
+from shoal.runtime.elastic.resharding import Held, Shard, State, Version
+from shoal.runtime.elastic.spares import among
+from shoal.runtime.loop.checkpointing import Saver, cannot_write
+from shoal.runtime.loop.resume_checks import manifest_meta
+from shoal.runtime.step.setup import Parts
+from shoal.utils.text import size
+
+HEADER, PIECE, STORED = "replica-header", "replica-piece", "replica-stored"
+PIECE_BYTES = 1 << 18
+"""A training message waits for at most one piece: 0.1 s at 20 Mbit/s."""
+BACKGROUND = -1
+LINK_SHARE = 0.5
+"""The share of a link that copies take while training goes on. A full link would queue them in its buffers, where no
+training message can overtake them."""
+REPORT_S = 3.0
+COPIES = 2
+"""The number of disks that should have each shard, including that of its writer."""
+_INFOS = TypeAdapter(list[ShardInfo])
+DISK = Work("replica", lane="to_host", slow=True)
+
+
+def to_all(job: Job, step: int) -> bool:
+    """Whether every member gets all shards of this checkpoint."""
+    return job.model.adapt.name != "none" or step >= job.run.steps
+
+
+def targets(
+    writers: Sequence[Peer], hosts: Mapping[Peer, str], *, everywhere: bool, full: Collection[Peer] = ()
+) -> dict[Peer, list[Peer]]:
+    """Writer → the members that get its shard: all others, or the next one, on another host if there is one.
+
+    Args:
+        full: members that could not write last time. They are tried again, but do not count as holders.
+    """
+    members, receivers = sorted(hosts), dict[Peer, list[Peer]]()
+    for writer in writers:
+        at = members.index(writer)
+        others = members[at + 1 :] + members[:at]
+        receivers[writer] = []
+        for peer in others if everywhere else sorted(others, key=lambda peer: hosts[peer] == hosts[writer]):
+            receivers[writer].append(peer)
+            if not everywhere and len({writer, *receivers[writer]} - {*full}) >= COPIES:
+                break
+    return receivers
+
+
+def lacking_members(state: State, holdings: Mapping[Peer, Sequence[Held]]) -> list[Peer]:
+    """The members that have no complete checkpoint of the step of `state`. Each epoch may have saved that step anew."""
+
+    def complete(held: Held) -> bool:
+        return held.saved and held.step == state.step and held.version.is_whole(held.shards)
+
+    return [peer for peer in sorted(holdings) if not any(map(complete, holdings[peer]))]
+
+
+@dataclass(frozen=True, slots=True)
+class _Stored:
+    """A member's report on one checkpoint: why it could not store its copies, or nothing."""
+
+    problem: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Replicator:
+    """Replicates the checkpoints of one `version` among the members of one epoch.
+
+    Args:
+        writers: the members that have a shard.
+        hosts: of all members.
+        bandwidths: in bytes/s, to each other member.
+        on_wait: is told what a checkpoint waits for, if training has stopped for it and the wait is long.
+    """
+
+    world: World
+    job: Job
+    store: Store
+    version: Version
+    writers: tuple[Peer, ...]
+    hosts: Mapping[Peer, str]
+    bandwidths: Mapping[Peer, float]
+    epoch: int
+    attendance: Attendance
+    on_wait: Callable[[str], None]
+    _full: set[Peer] = field(default_factory=set[Peer])
+    """The members that could not store the last checkpoint."""
+    _unwritten: dict[int, bytes] = field(default_factory=dict[int, bytes])
+    """Step → this member's shard, while it is sent from memory."""
+    paced_steps: set[int] = field(default_factory=set[int])
+    """The checkpoints that nobody waits for, whose copies leave room on the links."""
+    _waits: list[str] = field(default_factory=list[str])
+
+    def write(self, step: int, shard: Shard, meta: Mapping[str, Any]) -> dict[str, Any]:
+        """Write this member's `shard` with this `meta`, or keep a copy in memory. Returns its description."""
+        content = (step, self.world.me, *tensors_and_scalars(shard), meta)
+        try:
+            info = self.store.with_room(lambda: checkpoint.write_shard(self.store.root / self.version.name, *content))
+        except OSError as error:
+            info, self._unwritten[step] = checkpoint.shard_in_memory(*content)
+            return {"shards": [asdict(info)], "problem": cannot_write(self.world.me, error)}
+        return {"shards": [asdict(info)]}
+
+    async def replicate(self, step: int, mine: Mapping[str, Any], *, stopped: bool = False) -> Path | str:
+        """Called by all members. Returns the checkpoint's folder, or why this member has none.
+
+        Args:
+            mine: of a writer, the result of `write` and the manifest's ``"meta"``.
+            stopped: training has stopped for it, as it has for the last checkpoint.
+        """
+        with self._reporting_waits() if stopped or step >= self.job.run.steps else nullcontext():
+            return await self._replicate(step, mine)
+
+    async def _replicate(self, step: int, mine: Mapping[str, Any]) -> Path | str:
+        world, members = self.world, sorted(self.hosts)
+        self.attendance.add_members(members)
+        mine = {**mine, attendance.KEY: asdict(self.attendance)}
+        for peer in members if world.me in self.writers else ():
+            if peer != world.me:
+                await world.send(peer, self._tag(HEADER, step), to_payload(mine, counted=False))
+        headers = {peer: mine if peer == world.me else await self._header(peer, step) for peer in self.writers}
+        infos = {peer: _info(header, peer, step, source=peer) for peer, header in headers.items()}
+        for header in headers.values():
+            self.attendance.restore(header)
+        full = self._full | {peer for peer, header in headers.items() if "problem" in header}
+        goes_to = targets(self.writers, self.hosts, everywhere=to_all(self.job, step), full=full)
+        receivers = goes_to.get(world.me, ())
+        sends = [world.spawn(self._send(infos[world.me], to, step, len(receivers)), PIECE) for to in receivers]
+        incoming = [(infos[peer], peer) for peer, to in goes_to.items() if world.me in to]
+        problem = await self._receive_all(incoming, step)
+        result = str(mine.get("problem", problem))
+        result = result or await self._commit(step, [*infos.values()], headers[self.writers[0]]["meta"])
+        for send in sends:  # after the commit, which a slow receiver must not delay
+            await send
+        self._unwritten.pop(step, None)
+        if isinstance(result, str):
+            await world.run(partial(self.store.discard, self.version, step), DISK)
+        return await self._conclude(step, result, goes_to)
+
+    async def _commit(self, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path | str:
+        if step >= self.job.run.steps:
+            self.attendance.add_results(step, self.hosts)
+        meta = {**meta, attendance.KEY: asdict(self.attendance)}
+        commit = partial(self.store.commit, self.version, step, infos, meta)
+        try:
+            return await self.world.run(partial(self.store.with_room, commit), DISK, timing=self._path(step))
+        except OSError as error:
+            return cannot_write(self.world.me, error)
+
+    async def hand_over(self, state: State, lacking: Sequence[Peer]) -> Path | str:
+        """Copy the last checkpoint to the `lacking` members. All members call this; returns as `replicate`."""
+        world, step, first = self.world, state.step, min(state.holders)
+        if world.me in state.holders:
+            stored = self.store.find(self.version, step)
+            header = {"shards": [asdict(info) for info in stored.shards.values()], "meta": stored.meta}
+            for peer in self.hosts if world.me == first else ():
+                if peer not in state.holders:
+                    await world.send(peer, self._tag(HEADER, step), to_payload(header, counted=False))
+        else:
+            header = await self._header(first, step)
+        infos = {shard: _info(header, shard, step, source=first) for shard in self.version.covers}
+        self.attendance.add_members(self.hosts)
+        self.attendance.restore(header["meta"])
+        sources = {shard: peer for peer, shards in sorted(state.holders.items(), reverse=True) for shard in shards}
+        moves = [(shard, peer) for peer in lacking for shard in sources if shard not in state.holders.get(peer, ())]
+
+        async def send_all(to: Peer) -> None:
+            for shard, peer in moves:
+                if peer == to and sources[shard] == world.me:
+                    await self._send(infos[shard], to, step)
+
+        sends = [world.spawn(send_all(peer), PIECE) for peer in lacking]
+        problems = [await self._receive(infos[shard], sources[shard], step) for shard, to in moves if to == world.me]
+        result = next(filter(None, problems), "")
+        if world.me not in lacking:
+            result = self.store.published(step)
+        result = result or await self._commit(step, [*infos.values()], header["meta"])
+        for send in sends:
+            await send
+        if isinstance(result, str) and world.me not in state.holders:
+            await world.run(partial(self.store.discard, self.version, step), DISK)
+        await self._exchange_results(step, result)
+        return result
+
+    async def _exchange_results(self, step: int, result: Path | str) -> dict[Peer, _Stored]:
+        """Learn which members have stored the checkpoint."""
+        world, mine = self.world, _Stored(result if isinstance(result, str) else "")
+        members = among(world, tuple(sorted(self.hosts)))
+        others = ", ".join(peer for peer in members.peers if peer != world.me)
+        with self._waiting(f"waiting until the checkpoint is stored at {others}"):
+            reports = await all_gather(members, self._tag(STORED, step), mine, within=LONG_WAIT_S)
+        self._full.clear()
+        self._full.update(peer for peer, report in reports.items() if report.problem)
+        if step >= self.job.run.steps:
+            self.attendance.add_results(step, reports, self._full)
+        return reports
+
+    async def _conclude(self, step: int, result: Path | str, goes_to: Mapping[Peer, Sequence[Peer]]) -> Path | str:
+        """Confirm the checkpoint if its shards are on enough disks."""
+        reports = await self._exchange_results(step, result)
+        if isinstance(result, str):
+            return result
+        copies = min(len({writer, *receivers} - self._full) for writer, receivers in goes_to.items())
+        if not copies:
+            return reports[min(self._full)].problem
+        if copies >= min(COPIES, len(reports) - len(self._full)):
+            with suppress(OSError):
+                await self.world.run(partial(self.store.confirm, self.version, step), DISK)
+        return result
+
+    async def _header(self, writer: Peer, step: int) -> dict[str, Any]:
+        with self._waiting(f"waiting for {writer} to write its part of the checkpoint"):
+            return read(await self.world.recv(self._tag(HEADER, step), source=writer, within=LONG_WAIT_S), {})
+
+    async def _send(self, info: ShardInfo, to: Peer, step: int, receivers: int = 1) -> None:
+        """Send a shard to one of the `receivers` that share this member's uplink."""
+        world = self.world
+        interval_s = PIECE_BYTES * receivers / (LINK_SHARE * self.bandwidths[to])
+        due = world.now()
+        with self._waiting(f"sending {size(info.nbytes)} of the checkpoint to {to}"):
+            for start in range(0, info.nbytes, PIECE_BYTES):
+                if step in self.paced_steps:
+                    await world.sleep(max(0.0, due - world.now()))
+                due = world.now() + interval_s
+                piece = await world.run(partial(self._piece, info, step, start), DISK)
+                await world.send(to, self._tag(PIECE, step), dense(piece), priority=BACKGROUND)
+
+    def _piece(self, info: ShardInfo, step: int, start: int) -> torch.Tensor:
+        stop = min(info.nbytes, start + PIECE_BYTES)
+        if step in self._unwritten:
+            return torch.frombuffer(bytearray(self._unwritten[step][start:stop]), dtype=torch.uint8)
+        file = weight_files.Stored(self._path(step) / info.file, 0, torch.Size([info.nbytes]), torch.uint8)
+        return file.elements(start, stop)
+
+    async def _receive_all(self, incoming: Sequence[tuple[ShardInfo, Peer]], step: int) -> str:
+        """Receive these shards from these members. Returns why they could not be written, or nothing."""
+        tasks = [self.world.spawn(self._receive(info, source, step), PIECE) for info, source in incoming]
+        problems = [await task for task in tasks]
+        return next(filter(None, problems), "")
+
+    async def _receive(self, info: ShardInfo, source: Peer, step: int) -> str:
+        """Returns why the copy could not be written, or nothing. All pieces are taken in either case."""
+        world, problem = self.world, ""
+        copy = checkpoint.Copy(self._path(step), info)
+        for start in range(0, info.nbytes, PIECE_BYTES):
+            with self._waiting(f"receiving the checkpoint from {source}: {size(start)} of {size(info.nbytes)}"):
+                message = await world.recv(self._tag(PIECE, step), source=source, within=LONG_WAIT_S)
+            piece = message.one(torch.empty(min(PIECE_BYTES, info.nbytes - start), dtype=torch.uint8), finite=False)
+            try:
+                if not problem:
+                    await world.run(partial(self.store.with_room, partial(copy.append, piece)), DISK)
+            except OSError as error:
+                problem = cannot_write(world.me, error)
+            except checkpoint.DamagedError as error:
+                raise BadMessage(source, step, f"{PIECE}: {error.problem}") from None
+        return problem
+
+    @contextmanager
+    def _waiting(self, text: str) -> Iterator[None]:
+        self._waits.append(text)
+        try:
+            yield
+        finally:
+            self._waits.remove(text)
+
+    @contextmanager
+    def _reporting_waits(self) -> Iterator[None]:
+        async def report() -> None:
+            shown = ""
+            while True:
+                await self.world.sleep(REPORT_S)
+                if self._waits and self._waits[-1] != shown:
+                    shown = self._waits[-1]
+                    self.on_wait(shown)
+
+        task = self.world.spawn(report(), "waiting")
+        try:
+            yield
+        finally:
+            task.cancel()
+
+    def _path(self, step: int) -> Path:
+        return checkpoint.step_folder(self.store.root / self.version.name, step)
+
+    def _tag(self, kind: str, step: int) -> Tag:
+        return Tag(kind, part=(self.epoch, step))
+
+
+def _info(header: Mapping[str, Any], peer: Peer, step: int, *, source: Peer) -> ShardInfo:
+    """The description of `peer`'s shard in a `header` from `source`."""
+    with suppress(KeyError, ValueError, ValidationError):
+        (info,) = [info for info in _INFOS.validate_python(header["shards"]) if info.peer == peer]
+        if info.file == checkpoint.shard_name(peer) and isinstance(header["meta"], dict):
+            return info
+    raise BadMessage(source, step, f"{HEADER}: not readable")
+
+
+class ReplicatingSaver(Saver):
+    """A `Saver` that also copies each checkpoint to other members.
+
+    Args:
+        on_begin: called with each checkpoint's step and start time, before it is replicated.
+    """
+
+    all_or_nothing = False
+
+    def __init__(
+        self,
+        world: World,
+        parts: Parts,
+        replicator: Replicator,
+        on_whole: Callable[[int, Path], None],
+        on_problem: Callable[[int, str], None],
+        on_begin: Callable[[int, float], None],
+    ) -> None:
+        folder = replicator.store.root / replicator.version.name
+        super().__init__(world, replicator.job, parts, folder, on_whole, on_problem)
+        self._replicator, self._on_begin = replicator, on_begin
+
+    async def save(self, step: int, *, counted: bool = True) -> None:
+        self._began = self._world.now()
+        await super().save(step, counted=counted)
+        self._replicator.paced_steps.add(step)
+
+    async def flush(self) -> None:
+        self._replicator.paced_steps.clear()
+        await super().flush()
+
+    def _write(self, step: int) -> dict[str, Any]:
+        tensors, scalars, meta = self._shard(step)
+        return self._replicator.write(step, {**tensors, **scalars}, meta)
+
+    async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+        self._on_begin(step, self._began)
+        meta = manifest_meta(self._job, self._corpus, self._frozen)
+        return await self._replicator.replicate(step, mine | {"meta": meta})

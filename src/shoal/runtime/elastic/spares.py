@@ -1,0 +1,103 @@
+"""Spares are members outside the plan. They are hidden from the training members, whose leader sends them progress."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, cast
+
+from shoal.core.decisions import read, to_payload
+from shoal.core.world import Peer, Tag, Task, World
+from shoal.errors import BadMessage, Late
+from shoal.runtime.loop.reporting import Report
+
+NOTICE = "pool-notice"
+POLL_S = 0.5
+NOTICE_S = 48 * 3600.0
+"""Deadline for the next notice. It exceeds the time for which an idle leader waits for more members."""
+
+
+class _Among:
+    def __init__(self, world: World, peers: tuple[Peer, ...]) -> None:
+        self._world, self.peers, self.members = world, peers, replace(world.members, peers=peers)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._world, name)
+
+
+def among(world: World, peers: tuple[Peer, ...]) -> World:
+    """`world` as if only `peers` were its members."""
+    return cast(World, _Among(world, peers))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Notice:
+    """A `report` to show, a checkpoint to `save`, or that the epoch's `last` `step` is done and the run `over`."""
+
+    report: Report | None = None
+    save: int | None = None
+    step: int | None = None
+    last: bool = False
+    over: bool = False
+
+
+class Notices:
+    """From `leader` to `spares`, during the world's present epoch.
+
+    Args:
+        idle: no member trains, so the leader only advances the clock of `World.regroup`.
+    """
+
+    FORWARDED = ("step", "eval", "sample", "serving")
+
+    def __init__(self, world: World, leader: Peer, spares: Sequence[Peer], *, idle: bool = False) -> None:
+        self._world, self._leader, self._members, self._idle = world, leader, world.members, idle
+        self._spares, self._count, self._sends = spares if world.me == leader else (), 0, list[Task[None]]()
+
+    def tell(self, **notice: Any) -> None:
+        """Does nothing except at the leader."""
+        world, tag = self._world, self._next()
+        self._sends = [task for task in self._sends if not task.done()]
+        self._sends += [
+            world.spawn(world.send(to, tag, to_payload(notice, counted=False)), NOTICE) for to in self._spares
+        ]
+
+    async def end(self, clock: int, step: int | None, *, over: bool) -> None:
+        """The epoch has ended when `World.regroup` was given `clock`."""
+        self.tell(clock=clock, step=step, over=over)
+        for task in self._sends:
+            await task
+
+    async def next(self, poll: Callable[[], None]) -> Notice:
+        """After the `Notice.last` one the world has its next members. `poll` is called about every `POLL_S`."""
+        world, clock = self._world, self._members.since
+        if self._idle and world.me == self._leader:
+            while poll() or await world.regroup(clock := clock + 1) == self._members:
+                await world.sleep(POLL_S)
+            await self.end(clock, None, over=False)
+            return Notice(last=True)
+        notice = await self._receive(poll)
+        try:
+            kind, numbers = notice.get("kind"), [notice.get(key) for key in ("save", "step", "clock")]
+            save, step, end = (None if number is None else int(number) for number in numbers)
+            report = Report(kind=kind, fields=dict(notice["fields"])) if kind in self.FORWARDED else None
+        except (LookupError, TypeError, ValueError) as error:
+            raise BadMessage(self._leader, 0, f"{NOTICE}: not readable") from error
+        if end is not None and not notice.get("over"):
+            await world.regroup(end)
+        return Notice(report=report, save=save, step=step, last=end is not None, over=bool(notice.get("over")))
+
+    async def _receive(self, poll: Callable[[], None]) -> dict[str, Any]:
+        """The leader's next notice. Reports may be hours apart; the roster detects a leader that has failed."""
+        tag, deadline = self._next(), self._world.now() + NOTICE_S
+        while True:
+            poll()
+            try:
+                return read(await self._world.recv(tag, source=self._leader, within=POLL_S), {})
+            except Late:
+                if self._world.now() > deadline:
+                    raise Late(self._leader, 0, f"has sent no progress for {NOTICE_S / 3600:g} hours") from None
+
+    def _next(self) -> Tag:
+        self._count += 1
+        return Tag(NOTICE, part=(self._members.epoch, self._count))

@@ -1,0 +1,237 @@
+"""Chooses how the replicas of an elastic run synchronise, and each member's share of the batch.
+
+A pure function of measured speeds and links, so all members reach the same choice. It minimises the predicted time to
+a given loss: the time of a step, times the steps that an inexact method needs for one exact step.
+
+Each member's uplink and downlink are assumed to be shared by all its transfers, as they are behind a home router.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import accumulate, product
+from typing import Any
+
+from shoal.compress import parse
+from shoal.core.plan import Plan
+from shoal.core.state.layout import DTYPES, gradient_dtype
+from shoal.core.world import Peer
+from shoal.job import Job
+from shoal.runtime.hooks.omnilearn import DEAD_BAND
+from shoal.utils.units import show_seconds
+
+ADAPTIVE, LOCAL = "adaptive", "decoupled-diloco"
+CODECS = {"none": 1.0, "int8": 1.05, "int4": 1.15}
+"""Steps per exact step. int4 was measured at 1.08; the rest is a margin in favour of exact gradients."""
+LATE = 1.15
+"""The same for gradients that are applied one step late."""
+LOCAL_MARGIN = 1.2
+"""Four members with local steps were measured to reach a loss 1.4 times sooner than one: the fourth root of their
+speed. At the job's number of steps their model is worse, hence this margin."""
+MEMBER = 1.002
+"""The minimum speed-up that a member must bring to be given samples."""
+SIZES = 16
+"""The maximum number of group sizes that are tried."""
+
+
+def steps_per_exact_step(codec: str, *, late: bool) -> float:
+    """The steps that make the progress of one step with exact, undelayed gradients."""
+    return CODECS.get(codec, 1.0) * (LATE if late else 1.0)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
+    """A synchronisation algorithm and batch shares, with their predicted times.
+
+    Args:
+        shares: samples of a step; 0 for a spare.
+        options: of the algorithm `ADAPTIVE`; None: local steps, or the algorithm that the job names.
+        compute_s, step_s: predicted for a step, without and with waiting for the network.
+        cost_s: predicted seconds for the progress of one exact step.
+    """
+
+    shares: Mapping[Peer, int]
+    options: Mapping[str, Any] | None
+    compute_s: float
+    step_s: float
+    cost_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tuner:
+    """Makes a `Choice` from the members' measured speeds and links.
+
+    Args:
+        speeds: samples per second of each member, in the order of peers; 0.0: not known.
+        links: sender → receiver → (latency in seconds, bytes per second).
+        fixed: the options that the job sets, which also rule out local steps; None: the job names another algorithm.
+        leaving_s: what it costs, per remaining step, to change from local steps to gradients.
+        everyone: each member has its own data, so it gets a sample even if the batch has to grow.
+    """
+
+    plan: Plan
+    micro: int
+    speeds: Mapping[Peer, float]
+    links: Mapping[Peer, Mapping[Peer, tuple[float, float]]]
+    fixed: Mapping[str, Any] | None
+    leaving_s: float = 0.0
+    everyone: bool = False
+    _sizes: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
+
+    def choose(self) -> Choice:
+        everybody = self._unsynchronised(self._shares(list(self.speeds)))
+        if self.fixed is None:
+            return everybody
+        found = [choice for peers in self._subsets() for choice in self._with_gradients(self._shares(peers))]
+        return min(found if self.fixed or len(self.speeds) == 1 else [*found, everybody], key=lambda c: c.cost_s)
+
+    def after_local_steps(self, steps: int) -> Tuner:
+        """For members that would have to average their models and optimizers first, and have `steps` left."""
+        peers = list(self.speeds)
+        seconds = 3 * self.step_bytes("none") * self._seconds_per_byte(peers, peers)
+        return replace(self, leaving_s=seconds / max(1, steps))
+
+    def gain(self, current: Choice, peer: Peer, speed: float) -> float:
+        """How many times faster a new choice would be than `current`, now that `peer` has this speed."""
+        tuner = replace(self, speeds={**self.speeds, peer: speed})
+        if current.options is None:
+            kept = tuner._unsynchronised(current.shares)
+            better = tuner.choose()
+            return kept.compute_s / better.compute_s if better.options is None else kept.cost_s / better.cost_s
+        (kept,) = replace(tuner, fixed=current.options)._with_gradients(current.shares)
+        return kept.cost_s / tuner.choose().cost_s
+
+    def describe(self, choice: Choice) -> str:
+        """The choice and its reason, for the user; empty where there is nothing to say."""
+        shares = {peer: share for peer, share in choice.shares.items() if share}
+        parts = [] if self.fixed is None or len(self.speeds) == 1 else [self._method(choice)]
+        if max(shares.values()) > min(shares.values()) + 1:
+            parts.append("samples per step follow measured speed: " + ", ".join(f"{p} {n}" for p, n in shares.items()))
+        if spares := [peer for peer in choice.shares if peer not in shares]:
+            parts.append(f"no samples for {', '.join(spares)}, since that would not make the run faster")
+        return "; ".join(parts)
+
+    def step_bytes(self, codec: str) -> int:
+        """The size of one encoded gradient."""
+        return sum(self._block_bytes(codec))
+
+    def _method(self, choice: Choice) -> str:
+        options, computing = choice.options, f"a step computes for {show_seconds(choice.compute_s)}"
+        tried = list(replace(self, fixed={})._with_gradients(choice.shares))
+        if options is None:
+            wait = show_seconds(min(each.step_s for each in tried) - choice.compute_s)
+            return (
+                f"synchronisation: local steps ({LOCAL}), which need more steps for the same loss: {computing}, and"
+                f" even compressed gradients would add {wait}"
+            )
+        codec, late = options["codec"], options["late"]
+        name = ("exact gradients" if codec == "none" else f"gradients in {codec}") + ", applied one step late" * late
+        wait = f"waits {show_seconds(choice.step_s - choice.compute_s)} for the network"
+        text = (
+            f"synchronisation: {name}: {computing} and {wait if choice.step_s > choice.compute_s else 'does not wait'}"
+        )
+        if codec == "none" and not late:
+            return text
+        exact = min(c.step_s for c in tried if c.options and c.options["codec"] == "none" and not c.options["late"])
+        return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact - choice.compute_s)}"
+
+    # ------------------------------------------------------------------------------------------------------- shares
+
+    def _speed(self, peer: Peer) -> float:
+        """A member that has not been measured is taken for an average one."""
+        if self.speeds[peer] > 0:
+            return self.speeds[peer]
+        known = [speed for speed in self.speeds.values() if speed > 0]
+        return sum(known) / len(known) if known else 1.0
+
+    def _subsets(self) -> list[tuple[Peer, ...]]:
+        """The k fastest members, and the k nearest to the fastest one; the largest sets first."""
+        fastest = sorted(self.speeds, key=lambda peer: -self._speed(peer))
+        first, *others = fastest
+        nearest = [first, *sorted(others, key=lambda peer: self.links[first][peer][0])]
+        count = min(len(fastest), self._batch)
+        sizes = sorted({1, *range(count, 0, -math.ceil(count / SIZES))}, reverse=True)
+        return list(dict.fromkeys(tuple(sorted(order[:k])) for k in sizes for order in (fastest, nearest)))
+
+    @property
+    def _batch(self) -> int:
+        return max(sum(route.share for route in self.plan.routes), len(self.speeds) * self.everyone)
+
+    def _shares(self, peers: Sequence[Peer]) -> dict[Peer, int]:
+        """At least one sample for each of `peers`, and the rest so that the last one finishes soonest."""
+        speeds = {peer: self._speed(peer) for peer in peers[: self._batch]}
+        if min(speeds.values()) >= (1 - DEAD_BAND) * max(speeds.values()):
+            speeds = dict.fromkeys(speeds, 1.0)
+        total, rest = sum(speeds.values()), self._batch - len(speeds)
+        shares = {peer: max(1, int(rest * speed / total)) for peer, speed in speeds.items()}
+        queue = sorted(((share + 1) / speeds[peer], peer) for peer, share in shares.items())
+        for _ in range(self._batch - sum(shares.values())):
+            peer = queue[0][1]
+            shares[peer] += 1
+            heapq.heapreplace(queue, ((shares[peer] + 1) / speeds[peer], peer))
+        return {peer: shares.get(peer, 0) for peer in self.speeds}
+
+    # ------------------------------------------------------------------------------------------------- the time model
+
+    def _compute_s(self, shares: Mapping[Peer, int]) -> float:
+        return max(share / self._speed(peer) for peer, share in shares.items())
+
+    def _unsynchronised(self, shares: Mapping[Peer, int]) -> Choice:
+        """The choice in which steps do not wait for the network."""
+        compute_s = self._compute_s(shares)
+        alone_s = self._batch / max(map(self._speed, shares))
+        cost_s = LOCAL_MARGIN * alone_s / math.sqrt(math.sqrt(alone_s / compute_s))  # sqrt has the same bits everywhere
+        return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=cost_s)
+
+    def _with_gradients(self, shares: Mapping[Peer, int]) -> Iterator[Choice]:
+        """Each way to sum gradients that the job allows."""
+        assert self.fixed is not None
+        peers, spares = [p for p in shares if shares[p]], [p for p in shares if not shares[p]]
+        compute_s, count = self._compute_s(shares), len(peers)
+        latency_s = max((self.links[a][b][0] for a in peers for b in peers if a != b), default=0.0)
+        among, to_spares = self._seconds_per_byte(peers, peers), self._seconds_per_byte(peers, spares)
+        last_pass_s = min(((shares[peer] - 1) % self.micro + 1) / self._speed(peer) for peer in peers)
+        ways = {"codec": CODECS, "hops": (1, 2), "late": (False, True)}
+        for codec, hops, late in product(*([self.fixed[k]] if k in self.fixed else ways[k] for k in ways)):
+            sizes = self._block_bytes(codec)
+            per_byte, feed = (among, to_spares) if hops == 1 else (2 * among / count, to_spares / count)
+            queued = accumulate(reversed(sizes))  # a bucket, and all that become ready after it
+            hidden = ((1 - spec.ready) * last_pass_s for spec in reversed(self.plan.blocks))
+            exposed = max(0.0, *(nbytes * per_byte - early for nbytes, early in zip(queued, hidden, strict=True)))
+            sum_s = hops * latency_s + exposed
+            step_s = max(max(compute_s, sum_s) if late else compute_s + sum_s, sum(sizes) * (per_byte + feed))
+            steps = steps_per_exact_step(codec, late=late) * (1 + (MEMBER - 1) * count)
+            options = {"codec": codec, "hops": hops, "late": late}
+            cost_s = step_s * steps + self.leaving_s
+            yield Choice(shares=shares, options=options, compute_s=compute_s, step_s=step_s, cost_s=cost_s)
+
+    def _seconds_per_byte(self, senders: Sequence[Peer], receivers: Sequence[Peer]) -> float:
+        """If each sender sends one byte to each receiver."""
+        ups = [sum(1 / self.links[a][b][1] for b in receivers if a != b) for a in senders]
+        downs = [sum(1 / self.links[a][b][1] for a in senders if a != b) for b in receivers]
+        return max(0.0, *ups, *downs)
+
+    def _block_bytes(self, codec: str) -> list[int]:
+        if codec not in self._sizes:
+            encoded = parse(codec).nbytes
+            self._sizes[codec] = [
+                encoded(sum(piece.numel for piece in spec.slices), gradient_dtype(DTYPES[spec.dtype]).itemsize)
+                for spec in self.plan.blocks
+            ]
+        return self._sizes[codec]
+
+
+def is_adaptive(job: Job) -> bool:
+    """Whether an elastic run of `job` chooses its own synchronisation."""
+    return job.mixing.name == ADAPTIVE and not job.mixing.group
+
+
+def planned(plan: Plan, choice: Choice, *, adaptive: bool) -> Plan:
+    """`plan`, which is of the present members, with the shares and, if `adaptive`, the mixing of `choice`."""
+    routes = tuple(replace(route, share=choice.shares[route.name]) for route in plan.routes)
+    mixing = LOCAL if choice.options is None else {"name": ADAPTIVE, **choice.options}
+    sync = tuple(replace(each, mixing=mixing) for each in plan.sync) if adaptive else plan.sync
+    return replace(plan, routes=routes, sync=sync, prediction=None)

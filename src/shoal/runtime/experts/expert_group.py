@@ -1,0 +1,112 @@
+"""The replica group of an elastic run with distributed experts.
+
+After a membership change the experts are placed first (`shoal.runtime.experts.placement`). Replicated parameters are
+then transferred as in any elastic run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any
+
+from shoal.core import loading
+from shoal.core.decisions import all_gather
+from shoal.core.plan import Plan
+from shoal.core.state.packing import Packed, pack
+from shoal.core.state.transfer import State
+from shoal.core.world import Peer, Tag, Task, Work
+from shoal.errors import UserError
+from shoal.runtime.elastic.group import Group
+from shoal.runtime.elastic.member_state import RecoveryPlan
+from shoal.runtime.experts.expert_trainer import ExpertTrainer
+from shoal.runtime.experts.local_experts import ExpertMove, LocalExperts
+from shoal.runtime.experts.placement import ExpertPlacement, Inventory, Name, homes
+from shoal.runtime.step.setup import Parts
+from shoal.runtime.step.state_transfer import ProgressText, transfer
+
+LODGING, MOVES = "expert-lodging", "expert-moves"
+
+
+class ExpertGroup(Group):
+    """A `Group` that also moves experts between members."""
+
+    _has_valid_experts = False
+    """Whether the local experts are valid for this run, unlike those that a joiner has just initialised."""
+
+    async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
+        assert parts.local_experts is not None and self._first_plan.experts is not None
+        if not self._world.numeric:
+            raise UserError("an elastic run with experts cannot be simulated in timing mode", hint="leave out --timing")
+        if self._is_joiner and not self._has_valid_experts:
+            parts.local_experts.move_out([*parts.local_experts.experts])
+        self._has_valid_experts = True
+        self._training_on = False
+        parts.local_experts.folder = self._folder
+        placement = homes(
+            [(n, e) for n, layer in enumerate(self._first_plan.experts.layers) for e in range(len(layer.homes))],
+            await self._gather_holdings(parts.local_experts, done),
+        )
+        await self._move(parts.local_experts, placement)
+        layers = tuple(
+            replace(layer, homes=tuple(placement[n, e].peer for e in range(len(layer.homes))))
+            for n, layer in enumerate(self._first_plan.experts.layers)
+        )
+        self._experts = replace(self._first_plan.experts, layers=layers)
+        return await super().enter(parts, done, **more)
+
+    def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
+        super().resume(parts, done, meta)
+        self._has_valid_experts = True
+
+    def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
+        plan = replace(super()._remaining(speeds), experts=self._experts)
+        homes = {spec: (self._experts.home(name),) for spec in plan.blocks if (name := plan.expert_of(spec))}
+        return replace(plan, blocks=tuple(replace(spec, owners=homes.get(spec, spec.owners)) for spec in plan.blocks))
+
+    async def _begin(self, parts: Parts, recovery: RecoveryPlan, receivers: Mapping[Peer, Task[None]]) -> int:
+        assert isinstance(parts.trainer, ExpertTrainer)
+        parts.trainer.serve()
+        return await super()._begin(parts, recovery, receivers)
+
+    async def _gather_holdings(self, local_experts: LocalExperts, done: int) -> dict[Peer, Inventory]:
+        members = self._world.members
+        copies = tuple((name, backup.step) for name, backup in sorted(local_experts.copies.items()))
+        mine = Inventory(done=done, lives=tuple(sorted(local_experts.experts)), copies=copies)
+        return await all_gather(self.world, Tag(LODGING, members.since, (members.epoch,)), mine)
+
+    async def _move(self, local_experts: LocalExperts, placement: Mapping[Name, ExpertPlacement]) -> None:
+        """Send and receive the experts that move. A sender keeps a backup of those that it hosted."""
+        world, members = self._world, self._world.members
+        moves = [
+            ExpertMove(to=home.peer, senders={} if home.source is None else {home.source: 1.0}, expert=name)
+            for name, home in placement.items()
+            if home.copied or home.source != home.peer
+        ]
+        initial_model = cache(lambda: loading.unloaded(self._job).model)
+
+        def source(move: ExpertMove) -> Packed:
+            if placement[move.expert].copied:
+                return pack(local_experts.copies[move.expert].state)
+            return local_experts.state(move.expert)
+
+        def install(move: ExpertMove, states: Mapping[Peer, State]) -> None:
+            sender = placement[move.expert].source
+            if sender is None:
+                local_experts.move_in(move.expert, None, initial_model())
+            elif sender == world.me:
+                local_experts.move_in(move.expert, local_experts.copies[move.expert].state)
+            else:
+                local_experts.move_in(move.expert, states[sender])
+
+        tag = Tag(MOVES, members.since, (members.epoch,))
+        progress = ProgressText(world, "experts", self._show_waiting)
+        await transfer(world, moves, source, install, tag=tag, watchers=world.peers, on_progress=progress)
+        for move in moves:
+            home = placement[move.expert]
+            if move.to == world.me:
+                world.event("expert moves in", expert=list(move.expert), source=home.source, copied=home.copied)
+            elif home.source == world.me and not home.copied:
+                await world.run(partial(local_experts.retire, move.expert, members.since), Work("copy", lane="serve"))
+        local_experts.move_out([name for name in local_experts.experts if placement[name].peer != world.me])

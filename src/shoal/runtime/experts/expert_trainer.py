@@ -1,0 +1,270 @@
+"""Training with distributed experts. Replicated parameters are synchronised as usual, and an expert takes an optimizer
+step whenever it receives gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Any
+
+from torch import nn
+
+from shoal.core.plan import Plan
+from shoal.core.priority_scheduler import SlotPool
+from shoal.core.state import Block
+from shoal.core.state.packing import Packed, Spool
+from shoal.core.state.transfer import State
+from shoal.core.world import Payload, Peer, Tag, Task, Work, World
+from shoal.errors import Late
+from shoal.runtime.experts import Asking, Host
+from shoal.runtime.experts.expert_pass import ExpertPass
+from shoal.runtime.experts.local_experts import Backup, ExpertMove, LocalExperts
+from shoal.runtime.experts.placement import Name
+from shoal.runtime.step.compute import precision
+from shoal.runtime.step.evaluate import batches
+from shoal.runtime.step.meter import Tally
+from shoal.runtime.step.pipeline import Pipeline
+from shoal.runtime.step.state_transfer import transfer
+from shoal.runtime.step.step import Ready
+from shoal.runtime.step.trainer import Trainer
+
+DONE, COPY, BACKUP, LAST = "experts-done", "expert-copy", "expert-backup", "expert-last"
+BACKGROUND = -1
+"""Priority of copies: training does not wait for them."""
+FINISHED, STILL_TRAINING = Payload((), 0), Payload((), 0, "still-training")
+"""The messages of kind `DONE`. They are not counted as traffic, since their number depends on timing."""
+
+
+class ExpertStep:
+    """The counterpart of `shoal.runtime.step.step.Step` for distributed experts.
+
+    Several micro-batches are in flight at once, so gradients accumulate in order of completion.
+
+    Args:
+        begin: creates the pass of a micro-batch, given its number.
+    """
+
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        t: int,
+        micros: Sequence[Sequence[int]],
+        ready: Ready,
+        *,
+        begin: Callable[[int], ExpertPass],
+    ) -> None:
+        self.p, self.t, self.ready = pipeline, t, ready
+        self.world, self._micros, self._begin = pipeline.world, micros, begin
+        self.clock = [self.world.now()]
+        self.loss = self.weight = 0.0
+
+    async def go(self) -> None:
+        """Compute the step's gradients."""
+        tasks = [self.world.spawn(self._run_micro_batch(m), "micro-batch") for m in range(len(self._micros))]
+        for task in tasks:
+            loss, weight = await task
+            self.loss, self.weight = self.loss + loss, self.weight + weight
+        await self._seal()
+        self.clock.append(self.world.now())
+
+    async def _run_micro_batch(self, m: int) -> tuple[float, float]:
+        expert_pass = self._begin(m)
+        loss, weight = await expert_pass.forward()
+        await expert_pass.backward(self.p.norm, weight / self.p.norm)
+        return loss, weight
+
+    async def _seal(self) -> None:
+        """Seal the replicated buckets, whose gradients are complete, and start their updates."""
+        (stage,) = self.p.stages.values()
+        share = self.weight / self.p.norm
+
+        def run(mark: Callable[[Hashable], None]) -> None:
+            def seal(block: Block) -> None:
+                block.seal(share)
+                mark(block.key)
+
+            stage.watch.arm(seal)
+            stage.watch.flush()
+
+        blocks = stage.watch.blocks
+        marks: dict[Hashable, float] = {block.key: 1.0 for block in blocks}
+        work = Work("seal", touched_bytes=float(sum(block.wire_nbytes for block in blocks)), marks=marks)
+        async for key in self.world.reach(run, work):
+            self.ready(key)
+
+
+class ExpertTrainer(Trainer):
+    """A `Trainer` for plans with experts. `more` is passed to it."""
+
+    def __init__(
+        self, world: World, plan: Plan, pipeline: Pipeline, *, local_experts: LocalExperts, **more: Any
+    ) -> None:
+        super().__init__(world, plan, pipeline, **more)
+        assert plan.experts is not None
+        job, wanted, self._ahead = pipeline.job, plan.experts, plan.experts.ahead
+        within = partial(precision, job, world.device)
+        self.host = Host(world, local_experts.experts, rate=self._rate, clip=job.optimizer.clip, within=within)
+        self._asking = Asking(world, self.host, plan.peers, grace_s=wanted.grace_s, expiry_s=wanted.expiry_s)
+        self._local_experts, self._copy_every = local_experts, wanted.copy_every
+        self._serving: list[Task[None]] = []
+        self._backup: Task[None] | None = None
+        self._finished = False
+
+    @property
+    def blocks(self) -> list[Block]:
+        return [*super().blocks, *self.host.blocks]
+
+    def still(self) -> AbstractAsyncContextManager[object]:
+        return self.host.still()
+
+    def serve(self) -> None:
+        """Start answering other peers' requests."""
+        if not self._serving and len(self._world.peers) > 1:
+            self._serving = [
+                self._world.spawn(each, "experts") for each in (self.host.serve(), self._receive_backups())
+            ]
+
+    async def _receive_backups(self) -> None:
+        """Receive backup copies of remote experts, each time after their host has announced them."""
+        while True:
+            try:
+                message = await self._world.recv_any(COPY)
+            except Late:
+                continue
+            moves = self._moves([message.source], [self._world.me])
+            await self._back_up(moves, {}, Tag(BACKUP, message.tag.step))
+
+    async def _start_backup(self, t: int, to: Peer) -> None:
+        """Send backups of the local experts after `t` steps in the background, unless the last are still under way."""
+        world = self._world
+        if self._backup is None or self._backup.done():
+            snapshot = await self._snapshot()
+
+            async def send() -> None:
+                await world.send(to, Tag(COPY, t), Payload((), 0))
+                await self._back_up(
+                    self._moves([world.me], [to]),
+                    snapshot,
+                    Tag(BACKUP, t),
+                    priority=BACKGROUND,
+                    on_progress=lambda progress: self._report_progress(),
+                )
+
+            self._backup = world.spawn(send(), BACKUP)
+
+    async def _exchange(self, t: int, *, hosts: Collection[Peer], receivers: Collection[Peer]) -> None:
+        """After all peers' first `t` steps, copy the experts of `hosts` to `receivers`. All peers call this."""
+        if moves := self._moves(hosts, receivers):
+            snapshot = await self._snapshot() if self._world.me in hosts else {}
+            await self._back_up(moves, snapshot, Tag(LAST, t), watchers=self._plan.peers)
+
+    def _moves(self, hosts: Collection[Peer], receivers: Collection[Peer]) -> list[ExpertMove]:
+        assert self._plan.experts is not None
+        return [
+            ExpertMove(to=receiver, senders={home: 1.0}, expert=(n, e))
+            for receiver in receivers
+            for n, layer in enumerate(self._plan.experts.layers)
+            for e, home in enumerate(layer.homes)
+            if home in hosts and home != receiver
+        ]
+
+    async def _snapshot(self) -> dict[Name, Packed]:
+        """Copies of the local experts, which go on learning."""
+        experts, spool = self._local_experts, Spool(self._local_experts.folder)
+
+        def copy(name: Name) -> Packed:
+            return spool.keep_anyway(experts.state(name))
+
+        snapshot = {}
+        for name in sorted(experts.experts):
+            async with self.still():
+                snapshot[name] = await self._world.run(partial(copy, name), Work("copy", lane="serve", slow=True))
+        return snapshot
+
+    async def _back_up(
+        self, moves: Sequence[ExpertMove], snapshot: Mapping[Name, Packed], tag: Tag, **options: Any
+    ) -> None:
+        """Carry out `moves`, whose receivers keep the experts as backups. `options` are those of `transfer`."""
+
+        def install(move: ExpertMove, states: Mapping[Peer, State]) -> None:
+            (state,) = states.values()
+            self._local_experts.copies[move.expert] = Backup(tag.step, state)
+
+        await transfer(self._world, moves, lambda move: snapshot[move.expert], install, tag=tag, **options)
+
+    async def complete(self, t: int) -> None:
+        if self._world.open:
+            await self._all_done()
+            await self._exchange(t, hosts=self._plan.peers, receivers=self._plan.peers)
+
+    def copies(self) -> State:
+        return self._local_experts.kept()
+
+    def hold(self, names: Collection[str]) -> None:
+        self._local_experts.hold(names)
+
+    async def step(self, t: int) -> Tally:
+        others = [peer for peer in self._plan.peers if peer != self._world.me]
+        self._report_progress()
+        tally = await super().step(t)
+        if self._world.open and others and t % self._copy_every == 0:
+            later = [peer for peer in others if peer > self._world.me]
+            await self._start_backup(t + 1, min(later or others))
+        return tally
+
+    def _report_progress(self) -> None:
+        """Renew the deadline of the peers that have finished and wait for this one."""
+        waiting = {message.source for message in self._world.inbox(DONE) if message.body.codec == FINISHED.codec}
+        for peer in sorted(waiting & {*self._plan.peers}):
+            self._world.spawn(self._world.send(peer, Tag(DONE), STILL_TRAINING), DONE)
+
+    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
+        self.serve()
+        model, room = None if self.pipeline.loaded is None else self.pipeline.loaded.model, SlotPool(self._ahead)
+
+        def begin(m: int) -> ExpertPass:
+            return ExpertPass(self.pipeline, self._plan, self._asking, t, m, micros[m], model=model, room=room)
+
+        return ExpertStep(self.pipeline, t, micros, ready, begin=begin)
+
+    async def held_out(self, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
+        self.serve()
+        loss = weight = 0.0
+        for k, samples in enumerate(batches(self.pipeline, own=own)):
+            expert_pass = ExpertPass(self.pipeline, self._plan, self._asking, t, k, samples, model=mean)
+            more, targets = await expert_pass.forward()
+            loss, weight = loss + more, weight + targets
+        return loss, weight
+
+    async def measure(self) -> None:
+        """Does nothing: remote experts do not answer before this worker has joined."""
+
+    async def finish(self) -> None:
+        if self._finished:
+            return
+        self._finished = True
+        members, peers = self._world.members, {*self._plan.peers}
+        await self._all_done()
+        if self._world.open and (staying := peers & {*members.peers}):
+            await self._exchange(members.since, hosts=peers - staying, receivers=[min(staying)])
+        self._asking.close()
+        for task in self._serving:
+            task.cancel()
+
+    async def _all_done(self) -> None:
+        """Wait until all peers have done their last step. A peer that is behind reports each further step to those
+        that wait, so the deadline applies to one of its steps, not to all that remain.
+
+        Raises:
+            Late: a peer has made no progress within the deadline.
+        """
+        self.serve()
+        if self._backup is not None:
+            await self._backup
+        others = [peer for peer in self._plan.peers if peer != self._world.me]
+        for peer in others:
+            await self._world.send(peer, Tag(DONE), FINISHED)
+        for peer in others:
+            while (await self._world.recv(Tag(DONE), source=peer)).body.codec == STILL_TRAINING.codec:
+                pass

@@ -1,0 +1,1 @@
+"""Exports of a trained model from a run's checkpoint."""

@@ -1,0 +1,291 @@
+"""Exports a trained model, with each parameter averaged over the workers that hold it.
+
+Only a checkpoint is read, so export works after the run and for any plan: replicas are averaged and pipeline stages are
+joined. As in evaluation, floating-point buffers are averaged and counters take their maximum. A federated
+run exports its global model.
+One tensor is in memory at a time, and an adapter is written without reading the base model.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor, nn
+
+from shoal.core import loading
+from shoal.core.inputs import OutlinedCorpus
+from shoal.core.loading import LoadedJob
+from shoal.core.state import checkpoint, merge, snapshot
+from shoal.core.state.checkpoint import Found
+from shoal.core.world import Peer
+from shoal.data import Corpus
+from shoal.errors import Notice, UserError
+from shoal.job import Job, published
+from shoal.mixing import traits_of
+from shoal.mixing._shared import is_personal
+from shoal.mixing.federated import GLOBAL, Options
+from shoal.models import hugging_face, local, partial, saving, weight_files
+from shoal.runtime.export import export_files
+from shoal.runtime.loop.resume_checks import refuse_other_base
+from shoal.utils import hub, placeholders
+
+FILE = "model.safetensors"
+ADAPTER = "adapter_model.safetensors"
+LAYOUTS = ("plain", "huggingface")
+COMPILED = "_orig_mod."
+"""The prefix that ``torch.compile`` adds to parameter names, which other programs do not expect."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Exported:
+    """The result of an export. `peers` are the workers whose state it contains."""
+
+    path: Path
+    step: int
+    peers: tuple[Peer, ...]
+    parameters: int
+
+
+def newest(folder: Path, step: int | None) -> Found:
+    """The checkpoint of `step`, or the newest complete one.
+
+    Raises:
+        UserError: there is none, or it is damaged.
+    """
+    if step is not None and step not in (there := checkpoint.committed(folder)):
+        hint = f"write one of {', '.join(map(str, there))}" if there else "write run.checkpoint_every"
+        raise UserError("there is no checkpoint of this step", file=str(folder), key="--step", value=step, hint=hint)
+    found = checkpoint.find(folder, step) if step is not None else checkpoint.newest(folder)
+    if found is None:
+        raise UserError("no checkpoint was ever finished", file=str(folder), hint="write run.checkpoint_every")
+    return found
+
+
+def peers_of(job: Job, found: Found, peer: Peer | None) -> tuple[Peer, ...]:
+    """The workers whose mean is the model: `peer`, or all; of whole-model replicas, all on this disk.
+
+    Raises:
+        UserError: there is no such worker, or the workers do not hold one model.
+    """
+    if peer is not None and peer not in found.shards:
+        hint = f"name one of {', '.join(sorted(found.shards))}"
+        raise UserError("no worker of that name", key="--peer", value=peer, hint=hint)
+    peers = tuple(sorted(found.shards)) if peer is None else (peer,)
+    if job.plan.name == "data-parallel":
+        peers = _on_this_disk(job, found, peers)
+    for part in job.by_mixing if len(peers) > 1 else ():
+        name = part.mixing.name
+        if not traits_of(name, part.options.get("mixing")).agrees:
+            problem = f"with mixing {name!r} each worker trains a model of its own, so their mean is meaningless"
+            raise UserError(problem, key="--peer", hint=f"name one of {', '.join(peers)}")
+        if isinstance(options := part.options.get("mixing"), Options) and options.personal:
+            problem = "each member has personal parameters, so their mean is meaningless"
+            raise UserError(problem, key="--peer", hint=f"name one of {', '.join(peers)}")
+    return peers
+
+
+def _on_this_disk(job: Job, found: Found, peers: tuple[Peer, ...]) -> tuple[Peer, ...]:
+    """Those of the whole-model replicas `peers` whose shards are here; others stay on their own machines."""
+    here = tuple(peer for peer in peers if (found.path / found.shards[peer].file).exists()) or peers
+    traits = [traits_of(part.mixing.name, part.options.get("mixing")) for part in job.by_mixing]
+    if here != peers and not all(each.replicas_equal or each.federated for each in traits):
+        absent = ", ".join(peer for peer in peers if peer not in here)
+        warnings.warn(f"the shards of {absent} are not on this disk, so the mean leaves them out", Notice, stacklevel=2)
+    return here
+
+
+def export(
+    job: Job,
+    found: Found,
+    out: Path,
+    *,
+    peer: Peer | None = None,
+    layout: str = "plain",
+    merge_adapter: bool = False,
+    dtype: torch.dtype | None = None,
+    gguf: bool = False,
+) -> Exported:
+    """Write the trained model atomically to the folder `out`.
+
+    Args:
+        peer: the worker whose parameters are exported; None: the mean over all.
+        layout: ``"plain"``: a safetensors file with every name of ``model.state_dict()``, including tied ones.
+            ``"huggingface"``: a folder for ``from_pretrained``; for an adapted model, the adapter in `peft` format.
+        merge_adapter: merge the adapter into the base weights, and write the model without it.
+        dtype: of a whole model in the huggingface layout; None: that of the pretrained model's files.
+        gguf: add a GGUF file and an Ollama Modelfile to such a model.
+
+    Raises:
+        UserError: the workers do not hold one model, the checkpoint is damaged or of another model, or the model has
+            no such layout.
+    """
+    peers, adapted = peers_of(job, found, peer), job.model.adapt.name != "none"
+    if merge_adapter and not adapted:
+        raise UserError("the run trained no adapter", key="--merge", hint="leave it out")
+    adapter_only = adapted and layout == "huggingface" and not merge_adapter
+    if dtype is not None and (adapter_only or layout != "huggingface"):
+        hint = "add --merge" if adapter_only else "add --layout huggingface"
+        raise UserError("it applies only to a whole Hugging Face model", key="--dtype", hint=hint)
+    embeddings = "vocab_size" in job.model.args and job.model.pretrained is not None
+    embeddings |= any(name in saving.EMBEDDINGS for name in job.model.adapt.targets or ())
+    job = published.pinned(job, weights=embeddings or not adapter_only)
+    loaded = trained(_unquantised(job), found, peers)
+    model = loaded.model
+    download(job, nn.ModuleList([model] if not adapter_only else _embeddings(model) if embeddings else []))
+    model = local.detach(saving.merged(model) if merge_adapter else model)
+    out.mkdir(parents=True, exist_ok=True)
+    about, path = {"step": str(found.step), "job": job.name, "peers": " ".join(peers)}, out
+    export_files.restore_settings(job, model)
+    if layout == "plain":
+        path = _plain(model, out, about)
+    elif adapter_only:
+        saving.save_adapter(model, out, embeddings=embeddings, base=_origin(job))
+        export_files.write_labels(loaded.corpus, model, out)
+        _remove_whole_export(job, out)
+    else:
+        if _holds_an_export(out):
+            _remove(out, export_files.GGUF, export_files.MODELFILE)
+        _hugging_face(job, model, out, about, dtype)
+    if layout == "huggingface":
+        export_files.write_files(job, loaded.corpus, model, out)
+    if gguf:
+        export_files.write_gguf(job, out)
+    return Exported(path=path, step=found.step, peers=peers, parameters=sum(p.numel() for p in model.parameters()))
+
+
+def _remove_whole_export(job: Job, out: Path) -> None:
+    """Delete a whole model that an earlier export wrote to `out`, unless it is the job's base model.
+
+    transformers would take it for the base of the adapter beside it, and so apply the update twice.
+    """
+    if job.model.pretrained is not None and published.model_folder(job).resolve() == out.resolve():
+        return
+    if _holds_an_export(out):
+        _remove(out, FILE, export_files.CONFIG, export_files.GGUF, export_files.MODELFILE)
+
+
+def _holds_an_export(folder: Path) -> bool:
+    """Whether `folder` has a whole model that Shoal exported."""
+    try:
+        with safe_open(folder / FILE, "pt") as file:
+            return "peers" in (file.metadata() or {})
+    except (OSError, SafetensorError):
+        return False
+
+
+def _remove(folder: Path, *names: str) -> None:
+    for name in names:
+        (folder / name).unlink(missing_ok=True)
+
+
+def download(job: Job, model: nn.Module) -> None:
+    """Fetch the weights of `model` that a member of a pooled run has never needed."""
+    if job.model.pretrained is not None and partial.manifest_in(folder := published.model_folder(job)):
+        partial.complete(folder, [extent for p in model.parameters() for extent in weight_files.extents_of(p)])
+
+
+def _origin(job: Job) -> tuple[str, str | None] | None:
+    """The name and commit of the base model on the Hub, also where a member has a copy of it."""
+    if job.model.pretrained is not None and (copy := partial.manifest_in(published.model_folder(job))):
+        return copy.origin and (copy.origin.name, copy.origin.commit)
+    return published.origin(job)
+
+
+def _unquantised(job: Job) -> Job:
+    """An adapter is merged into the base weights as they were published."""
+    adapt = job.model.adapt.model_copy(update={"frozen": "float32"})
+    kernels = "legacy" if job.model.kernels == "legacy" else "plain"  # under "legacy" an adapter has no fresh modules
+    return job.model_copy(update={"model": job.model.model_copy(update={"adapt": adapt, "kernels": kernels})})
+
+
+def trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> LoadedJob:
+    """The job with the checkpoint's values. Parameters are placeholders, except for those of an adapter."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", Notice)  # the run has shown them
+        loaded, adapt = loading.unloaded(job, weights=False, corpus=loading.outline(job)), job.model.adapt
+    refuse_other_base(found.meta, loaded.frozen, job)
+    _warn_of_changed_classes(job, loaded.corpus, found)
+    model, saved = loaded.model, merge.model_placeholders(found, peers)
+    if isinstance(options := job.options.get("mixing"), Options):
+        saved |= _global_model(checkpoint.shard_file(found, peers[0]), saved, options.personal)
+    keys = {p: f"{snapshot.MODEL}/{name}" for name, p in model.named_parameters() if adapt.name == "none"}
+    lazy = {p: saved[key] for p, key in keys.items() if key in saved and _alike(p, saved[key])}
+    unread = {*lazy.values()}
+    placeholders.replace(model, lambda p: lazy.get(p, p))
+    if adapt.name != "none":  # the rows of added tokens
+        placeholders.replace(model, lambda p: nn.Parameter(torch.zeros(p.shape)) if _is_unread(p) else p)
+    tensors = {key: p if p in unread else placeholders.values(p) for key, p in saved.items()}
+    unused = {} if job.plan.name == "data-parallel" else _buffers(model)  # no stage of an operator graph saves them
+    snapshot.restore(model, (), unused | tensors, {})
+    return loaded
+
+
+def _warn_of_changed_classes(job: Job, corpus: Corpus, found: Found) -> None:
+    """A run of an earlier version has not stored its classes."""
+    if job.data.labels or not getattr(corpus, "labels", None) or isinstance(corpus, OutlinedCorpus):
+        return
+    if not job.data.private and found.meta.get("corpus", corpus.digest()) != corpus.digest():
+        problem = "the data has changed since training, and the names of the classes come from it"
+        warnings.warn(f"{problem}; restore it if a class was renamed", Notice, stacklevel=2)
+
+
+def _global_model(shard: Path, local: Mapping[str, Tensor], personal: Sequence[str]) -> dict[str, nn.Parameter]:
+    """Placeholders for the shared parameters of a federated run, in place of the `local` ones."""
+    stored, found = weight_files.index(shard), {}
+    for key, like in local.items():
+        name = key.partition("/")[2]
+        if (tensor := stored.get(f"mixing.{GLOBAL}/{name}")) is not None and not is_personal(name, personal):
+            found[key] = placeholders.placeholder(
+                like.shape, like.dtype, lambda t=tensor, to=like.dtype: t.read().to(to)
+            )
+    return found
+
+
+def _is_unread(parameter: Tensor) -> bool:
+    return parameter.requires_grad and placeholders.is_placeholder(parameter)
+
+
+def _embeddings(model: Any) -> list[nn.Module]:
+    found = [getattr(model, f"get_{end}_embeddings", lambda: None)() for end in ("input", "output")]
+    return [module for module in found if module is not None]
+
+
+def _buffers(model: nn.Module) -> dict[str, Tensor]:
+    """The persistent buffers, by their checkpoint keys."""
+    persistent = model.state_dict(keep_vars=True)
+    return {f"{snapshot.MODEL}/{name}": buffer for name, buffer in model.named_buffers() if name in persistent}
+
+
+def _alike(a: Tensor, b: Tensor) -> bool:
+    return (a.shape, a.dtype) == (b.shape, b.dtype)
+
+
+def _plain(model: nn.Module, out: Path, about: Mapping[str, str]) -> Path:
+    tensors = {name.replace(COMPILED, ""): tensor for name, tensor in model.state_dict(keep_vars=True).items()}
+    weight_files.write(out / FILE, tensors, placeholders.values, about)
+    return out / FILE
+
+
+def _hugging_face(job: Job, model: nn.Module, out: Path, about: Mapping[str, str], dtype: torch.dtype | None) -> None:
+    """The folder that ``from_pretrained`` reads."""
+    inner: Any = next((m for m in model.modules() if hasattr(m, "save_pretrained")), None)
+    if inner is None:
+        problem = f"{type(model).__name__} is not a Hugging Face model: it has no save_pretrained"
+        raise UserError(problem, key="--layout", value="huggingface", hint="write --layout plain")
+    if inner.save_pretrained.__module__ == "transformers.modeling_utils":
+        exact = job.run.precision == "float64" or job.model.kernels == "legacy"  # earlier versions wrote float32
+        as_published = dtype is None and job.model.pretrained is not None and not exact
+        sources = hugging_face.sources_in(published.model_folder(job)) if as_published else {}
+        saving.save_transformers(inner, out, about, dtype=dtype, like=sources)
+        export_files.keep_spelling(job, out)
+    else:
+        placeholders.materialize(inner)
+        inner.to(dtype=dtype).save_pretrained(out, safe_serialization=True)
+    for name in (ADAPTER, hub.ADAPTER_CONFIG):  # of an export that is overwritten: transformers would apply it again
+        (out / name).unlink(missing_ok=True)

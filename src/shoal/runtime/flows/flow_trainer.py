@@ -1,0 +1,140 @@
+"""Flow-routed training: each stage is held by a pool of peers, and each micro-batch has its own path through them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import contains
+from typing import Any
+
+from shoal.core.plan import Plan
+from shoal.core.world import Peer, Task, World
+from shoal.data import samples_of
+from shoal.runtime.flows import Finder, Flow
+from shoal.runtime.flows.flow_log import StepLog
+from shoal.runtime.flows.flow_step import FlowStep
+from shoal.runtime.flows.stage_replicas import FlowPaths, crossing, plain, pools
+from shoal.runtime.step.compute import micro_batches
+from shoal.runtime.step.meter import Tally
+from shoal.runtime.step.pipeline import Pipeline
+from shoal.runtime.step.step import Ready
+from shoal.runtime.step.trainer import Trainer
+
+SECONDS, FOUND = "flow-seconds", "flow-found"
+SEARCH_EVERY = 100
+"""Steps between two flow searches, since machines and links change. The first search uses the planned times."""
+
+
+class FlowTrainer(Trainer):
+    """A `Trainer` for plans with flows. `more` is passed to it."""
+
+    def __init__(self, world: World, plan: Plan, pipeline: Pipeline, **more: Any) -> None:
+        super().__init__(world, plan, pipeline, **more)
+        self._pools = pools(plan)
+        self.flows: Sequence[Flow] = ()
+        self._steps = 0
+        self._search: tuple[Finder, Task[None]] | None = None
+        self._current: FlowStep | None = None
+        self._book: StepLog | None = None  # of an interrupted step
+        self._seconds = self._planned_seconds()
+
+    @property
+    def begun(self) -> StepLog | None:
+        """The log of the unfinished step, if any."""
+        return self._book if self._current is None else self._current.book
+
+    def take_back(self) -> None:
+        """Restore the local gradients of an interrupted step if synchronisation had begun. Call it in a computation."""
+        book = self.begun
+        if book is not None and book.sealed:
+            for key, sealed in book.sealed.items():
+                self._blocks[key].take_back(sealed)
+            book.sealed, book.shared = {}, False
+
+    def go_on(
+        self, before: FlowTrainer | None, t: int, ways: tuple[tuple[Flow, ...], tuple[tuple[Peer, ...], ...]] | None
+    ) -> None:
+        """Take the place of `before`, from step `t` on.
+
+        Args:
+            ways: the fields of `FlowPaths`, if any peer had begun the step.
+        """
+        if before is not None:
+            self._seconds = before._seconds
+            self.flows = [flow for flow in before.flows if all(map(contains, self._pools, flow))]
+        if ways is not None:
+            begun = None if before is None else before.begun
+            self._book = begun if begun is not None and begun.t == t else StepLog(t, FlowPaths(*ways), self._micros(t))
+
+    def _micros(self, t: int) -> list[Sequence[int]]:
+        return micro_batches(self._samples(t), self.pipeline.micro)
+
+    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> FlowStep:
+        more = {"rooms": self.rooms(len(micros)), "records": self._records}
+        if self._book is not None:
+            self._current, self._book = FlowStep(self.pipeline, self._book, ready, fresh=False, **more), None
+            return self._current
+        flows = [self.flows[m % len(self.flows)] for m in range(len(micros))] if self.flows else None
+        book = StepLog(t, FlowPaths(tuple(flows or plain(self._pools, len(micros))), self._pools), micros)
+        if self._search is None and self._steps % SEARCH_EVERY == 0:
+            finder = self._finder(t, len(micros))
+            self._search = finder, self._world.spawn(finder.go(), "find flows")
+        self._current = FlowStep(self.pipeline, book, ready, **more)
+        return self._current
+
+    async def _records(self) -> list[Any] | None:
+        if self._search is None:
+            return None
+        finder, task = self._search
+        if not self._world.decide(FOUND, int(task.done())):
+            return None
+        await task
+        return finder.records()
+
+    async def step(self, t: int) -> Tally:
+        tally = await super().step(t)
+        step, self._current, self._steps = self._current, None, self._steps + 1
+        assert step is not None
+        if step.found:
+            self.flows, self._search = step.found, None
+        if count := len({m for m, _ in step.book.done}):
+            self._seconds = self._world.decide(SECONDS, round(1e6 * step.computed_s / count)) / 1e6
+        return tally
+
+    def _finder(self, t: int, count: int) -> Finder:
+        samples = self.pipeline.micro
+        nbytes = [float(sum(edge.nbytes(samples) for edge in edges)) for edges in crossing(self.pipeline.route)]
+        return Finder(self._world, t, self._pools, count=count, seconds=self._seconds, nbytes=nbytes)
+
+    def _planned_seconds(self) -> float:
+        """This peer's planned time per micro-batch; for a later joiner, the mean of the others."""
+        plan, me = self._plan, self._world.me
+        if plan.prediction is None:
+            return 1.0
+        micro = self.pipeline.micro
+        loads, samples = plan.prediction.loads, dict.fromkeys(plan.peers, 0)
+        for route in plan.routes:
+            for device in route.devices:
+                samples[device] += route.share
+        known = {p: loads[p].compute_s / samples[p] * micro for p in plan.peers if p in loads and samples[p]}
+        return known.get(me) or sum(known.values()) / max(1, len(known)) or 1.0
+
+    async def measure(self) -> None:
+        """Does nothing: this worker's load is unknown before it has joined."""
+
+    def rooms(self, count: int) -> dict[int, int]:
+        """Local stage → its limit of micro-batches in flight: all under ``"gpipe"``, otherwise that of 1F1B for each
+        pipeline replica that includes this peer."""
+        if self._plan.schedule == "gpipe":
+            return dict.fromkeys(self.pipeline.stages, count)
+        depth, me = len(self._pools), self._world.me
+        return {
+            k: sum(route.segments[k].device == me for route in self._plan.routes) * min(count, depth - k)
+            for k in self.pipeline.stages
+        }
+
+    def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
+        """The global batch of step `t`."""
+        loaded, job = self.pipeline.loaded, self.pipeline.job
+        if loaded is None:
+            return range(job.batch.size)
+        return samples_of(loaded.corpus.train, job.run.seed, t, size=job.batch.size)

@@ -1,0 +1,83 @@
+"""Measures, before training, how lossy activation codecs change the loss of one micro-batch.
+
+The micro-batch runs forward through the real stages and links twice, exact and compressed, on the evaluation copy of
+the model. No gradient is computed, so gradient codecs are not covered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from torch import nn
+
+from shoal.compress import parse
+from shoal.core import link_codecs
+from shoal.core.plan import Plan
+from shoal.core.world import Tag
+from shoal.job import Job
+from shoal.runtime.loop.reporting import Report
+from shoal.runtime.step.evaluate import forward_loss
+from shoal.runtime.step.meter import Meter
+from shoal.runtime.step.pipeline import Pipeline, Sending
+
+CHECK = "codec-check"
+HARMFUL_SHARE, HARMFUL_LOSS = 0.01, 0.01
+"""Compression is harmful if it raises the loss by more than both this fraction and this absolute amount."""
+
+
+def lossy_activation_codecs(plan: Plan) -> list[str]:
+    """The sorted names of the plan's lossy activation codecs."""
+    links = {">".join(link) for link in link_codecs.activation_links(plan.routes)} if plan.codecs else set()
+    return sorted({name for link, name in plan.codecs.items() if link in links and not parse(name).lossless})
+
+
+async def check_codecs(
+    pipeline: Pipeline, plan: Plan, model: nn.Module, t: int, *, meter: Meter, tell: Callable[[Report], None]
+) -> None:
+    """All peers call this before step `t`. The worst pipeline replica's result is reported in the background.
+
+    Args:
+        model: the local part of the model to evaluate.
+    """
+    sums = await _losses(pipeline, model, t) if pipeline.route in pipeline.routes else [0.0, 0.0, 0.0]
+
+    def then(rows: list[list[float]]) -> None:
+        losses = [(exact / weight, compressed / weight) for exact, compressed, weight in rows if weight]
+        if losses:
+            exact, compressed = max(losses, key=lambda pair: (_harmful(*pair), pair[1] - pair[0]))
+            codecs, harmful = lossy_activation_codecs(plan), _harmful(exact, compressed)
+            text = f"loss of one micro-batch: {exact:.4f} exact, {compressed:.4f} with {', '.join(codecs)}"
+            if harmful:
+                text = f"warning: compression harms this model; {text}; {_remedy(pipeline.job, codecs)}"
+            fields = {"exact": exact, "compressed": compressed, "codecs": codecs, "harmful": harmful, "text": text}
+            tell(Report(kind="compression", fields={"step": t, **fields}))
+
+    meter.gather(CHECK, t, sums, then)
+
+
+async def _losses(pipeline: Pipeline, model: nn.Module, t: int) -> list[float]:
+    """[exact loss, compressed loss, weight], summed over the micro-batch; zeros except at the last stage."""
+    assert pipeline.loaded is not None
+    corpus, send = pipeline.loaded.corpus, Sending(pipeline.world, None)
+    train = len(corpus.held_out) == 0
+    if pipeline.first_evaluated is not None and pipeline.first_evaluated[0] == t:
+        _, samples, exact = pipeline.first_evaluated
+    else:
+        samples = range(min(pipeline.micro, len(corpus.train if train else corpus.held_out)))
+        exact = await forward_loss(pipeline, Tag(CHECK, t, ("exact",)), samples, model, send, train=train)
+    lossy = await forward_loss(pipeline, Tag(CHECK, t, ("lossy",)), samples, model, send, train=train, lossy=True)
+    await send.done()
+    return [0.0, 0.0, 0.0] if exact is None or lossy is None else [float(exact[0]), float(lossy[0]), float(exact[1])]
+
+
+def _harmful(exact: float, compressed: float) -> bool:
+    """A NaN loss counts as harmful."""
+    return not compressed - exact <= max(HARMFUL_SHARE * abs(exact), HARMFUL_LOSS)
+
+
+def _remedy(job: Job, codecs: Sequence[str]) -> str:
+    if codecs == ["rotated/8"]:
+        return 'write compress = { name = "none" }'
+    if job.compress.policy == "adaptive":
+        return 'write compress = { name = "rotated", policy = "adaptive", factor = 4 }, or name = "none" alone'
+    return 'write compress = { name = "rotated" }, or "none"'

@@ -1,0 +1,111 @@
+"""What a worker adds to `shoal.mixing.federated`: a privacy budget that outlasts epochs and runs, and reports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from shoal.core.plan import Plan
+from shoal.core.privacy.noise import Budget
+from shoal.core.world import Work
+from shoal.job import Job
+from shoal.mixing import Mixing, traits_of
+from shoal.mixing.federated import Federated, Options
+from shoal.runtime.loop.epoch import History, RunOptions
+from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.meter import Meter
+from shoal.utils import registry
+
+
+class Federation:
+    """The federated algorithm of one epoch.
+
+    Args:
+        tell: shows a report that all members make alike.
+
+    Raises:
+        UserError: the ledger of the privacy budget cannot be read.
+    """
+
+    def __init__(
+        self, mixing: Federated, run_options: RunOptions, history: History, meter: Meter, tell: Callable[[Report], None]
+    ) -> None:
+        self.mixing, self._history, self._meter = mixing, history, meter
+        self._tell, self._warn = tell, run_options.tell
+        privacy = mixing.options.privacy
+        if privacy is not None and history.budget is None:
+            history.budget = Budget(privacy.epsilon, privacy.delta, run_options.ledger)
+        mixing.budget = history.budget
+        mixing.on_round = history.attendance.add_round
+
+    async def enter(self, done: int, stopping: Stopping) -> None:
+        await self.mixing.enter(done)
+        await self._report(done, stopping)
+
+    async def after_step(self, done: int, stopping: Stopping) -> None:
+        if self.mixing.awaited(done - 1) == done - 1:
+            await self._report(done, stopping)
+
+    async def _report(self, done: int, stopping: Stopping) -> None:
+        """Show what the last round has brought, and end the run if the privacy budgets allow no other."""
+        mixing = self.mixing
+        for texts, show in ((mixing.notices, self._tell), (mixing.warnings, self._warn)):
+            while texts:
+                show(Report(kind="note", fields={"step": done, "text": texts.pop(0)}))
+        if not self._history.finished:
+            self._history.exhausted = mixing.exhausted
+        if mixing.exhausted:
+            stopping.last_step = done - 1
+        budget, privacy, period = mixing.budget, mixing.options.privacy, mixing.options.period
+        if budget is None or privacy is None or not mixing.world.numeric:
+            return
+        steps = mixing.context.steps or done
+        rounds = 0 if done == steps else -(-steps // period) - done // period
+        work = Work("budget", lane="update", slow=True)
+        own, left = await mixing.world.run(lambda: (budget.spent, budget.releases_left(privacy.noise, rounds)), work)
+        fields = {"own": own, "limit": budget.limit, "delta": budget.delta, "rounds_left": left}
+        fields["exhausted"] = mixing.exhausted
+
+        def then(rows: list[list[float]]) -> None:
+            self._tell(Report(kind="privacy", fields={"step": done, "epsilon": max(rows)[0], **fields}))
+
+        self._meter.gather("privacy", done, [own], then)
+
+
+def federation_of(
+    mixing: Mixing, run_options: RunOptions, history: History, meter: Meter, tell: Callable[[Report], None]
+) -> Federation | None:
+    return Federation(mixing, run_options, history, meter, tell) if isinstance(mixing, Federated) else None
+
+
+def has_sites(job: Job) -> bool:
+    """Whether each member brings data of its own."""
+    return job.data.private and job.data.split is None and isinstance(job.options.get("mixing"), Options)
+
+
+def members_needed(job: Job, t: int, *, min_members: int, assembled: bool) -> int:
+    """The members that an elastic run needs for step `t`.
+
+    A run with private data needs enough for a round to count. It also needs `min_members` until they have `assembled`,
+    after each start, and during the first round. Later a majority of them is enough: with fewer, two groups that have
+    lost each other could both finish, with different models.
+    """
+    options = job.options.get("mixing")
+    if not has_sites(job) or not isinstance(options, Options):
+        return 1
+    if assembled and t >= options.period:
+        return max(options.fewest, min_members // 2 + 1)
+    return max(options.fewest, min_members)
+
+
+def refuse_unfederated_plan(job: Job, plan: Plan, *, pooled: bool) -> None:
+    """Raise `UserError` if a federated job would send local state outside its rounds."""
+    if job.data.private:  # a joining member did not make the plan
+        named = [(registry.split(sync.mixing)[0], registry.options("mixing", sync.mixing)) for sync in plan.sync]
+        if plan.pipelined or plan.experts or not all(traits_of(*each).federated for each in named):
+            problem = "this run's plan would send activations or gradients of private data to other members"
+            raise job.error("data.private", problem, hint='it needs the plan "data-parallel" and mixing "federated"')
+    if (pooled or plan.experts) and traits_of(job.mixing.name, job.options.get("mixing")).federated:
+        what = "replicates checkpoints, with local models," if pooled else "sends activations to experts"
+        hint = 'write "data-parallel"'
+        raise job.error("plan.name", f"this plan {what} on other members, which federated training forbids", hint=hint)

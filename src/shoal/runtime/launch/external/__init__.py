@@ -1,0 +1,1 @@
+"""Workers that another launcher starts, such as torchrun or srun."""

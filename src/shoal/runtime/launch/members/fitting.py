@@ -1,0 +1,107 @@
+"""Whether a joining machine can train a run, checked before the weights are downloaded."""
+
+from __future__ import annotations
+
+import importlib.util
+import math
+import warnings
+from dataclasses import replace
+from typing import TypeVar
+
+from pydantic import BaseModel
+
+from shoal.cluster import Cluster
+from shoal.core import loading
+from shoal.core.plan import Plan
+from shoal.errors import Notice, UserError
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.planners._check import DoesNotFit
+from shoal.planners._overhead import TORCH_BYTES, is_miniature
+from shoal.runtime.launch import heap
+from shoal.runtime.launch.preparation.prepare import within_limit
+from shoal.runtime.launch.preparation.resources import joined_launcher_bytes, less_launcher
+from shoal.utils.text import size
+
+T = TypeVar("T", bound=BaseModel)
+AMPLE = (2.0, 1e9)
+"""A device with this multiple of the host's predicted memory, plus these bytes, takes the host's settings unchecked."""
+
+
+class TooSmall(UserError):
+    """No setting lets this machine hold the model."""
+
+
+def check_extras(job: Job) -> None:
+    """Raise a `UserError` if an optional library that `job` needs is not installed."""
+    needs = {
+        "transformers": job.model.factory.startswith(("shoal.models.hugging_face:", "shoal.models.clip:")),
+        "PIL": job.data.source == "images",
+        "peft": job.model.adapt.name == "lora" or job.model.factory.startswith("shoal.models.clip:"),
+        "tokenizers": (job.data.source == "tokens" or job.data.private) and job.data.tokenizer != "bytes",
+    }
+    if job.run.tensorboard and not _is_installed("tensorboard"):
+        hint = "pip install 'shoal[tensorboard]', then repeat `shoal join`"
+        raise UserError("this run needs what is not installed here: tensorboard", hint=hint)
+    mixing = job.mixing.extra
+    private = {"Crypto": mixing.get("secure"), "dp_accounting": mixing.get("privacy")}
+    if any(needed and not _is_installed(name) for name, needed in private.items()):
+        hint = "pip install 'shoal[privacy]', then repeat `shoal join`"
+        raise UserError("this run needs what is not installed here: the privacy extra", hint=hint)
+    if lacking := [name for name, needed in needs.items() if needed and not _is_installed(name)]:
+        hint = "pip install 'shoal[hf]', then repeat `shoal join`"
+        raise UserError(f"this run needs what is not installed here: {', '.join(lacking)}", hint=hint)
+
+
+def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
+    """Adapt the micro-batch size, activation checkpointing and offloading of a data-parallel `plan` to the memory of
+    `cluster`, which is this machine.
+
+    Raises:
+        TooSmall: none fit.
+        UserError: the model cannot be built.
+    """
+    if plan.experts is not None:  # this machine's share of the experts is not known yet
+        return plan
+    cluster = less_launcher(cluster, joined_launcher_bytes(pretrained=job.model.pretrained is not None))
+    usable = heap.usable_bytes()
+    if usable < math.inf and loading.inspect_job(job, lambda found: is_miniature(found.model)):
+        usable -= TORCH_BYTES  # which the planner counts only for larger models
+    cluster = within_limit(cluster, max(1.0, usable))
+    memory, segment = min(device.memory_bytes for device in cluster.devices), plan.routes[-1].segments[0]
+    ample = plan.costs.memory_bytes and memory >= AMPLE[0] * plan.costs.memory_bytes + AMPLE[1]
+    if ample and segment.memory == "resident":
+        return plan
+    free = {"batch": _unset(job.batch, "micro"), "plan": _unset(job.plan, "recompute")}
+    try:
+        found = planning.fit(job.model_copy(update=free), cluster)
+    except (UserError, MemoryError) as error:
+        if isinstance(error, DoesNotFit):
+            need = f"{size(error.shortage.lacking)} more memory"
+        elif isinstance(error, MemoryError) or "allocate memory" in str(error):  # a small model is measured for real
+            need = f"up to {size(plan.costs.memory_bytes)} of memory, more"
+        else:
+            raise
+        hint = "make more available and repeat `shoal join`, or ask the host to split the model with plan.name"
+        hint = "make more available and repeat `shoal join`" if job.data.private else hint
+        raise TooSmall(f"this run needs {need} than the {size(memory)} of a worker here", hint=hint) from error
+    own, micro = found.plan.routes[-1].segments[0], found.job.batch.micro
+    chosen = [f"micro-batches of {micro}"] * (micro != job.batch.micro)
+    chosen += ["activation checkpointing"] * (own.recompute and not segment.recompute)
+    chosen += ["offloading"] * (own.memory != "resident" and segment.memory == "resident")
+    if chosen:
+        warnings.warn(f"to fit into {size(memory)}, this machine uses {' and '.join(chosen)}", Notice, stacklevel=2)
+    costs = replace(plan.costs, memory_bytes=found.plan.costs.memory_bytes, smaller={})
+    return replace(plan.with_memory_settings(0 if micro == job.batch.micro else micro, own), costs=costs)
+
+
+def _unset(table: T, key: str) -> T:
+    """`table` as if the job file did not set `key`, so that the planner may change its value."""
+    return table.model_construct(table.model_fields_set - {key}, **dict(table))
+
+
+def _is_installed(module: str) -> bool:
+    try:
+        return importlib.util.find_spec(module) is not None
+    except ImportError:
+        return False

@@ -1,0 +1,115 @@
+"""Default settings of an elastic run, shared by `shoal host` and `shoal simulate --open`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from shoal.cluster import Cluster, local
+from shoal.errors import UserError
+from shoal.job import AUTO, Job
+from shoal.planners.planning import DoesNotFit, Fitted
+from shoal.planners.sync import traits_of
+from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.tuning import ADAPTIVE, LOCAL
+
+MIXINGS = {"data-parallel": ADAPTIVE, "experts": LOCAL}
+"""Planner → synchronisation algorithm. Pipeline replicas sum exact gradients, as in a fixed-membership run."""
+POOLING = "op-fence"
+"""The planner for a model that the host cannot hold. It weighs pipelines against replicas."""
+SILENCE_S = 4.0
+"""Silence after which a member counts as failed: a killed process does not close its connections."""
+BUCKETS = [128 << 10] * 4 + [512 << 10] * 4 + [4 << 20]
+"""Small ones first, so that the gradients of an adapter or a small model also travel during the backward pass."""
+POLICIES: dict[str | None, tuple[dict[str, Any], str]] = {
+    "lossless": ({"codec": "none", "late": False}, "exact gradients, in one or two hops as the measured links suggest"),
+    "fastest": ({}, "chosen from the measured links and speeds whenever the members change"),
+}
+"""``mixing.policy`` → the options of `ADAPTIVE` that it fixes, and its ``mixing.reason``."""
+
+
+def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | None) -> Fitted:
+    """A job that names no planner is data parallel if the host can hold the model, and else split among the members.
+
+    Args:
+        fit: plans for the host.
+        stored: the job of the run being resumed, which keeps its choice.
+    """
+    if job.data.private:
+        return _fit_private(job, fit)
+    if job.source.value(("plan", "name")) is None:
+        if stored is None and not is_pooled(open_defaults(job)):
+            if (whole := _fit_whole(job, fit)) is not None:
+                return whole
+            job = _with(job, "plan", POOLING)
+        elif stored is not None and stored.plan.name == POOLING:
+            job = _with(job, "plan", POOLING)
+    if is_pooled(open_defaults(job)) and job.source.value(("memory", "name")) is None:
+        job = _with(job, "memory", "resident")  # wait for more members rather than train from disk
+    return fit(job)
+
+
+def _fit_private(job: Job, fit: Callable[[Job], Fitted]) -> Fitted:
+    try:
+        return fit(job)
+    except UserError as error:
+        if not (isinstance(error, DoesNotFit) or isinstance(error.__cause__, DoesNotFit)):
+            raise
+        problem = f"{error.problem}; splitting the model would send activations of private data to other members"
+        hint = 'use a smaller model, a shorter data.sequence, or LoRA with model.adapt.frozen = "nf4"'
+        raise job.error("data.private", problem, hint=hint, shown=False) from error
+
+
+def _fit_whole(job: Job, fit: Callable[[Job], Fitted]) -> Fitted | None:
+    """Plan for the host alone. None if the model does not fit, or needs offloading that the job does not ask for."""
+    try:
+        fitted = fit(job)
+    except UserError as error:
+        if isinstance(error, DoesNotFit) or isinstance(error.__cause__, DoesNotFit):
+            return None
+        raise
+    resident = all(segment.memory == "resident" for route in fitted.plan.routes for segment in route.segments)
+    return fitted if resident or job.source.value(("memory", "name")) else None
+
+
+def _with(job: Job, table: str, name: str) -> Job:
+    return job.model_copy(update={table: getattr(job, table).model_copy(update={"name": name})})
+
+
+def ample_pool(job: Job) -> Cluster:
+    """A nominal cluster with unlimited memory. Planning for it finds a job's mistakes before any machine joins."""
+    found = local(max(2, min(4, job.batch.size)))
+    devices = tuple(replace(device, memory_bytes=1e15) for device in found.devices)
+    return replace(found, devices=devices, hosts={n: replace(h, memory_bytes=4e15) for n, h in found.hosts.items()})
+
+
+def open_defaults(job: Job) -> Job:
+    """`job` with defaults for the synchronisation algorithm, LoRA factor averaging and the peer deadline."""
+
+    def unset(*path: str) -> bool:
+        return job.source.value(path) in (None, AUTO)
+
+    if job.mixing.undecided and job.plan.name == "data-parallel":
+        options, reason = POLICIES[job.mixing.policy]
+        table = {"name": ADAPTIVE, **options, "reason": reason}
+        table |= {"bucket": BUCKETS} if unset("mixing", "bucket") else {}
+        job = job.model_copy(update={"mixing": job.mixing.model_copy(update=table)})
+    elif job.mixing.undecided:
+        table = {"reason": "exact gradients (all-reduce): only data-parallel plans have other choices"}
+        job = job.model_copy(update={"mixing": job.mixing.model_copy(update=table)})
+    elif (
+        unset("mixing", "name")
+        and job.plan.name in MIXINGS
+        and not (job.mixing.group or job.mixing.policy or job.data.private)
+    ):
+        mixing: dict[str, Any] = {"name": MIXINGS[job.plan.name]}
+        mixing |= {"bucket": BUCKETS} if mixing["name"] == ADAPTIVE and unset("mixing", "bucket") else {}
+        job = job.model_copy(update={"mixing": job.mixing.model_copy(update=mixing)})
+    exact = all(traits_of(part).replicas_equal for part in job.by_mixing)
+    if unset("model", "adapt", "average") and job.model.adapt.name != "none" and not exact:
+        adapt = job.model.adapt.model_copy(update={"average": "frozen-a"})  # alternating phases need a barrier
+        job = job.model_copy(update={"model": job.model.model_copy(update={"adapt": adapt})})
+    if unset("run", "peer_deadline"):
+        job = job.model_copy(update={"run": job.run.model_copy(update={"peer_deadline": SILENCE_S})})
+    return job

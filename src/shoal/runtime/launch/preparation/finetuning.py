@@ -1,0 +1,330 @@
+"""Chooses a fine-tuning job for a model and its data, and writes it as a job file with the reason for each value."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from shoal.core import loading
+from shoal.core.checks import with_checked_model
+from shoal.core.epochs import with_steps
+from shoal.core.tasks import task_of
+from shoal.data import Corpus, formats
+from shoal.data.accounting import TRAINING, accounting_of
+from shoal.data.splits import find_files
+from shoal.data.tasks.image_folders import FORMATS as IMAGE_FORMATS
+from shoal.errors import Notice, UserError
+from shoal.job import Job, published
+from shoal.job.job import from_source
+from shoal.runtime.launch.preparation.slots import Slot
+from shoal.utils import toml
+from shoal.utils.files import Source
+from shoal.utils.text import count, plural, size
+
+LONGEST = 2048
+"""The longest sequence that is chosen. Attention's cost grows with it, so a longer one is the user's decision."""
+TEXT_SEQUENCE = 512
+"""The sequence length for plain text, which has no length of its own."""
+SMALL_MODEL = 150e6
+"""A text classifier or masked language model with fewer parameters trains all of them, as is usual for such models.
+Image models get adapters, which also keep the statistics of batch norms: small batches would spoil them."""
+LORA_RATE, REFERENCE_WIDTH = 2e-4, 4096
+"""The usual peak learning rate of LoRA on a model of that width. Narrower models need more."""
+WEIGHT_SHARE = 0.7
+"""The share of the memory that frozen weights may take; the rest is for activations, adapters and the runtime."""
+EVALUATED = 128
+"""Held-out samples per evaluation."""
+EXPECTED_MEMBERS = 4
+"""If other machines take part, a batch has at least a sample for each of this many. Otherwise it may be smaller, since
+on little data more steps reach a lower loss."""
+PRIVATE_STEPS = 20
+"""The fewest steps with private data: the first ones pass while the members join."""
+
+_GENERATING = ("causal-lm", "dpo", "seq2seq")
+_TASKS = {
+    "causal-lm": "predict the answers, or all of a plain text",
+    "dpo": "prefer the chosen answer to the rejected one",
+    "classification": "predict the label of a text",
+    "image-classification": "predict the folder of an image",
+    "masked-lm": "fill in masked tokens",
+    "seq2seq": "generate the answer from the encoded question",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """A key of the job file with its value, and why it was chosen; no reason if the user gave it."""
+
+    key: str
+    value: Any
+    reason: str = ""
+
+
+class _Draft:
+    """A job in the making. What the user has set is never replaced."""
+
+    def __init__(self, given: Source) -> None:
+        self.source, self.reasons = given, dict[str, str]()
+
+    def has(self, *keys: str) -> bool:
+        return any(self.source.value(tuple(key.split("."))) is not None for key in keys)
+
+    def default(self, key: str, value: Any, reason: str) -> None:
+        if not self.has(key):
+            self.source, self.reasons[key] = _with(self.source, key, value), reason
+
+    def job(self, **trial: Any) -> Job:
+        """The job so far, with the `trial` value of each ``table__key`` that is not set."""
+        source = self.source
+        for name, value in trial.items():
+            key = name.replace("__", ".")
+            source = source if self.has(key) else _with(source, key, value)
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", Notice)
+            return published.pinned(from_source(source), weights=False)
+
+    def settings(self) -> list[Setting]:
+        return [Setting(key, value, self.reasons.get(key, "")) for key, value in _leaves(self.source.raw)]
+
+
+def choose(
+    model: str,
+    data: Sequence[str],
+    overrides: Sequence[str] = (),
+    *,
+    pooled: bool = False,
+    private: bool = False,
+    workers: int | None = None,
+    memory_bytes: float | None = None,
+) -> list[Setting]:
+    """The settings of a job that fine-tunes `model` on `data`. Paths are relative to the working folder.
+
+    Reads the data and the model's configuration, but not its weights.
+
+    Args:
+        model: a name on the Hugging Face Hub, or a folder.
+        data: files, folders or globs.
+        overrides: ``"optimizer.lr=1e-4"``, as given to ``--set``. The other values adapt to them.
+        pooled: other machines will help to hold the model.
+        private: other machines will train on their own data, and receive nothing of `data`.
+        workers: on this machine, if the user has asked for a number.
+        memory_bytes: the user's limit per worker, if any.
+
+    Raises:
+        UserError: the model, the data or an override cannot be used.
+    """
+    name = "private" if private else _name_of(data[0])  # members see it
+    tables = {"name": name, "model": {"pretrained": model}, "data": {"files": list(data)}}
+    given = Source.parse(toml.dumps(tables), file="", overrides=overrides)
+    if given.value(("data", "files")) != list(data):
+        raise UserError("it would replace DATA", key="data.files", hint="name the files as DATA instead")
+    draft = _Draft(replace(given, lines={}))
+    if private:
+        draft.default("data.private", True, "each member trains on its own data, and sends only updates")
+        if draft.source.value(("data", "private")) is not True:
+            raise UserError("it contradicts --private", key="data.private", hint="leave it out")
+    draft.default("data.source", *_source_of(data))
+    if draft.has("model.adapt"):
+        draft.default("model.adapt.name", "lora", "its settings are given")
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", Notice)  # they are about trial values; the run repeats those that hold
+        task = task_of(draft.job())
+        draft.default("model.task", task, _TASKS.get(task, "use the loss that is named"))
+        _choose_sequence(draft, task)
+        job = draft.job(model__adapt__name="lora") if task == "dpo" else draft.job()
+        checked = with_checked_model(job)
+        loaded = loading.skeleton(checked, weights=False)
+    if not checked.data.pack:
+        draft.default("data.pack", False, "packed records might affect each other in this architecture")
+    parameters = sum(parameter.numel() for parameter in loaded.model.parameters())
+    if private and (labels := getattr(loaded.corpus, "labels", None)):
+        draft.default("data.labels", labels, "sent to all members; add any class that only they have")
+    _choose_adapter(draft, task, parameters, pooled=pooled, limit=memory_bytes or math.inf)
+    _choose_learning_rate(draft, task, loaded.model)
+    members = EXPECTED_MEMBERS if pooled or private or draft.has("cluster") else 1
+    _choose_length(draft, task, loaded.corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
+    draft.job()  # checks the chosen values against the given ones
+    return draft.settings()
+
+
+def _name_of(path: str) -> str:
+    """A job's name from that of its data."""
+    named = Path(re.split(r"[*?]", path)[0] or ".").resolve()
+    return re.sub(r"[^A-Za-z0-9_-]+", "-", named.name.partition(".")[0]).strip("-_")[:60] or "finetune"
+
+
+def _source_of(data: Sequence[str]) -> tuple[str, str]:
+    """``data.source`` and the reason, by the files' extensions."""
+    files = find_files(data, Path.cwd(), key="DATA")
+    images = sum(path.suffix.lower() in IMAGE_FORMATS for path in files)
+    records = sum(bool(formats.reader(path)) and not formats.is_metadata(path) for path in files)
+    texts = sum(path.suffix.lower() in (".txt", ".md", ".rst", ".py") for path in files)
+    if images > max(records, texts):
+        return "images", plural(images, "image")
+    if records and (texts <= records + 2):  # a dataset's folder also has a README and a licence
+        return "records", f"{plural(records, 'file')} of records"
+    return "files", f"{plural(len(files), 'file')} of plain text"
+
+
+def _choose_sequence(draft: _Draft, task: str) -> None:
+    job = draft.job()
+    if job.data.source == "images" or draft.has("data.sequence"):
+        return
+    config = published.configuration(job)
+    config = config.get("text_config") or config
+    known = [config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len")]
+    longest = min([LONGEST, *(value for value in known if isinstance(value, int) and value > 1)])
+    accounting = None
+    if job.data.source == "records":
+        accounting = accounting_of(loading.load_corpus(draft.job(data__sequence=longest)))
+    if accounting is None or not accounting.lengths:
+        draft.default("data.sequence", min(TEXT_SEQUENCE, longest), "tokens in a window of text")
+        return
+    needed, share = accounting.length(1.0), "every record"
+    if needed > max(1.5 * accounting.length(0.99), 256) and task == "causal-lm":  # the other tasks pad per batch
+        needed, share = accounting.length(0.99), "99 % of the records"
+    sequence = min(longest, 32 * math.ceil(needed / 32))
+    reason = f"holds {share}" if needed <= longest else f"the longest record has {accounting.length(1.0):,} tokens"
+    draft.default("data.sequence", sequence, reason)
+
+
+def _choose_adapter(draft: _Draft, task: str, parameters: int, *, pooled: bool, limit: float) -> None:
+    amount = f"{count(parameters)} parameters"
+    if draft.job().model.adapt.initial is None:
+        small_encoder = task in ("classification", "masked-lm") and parameters < SMALL_MODEL
+        if small_encoder and not pooled:
+            draft.default("model.adapt.name", "none", f"all {amount} are trained")
+        draft.default("model.adapt.name", "lora", f"the {amount} stay frozen")
+        if draft.job().model.adapt.name == "lora":
+            draft.default("model.adapt.rank", 16, "raise it if the model underfits")
+            draft.default("model.adapt.alpha", 32.0, "the same learning rate suits any rank")
+    job, here = draft.job(), Slot.here()
+    if pooled or job.cluster is not None or job.model.adapt.name != "lora":
+        return
+    memories = [gpu.memory_bytes for gpu in here.gpus] or [here.memory_bytes or math.inf]
+    memories = [min(memory, limit) for memory in (memories[:1] if job.data.private else memories)]
+    stored = published.configuration(job)
+    weights = parameters * (2 if "16" in str(stored.get("dtype") or stored.get("torch_dtype")) else 4)
+    if weights > WEIGHT_SHARE * min(memories) and len(memories) > 1:
+        draft.default("plan.name", "auto", f"{size(weights)} of weights are split over {len(memories)} GPUs")
+    if weights > WEIGHT_SHARE * sum(memories):
+        draft.default("model.adapt.frozen", "nf4", f"{size(weights)} of weights are too much for {size(sum(memories))}")
+
+
+def _choose_learning_rate(draft: _Draft, task: str, model: Any) -> None:
+    lora = draft.job().model.adapt.name == "lora"
+    width = getattr(model.config.get_text_config(), "hidden_size", None)
+    if task == "image-classification" and not isinstance(width, int):
+        rate, reason = 1e-3 if lora else 3e-4, "for a convolutional network"
+    elif task not in _GENERATING:
+        rate, reason = (5e-4, "for adapters of an encoder") if lora else (5e-5, "for all weights of an encoder")
+    else:
+        width = width if isinstance(width, int) else REFERENCE_WIDTH
+        rate = LORA_RATE * (REFERENCE_WIDTH / width) ** 0.8 / (1 if lora else 10) / (10 if task == "dpo" else 1)
+        reason = f"for {'adapters' if lora else 'all weights'} at a width of {width:,}"
+    draft.default("optimizer.lr", float(f"{rate:.0e}"), reason)
+    draft.default("optimizer.clip", 1.0, "limits the effect of an unusual batch")
+
+
+def _choose_length(draft: _Draft, task: str, corpus: Corpus, *, least_batch: int) -> None:
+    samples, accounting = len(corpus.train), accounting_of(corpus)
+    counted = accounting is not None and accounting.unit == "record" and TRAINING in accounting.kept
+    records = max(samples, accounting.kept[TRAINING].count) if accounting and counted else samples
+    per_step = (8 if records < 2_000 else 16) * (1 if task in _GENERATING else 2)
+    batch = max(least_batch, per_step * samples // records, draft.source.value(("batch", "micro")) or 1)
+    about = f"about {batch * records / samples:.0f} records" if records > samples else "samples"
+    draft.default("batch.size", batch, f"{about} per step")
+    if not draft.has("run.steps"):
+        epochs = 3 if records < 2_000 else 2 if records < 20_000 else 1
+        passes = f"passes over {plural(records, 'record' if counted else 'sample')}"
+        if (job := draft.job()).data.private and job.data.split is None:
+            steps = max(PRIVATE_STEPS, math.ceil(epochs * job.data.min_members * samples / job.batch.size))
+            draft.default("run.steps", steps, f"at least {epochs} {passes} at each member")
+        else:
+            draft.default("run.epochs", epochs, passes)
+    job = with_steps(draft.job())
+    steps = job.run.steps
+    if job.data.private and job.mixing.name == "federated":
+        draft.default("mixing.period", max(1, min(20, steps // 10)), "local steps between two averages")
+    draft.default("schedule.warmup", min(100, steps // 20), f"of {plural(steps, 'step')}")
+    draft.default("run.log_every", max(1, min(10, steps // 10)), "steps between progress lines")
+    if len(corpus.held_out):
+        draft.default("run.eval_every", 0 if steps < 100 else math.ceil(steps / 4), "0 evaluates only at the end")
+        batches = math.ceil(min(len(corpus.held_out), EVALUATED))  # enough even if micro-batches shrink to one sample
+        draft.default("run.eval_batches", batches, "at most this many micro-batches of held-out data")
+    if task == "causal-lm":
+        draft.default("run.sample", 48, "tokens of a sample before and after training")
+
+
+def job_text(settings: Sequence[Setting]) -> str:
+    """The job file, with each reason as a comment."""
+    lines = ["# Written by `shoal finetune`. To change a value, edit it and run `shoal train` on this file."]
+    tables = dict.fromkeys(["", *(setting.key.partition(".")[0] for setting in settings if "." in setting.key)])
+    for table in tables:
+        lines += ["", f"[{table}]"] if table else []
+        for setting in settings:
+            head, _, rest = setting.key.partition(".")
+            if (head if rest else "") == table:
+                lines.append(f"{rest or head} = {toml.inline(setting.value)}  # {setting.reason}".removesuffix("  # "))
+    return "\n".join(lines) + "\n"
+
+
+def write_job(settings: Sequence[Setting]) -> Path:
+    """Write the job file into the working folder, named after the job. A different file of that name is kept, and the
+    new one gets a number.
+
+    Raises:
+        UserError: the folder cannot be written.
+    """
+    text, name = job_text(settings), next(setting.value for setting in settings if setting.key == "name")
+    for number in itertools.count(1):
+        path = Path(f"{name}.toml" if number == 1 else f"{name}-{number}.toml")
+        try:
+            with path.open("x", encoding="utf-8") as file:
+                file.write(text)
+            return path
+        except FileExistsError:
+            if path.is_file() and path.stat().st_size < 2 * len(text.encode()) and path.read_bytes() == text.encode():
+                return path
+        except OSError as error:
+            raise UserError(
+                f"cannot write here: {error.strerror}", file=str(path), hint="use another folder"
+            ) from error
+    raise AssertionError("itertools.count does not end")
+
+
+def _with(source: Source, key: str, value: Any) -> Source:
+    def placed(table: Mapping[str, Any], path: Sequence[str]) -> dict[str, Any]:
+        inner = table.get(path[0], {})
+        if len(path) > 1 and not isinstance(inner, Mapping):
+            raise source.error(key.rpartition(".")[0], "must be a table")
+        return {**table, path[0]: placed(inner, path[1:]) if len(path) > 1 else value}
+
+    return replace(source, raw=placed(source.raw, key.split(".")))
+
+
+def _leaves(table: Mapping[str, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
+    for name, value in table.items():
+        if isinstance(value, Mapping) and value:
+            yield from _leaves(value, (*path, name))
+        else:
+            yield toml.dotted((*path, name)), value
+
+
+def describe(settings: Sequence[Setting], file: Path) -> list[str]:
+    """The chosen settings as aligned lines."""
+    chosen = [(f"{each.key} = {toml.inline(each.value)}", each.reason) for each in settings if each.reason]
+    width = max((len(line) for line, _ in chosen), default=0)
+    return [f"wrote {file}, with these choices:", *(f"  {line:<{width}}   {reason}" for line, reason in chosen)]
+
+
+def default_workers(settings: Sequence[Setting]) -> int | None:
+    """One worker on a machine without GPUs, which then holds the model once; otherwise as for any job."""
+    planned = any(setting.key in ("cluster", "plan.name") for setting in settings)
+    return None if planned or Slot.here().gpus else 1

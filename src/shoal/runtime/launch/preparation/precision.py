@@ -1,0 +1,50 @@
+"""The default precision of a run, and whether this machine can compute at a given one."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+
+from shoal.cluster import Cluster
+from shoal.errors import Notice
+from shoal.job import Job
+from shoal.runtime.launch.preparation.slots import Slot
+
+WITHOUT_LOSS_SCALING = ("experts", "pools")
+"""Planners whose plans refuse float16."""
+
+
+def with_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> Job:
+    """`job` with the default precision for workers on `slots`, one per device of `cluster`, unless it sets one.
+
+    A pretrained model gets bfloat16 if every device has it natively, or else float16 if all devices are GPUs.
+    """
+    if "precision" in job.run.model_fields_set or job.model.pretrained is None:
+        return job
+    workers = [(device.kind, slot) for device, slot in zip(cluster.devices, slots, strict=True)]
+    if all(_has_bfloat16(kind, slot) for kind, slot in workers):
+        precision = "bfloat16"
+    elif all(kind != "cpu" and slot.gpu for kind, slot in workers) and job.plan.name not in WITHOUT_LOSS_SCALING:
+        precision = "float16"
+    else:
+        return job
+    return job.model_copy(update={"run": job.run.model_copy(update={"precision": precision})})
+
+
+def check_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> None:
+    """Warn of a GPU on `slots` that can only emulate the job's precision.
+
+    Raises:
+        UserError: a GPU cannot compute at that precision.
+    """
+    used = [slot.gpu for device, slot in zip(cluster.devices, slots, strict=True) if device.kind != "cpu" and slot.gpu]
+    for gpu in dict.fromkeys(used):
+        if job.run.precision == "float64" and not gpu.float64:
+            raise job.error("run.precision", f"{gpu} has no float64", hint='write "float32", or train on the CPU')
+        if job.run.precision == "bfloat16" and not gpu.bfloat16:
+            text = f'{gpu} only emulates bfloat16, which is slow; a run with run.precision = "float16" suits every GPU'
+            warnings.warn(text, Notice, stacklevel=2)
+
+
+def _has_bfloat16(kind: str, slot: Slot) -> bool:
+    return slot.bfloat16 if kind == "cpu" else slot.gpu is not None and slot.gpu.bfloat16

@@ -1,0 +1,446 @@
+"""Turns a command's arguments into a run folder with a job, cluster and plan, validated before any worker starts."""
+
+from __future__ import annotations
+
+import errno
+import json
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+from shoal import cluster as clusters
+from shoal import job as jobs
+from shoal.cluster import Cluster
+from shoal.core.checks import with_checked_execution, with_checked_model, without_unreachable_losses
+from shoal.core.epochs import with_steps
+from shoal.core.plan import Plan
+from shoal.core.state.checkpoint import committed
+from shoal.core.tasks import with_task
+from shoal.errors import Notice, UserError
+from shoal.job import Job, published
+from shoal.job.paths import without_local_keys
+from shoal.job.stored import load_stored
+from shoal.planners import planning, sync
+from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.launch import heap
+from shoal.runtime.launch.credentials import NetworkFolder
+from shoal.runtime.launch.preparation import private_data, relocation, resuming
+from shoal.runtime.launch.preparation.defaults import ample_pool, open_defaults, whole_or_pooled
+from shoal.runtime.launch.preparation.devices import check_devices, warn_of_unusable_gpus
+from shoal.runtime.launch.preparation.precision import check_precision, with_precision
+from shoal.runtime.launch.preparation.resources import Resources, less_launcher
+from shoal.runtime.launch.preparation.resuming import Request, World
+from shoal.runtime.launch.preparation.slots import Slot, cluster_for, numbered, on_this_machine, sharers, threads_each
+from shoal.runtime.loop.resume_checks import refuse_to_resume
+from shoal.runtime.worker import RunFolder
+from shoal.runtime.worlds.fast_links import priced
+from shoal.utils import limits, registry
+from shoal.utils.files import write_whole
+from shoal.utils.text import size
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Prepared:
+    """A run that can start.
+
+    Args:
+        resume: it continues from the newest complete checkpoint in `folder`.
+        before: the resumed run's previous job; for a fresh run, the job before `settle` resolved its defaults.
+        numbers: each worker's index among those of its machine with the same kind of device.
+        gpus: the number of GPUs that the worker processes use in total.
+        open: the run is elastic, and `cluster` lists only this machine's workers.
+        joined: the workers enter a run in progress; otherwise they begin alone and merge with members that appear.
+    """
+
+    job: Job
+    cluster: Cluster
+    plan: Plan
+    folder: RunFolder
+    resume: bool = False
+    before: Job | None = None
+    numbers: tuple[int, ...] = ()
+    gpus: int = 0
+    open: bool = False
+    joined: bool = False
+
+    @property
+    def workers(self) -> tuple[str, ...]:
+        """The workers that are launched together and log to the folder."""
+        return self.cluster.peers if self.open else self.plan.peers
+
+    @property
+    def as_one(self) -> bool:
+        """Whether several workers take part in an elastic run as a unit, connected to each other over loopback."""
+        return self.open and len(self.workers) > 1 and self.job.run.fast_links != "never"
+
+
+def prepare(
+    job_file: Path | Request,
+    *,
+    overrides: Sequence[str] = (),
+    cluster_file: Path | None = None,
+    workers: int | None = None,
+    runs: Path = Path("runs"),
+    resume: bool = False,
+    world: World = "processes",
+    elastic: bool = False,
+    used: Callable[[Path], int] = lambda folder: 0,
+    slots: Sequence[Slot] | None = None,
+    names: Sequence[str] = (),
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+    judge: planning.Judge | None = None,
+    settle: Callable[[Job, Cluster], Job] = lambda job, cluster: job,
+    weights: bool = True,
+    progress: Callable[[str], None] = lambda doing: None,
+) -> Prepared:
+    """Read the job and its cluster, check them, plan the run and write all three into its folder.
+
+    Args:
+        job_file: or a run's folder; or the result of `request`, which has used `overrides` and `resume`.
+        overrides: ``"run.steps=20"``, as given to ``--set``.
+        cluster_file: instead of the one that the job names.
+        workers: on this machine alone, without a cluster file; by default one for each GPU, or two.
+        runs: the folder of all runs; a fresh run gets the next number under its job's name there.
+        resume: continue the run that `resuming` finds, or start a fresh one if there is no run.
+            The run keeps the defaults it began with (`shoal.job.stored`).
+        world: where the workers will run.
+        elastic: a simulation of an elastic run, which gets the same defaults.
+        used: returns the highest run number in a folder on any machine, for machines that do not share it.
+        slots: of externally launched processes; each is one device of the cluster.
+        names: of this machine's workers in an elastic run; cluster files are then ignored.
+        resources: limits for each of those workers.
+        judge: evaluates the planner's final candidates by simulation.
+        settle: resolves automatic settings (``mixing.name = "auto"``).
+        weights: the run computes values, so the weights of a model on the Hub are downloaded now.
+        progress: called with the name of each phase of planning.
+
+    Raises:
+        UserError: the job, the cluster or an option is invalid.
+    """
+    elastic = elastic or world == "open"
+    if isinstance(job_file, Request):
+        wanted = job_file
+    else:
+        wanted = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
+    resume = wanted.folder is not None
+    described = _file(wanted.job, cluster_file)
+    if wanted.named and wanted.folder is not None and not (cluster_file or workers or slots or names):
+        described = described if described is not None and described.is_file() else None
+        cluster_file = described or wanted.folder.cluster
+    asked, cluster = _with_cluster(wanted.job, cluster_file, workers, slots, names)
+    if world != "virtual" and not slots and len(cluster.peers) > limits.PROCESSES:
+        problem = f"{len(cluster.peers):,} worker processes would start here, and the limit is {limits.PROCESSES}"
+        raise UserError(problem, hint="use fewer workers, or `shoal simulate`")
+    taken = slots or on_this_machine(len(cluster.peers))
+    if len(taken) != len(cluster.peers):
+        raise UserError(
+            f"{len(taken)} processes were started for a cluster of {len(cluster.peers)} devices",
+            key="WORLD_SIZE",
+            value=len(taken),
+            hint=f"start {len(cluster.peers)}",
+        )
+    taken = numbered(taken, [device.kind for device in cluster.devices])
+    gpus = 0
+    if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
+        gpus = _gpus(cluster, taken, ours=not (slots or names) and described is not None)
+        if gpus < sum(device.kind != "cpu" for device in cluster.devices):
+            cluster = priced(asked, cluster, shared_gpus=True)
+    asked = located(asked, partial(published.pinned, asked, weights=weights))
+    asked = located(asked, partial(with_task, asked))
+    if asked.model.pretrained is not None:
+        progress("checking the model")
+    has_state = wanted.folder is not None and (world == "open" or committed(wanted.folder.checkpoints))
+    earlier = wanted.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
+    job = located(asked, partial(with_checked_model, asked, stored=earlier))
+    job = located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
+    job = with_threads(resources.job(job), taken)
+    if world == "open":
+        cluster = offered(job, cluster, resources)
+    if world in ("processes", "lab"):  # the devices of a simulation, and of future members, are unknown
+        job = with_precision(job, cluster, taken)
+        cluster = cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
+    if world in ("processes", "open"):
+        warn_of_unusable_gpus()
+        check_precision(job, cluster, taken)
+
+    def fit(job: Job) -> planning.Fitted:
+        job = settle(open_defaults(job) if elastic else job, cluster)
+        if job.run.on_failure == "continue" or world == "open":
+            _check_survivable(job, hosted=world == "open")
+        job = without_unreachable_losses(job)
+        nominal = world == "open" and is_pooled(job)
+        devices = less_launcher(cluster) if world == "open" else cluster
+        if nominal:
+            devices = ample_pool(job)
+        fitted = located(job, partial(planning.fit, job, devices, judge=judge, progress=progress))
+        if not (fitted.plan.pipelined or (nominal and job.plan.name != "data-parallel")):
+            return fitted
+        progress("checking that the stages equal the whole model")
+        checked = located(job, partial(with_checked_execution, job, _execution(fitted.plan)))
+        if checked is job:
+            return fitted
+        return located(job, partial(planning.fit, checked, devices, judge=judge, progress=progress))
+
+    if world == "open":
+        fitted = whole_or_pooled(job, fit, stored=wanted.stored)
+    else:
+        fitted = fit(job)
+    job, plan = fitted.job, fitted.plan
+    for note in fitted.notes:
+        warnings.warn(note, Notice, stacklevel=2)
+    if slots and len(slots) != len(plan.peers):
+        raise UserError(
+            f"the plan uses {len(plan.peers)} of {len(slots)} devices",
+            key="--cluster",
+            hint=f"start {len(plan.peers)} processes, with a cluster file of {', '.join(plan.peers)}",
+        )
+    try:
+        place = runs / resuming.run_name(job, world)
+        folder = wanted.folder.make() if wanted.folder else RunFolder.fresh(runs, place.name, after=used(place))
+    except OSError as error:
+        raise cannot_write(error, runs) from error
+    if resume:
+        refuse_to_resume(folder.checkpoints, job)
+        resuming.refuse_other_classes(job, folder)
+        resuming.note_changed_data(job, folder)
+    before = wanted.stored if resume else asked
+    if resume and before is not None and before.mixing == job.mixing:
+        plan = _with_stored_graphs(plan, cluster, folder)
+    if resume and before is not None and world == "open" and _planned_by(before) == _planned_by(job):
+        with suppress(UserError, ValueError):  # members that merge need the same plan
+            plan = read(folder).plan
+    prepared = Prepared(
+        job=job,
+        cluster=cluster,
+        plan=plan,
+        folder=folder,
+        resume=resume,
+        before=before,
+        numbers=tuple(slot.local for slot in taken),
+        gpus=gpus,
+        open=world == "open",
+    )
+    try:
+        with folder.claimed():
+            if weights:
+                prepared = replace(prepared, job=relocation.store(job, folder, world))
+            write(folder, texts(prepared))
+    except OSError as error:
+        raise cannot_write(error, folder.root) from error
+    return prepared
+
+
+def request(
+    job_file: Path, overrides: Sequence[str], *, runs: Path, world: World, resume: bool, elastic: bool = False
+) -> Request:
+    """As `shoal.runtime.launch.preparation.resuming.request`, but it raises only `UserError`."""
+    try:
+        return resuming.request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
+    except OSError as error:
+        raise cannot_write(error, runs) from error
+
+
+def _execution(plan: Plan) -> Literal["modules", "graph"]:
+    """How the stages of `plan` run."""
+    segments = [segment for route in plan.routes for segment in route.segments]
+    return "graph" if any(segment.ops and segment.span is None for segment in segments) else "modules"
+
+
+def _check_survivable(job: Job, *, hosted: bool) -> None:
+    """Raise a `UserError` if `job` could not continue after a worker fails, or if `hosted`, a whole machine."""
+    if job.run.collective == "engine":
+        raise job.error("run.collective", "it cannot continue without a failed worker", hint='write "ring" or "auto"')
+    if job.run.fast_links == "always" and not hosted:
+        raise job.error("run.fast_links", "they cannot continue without a failed worker", hint='write "auto"')
+    for part in job.by_mixing:
+        topology, options = registry.split(part.mixing.topology or "")
+        if topology in ("graph", "fmmd") or "links" in options:
+            hint = 'write one that fits any number, such as "one-peer-exponential"'
+            raise part.error("mixing.topology", "it is made for a fixed number of workers", hint=hint)
+    if job.plan.name == "manual":
+        raise job.error("plan.name", "it names devices, which may fail", hint='write "op-fence"')
+    if job.plan.name == "experts":
+        sync.check_open(job)
+
+
+def load(
+    job_file: Path,
+    overrides: Sequence[str],
+    cluster_file: Path | None,
+    workers: int | None,
+    slots: Sequence[Slot] | None = None,
+    names: Sequence[str] = (),
+) -> tuple[Job, Cluster]:
+    """Load and validate the job, as written, and its cluster. Arguments as for `prepare`.
+
+    Raises:
+        UserError: the job or the cluster is invalid.
+    """
+    return _with_cluster(jobs.load(job_file, overrides), cluster_file, workers, slots, names)
+
+
+def _with_cluster(
+    job: Job, cluster_file: Path | None, workers: int | None, slots: Sequence[Slot] | None, names: Sequence[str]
+) -> tuple[Job, Cluster]:
+    cluster = here(names) if names else cluster_of(job, cluster_file, workers, slots)
+    jobs.validate_options(job)
+    job.check_peers(cluster.peers)
+    job = located(job, partial(private_data.checked, job, cluster.peers, hosted=bool(names), launched=bool(slots)))
+    return located(job, partial(with_steps, job)), cluster if names else priced(job, cluster)
+
+
+def texts(prepared: Prepared) -> list[str]:
+    """The job, the cluster and the plan, as their files hold them."""
+    return [jobs.dump(prepared.job), clusters.dump(prepared.cluster), prepared.plan.to_json() + "\n"]
+
+
+def write(folder: RunFolder, texts: Sequence[str]) -> None:
+    """Write the result of `texts` to a run folder, each file atomically."""
+    for path, text in zip((folder.job, folder.cluster, folder.plan), texts, strict=True):
+        write_whole(path, text)
+
+
+def read(folder: RunFolder) -> Prepared:
+    """Read the run that `write` stored, with the places that its inputs have now.
+
+    Raises:
+        UserError: `folder` is not the folder of a run.
+    """
+    for path in (folder.job, folder.cluster, folder.plan):
+        if not path.is_file():
+            raise UserError(
+                f"not a run: it has no {path.name}", file=str(folder.root), hint="name a folder like runs/job/1"
+            )
+    plan = Plan.from_json(folder.plan.read_text(encoding="utf-8"))
+    job = relocation.restored(load_stored(folder.job), folder)
+    cluster = clusters.load(folder.cluster)
+    network = NetworkFolder(folder.root)
+    return Prepared(
+        job=job, cluster=cluster, plan=plan, folder=folder, open=network.root.is_dir(), joined=network.joined
+    )
+
+
+def cluster_of(
+    job: Job, file: Path | None = None, workers: int | None = None, slots: Sequence[Slot] | None = None
+) -> Cluster:
+    """The cluster in `file`, else the one that `job` names, else that of `slots`, else `workers` on this machine.
+
+    Raises:
+        UserError: the file is invalid, or `workers` contradicts the file or the slots.
+    """
+    named = _file(job, file)
+    if named is None and slots and workers not in (None, len(slots)):
+        hint = "leave it out: each process that was started is a worker"
+        raise UserError(f"{len(slots)} processes were started", key="--workers", value=workers, hint=hint)
+    if named is None:
+        return cluster_for(slots or on_this_machine(workers))
+    if workers is not None:
+        raise UserError(
+            f"the cluster {named} says how many workers there are", key="--workers", value=workers, hint="leave it out"
+        )
+    return clusters.load(named)
+
+
+def _file(job: Job, file: Path | None) -> Path | None:
+    return file or (job.base / job.cluster if job.cluster is not None else None)
+
+
+def _gpus(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
+    """How many GPUs there are for the workers.
+
+    Args:
+        ours: Shoal starts the workers, on the devices that a cluster file names.
+
+    Raises:
+        UserError: this machine lacks a device.
+    """
+    if ours:
+        check_devices(cluster)
+    return len(sharers([slot for slot, device in zip(slots, cluster.devices, strict=True) if device.kind != "cpu"]))
+
+
+def here(names: Sequence[str]) -> Cluster:
+    """A cluster of local workers with these names."""
+    found = cluster_for(on_this_machine(len(names)))
+    return replace(found, devices=tuple(replace(d, name=name) for d, name in zip(found.devices, names, strict=True)))
+
+
+def offered(job: Job, cluster: Cluster, resources: Resources) -> Cluster:
+    """This machine's `cluster` with the memory that its user and its limits allow."""
+    cluster = resources.cluster(cluster)
+    return cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
+
+
+def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:
+    """`cluster` with the memory of its CPU devices capped at `usable_bytes`."""
+    short = [device for device in cluster.devices if device.kind == "cpu" and device.memory_bytes > usable_bytes]
+    if not short:
+        return cluster
+    warnings.warn(f"ulimit -d leaves each worker {size(usable_bytes)}: planning for that", Notice, stacklevel=2)
+    devices = tuple(replace(d, memory_bytes=usable_bytes) if d in short else d for d in cluster.devices)
+    return replace(cluster, devices=devices)
+
+
+def with_threads(job: Job, slots: Sequence[Slot]) -> Job:
+    """`job` with an explicit thread count: results depend on it bitwise, so a replay needs the same."""
+    if job.run.threads is not None:
+        return job
+    return job.model_copy(update={"run": job.run.model_copy(update={"threads": threads_each(slots)})})
+
+
+def located(job: Job, make: Callable[[], T]) -> T:
+    """Call `make`, adding the location in the job file to any error about a job key."""
+    try:
+        return make()
+    except UserError as error:
+        if error.file is not None or error.key is None:
+            raise
+        raise job.error(error.key, error.problem, hint=error.hint) from error
+
+
+def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan:
+    """`plan` with the stored run's designed gossip graphs, if run and cluster are unchanged: another version might
+    design different ones."""
+    try:
+        stored = read(folder)
+    except (UserError, ValueError):
+        return plan
+    designed = any(registry.split(part.mixing.topology or "")[0] == "fmmd" for part in stored.job.by_mixing)
+    old, new = (([replace(sync, topology=None) for sync in p.sync], p.blocks, p.peers) for p in (stored.plan, plan))
+    return replace(plan, sync=stored.plan.sync) if designed and old == new and stored.cluster == cluster else plan
+
+
+def _planned_by(job: Job) -> dict[str, Any]:
+    """The settings that the plan of an elastic run depends on."""
+    return without_local_keys(job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"}))
+
+
+def last_ended(runs: Path, name: str) -> RunFolder | None:
+    """The run of this name whose summary was written last."""
+    ended = [folder for folder in RunFolder.newest_first(runs, name) if folder.summary.is_file()]
+    return max(ended, key=lambda folder: folder.summary.stat().st_mtime_ns, default=None)
+
+
+def interrupted_step(before: RunFolder) -> int:
+    """The step of the newest checkpoint if the run ended without a summary (its machine went down or its launcher was
+    killed); otherwise 0."""
+    saved = committed(before.checkpoints)
+    try:
+        with before.claimed():  # fails while the run is active
+            told = json.loads(before.summary.read_bytes())["step"] if before.summary.exists() else -1
+    except (UserError, OSError, ValueError, LookupError, TypeError):
+        return 0
+    return saved[-1] if saved and saved[-1] > told else 0
+
+
+def cannot_write(error: OSError, folder: Path) -> UserError:
+    where = str(error.filename or folder)
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return UserError(f"cannot write here: {error.strerror}", file=where, hint="free some space on that disk")
+    return UserError(f"cannot write here: {error.strerror}", file=where, key="--runs", hint="name another folder")

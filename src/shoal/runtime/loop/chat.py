@@ -1,0 +1,254 @@
+"""Answers ``shoal chat`` on the workers of a run, between its steps or after the last one.
+
+Any member, also a spare, takes prompts from its `Mailbox` and sends them to the leader. The leader makes all training
+peers pause after the same step (`shoal.runtime.loop.stopping`) and tells them each prompt in a *round*. The first
+pipeline replica generates the answer, and its last stage sends every token to the member that asked. Without prompts
+nothing is sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass
+from typing import Any, Protocol
+
+from shoal.core.decisions import decide_at_leader, read, to_payload, validated
+from shoal.core.world import Message, Peer, Tag, World
+from shoal.errors import PeerError, PeerLost
+from shoal.job import Job
+from shoal.models.decoding import Prompt
+from shoal.runtime.loop import sampling
+from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.pipeline import Pipeline
+
+REQUEST, REPLY, CANCEL, ROUND, PASS = "chat-request", "chat-reply", "chat-cancel", "chat-round", "chat-pass"
+POLL_S, STREAMING_POLL_S = 0.2, 0.02
+LINGER_S = 1.0
+"""How long the leader waits for another prompt before training goes on, or before an idle round."""
+PAUSE_SHARE = 0.5
+"""An answer is cut off after this share of ``run.wait_deadline``, since training waits for it."""
+OPERATOR_GRAPH = "the run's stages execute an operator graph, which cannot generate text"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reply:
+    """One event of an answer.
+
+    Args:
+        ending: the answer is complete: "end" (at a stop token), "length", or "time".
+        error: there is no further token, for this reason.
+        waiting: why the answer has not begun.
+        step: the number of training steps that the answering model has done.
+    """
+
+    token: int | None = None
+    ending: str = ""
+    error: str = ""
+    waiting: str = ""
+    step: int = 0
+
+
+class Mailbox(Protocol):
+    """The prompts of one member's user, one at a time."""
+
+    def take(self) -> Prompt | None:
+        """The next prompt, to which `reply` and `wanted` refer from now on."""
+        ...
+
+    def reply(self, reply: Reply) -> None: ...
+
+    def wanted(self) -> bool:
+        """Whether the user still waits for the answer."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Request:
+    asker: Peer
+    number: int
+    prompt: Prompt
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Round:
+    """The leader's decision: answer `request`; or else serving is `over`, or there is nothing to do."""
+
+    request: _Request | None = None
+    over: bool = False
+
+
+def longest_context(job: Job) -> int:
+    """The most tokens of a prompt and its answer. The workers' memory was planned for training, not for a cache."""
+    return max(4096, 2 * job.data.sequence)
+
+
+class Chat:
+    """One member's part in answering prompts. Either all members of a run have one, or none.
+
+    Args:
+        leader: returns the first of the peers that train, or None and the reason why none does.
+    """
+
+    def __init__(self, world: World, job: Job, mailbox: Mailbox, leader: Callable[[], tuple[Peer | None, str]]) -> None:
+        self._world, self._job, self._mailbox, self._leader = world, job, mailbox, leader
+        self.stopping: Stopping | None = None
+        """That of the current epoch, in which this member trains."""
+        self._prompt: Prompt | None = None  # this member's own
+        self._number, self._sent_to, self._begun, self._waiting = 0, None, False, ""
+        self._requests: dict[Peer, _Request] = {}  # at the leader
+        self._rounds = self._epoch = 0
+        self._paused = False
+
+    # ------------------------------------------------------------------------------------------- in the background
+
+    @contextmanager
+    def listening(self) -> Iterator[None]:
+        """Pass prompts on and replies back while entered."""
+        task = self._world.spawn(self._listen(), "chat")
+        try:
+            yield
+        finally:
+            task.cancel()
+
+    def interrupted(self, error: PeerError) -> None:
+        """A member's failure has ended all work in progress."""
+        self.stopping, self._requests = None, {}
+        if self._prompt is not None and self._sent_to is not None:
+            self._pass_on(Reply(error=f"{error.peer} failed during the answer ({error.why})"))
+
+    async def _listen(self) -> None:
+        while True:
+            await self._ask()
+            await self._receive()
+            leads = self._leader()[0] == self._world.me
+            if leads and self._requests and self.stopping is not None and not self._paused:
+                await self.stopping.pause()
+            await self._world.sleep(POLL_S if self._prompt is None else STREAMING_POLL_S)
+
+    async def _ask(self) -> None:
+        """Send the user's prompt to the leader, and again if the leader changes before the answer begins."""
+        if self._prompt is None or not self._mailbox.wanted():
+            self._prompt, self._sent_to, self._begun, self._waiting = self._mailbox.take(), None, False, ""
+        if self._prompt is None or self._begun:
+            return
+        leader, why = self._leader()
+        if leader is None and why != self._waiting:
+            self._waiting = why
+            self._mailbox.reply(Reply(waiting=why))
+        elif leader not in (None, self._sent_to):
+            self._number, self._sent_to = self._number + 1, leader
+            request = _Request(asker=self._world.me, number=self._number, prompt=self._prompt)
+            if leader == self._world.me:
+                self._requests[leader] = request
+            else:
+                await self._send(leader, Tag(REQUEST), asdict(request))
+
+    async def _receive(self) -> None:
+        for message in await self._arrived(REQUEST):
+            request = validated(message.source, message.tag, _Request, {**read(message, {}), "asker": message.source})
+            self._requests[message.source] = request
+        for message in await self._arrived(REPLY):
+            reply = validated(message.source, message.tag, Reply, read(message, {}))
+            if not self._deliver(message.tag.step, reply) and not (reply.ending or reply.error):
+                await self._send(message.source, Tag(CANCEL, message.tag.step), {})
+
+    async def _arrived(self, kind: str) -> list[Message]:
+        return [await self._world.recv(message.tag, source=message.source) for message in self._world.inbox(kind)]
+
+    def _deliver(self, number: int, reply: Reply) -> bool:
+        """Give `reply` to the user, if it belongs to the prompt that they wait for."""
+        wanted = self._prompt is not None and self._sent_to is not None and number == self._number
+        if wanted := wanted and self._mailbox.wanted():
+            self._pass_on(reply)
+        return wanted
+
+    def _pass_on(self, reply: Reply) -> None:
+        self._mailbox.reply(reply)
+        self._begun, self._prompt = True, None if reply.ending or reply.error else self._prompt
+
+    async def _send(self, to: Peer, tag: Tag, body: Mapping[str, Any]) -> None:
+        with suppress(PeerLost):  # it may have left or finished; the membership protocol notices failures
+            await self._world.send(to, tag, to_payload(body, counted=False))
+
+    # -------------------------------------------------------------------------------------- while training pauses
+
+    async def answer_all(self, pipeline: Pipeline, step: int) -> None:
+        """Answer the prompts that wait, for a limited time. All training peers call this after the same step."""
+        until = self._world.now() + PAUSE_SHARE * self._job.run.wait_deadline
+        self._paused = True
+        try:
+            while (found := await self._round(pipeline.world, False, lambda _: self._world.now() > until)).request:
+                await self._answer(pipeline, found.request, step)
+        finally:
+            self._paused = False
+
+    async def serve(self, pipeline: Pipeline, step: int, *, stop: bool, over: Callable[[set[Peer]], bool]) -> bool:
+        """One round after the last step, with at most one answer. Returns whether serving goes on.
+
+        Args:
+            stop: this peer was asked to stop.
+            over: whether serving ends if these peers were.
+        """
+        found = await self._round(pipeline.world, stop, over)
+        if found.request is not None:
+            await self._answer(pipeline, found.request, step)
+        return not found.over
+
+    async def _round(self, among: World, stop: bool, over: Callable[[set[Peer]], bool]) -> _Round:
+        world, peers = self._world, among.peers
+        self._rounds = self._rounds + 1 if world.members.epoch == self._epoch else 0
+        self._epoch, until = world.members.epoch, world.now() + LINGER_S
+        while world.me == peers[0] and not self._requests and not stop and world.now() < until:
+            await world.sleep(STREAMING_POLL_S)
+
+        def decide(told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+            if over({peer for peer, one in zip(peers, told, strict=True) if one.get("stop")}):
+                return asdict(_Round(over=True))
+            oldest = next(iter(self._requests), "")
+            return asdict(_Round(request=self._requests.pop(oldest, None)))
+
+        tag = Tag(ROUND, part=(self._epoch, self._rounds))
+        decided = await decide_at_leader(among, peers, tag, {"stop": bool(stop)}, decide, counted=False)
+        return validated(peers[0], tag, _Round, decided)
+
+    async def _answer(self, pipeline: Pipeline, request: _Request, step: int) -> None:
+        world, route, prompt = self._world, pipeline.routes[0], request.prompt
+        assert pipeline.loaded is not None
+        if refusal := self._refusal(pipeline, prompt):
+            if world.me == pipeline.world.peers[0]:
+                await self._reply(request, Reply(error=refusal))
+            return
+        until = world.now() + PAUSE_SHARE * self._job.run.wait_deadline
+
+        async def drawn(tokens: Sequence[int]) -> bool:
+            ending = prompt.ending(tokens) or ("time" if world.now() > until else "")
+            wanted = await self._reply(request, Reply(token=tokens[-1], ending=ending, step=step))
+            cancelled = {(message.source, message.tag.step) for message in await self._arrived(CANCEL)}
+            return wanted and not ending and (request.asker, request.number) not in cancelled
+
+        tag, peers = Tag(PASS, step, (self._epoch, self._rounds)), pipeline.world.peers
+        found = await sampling.generate(
+            pipeline, pipeline.loaded.model, prompt, tag, route=route, peers=peers, drawn=drawn
+        )
+        if found.problem:
+            await self._reply(request, Reply(error=f"the model failed on {world.me} ({found.problem})"))
+
+    def _refusal(self, pipeline: Pipeline, prompt: Prompt) -> str:
+        assert pipeline.loaded is not None
+        if not sampling.can_generate(pipeline.routes[0]):
+            return OPERATOR_GRAPH
+        if prompt.base and self._job.model.adapt.name == "none":
+            return "the run trains all weights, so its workers do not hold the base model"
+        if min(prompt.context, len(prompt.ids) + prompt.max_tokens) > (longest := longest_context(self._job)):
+            return f"the run's workers take at most {longest:,} tokens"
+        if not all(0 <= token < (pipeline.loaded.corpus.vocab or 0) for token in prompt.ids):
+            return "the prompt has tokens that are not in the run's vocabulary"  # on a GPU they would be fatal
+        return ""
+
+    async def _reply(self, request: _Request, reply: Reply) -> bool:
+        """Returns false if the answer is known to be unwanted."""
+        if request.asker == self._world.me:
+            return self._deliver(request.number, reply)
+        await self._send(request.asker, Tag(REPLY, request.number), asdict(reply))
+        return request.asker in self._world.present

@@ -1,0 +1,286 @@
+"""Checkpointing: every peer writes a shard, and the leader commits the checkpoint once all shards exist.
+
+Communication is drained first, so a checkpoint holds only parameters, optimizer state and synchronisation state. The
+learning rate, the data position and all random numbers are functions of the step.
+
+In an elastic run of whole models any one shard is enough to go on, so no member depends on another (`ReplicaSaver`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from shoal.core.decisions import decide_at_leader
+from shoal.core.state import checkpoint, merge, snapshot
+from shoal.core.world import Peer, Tag, Task, Work, World
+from shoal.errors import BadMessage
+from shoal.job import Job
+from shoal.runtime.loop.resume_checks import manifest_meta, refuse_other_base, refuse_other_job, trained_by
+from shoal.runtime.step.setup import Parts
+
+WHOLE = "checkpoint-whole"
+
+
+class Saver:
+    """Writes and loads this worker's checkpoints.
+
+    Args:
+        parts: must have a model. Adapted shares and thresholds are saved too, for a resume with the same workers.
+        folder: the run's checkpoint folder, shared by all peers or on each peer's own disk.
+        on_whole: called at every peer with the step and folder of each committed checkpoint.
+        on_problem: called at every peer with the step and the reason when a checkpoint fails. `problem` keeps the
+            reason until the next success. The oldest checkpoint is deleted to free space.
+    """
+
+    all_or_nothing = True
+    """Whether a checkpoint fails at all of `peers` if it fails at one."""
+
+    def __init__(
+        self,
+        world: World,
+        job: Job,
+        parts: Parts,
+        folder: Path,
+        on_whole: Callable[[int, Path], None],
+        on_problem: Callable[[int, str], None],
+    ) -> None:
+        assert parts.loaded is not None
+        self._world, self._job, self._model, self._blocks = world, job, parts.loaded.model, parts.trainer.blocks
+        self.peers = world.peers
+        """The peers that commit a checkpoint together."""
+        self._mixing, self._folder, self._on_whole, self._trainer = parts.mixing, folder, on_whole, parts.trainer
+        self._on_problem, self.problem = on_problem, ""
+        self._corpus = parts.corpus
+        self._frozen = parts.loaded.frozen
+        self.more: Callable[[int], Mapping[str, Any]] = lambda step: {}
+        """Step → extra shard metadata, which `load_alone` returns."""
+        self.settles = True
+        """Whether communication is drained before saving, which makes workers wait for each other."""
+        self._pending: Task[None] | None = None
+        self._saved = self._confirmed = -1
+
+    def offers(self) -> list[int]:
+        """Steps that this peer can resume from, with its own shard or with other peers' shards on this disk.
+
+        Raises:
+            DamagedError: checkpoints exist, but none is usable.
+        """
+        found = checkpoint.offers(self._folder, peers=self._world.peers, mine=self._world.me)
+        if not found and checkpoint.committed(self._folder):
+            why = "; ".join(checkpoint.damages(self._folder))
+            hint = "restore the missing files, or start a new run without --resume"
+            raise checkpoint.DamagedError(
+                f"no complete checkpoint to resume from: {why}", file=str(self._folder), hint=hint
+            )
+        return found
+
+    def notes(self, step: int) -> list[str]:
+        """Warnings for a user who resumes from the checkpoint of `step`."""
+        notes = [f"skipped {why}" for why in checkpoint.damages(self._folder, after=step)]
+        if checkpoint.find(self._folder, step).meta.get("corpus", self._corpus) != self._corpus:
+            notes.append("the data has changed since that checkpoint: the run continues with the current data")
+        return notes
+
+    async def save(self, step: int, *, counted: bool = True) -> None:
+        """Write the state after `step` steps. Returns once this shard is on disk; the commit runs in the background.
+
+        Args:
+            counted: as for `decide_at_leader`.
+        """
+        if self.settles:
+            await self.flush()
+            await self._mixing.settle()
+        try:
+            async with self._trainer.still():
+                mine = await self._world.run(lambda: self._write(step), Work("checkpoint", lane="to_host", slow=True))
+        except OSError as error:
+            mine = self._failed(error)
+        self._saved = step
+        self._pending = self._world.spawn(self._confirm(step, mine, counted, self._pending), "checkpoint")
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether the last checkpoint is still uncommitted. Meaningful once its tasks have been cancelled."""
+        return self._pending is not None and self._confirmed != self._saved
+
+    async def flush(self) -> None:
+        """Wait until the last checkpoint is committed."""
+        if self._pending is not None:
+            await self._pending
+            self._pending = None
+
+    def load(self, step: int) -> None:
+        """Restore the state after `step` steps: from this peer's shard if the devices, the partition and the
+        synchronisation are unchanged, and otherwise by merging all shards.
+
+        Raises:
+            UserError: the checkpoint is of another model or job; names the first difference.
+        """
+        found, me = checkpoint.find(self._folder, step), self._world.me
+        refuse_other_base(found.meta, self._frozen, self._job)
+        shard = checkpoint.read_shard(found, me if me in found.shards else min(found.shards))
+        mine = merge.names_of(snapshot.capture(self._model, self._blocks)[0])
+        same_way = refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
+        same_devices = sorted(found.shards) == sorted(self._world.peers)
+        if same_devices:
+            self._trainer.keep(shard.meta.get("learned", {}))
+        same_way = same_way and shard.meta.get("elsewhere", []) == self._remote_state()
+        if same_way and same_devices and mine == merge.names_of(shard.tensors):
+            snapshot.restore(self._model, self._blocks, shard.tensors, shard.scalars)
+            return
+        global_model = ("mixing", "mixing-number") if self._mixing.traits.federated else ()
+        tensors, scalars = merge.merged(found, mine, fields=(*merge.KEPT, *global_model))
+        snapshot.restore(self._model, self._blocks, tensors, scalars)
+        self._world.event("merged", step=step, shards=len(found.shards))
+
+    def load_alone(self) -> tuple[int, Mapping[str, Any]] | None:
+        """Restore the newest shard on this disk, preferably this peer's. Other members supply any newer state.
+
+        Returns:
+            The shard's step and metadata, or None if there is no checkpoint.
+
+        Raises:
+            UserError: it is of another model or job.
+        """
+        me = self._world.me
+        for step in reversed(checkpoint.committed(self._folder)):
+            found = checkpoint.find(self._folder, step)
+            refuse_other_base(found.meta, self._frozen, self._job)
+            for peer in sorted(found.shards, key=lambda peer: (peer != me, peer)):
+                with suppress(checkpoint.DamagedError):  # or on another peer's disk
+                    shard = checkpoint.read_shard(found, peer)
+                    refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
+                    self._trainer.hold(merge.names_of(shard.tensors))
+                    snapshot.restore(self._model, self._trainer.blocks, shard.tensors, shard.scalars)
+                    return step, shard.meta
+        return None
+
+    def go_solo(self) -> None:
+        """Commit later checkpoints without the other peers, which have left or failed, and abandon a pending one."""
+        self.peers = (self._world.me,)
+        self.settles = False
+        self._pending = None
+
+    def _write(self, step: int) -> dict[str, Any]:
+        """Write this peer's shard and return its description for the leader."""
+        info = checkpoint.write_shard(self._folder, step, self._world.me, *self._shard(step))
+        return {"shards": [asdict(info)]}
+
+    def _shard(self, step: int) -> tuple[dict[str, Tensor], dict[str, checkpoint.Scalar], dict[str, Any]]:
+        """The tensors, scalars and metadata of this peer's shard."""
+        tensors, scalars = snapshot.capture(self._model, self._blocks)
+        for key, value in self._trainer.copies().items():
+            if isinstance(value, Tensor):
+                tensors[key] = value
+            else:
+                scalars[key] = value
+        meta = {"job": trained_by(self._job), "learned": self._trainer.learned(), **self.more(step)}
+        meta |= {"elsewhere": names} if (names := self._remote_state()) else {}
+        return tensors, scalars, meta
+
+    def _remote_state(self) -> list[str]:
+        """Local parameters whose optimizer state is on another peer."""
+        return sorted(piece.name for block in self._blocks if not block.stepped_here for piece in block.spec.slices)
+
+    def _failed(self, error: OSError) -> dict[str, Any]:
+        return {"problem": cannot_write(self._world.me, error)}
+
+    async def _confirm(self, step: int, mine: dict[str, Any], counted: bool, before: Task[None] | None) -> None:
+        if before is not None:
+            await before
+        result = await self._commit_all(step, mine, counted)
+        self._confirmed, self.problem = step, "" if isinstance(result, Path) else result
+        if isinstance(result, Path):
+            self._on_whole(step, result)
+        else:
+            self._on_problem(step, result)
+
+    async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+        """Returns the checkpoint's folder, or why there is none."""
+        peers, committed = self.peers, False
+
+        def decide(told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+            nonlocal committed
+            if failed := [report for report in told if "problem" in report]:
+                return {**failed[0], "oldest": checkpoint.committed(self._folder)[:-1][:1]}
+            infos = [shard for peer, report in zip(peers, told, strict=True) for shard in _shards(report, peer, step)]
+            try:
+                committed = self._commit(step, infos)
+            except OSError as error:
+                return self._failed(error)
+            return {"shards": [asdict(shard) for shard in infos]}
+
+        told = await decide_at_leader(self._world, peers, Tag(WHOLE, step), mine, decide, counted=counted)
+        if problem := str(told.get("problem", "")):
+            for gone in (step, *told.get("oldest", ())):
+                checkpoint.withdraw(self._folder, gone)
+            return problem
+        with suppress(OSError):  # only the local disk is affected; the other peers have the checkpoint
+            if committed or self._commit(step, _shards(told, peers[0], step)):
+                await self._prune()
+        return checkpoint.step_folder(self._folder, step)
+
+    async def _prune(self) -> None:
+        prune = partial(checkpoint.prune, self._folder, self._job.run.keep, mine=self._world.me)
+        await self._world.run(prune, Work("prune", lane="to_host", slow=True))  # it hashes the newest shards
+
+    def _commit(self, step: int, infos: Sequence[checkpoint.ShardInfo]) -> bool:
+        """Write the manifest; False if the leader has already written it to a shared folder."""
+        if (checkpoint.step_folder(self._folder, step) / checkpoint.MANIFEST).exists():
+            return False
+        checkpoint.commit(self._folder, step, infos, manifest_meta(self._job, self._corpus, self._frozen))
+        return True
+
+
+class ReplicaSaver(Saver):
+    """The `Saver` of a member that holds the whole model in an elastic run.
+
+    A checkpoint consists of the shards that could be written. It fails only at a member that cannot write, and only
+    that member deletes older checkpoints to make room.
+    """
+
+    all_or_nothing = False
+
+    def _write(self, step: int) -> dict[str, Any]:
+        return checkpoint.with_room(self._folder, partial(super()._write, step))
+
+    async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+        peers, path = self.peers, checkpoint.step_folder(self._folder, step)
+
+        def decide(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+            written = {peer: report for peer, report in zip(peers, reports, strict=True) if "problem" not in report}
+            return {"shards": [asdict(info) for peer in written for info in _shards(written[peer], peer, step)]}
+
+        decision = await decide_at_leader(self._world, peers, Tag(WHOLE, step), mine, decide, counted=counted)
+        problem = str(mine.get("problem", ""))
+        try:
+            commit = partial(self._commit, step, _shards(decision, peers[0], step))
+            if not problem and checkpoint.with_room(self._folder, commit):
+                await self._prune()
+        except OSError as error:
+            problem = cannot_write(self._world.me, error)
+        if not problem or (path / checkpoint.MANIFEST).exists():  # an earlier attempt, or a shared folder, has it
+            return path
+        if len(peers) == 1:  # otherwise the others may be committing this folder
+            with suppress(OSError):
+                checkpoint.withdraw(self._folder, step)
+        return problem
+
+
+def cannot_write(peer: Peer, error: OSError) -> str:
+    return f"{peer} cannot write: {error.strerror or error}"
+
+
+def _shards(report: Mapping[str, Any], peer: Peer, step: int) -> list[checkpoint.ShardInfo]:
+    raw = report.get("shards")
+    fields = {"peer", "file", "nbytes", "sha256"}
+    if not isinstance(raw, list) or not all(isinstance(s, dict) and set(s) == fields for s in raw):
+        raise BadMessage(peer, step, f"{WHOLE}: not readable")
+    return [checkpoint.ShardInfo(**shard) for shard in raw]

@@ -1,0 +1,277 @@
+"""The mean of all workers' models, which is used for evaluation, sampling and export.
+
+Trained parameters are all-reduced, frozen ones are copied locally, and each buffer is reduced according to its `Role`.
+Training state is never modified.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.decisions import decide_at_leader
+from shoal.core.state import Block
+from shoal.core.world import Peer, Tag, Work, World
+from shoal.errors import BadMessage, UserError
+from shoal.runtime.loop.evaluation_copy import copied, follow, make_evaluation_copy
+from shoal.utils.gpu import device_for, in_float64, norm_in_float64
+from shoal.utils.tensors import Role, held, is_base_weight, is_dense, real, roles, write_real
+
+AVERAGED = (Role.AVERAGED, Role.STATISTIC)
+CHUNK = 1 << 20
+"""Elements per step of a norm, whose float64 copy takes twice their memory."""
+
+
+class MeanValues:
+    """Tensors that hold the mean over workers.
+
+    `unlike` maps buffers that differ between workers, other than running statistics, to this worker's distance from
+    their mean, relative to the mean's norm.
+
+    Args:
+        parameters: name → the tensor that receives the mean.
+        begun: the buffers' initial sizes, which were equal on all workers; see `sizes_of`.
+        average_parameters: if false, local values are copied; for replicas that are equal or not meant to agree.
+        average_buffers: false if replicas are not meant to agree.
+        replicas: the peers that hold the same buffers, including this one; None: all.
+        idle: replicas that never compute and so have no running statistics.
+        known: gives a copy of a bucket's values where every worker already has them. The distance is then zero.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        model: nn.Module,
+        blocks: Sequence[Block],
+        *,
+        parameters: Mapping[str, Tensor],
+        begun: Mapping[str, torch.Size],
+        average_parameters: bool,
+        average_buffers: bool,
+        replicas: Sequence[Peer] | None = None,
+        idle: Sequence[Peer] = (),
+        known: Callable[[Block], Tensor] | None = None,
+    ) -> None:
+        self._world, self._model, self._blocks = world, model, blocks
+        self._replicas = tuple(world.peers if replicas is None else replicas)
+        self._idle, self._known = frozenset(idle), known
+        self.average_parameters, self._average_buffers = average_parameters, average_buffers
+        self.parameters = parameters
+        self.buffers: dict[str, Tensor] = {}
+        self.unlike: dict[str, float] = {}
+        self._trained = {piece.name for block in blocks for piece in block.spec.slices}
+        self._fixed = [name for name, p in parameters.items() if name not in self._trained and not is_base_weight(p)]
+        self._begun = begun
+
+    async def refresh(self, step: int) -> tuple[float, float]:
+        """Compute the mean after `step` steps. Returns this worker's squared distance from it and its squared norm,
+        over the trained parameters and the buffers in `unlike`."""
+        await self._world.run(self._begin, Work("mean", lane="serve"))
+        distance = norm = 0.0
+        for block in self._blocks:
+            apart, size = await self._mean_of(block, step)
+            distance, norm = distance + apart, norm + size
+        if self._average_buffers:
+            apart, size = await self._mean_of_buffers(step)
+            distance, norm = distance + apart, norm + size
+        return distance, norm
+
+    def _begin(self) -> None:
+        """Copy the local values of everything that is not averaged."""
+        for name in self._fixed:  # the model may update these itself, as with a moving average
+            mine, mean = held(self._model.get_parameter(name)), self.parameters[name]
+            if is_dense(mine):
+                mean.data.copy_(mine)
+            else:
+                mean.data = mine.clone()
+        self._copy_buffers()
+
+    def _copy_buffers(self) -> None:
+        """Copy the model's buffers, which a forward pass may have replaced."""
+        self.buffers = {name: copied(b, self.buffers.get(name)) for name, b in self._model.named_buffers()}
+
+    async def _mean_of(self, block: Block, step: int) -> tuple[float, float]:
+        work = Work("mean", touched_bytes=2.0 * block.nbytes, lane="serve")
+        known = self._known
+        mean = await self._world.run(lambda: known(block) if known else block.x.detach().clone(), work, timing=block.x)
+        if self.average_parameters:
+            await mean_of(self._world, mean, block.owners.peers, Tag("mean", step, block.key), nbytes=block.nbytes)
+
+        def place() -> tuple[float, float]:
+            for name, piece in block.pieces(mean):
+                self.parameters[name].data.copy_(piece)
+            distance = norm = 0.0
+            if known:  # the distance would be the size of a private update
+                return distance, norm
+            for mine, part in zip(block.x.detach().split(CHUNK), mean.split(CHUNK), strict=True):
+                distance, norm = distance + _square(mine - part), norm + _square(part)
+            return distance, norm
+
+        return await self._world.run(place, work, timing=(0.0, 0.0))
+
+    async def _mean_of_buffers(self, step: int) -> tuple[float, float]:
+        """Squared distance and norm of those in `unlike`."""
+        self.unlike = {}
+        buffers = dict(self._model.named_buffers())
+        role = roles(self._model, self._trained)
+        tag = Tag("mean", step, ("buffers",))
+        mean = partial(mean_of, self._world, peers=self._replicas, tag=tag, idle=self._idle)
+        await self._agree({n: b for n, b in buffers.items() if role[n] in AVERAGED}, torch.float64, mean)
+        counters = {n: b for n, b in buffers.items() if role[n] is Role.LARGEST}
+        await self._agree(counters, torch.int64, partial(self._largest, step))
+        if self._world.me in self._idle:
+            return 0.0, 0.0
+        counted = {n: b for n, b in buffers.items() if role[n] is Role.AVERAGED}
+        return await self._world.run(partial(self._compare, counted), Work("mean", lane="serve"))
+
+    async def _agree(
+        self, mine: Mapping[str, Tensor], dtype: torch.dtype, agree: Callable[[Tensor], Awaitable[Tensor]]
+    ) -> None:
+        """Flatten the buffers `mine`, reduce them with `agree`, and store the result in `buffers`.
+
+        Raises:
+            UserError: another worker's have other sizes.
+        """
+        if not mine:
+            return
+        work, device = Work("mean", lane="serve"), device_for(dtype, self._world.device)  # some may be on the host
+        flat = await self._world.run(
+            lambda: torch.cat([real(b).to(device).to(dtype).reshape(-1) for b in mine.values()]), work
+        )
+        try:
+            flat = await agree(flat)
+        except BadMessage as error:
+            grown = [f"{name!r} of {tuple(b.shape)}" for name, b in mine.items() if b.shape != self._begun.get(name)]
+            if not grown:
+                raise
+            problem = f"buffer {' or '.join(grown)} has another shape at {error.peer!r}, so it cannot be averaged"
+            hint = "resize it equally in all processes, or keep it as a plain attribute of the module"
+            raise UserError(problem, hint=hint) from error
+
+        def place() -> None:
+            parts = {name: real(buffer) for name, buffer in mine.items()}
+            pieces = flat.split([part.numel() for part in parts.values()])
+            for (name, part), piece in zip(parts.items(), pieces, strict=True):
+                write_real(self.buffers[name], piece.reshape(part.shape))
+
+        await self._world.run(place, work)
+
+    async def _largest(self, step: int, counts: Tensor) -> Tensor:
+        tag = Tag("mean", step, ("counters",))
+        return await decide_at_leader(
+            self._world, self._replicas, tag, counts.cpu(), lambda reports: torch.stack(reports).amax(0)
+        )
+
+    def _compare(self, counted: Mapping[str, Tensor]) -> tuple[float, float]:
+        """Find those of `counted` that are further from their mean than rounding moves them."""
+        distance = norm = 0.0
+        for name, buffer in counted.items():
+            mine, mean = in_float64(real(buffer)), in_float64(real(self.buffers[name]))
+            apart = torch.where(mine == mean, 0.0, mine - mean)  # a mask's infinities are equal
+            square, size = _square(apart), _square(mean)
+            if square > torch.finfo(buffer.dtype).eps * size and math.isfinite(square):
+                self.unlike[name] = math.sqrt(square / size) if size else math.inf
+                distance, norm = distance + square, norm + size
+        return distance, norm
+
+
+class MeanModel(MeanValues):
+    """A second model that holds the mean over workers. `settings` are passed to `MeanValues`.
+
+    Args:
+        there: passed to `make_evaluation_copy`.
+        in_place: share the trained parameters instead of copying them. They must equal the mean, and must not change
+            while the copy is in use.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        model: nn.Module,
+        blocks: Sequence[Block],
+        *,
+        there: Mapping[int, nn.Parameter] | None = None,
+        in_place: bool = False,
+        **settings: Any,
+    ) -> None:
+        renormed = {m.weight for m in model.modules() if getattr(m, "max_norm", None) and hasattr(m, "weight")}
+        self._shared = set[Block]()
+        for block in blocks if in_place and not there else ():
+            parameters = [model.get_parameter(piece.name) for piece in block.spec.slices]
+            if renormed.isdisjoint(parameters):  # a lookup writes to such an embedding
+                self._shared.add(block)
+                there = {**(there or {}), **{id(p): p for p in parameters}}
+        self.copy = make_evaluation_copy(model, there)
+        super().__init__(world, model, blocks, parameters=dict(self.copy.named_parameters()), **settings)
+
+    async def _mean_of(self, block: Block, step: int) -> tuple[float, float]:
+        if block not in self._shared:
+            return await super()._mean_of(block, step)
+        work = Work("mean", touched_bytes=block.nbytes, lane="serve")
+        return 0.0, await self._world.run(lambda: sum(map(_square, block.x.detach().split(CHUNK))), work)
+
+    def _copy_buffers(self) -> None:
+        follow(self._model, self.copy)
+        self.buffers = dict(self.copy.named_buffers())
+
+
+def sizes_of(model: nn.Module) -> dict[str, torch.Size]:
+    """The sizes of the dense buffers, which may grow during training."""
+    return {name: buffer.shape for name, buffer in model.named_buffers() if is_dense(buffer)}
+
+
+async def mean_of(
+    world: World, x: Tensor, peers: Sequence[Peer], tag: Tag, *, nbytes: int | None = None, idle: Collection[Peer] = ()
+) -> Tensor:
+    """Replace `x` in place by its mean over `peers`, which include this one.
+
+    Args:
+        nbytes: as in `World.collective`.
+        idle: peers whose values are excluded.
+    """
+    if len(peers) > 1:
+        if world.me in idle:
+            await world.run(x.zero_, Work("mean", lane="serve"))
+        await world.collective("sum", x, peers, tag, nbytes=nbytes)
+        touched = 2.0 * x.numel() * x.element_size()
+        await world.run(lambda: x.div_(len(peers) - len(idle)), Work("mean", touched_bytes=touched, lane="serve"))
+    return x
+
+
+def consensus_distance(squared: Sequence[float], replicas: int) -> float:
+    """Root mean square distance of the replicas from their mean, from every worker's squared distance."""
+    return math.sqrt(sum(squared) / replicas)
+
+
+def drift(distances: Sequence[float], norms: Sequence[float]) -> float:
+    """The consensus distance relative to the mean's norm, from every worker's squared distance and squared norm."""
+    return math.sqrt(sum(distances) / sum(norms)) if sum(norms) > 0 else 0.0
+
+
+def drifted(share: float, unlike: Mapping[str, float], *, alarm: float) -> str | None:
+    """A warning if workers have diverged so far that their mean may be worse than any of them, else None.
+
+    Args:
+        share: their `drift`.
+        unlike: as in `MeanValues`.
+        alarm: the relative distance above which to warn.
+    """
+    far = [name for name, apart in unlike.items() if apart > alarm]
+    if far:
+        more = f" and {len(far) - 1} more" if len(far) > 1 else ""
+        return (
+            f"workers hold different values in buffer {far[0]!r}{more}, so its mean may be meaningless: set it before "
+            "training or from the same data everywhere, or keep per-worker values in a plain attribute"
+        )
+    hint = "lower the learning rate, or choose a topology that mixes faster (`shoal list topology`) or all-reduce"
+    return f"workers have drifted apart by {share:.0%} of the parameters' norm: {hint}" if share > alarm else None
+
+
+def _square(x: torch.Tensor) -> float:
+    norm = norm_in_float64(x)
+    return norm * norm

@@ -1,0 +1,125 @@
+"""A worker's state across membership epochs, and the description of one epoch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.core.privacy.noise import Budget, Ledger
+from shoal.core.world import Peer, World
+from shoal.runtime.elastic.attendance import Attendance
+from shoal.runtime.elastic.log_exchange import SharedLogs
+from shoal.runtime.loop.chat import Mailbox
+from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.weights import Weights
+from shoal.runtime.step.meter import Tally
+from shoal.runtime.step.setup import Parts
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunOptions:
+    """The arguments of `shoal.runtime.worker.work`; see there."""
+
+    folder: RunFolder | None
+    resume: bool
+    tell: Callable[[Report], None]
+    should_stop: Callable[[], bool]
+    last_step: int | None
+    saves: Collection[int] | None
+    cluster: Cluster | None
+    weights: Weights
+    check_plan: Callable[[Plan], None]
+    logs: SharedLogs | None
+    ledger: Ledger | None
+    mailbox: Mailbox | None
+    serve: bool
+    local_workers: Collection[Peer] | None
+
+
+@dataclass(slots=True, kw_only=True)
+class History:
+    """A worker's progress over all epochs. Steps are counted as completed ones; -1 means never.
+
+    Args:
+        first: the step at which this worker began.
+        seen_to: the last step after which reports, evaluation and checkpoint were completed.
+        since: losses since the last report.
+        reporting: losses of a report that is still under way.
+        unsaved: a checkpoint was interrupted.
+        save_problem: why the newest checkpoint has failed, if it has.
+        budget: its privacy budget, in a run with differential privacy.
+        exhausted: too few members have any budget left, so the run is over.
+        finished: this member holds the final model of a run whose members have separate folders.
+        thawed, named: parameters and peers that have been warned about.
+    """
+
+    reported_at: float
+    done: int = 0
+    first: int = -1
+    seen_to: int = 0
+    evaluated: int = -1
+    saved: int = -1
+    unsaved: bool = False
+    save_problem: str = ""
+    since: Tally = field(default_factory=Tally)
+    reporting: Tally = field(default_factory=Tally)
+    train_loss: float | None = None
+    eval_loss: float | None = None
+    checkpoint: str | None = None
+    budget: Budget | None = None
+    exhausted: bool = False
+    finished: bool = False
+    attendance: Attendance = field(default_factory=Attendance)
+    thawed: set[str] = field(default_factory=set[str])
+    named: set[str] = field(default_factory=set[str])
+
+    def record_checkpoint(self, step: int, result: Path | str, tell: Callable[[Report], None]) -> None:
+        """Report a checkpoint's folder, or why there is none. Consecutive failures are reported once."""
+        if isinstance(result, Path):
+            self.checkpoint = str(result)
+            self.save_problem = ""
+            tell(Report(kind="checkpoint", fields={"step": step, "path": str(result)}))
+            return
+        if result != self.save_problem:
+            text = f"no checkpoint: {result}; training goes on, but free some disk space there"
+            tell(Report(kind="unsaved", fields={"step": step, "text": text}))
+        self.save_problem = result
+
+    def interrupted(self) -> None:
+        """A failure has ended whatever was under way."""
+        self.evaluated = self.saved = -1
+        self.since.add(self.reporting.loss, self.reporting.weight, self.reporting.seconds)
+        self.reporting = Tally()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Epoch:
+    """What a worker trains with until the membership changes.
+
+    Args:
+        world: its peers are those of `plan`; spares are not among them.
+        begins: the first step that this worker computes; the others do the earlier ones without it.
+        owes, owes_checkpoint: a failure interrupted the work after the last step, or a checkpoint.
+        saves_last: write the last checkpoint even if this worker has done no step.
+        idle: the run has finished, and all these members have evaluated and saved its model.
+        baseline: evaluate the pretrained model before the first step.
+        note: shown to the user when the epoch begins.
+        fields: added to the report that announces the epoch.
+    """
+
+    world: World
+    plan: Plan
+    parts: Parts
+    begins: int = 0
+    owes: bool = False
+    owes_checkpoint: bool = False
+    baseline: bool = False
+    saves_last: bool = False
+    idle: bool = False
+    note: str = ""
+    fields: Mapping[str, Any] = field(default_factory=dict[str, Any])

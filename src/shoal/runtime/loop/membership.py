@@ -1,0 +1,188 @@
+"""How a worker moves from one membership epoch to the next: placement, and the source of the training state.
+
+`Fixed` is for workers that begin together and stop at a failure. `shoal.runtime.elastic.replicas.Replicas` is for
+elastic runs in which every member holds the whole model. `Pool` replans at each change.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from pathlib import Path
+
+from shoal.core.plan import Plan
+from shoal.core.world import Members, Peer, Work, World
+from shoal.errors import PeerError, PeerLost
+from shoal.job import Job
+from shoal.runtime.elastic.replanning import remaining
+from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.handshake import agree
+from shoal.runtime.step.setup import Loaded, Parts, assemble, hello, load
+
+LOAD = Work("load", lane="to_device", slow=True)
+
+
+class Membership(ABC):
+    """Owns the worker's part of the model between epochs.
+
+    Args:
+        plan: the run's initial plan.
+    """
+
+    reshards = False
+    """Whether a worker may hold other parts of the model in the next epoch."""
+
+    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
+        self._world, self._job, self._plan, self._run_options, self._history = world, job, plan, run_options, history
+        self._departing = False
+
+    @abstractmethod
+    async def prepare(self) -> None:
+        """Do the setup that needs no other member."""
+
+    @abstractmethod
+    async def enter(self, last: Parts | None) -> Epoch | None:
+        """Begin an epoch with the current members and set the history's step. None if this worker is finished.
+
+        Args:
+            last: the parts of the previous epoch.
+        """
+
+    async def regroup(self) -> Members:
+        """The members of the next step."""
+        return await self._world.regroup(self._history.done)
+
+    def lacks_members(self) -> bool:
+        """Whether this epoch has too few members to train."""
+        return False
+
+    async def await_members(self) -> bool:
+        """Wait for the next epoch, since this one `lacks_members`. False if this worker was stopped instead."""
+        return False
+
+    def watching(self) -> AbstractContextManager[object]:
+        """Entered for each attempt of an elastic run."""
+        return nullcontext()
+
+    @property
+    def has_model(self) -> bool:
+        """Whether this worker's parts hold a state that is worth saving."""
+        return True
+
+    async def before_step(self) -> None:  # noqa: B027 - optional
+        """Wait for whatever the next step needs."""
+
+    async def recover(self, last: Parts | None, error: PeerError) -> None:
+        """`error` has interrupted the epoch, and nothing of it runs any more. Complete or discard the step."""
+        raise error
+
+    def saver(
+        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
+    ) -> Saver | None:
+        """The checkpoint writer of `epoch`; None without a folder, and in timing mode."""
+        folder = self._run_options.folder
+        if folder is None or epoch.parts.loaded is None:
+            return None
+        return Saver(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
+
+    def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
+        """Agrees on stops and checkpoints during `epoch`."""
+        run_options = self._run_options
+        if before is not None:
+            return before.successor(forget=self._world.open)
+        by_clock = run_options.folder is not None and epoch.parts.loaded is not None and run_options.saves is None
+        every = self._job.run.checkpoint_interval or math.inf if by_clock else math.inf
+        return Stopping(
+            epoch.world, self._stops_all, run_options.last_step, save_every=every, saves=run_options.saves or ()
+        )
+
+    def _stops_all(self) -> bool:
+        return self._run_options.should_stop()
+
+    def saves_on_change(self) -> bool:
+        """Whether an epoch ends with a checkpoint."""
+        return False
+
+    def stepping(self, t: int) -> None:  # noqa: B027 - optional
+        """Step `t` begins."""
+
+    def reported(self, report: Report) -> None:  # noqa: B027 - optional
+        """This worker has given `report` to its user."""
+
+    async def leave(self, parts: Parts, *, over: bool) -> None:  # noqa: B027 - optional
+        """The epoch has ended without a failure; with it the run, if that is `over`."""
+
+    def leader(self) -> tuple[Peer | None, str]:
+        """The first of the peers that train; or None, and why none does."""
+        return self._world.members.leader, ""
+
+    def serves(self) -> bool:
+        """Whether the peers answer prompts after the last step."""
+        return self._run_options.serve
+
+    def stays(self) -> bool:
+        """Whether this worker stays after the others have finished, to give the model to members that come late."""
+        return False
+
+    async def await_latecomers(self) -> bool:
+        """Wait for the next epoch of a run that has finished. False if this worker was stopped instead."""
+        return False
+
+    def ends_serving(self, stopped: set[Peer]) -> bool:
+        """Whether serving is over once these peers were asked to stop."""
+        return bool(stopped)
+
+    def idled(self) -> None:  # noqa: B027 - optional
+        """A round of serving has passed instead of a step."""
+
+    def outcome(self, outcome: Outcome) -> Outcome:
+        return outcome
+
+    async def _preload(self, plan: Plan) -> Loaded | None:
+        """Load pretrained weights off the event loop: that takes minutes, and peers expect heartbeats."""
+        world, job = self._world, self._job
+        if world.numeric and (job.model.pretrained or job.model.weights):
+            return await world.run(partial(load, world, job, plan), Work("load", slow=True))
+        return None
+
+    def _reader(self, parts: Parts) -> Saver | None:
+        """Reads the checkpoint to resume from, if that is wanted."""
+        if not self._run_options.resume:
+            return None
+        return self.saver(Epoch(world=self._world, plan=self._plan, parts=parts), lambda *_: None, lambda *_: None)
+
+
+class Fixed(Membership):
+    """All workers begin together. A failure ends the run; whole-model workers may leave at planned steps."""
+
+    async def prepare(self) -> None:
+        self._first = assemble(self._world, self._job, self._plan, preloaded=await self._preload(self._plan))
+
+    async def regroup(self) -> Members:
+        before, members = self._plan.peers, await super().regroup()
+        if members.peers != before:
+            if self._plan.experts and (gone := sorted({*before} - {*members.peers})):
+                raise PeerLost(gone[0], self._history.done, "it has left, and held experts")
+            self._plan = remaining(self._plan, members)
+        return members
+
+    async def enter(self, last: Parts | None) -> Epoch:
+        world, job, plan = self._world, self._job, self._plan
+        if last is not None:
+            return Epoch(world=world, plan=plan, parts=assemble(world, job, plan, before=last))
+        parts, fields = self._first, {}
+        if parts.loaded is not None:
+            reader = self._reader(parts)
+            found = await agree(world, hello(plan, parts, reader.offers() if reader else []))
+            if found is not None and reader is not None:
+                await world.run(partial(reader.load, found), LOAD)
+                self._history.done = self._history.saved = found
+                world.event("resume", step=found)
+                fields = {"notes": notes} if (notes := reader.notes(found)) else {}
+        return Epoch(world=world, plan=plan, parts=parts, baseline=True, fields=fields)

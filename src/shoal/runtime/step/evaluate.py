@@ -1,0 +1,141 @@
+"""The held-out loss of the mean model, divided among the pipeline replicas. Training state is never modified.
+
+Every evaluation uses the first `eval_batches` micro-batches of the held-out set. Batch k goes to replica k mod n; in an
+elastic run batches are assigned in proportion to the replicas' shares. The leader sums the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+
+from torch import Tensor, nn
+
+from shoal.core.world import Tag, Work, dense
+from shoal.runtime.step.compute import micro_batches, precision
+from shoal.runtime.step.pipeline import Pipeline, Sending
+from shoal.runtime.step.stage import Stage
+from shoal.utils.gpu import Number, total
+
+EVALUATED = "eval-value"
+
+
+async def held_out_loss(pipeline: Pipeline, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
+    """This worker's part of the held-out evaluation: (sum of losses, weight); zeros except at the last stage.
+
+    Args:
+        mean: the local part of the model to evaluate.
+        own: replicas are not meant to agree, so each evaluates its own model on all batches.
+    """
+    results: list[tuple[Number, Number]] = []
+    send = Sending(pipeline.world, None)
+    lent = None if pipeline.job.plan.execution == "graph" else dict[str, Tensor]()  # older runs keep their traffic
+    for k, samples in enumerate(batches(pipeline, own=own)):
+        result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, lent=lent)
+        results += [] if result is None else [result]
+        if k == 0:
+            pipeline.first_evaluated = t, samples, result
+    await send.done()
+    return total(loss for loss, _ in results), total(weight for _, weight in results)
+
+
+async def forward_loss(
+    pipeline: Pipeline,
+    tag: Tag,
+    samples: Sequence[int],
+    model: nn.Module,
+    send: Sending,
+    *,
+    train: bool = False,
+    lossy: bool = False,
+    lent: dict[str, Tensor] | None = None,
+) -> tuple[Number, Number] | None:
+    """This worker's part of one forward pass: (sum of losses, weight) at the last stage, otherwise None.
+
+    Args:
+        tag: the messages' tag, to which each appends its activation's name.
+        train: `samples` are from the training set.
+        lossy: compress activations with their links' codecs, as in training.
+        lent: as in `forward`.
+    """
+
+    def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        counting = pipeline.evaluated.counting(stage) if tag.kind == EVALUATED else nullcontext()
+        with precision(pipeline.job, pipeline.world.device), counting:
+            return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
+
+    made = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)
+    if made is None:
+        return None
+    last = pipeline.stages[len(pipeline.devices) - 1]
+    return Number(made[last.loss]), Number(made[last.weight])
+
+
+async def forward(
+    pipeline: Pipeline,
+    tag: Tag,
+    model: nn.Module,
+    send: Sending,
+    compute: Callable[[Stage, Mapping[str, Tensor]], dict[str, Tensor]],
+    *,
+    samples: int,
+    lent: dict[str, Tensor] | None = None,
+    lossy: bool = False,
+) -> dict[str, Tensor] | None:
+    """This worker's part of a pass without gradients: the result of `compute` at the last stage, otherwise None.
+
+    Args:
+        samples: the micro-batch size.
+        lent: a cache of the tied parameters that earlier passes exchanged; new ones are added.
+    """
+    world, devices, parameters = pipeline.world, pipeline.devices, dict(model.named_parameters())
+    lent = {} if lent is None else lent
+    values, result = dict(lent), None
+    for stage in (stage for place, stage in pipeline.stages.items() if devices[place] == world.me):
+        for edge in (*stage.takes, *stage.borrows):
+            if edge.value not in values:
+                message = await world.recv(replace(tag, part=(*tag.part, edge.value)), source=devices[edge.source])
+                values[edge.value] = pipeline.unpacked(message, edge, samples)[0]
+        flops, touched = stage.cost("F", samples)
+        work = Work("evaluate", flops=flops, touched_bytes=touched, slow=True)  # generation has no modelled cost
+        made = await world.run(partial(compute, stage, values), work)
+        result = made if stage.last else result
+        lends = [edge for edge in stage.lends if edge.value not in lent]
+        values |= made | {edge.value: parameters[edge.value] for edge in lends}
+        lent |= {edge.value: values[edge.value] for edge in (*stage.borrows, *lends)}
+        for edge in (*stage.gives, *lends):
+            value = values[edge.value].detach()
+            for to in pipeline.receivers(edge):
+                if lossy:
+                    rng = partial(world.rng, tag.kind, edge.value, to)
+                    pack = partial(pipeline.wire.pack, value, to, edge, rng, with_shape=True)
+                    body, _ = await world.run(pack, Work("evaluate"))
+                else:
+                    body = dense(value.contiguous())
+                send(to, replace(tag, part=(*tag.part, edge.value)), body)
+    return result
+
+
+def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
+    """The held-out batches that this pipeline replica evaluates."""
+    assert pipeline.loaded is not None
+    held_out, job = pipeline.loaded.corpus.held_out, pipeline.job
+    micro, routes = job.batch.micro, pipeline.routes
+    count = min(job.run.eval_batches, -(-len(held_out) // micro))
+    if pipeline.route not in routes:
+        return []
+    mine = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
+    if pipeline.world.open and not own and any(route.share for route in routes):
+        mine = _assigned(count, [route.share for route in routes], routes.index(pipeline.route))
+    found: list[Sequence[int]] = [range(k * micro, min((k + 1) * micro, len(held_out))) for k in mine]
+    if pipeline.route.segments[0].ops:
+        return found
+    return [part for batch in found for part in micro_batches(batch, pipeline.micro)]  # a joiner's may be smaller
+
+
+def _assigned(count: int, shares: Sequence[int], me: int) -> list[int]:
+    """The batches of replica `me`, if each batch goes to the replica that would finish it first."""
+    finished = sorted(((k + 1) / share, n) for n, share in enumerate(shares) if share for k in range(count))
+    return [k for k, (_, n) in enumerate(finished[:count]) if n == me]

@@ -1,0 +1,173 @@
+"""The handshake before the first step: check that all peers share a plan, data and weights, and pick a checkpoint.
+
+Every peer sends the leader a description of its job, and the leader broadcasts a verdict. A peer with a different model
+is reported with the first parameter that differs, before any gradient is exchanged. Initial values that differ only by
+rounding are made equal; see `shoal.runtime.step.initial`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+import torch
+
+from shoal import PROTOCOL
+from shoal.core.decisions import decide_at_leader
+from shoal.core.world import Peer, Tag, World
+from shoal.errors import BadMessage, UserError
+from shoal.runtime.step.initial import FIXED, GIVEN, Held, align, alike, kind_of, summary
+
+_HINT = "mend"
+"""The key of a refusal's hint. Peers of every version must be able to read a refusal."""
+HELLO = "hello"
+WEIGHTS, PRETRAINED, UNTRAINED = "weights", "pretrained model", "set of untrained tensors"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hello:
+    """What a peer is about to train.
+
+    Args:
+        checkpoints: the steps that it could resume from.
+        model: as `shoal.core.loading.describe` gives it, of the whole model.
+        held: its own tensors, which are not sent; needed if `model` has sketches.
+    """
+
+    plan: str
+    corpus: str
+    engine: str
+    checkpoints: tuple[int, ...]
+    model: tuple[tuple[str, str], ...]
+    held: Held | None = field(default=None, compare=False)
+
+
+def torch_release() -> str:
+    """``2.13`` of ``2.13.1+cpu``: the patch level and the build do not matter to peers that exchange tensors."""
+    return ".".join(torch.__version__.split("+")[0].split(".")[:2])
+
+
+def engine() -> str:
+    """`Hello.engine`: the versions that all peers must share."""
+    return f"shoal protocol {PROTOCOL} with torch {torch_release()}"
+
+
+def brief(hello: Hello) -> dict[str, str]:
+    """Name → digest of what all members of an elastic run must share. Weights must match only at the start."""
+    reported = {"version": hello.engine, "plan": hello.plan, "data": hello.corpus}
+    for name, kind in ((PRETRAINED, GIVEN), (UNTRAINED, FIXED)):
+        if some := [one for one in hello.model if kind_of(one[1]) == kind]:
+            reported[name] = summary(some)
+    return reported | {WEIGHTS: summary(hello.model)}
+
+
+def refuse_mismatch(mine: Mapping[str, str], others: Mapping[str, str], peer: Peer) -> None:
+    """Compare this member's `brief` with that of `peer`, which is already in the run.
+
+    Raises:
+        UserError: they differ.
+    """
+    hints = {
+        "plan": "take the job and the plan from the invitation",
+        "data": "use the same data files as the other members",
+        "version": "install the same version as the other members",
+        "number of steps": "run `shoal join` with the run's folder, which adopts the other members' settings",
+        WEIGHTS: "build the model from the job's seed alone",
+        UNTRAINED: "build the model from the job's seed alone",
+        PRETRAINED: "copy the files of model.pretrained or model.weights from another member",
+    }
+    for name, here in mine.items():
+        if name in others and not alike(others[name], here):
+            raise UserError(f"{peer!r} trains with another {name}: {others[name]} there, {here} here", hint=hints[name])
+
+
+async def align_members(
+    world: World, briefs: Mapping[Peer, Mapping[str, str]], example: Peer, mine: Callable[[], Hello]
+) -> bool:
+    """In an elastic run, after `refuse_mismatch`: replace initial values that differ by rounding with `example`'s.
+
+    Trained tensors are left alone once a member has trained, since that member transfers them.
+
+    Returns:
+        Whether there was such a difference, so that `brief` may have changed.
+    """
+    there = briefs[example]
+    pairs = [(reported[name], there[name]) for reported in briefs.values() for name in reported.keys() & there.keys()]
+    if all(a == b for a, b in pairs) or not all(alike(a, b) for a, b in pairs):
+        return False  # a member with another model refuses, and the others then meet again
+    await align(world, mine().held, first=example, trained=all(WEIGHTS in reported for reported in briefs.values()))
+    return True
+
+
+async def agree(world: World, mine: Hello) -> int | None:
+    """Compare with all peers, and make initial values equal: call it before any trained state is loaded.
+
+    Returns:
+        The newest step that every peer can resume from, or None to start afresh.
+
+    Raises:
+        UserError: the peers hold different models, plans or data; names the first peer that differs and in what.
+    """
+    peers = world.members.peers
+
+    def decide(reported: list[dict[str, Any]]) -> dict[str, Any]:
+        hellos = {peer: _hello(peer, raw) for peer, raw in zip(peers, reported, strict=True)}
+        return judge(hellos) | ({"rounded": True} if any(one.model != mine.model for one in hellos.values()) else {})
+
+    told = {each.name: getattr(mine, each.name) for each in fields(mine) if each.name != "held"}
+    verdict = await decide_at_leader(world, peers, Tag(HELLO), told, decide)
+    if verdict["problem"]:
+        raise UserError(verdict["problem"], hint=verdict[_HINT])
+    if verdict.get("rounded"):
+        await align(world, mine.held, first=peers[0], trained=verdict["resume"] is None)
+    return verdict["resume"]
+
+
+def judge(hellos: Mapping[str, Hello]) -> dict[str, Any]:
+    """The leader's verdict: the first difference from its own hello (or "") and the step to resume from."""
+    leader = min(hellos)
+    mine = hellos[leader]
+    for peer in sorted(hellos):
+        problem, hint = _difference(leader, mine, peer, hellos[peer])
+        if problem:
+            return {"problem": problem, _HINT: hint, "resume": None}
+    common = set(mine.checkpoints).intersection(*(h.checkpoints for h in hellos.values()))
+    if not common and any(hello.checkpoints for hello in hellos.values()):
+        newest = ", ".join(f"{peer}: {max(hello.checkpoints, default='none')}" for peer, hello in hellos.items())
+        hint = "copy the run's checkpoints to the machines that lack them, or start a new run without --resume"
+        return {"problem": f"no checkpoint that all peers hold (newest steps: {newest})", _HINT: hint, "resume": None}
+    return {"problem": "", _HINT: "", "resume": max(common, default=None)}
+
+
+def _difference(leader: str, mine: Hello, peer: str, other: Hello) -> tuple[str, str]:
+    who = f"peers {leader!r} and {peer!r}"
+    if mine.engine != other.engine:  # first, since it may cause any other difference
+        return f"{who} run {mine.engine} and {other.engine}", "install the same versions of Shoal and torch everywhere"
+    for (name, here), (their_name, there) in zip(mine.model, other.model, strict=False):
+        if name != their_name:
+            return f"{who} hold different models: {name!r} here, {their_name!r} there", "start all peers from one job"
+        if not alike(here, there):
+            hint = "give all peers the same weights, and draw initial values from torch's default generator alone"
+            return f"{who} differ in {name!r}: {here} here, {there} there", hint
+    if len(mine.model) != len(other.model):
+        return f"{who} hold {len(mine.model)} and {len(other.model)} tensors", "start all peers from one job"
+    if mine.plan != other.plan:
+        return f"{who} were handed different plans", "give all peers the same job and cluster files"
+    if mine.corpus != other.corpus:
+        return f"{who} read different data", "give all peers the same files"
+    return "", ""
+
+
+def _hello(peer: Peer, raw: Mapping[str, Any]) -> Hello:
+    try:
+        pairs: Sequence[Sequence[str]] = raw["model"]
+        return Hello(
+            plan=raw["plan"],
+            corpus=raw["corpus"],
+            engine=raw["engine"],
+            checkpoints=tuple(raw["checkpoints"]),
+            model=tuple((name, text) for name, text in pairs),
+        )
+    except (KeyError, TypeError, ValueError) as error:
+        raise BadMessage(peer, 0, "hello: not readable") from error

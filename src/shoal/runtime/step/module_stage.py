@@ -1,0 +1,106 @@
+"""A stage that runs the model's own modules (see `shoal.core.graph.eager`) instead of a captured graph."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.graph import eager
+from shoal.core.graph.deferred import Deferring
+from shoal.core.graph.export import weight_tensor
+from shoal.core.graph.loss import total_and_weight
+from shoal.core.graph.recomputing import own_statistics, recomputing
+from shoal.core.loading import LoadedJob
+from shoal.core.plan import Edge, Plan, Route
+from shoal.core.state import Block
+from shoal.errors import BadMessage
+from shoal.runtime.step.offloading import OffloadManager
+from shoal.runtime.step.stage import Inputs, Kept, Stage
+
+
+class ModuleStage(Stage):
+    """The model of `loaded` holds only this device's parameters."""
+
+    def __init__(
+        self,
+        plan: Plan,
+        route: Route,
+        place: int,
+        blocks: Sequence[Block],
+        *,
+        loaded: LoadedJob,
+        device: torch.device,
+        offload: OffloadManager | None,
+    ) -> None:
+        super().__init__(plan, route, place, blocks, model=loaded.model, device=device, offload=offload)
+        assert self.segment.span is not None
+        self._span, self._runner = self.segment.span, eager.Runner(self.segment.span)
+        self._own, self._loss = loaded.model, loaded.loss
+        self.loss, self.weight, self.reads_batch = "loss", "weight", True
+        if self.last:
+            self.losses, self.targets = (self.loss,), self.weight
+        self.recomputes = self.segment.recompute and not self._span.by_block
+
+    def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
+        with eager.borrowing(self._own, self._span, self._variables):  # for blocks that are recomputed
+            return super().backward(m, gradients, inputs)
+
+    def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
+        with self._present("evaluate", model), torch.no_grad():
+            return self._loss_pass(values, inputs, model)
+
+    def infer(
+        self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module, compute: Callable[[], dict[str, Tensor]]
+    ) -> dict[str, Tensor]:
+        """This stage's part of `compute`, which calls `model` once: its outputs, or the result at the last stage."""
+        with self._present("evaluate", model), torch.no_grad():
+            made = self._pass(values, self.takes[: len(self._span.takes)], inputs, model, compute)
+        return made if self.last else self._given(made * (2 if hasattr(self._loss, "reference") else 1))
+
+    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+        model, by_block = self._own, self.segment.recompute and self._span.by_block
+        contexts: list[AbstractContextManager[object]] = [
+            own_statistics(model) if again else nullcontext(),
+            recomputing(model) if by_block else nullcontext(),
+            nullcontext() if kept.later is None else Deferring(kept.later),
+        ]
+        with contexts[0], contexts[1], contexts[2]:
+            return self._loss_pass(kept.leaves, inputs, model)
+
+    def _loss_pass(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
+        """A loss with a reference runs the model twice. The reference's activations follow the others in the edges."""
+        loss: Any = self._loss
+        batch, count, reference = tuple(inputs.batch), len(self._span.takes), []
+        if hasattr(loss, "reference"):
+            reference = self._pass(values, self.takes[count:], inputs, model, partial(loss.reference, model, batch))
+            loss = partial(loss.against, reference=reference) if self.last else loss.against
+        compute = partial(total_and_weight, loss, model, batch, gradient=False)
+        made = self._pass(values, self.takes[:count], inputs, model, compute)
+        if not self.last:
+            return self._given([*made, *reference])
+        return {self.loss: made[0].reshape(()), self.weight: weight_tensor(made[1])}
+
+    def _given(self, activations: Sequence[Tensor]) -> dict[str, Tensor]:
+        return {edge.value: value for edge, value in zip(self.gives, activations, strict=True)}
+
+    def _pass(
+        self,
+        values: Mapping[str, Tensor],
+        takes: Sequence[Edge],
+        inputs: Inputs,
+        model: nn.Module,
+        compute: Callable[[], Any],
+    ) -> Any:
+        """The activations for the next stage, or at the last stage the result of `compute`."""
+        try:
+            with eager.borrowing(model, self._span, values):
+                return self._runner(model, compute, [values[edge.value] for edge in takes], inputs.seed)
+        except eager.WrongShape as wrong:
+            edge = takes[wrong.position]
+            source = self.route.segments[edge.source].device
+            raise BadMessage(source, inputs.step, f"value of {edge.value}: {wrong}") from None

@@ -1,0 +1,339 @@
+"""One pipeline step: this device's stages compute, and exchange activations and gradients (remote autodiff).
+
+For each stage and micro-batch, the forward pass receives activations, computes and sends its outputs. The backward pass
+receives their gradients, sums them in stage order and sends the input gradients. The schedule sets the order. Early
+messages wait in the inbox, so no arrival order can deadlock, and sends overlap with computation.
+
+A stage's last backward pass *marks* each bucket as soon as its gradients are complete. The bucket's update starts at
+once, so its communication overlaps with the rest of the pass.
+
+Source: Tang et al., "FusionLLM", arXiv 2410.12707, section on remote automatic differentiation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Protocol, TypeVar
+
+import torch
+from torch import Generator, Tensor
+
+from shoal.core.plan import Edge
+from shoal.core.state import Block
+from shoal.core.world import Key, Message, Payload, Peer, Tag, Work, dense
+from shoal.runtime.step.pipeline import Pipeline, Sending
+from shoal.runtime.step.stage import Stage
+from shoal.runtime.step.tied_parameters import TiedParameters
+from shoal.runtime.step.wire import Mask
+from shoal.utils.gpu import Number, total
+
+T = TypeVar("T")
+VALUE, GRADIENT, WEIGHT = "value", "gradient", "weight"
+Ready = Callable[[Hashable], None]
+"""Called with the key of each bucket that is sealed because its gradients are complete."""
+
+
+class Passes(Protocol):
+    """A worker's computation in one step. `loss` and `weight` are sums over the micro-batches whose loss is computed
+    here. The first entry of `clock` is the start time, and the last the end time."""
+
+    clock: list[float]
+
+    @property
+    def loss(self) -> float: ...
+    @property
+    def weight(self) -> float: ...
+    async def go(self) -> None:
+        """Compute the step's gradients."""
+        ...
+
+
+class Step:
+    """The work of the local stages in step `t`; see `Passes`.
+
+    Messages are tagged with (micro-batch, activation), and gradients also with the consuming stage. `clock` holds the
+    start time and the end time of each computation.
+    """
+
+    def __init__(self, pipeline: Pipeline, t: int, micros: list[Sequence[int]], ready: Ready) -> None:
+        self.p, self.t, self.micros, self.ready = pipeline, t, micros, ready
+        self.world, self.wire, self.me = pipeline.world, pipeline.wire, pipeline.world.me
+        self.order = pipeline.order(len(micros))
+        self.split = any(action.kind == "W" for action in self.order)
+        self.values: dict[tuple[str, int], Tensor] = {}  # activations, kept until their last reader
+        self.readers: dict[tuple[str, int], int] = {}
+        self.masks: dict[tuple[str, int, Peer], Mask | None] = {}  # of what went to or came from a peer
+        self.local: dict[tuple[str, int], dict[int, Tensor]] = {}  # gradients from local stages, by reader
+        self.send = Sending(pipeline.world, pipeline.adapting)
+        self.variables = TiedParameters(pipeline, t, self.send)
+        self.clock = [self.world.now()]
+        self.losses: list[Number] = []  # per micro-batch; read lazily, to avoid a device synchronisation
+        self.weights: list[Number] = []
+        self.targets: dict[int, Number] = {}  # target counts of the losses that are computed here
+        self.judged = pipeline.paths.judged(len(micros))
+        self.pending_losses = {
+            whose: len(theirs) for whose, theirs in self.judged.items()
+        }  # losses that are still to come
+        self.remote_targets: dict[Key, float] = {}  # by lot, the targets of losses that others compute
+        self.left_out = 1.0  # assigned samples / computed samples
+
+    @property
+    def loss(self) -> float:
+        return total(self.losses)
+
+    @property
+    def weight(self) -> float:
+        return total(self.weights)
+
+    async def go(self) -> None:
+        await self.variables.share()
+        last = {action.stage: n for n, action in enumerate(self.order)}
+        for n, action in enumerate(self.order):
+            stage, m = self.p.stages[action.stage], action.microbatch
+            self._drop_if_late(m)
+            if not self.micros[m] and n != last[stage.place]:
+                continue
+            ends = n == last[stage.place] and not stage.awaits
+            if action.kind == "F":
+                await self._forward(stage, m)
+            elif action.kind == "W":
+                work = self.p.work(stage, "W", len(self.micros[m]), self.t, m)
+                await self._compute(stage, partial(stage.weights, m), work, None, ends=ends)
+            else:
+                await self._backward(stage, m, action.kind, ends=ends)
+            self.clock.append(self.world.now())
+            if n == last[stage.place]:
+                self.variables.give_back(stage)
+        for stage in self.p.stages.values():
+            if stage.awaits:
+                messages = await self.variables.returned(stage)
+                work = Work("backward", touched_bytes=12.0 * sum(edge.fixed for edge in stage.awaits))
+                await self._compute(stage, partial(self.variables.add, stage, messages), work, None, ends=True)
+        await self.send.done()
+
+    def _drop_if_late(self, m: int) -> None:
+        """Drop micro-batch `m` and later ones if the threshold has passed. They count as zero gradients."""
+        drop = self.p.drop
+        if drop is None or not m or not self.micros[m] or not drop.drops(self.clock[0]):
+            return
+        self.world.event("drop", step=self.t, computed=m, of=len(self.micros))
+        self.left_out = sum(map(len, self.micros)) / sum(map(len, self.micros[:m]))
+        self.micros[m:] = [()] * (len(self.micros) - m)
+
+    async def _compute(
+        self, stage: Stage, compute: Callable[[], T], work: Work, timing: T, *, ends: bool, from_hooks: bool = False
+    ) -> T:
+        """Run a computation. The one that `ends` a stage's work seals its buckets and starts their updates.
+
+        Args:
+            from_hooks: every parameter gets exactly one gradient in it, so buckets can be sealed from gradient hooks.
+        """
+        if not ends:
+            return await self.world.run(compute, work, timing=timing)
+        await self._receive_weight(stage)
+        made = [timing]
+
+        def run(mark: Callable[[Hashable], None]) -> None:
+            def seal(block: Block) -> None:
+                block.seal(self._share(stage), self.p.loss_scale)
+                mark(block.key)
+
+            if from_hooks:
+                stage.watch.arm(seal)
+            made[0] = compute()
+            if not from_hooks:
+                stage.watch.arm(seal)
+            stage.watch.flush()
+
+        marks = work.marks or stage.marks if from_hooks else dict.fromkeys(stage.marks, 1.0)
+        async for key in self.world.reach(run, replace(work, marks=marks)):
+            self.ready(key)
+        return made[0]
+
+    # ------------------------------------------------------------------------------------------------ forward
+
+    async def _forward(self, stage: Stage, m: int) -> None:
+        samples = self.micros[m]
+        await self.p.queues.wait(self.t, m, stage.gives)
+        values = {e.value: await self._value(e, m) for e in stage.takes}
+        made, bodies = await self.world.run(
+            partial(self._compute_forward, stage, m, values),
+            self.p.work(stage, "F", len(samples), self.t, m),
+            timing=({}, self._sizes(stage, m)),
+        )
+        for edge in stage.takes:
+            self._read(edge, m)
+        for edge in stage.gives:
+            mine = sum(self._at(k, m) == self.me for k in edge.targets)
+            if mine and self.world.numeric:
+                self.values[edge.value, m], self.readers[edge.value, m] = made[edge.value], mine
+            for to in self.p.receivers(edge, m):
+                body = self.p.collectives.value(bodies[edge.value, to], edge, m, to)
+                self.send(to, Tag(VALUE, self.t, (m, edge.value)), body)
+        if stage.place == self.p.part[-1]:
+            self._send_weight(m)
+
+    def _compute_forward(
+        self, stage: Stage, m: int, values: Mapping[str, Message | Tensor | None]
+    ) -> tuple[dict[str, Tensor], dict[tuple[str, Peer], Payload]]:
+        samples, p = self.micros[m], self.p
+        ready = {e.value: self._decoded(e, m, values[e.value]) for e in stage.takes}
+        made = p.forward(stage, self.t, m, samples, ready, split=self.split)
+        if stage.last:
+            self.losses.append(Number(made[stage.loss]))
+            self.weights.append(Number(made[stage.weight]))
+        if stage.place == p.part[-1] and stage.targets:
+            self.targets[m] = Number(made[stage.targets])
+        bodies: dict[tuple[str, Peer], Payload] = {}
+        for edge in stage.gives:
+            for to in p.receivers(edge, m):
+                rng = partial(self._rng, m, edge.value, to)
+                bodies[edge.value, to], mask = p.packed(made[edge.value], to, edge, rng)
+                self.masks[edge.value, m, to] = mask
+        return made, bodies
+
+    def _decoded(self, edge: Edge, m: int, value: Message | Tensor | None) -> Tensor:
+        """Decode a received activation once, for its first reader."""
+        key = (edge.value, m)
+        if isinstance(value, Message):
+            source = value.source
+            value, self.masks[edge.value, m, source] = self.p.unpacked(value, edge, len(self.micros[m]))
+            if key in self.readers:
+                self.values[key] = value
+        assert value is not None
+        return value
+
+    def _at(self, stage: int, m: int) -> Peer:
+        return self.p.paths.at(stage, m)
+
+    def _sizes(self, stage: Stage, m: int) -> dict[tuple[str, Peer], Payload]:
+        count = len(self.micros[m])
+        return {(e.value, to): self.wire.size(to, e, count) for e in stage.gives for to in self.p.receivers(e, m)}
+
+    async def _value(self, edge: Edge, m: int) -> Message | Tensor | None:
+        """Another stage's activation: computed locally, already received, or received now."""
+        source, key = self._at(edge.source, m), (edge.value, m)
+        if source == self.me or key in self.values:
+            return self.values.get(key)
+        if key in self.readers:
+            return None  # timing mode: an earlier reader has taken it
+        mine = sum(self._at(k, m) == self.me for k in edge.targets)
+        message = await self.world.recv(Tag(VALUE, self.t, (m, edge.value)), source=source)
+        self.readers[key] = mine
+        self.p.queues.take(self.t, m, edge, self.send)
+        return message
+
+    def _read(self, edge: Edge, m: int) -> None:
+        """Count one read, and free the activation after the last."""
+        key = (edge.value, m)
+        if key in self.readers:
+            self.readers[key] -= 1
+            if self.readers[key] == 0:
+                del self.readers[key]
+                self.values.pop(key, None)
+
+    # ----------------------------------------------------------------------------------------------- backward
+
+    async def _backward(self, stage: Stage, m: int, kind: str, *, ends: bool) -> None:
+        messages = await self._gradient_messages(stage, m)
+        samples = len(self.micros[m])
+        bodies = await self._compute(
+            stage,
+            partial(self._compute_backward, stage, m, messages),
+            self.p.work(stage, kind, samples, self.t, m),
+            {
+                e.value: self.wire.gradient_size(self._at(e.source, m), e, samples)
+                for e in stage.takes
+                if e.gradient and self._at(e.source, m) != self.me
+            },
+            ends=ends,
+            from_hooks=True,
+        )
+        for edge in stage.takes:
+            if edge.value in bodies:
+                tag = Tag(GRADIENT, self.t, (m, edge.value, stage.place))
+                body = self.p.collectives.gradient(bodies[edge.value], edge, m, stage.place)
+                self.send(self._at(edge.source, m), tag, body)
+
+    async def _gradient_messages(self, stage: Stage, m: int) -> dict[tuple[str, int], Message]:
+        """Receive the gradients of this stage's outputs from other devices."""
+        found = {}
+        for edge in stage.gives:
+            if edge.gradient:
+                for k in edge.targets:
+                    if (reader := self._at(k, m)) != self.me:
+                        tag = Tag(GRADIENT, self.t, (m, edge.value, k))
+                        found[edge.value, k] = await self.world.recv(tag, source=reader)
+        return found
+
+    def _compute_backward(
+        self, stage: Stage, m: int, messages: Mapping[tuple[str, int], Message]
+    ) -> dict[str, Payload]:
+        p = self.p
+        if not self.micros[m]:
+            return {}
+        if stage.fused:
+            self._compute_forward(stage, m, {})
+        gradients = {e.value: self._summed(e, m, messages, stage.shape(e, m)) for e in stage.gives if e.gradient}
+        found = p.backward(stage, self.t, m, self.micros[m], gradients)
+        bodies = {}
+        for edge in stage.takes:
+            if edge.value not in found:
+                continue
+            to = self._at(edge.source, m)
+            if to == self.me:
+                self.local.setdefault((edge.value, m), {})[stage.place] = found[edge.value]
+            else:
+                rng = partial(self._rng, m, edge.value, to, stage.place)
+                mask = self.masks[edge.value, m, to]
+                bodies[edge.value] = self.wire.pack_gradient(found[edge.value], to, edge, mask, rng)
+        return bodies
+
+    def _summed(
+        self, edge: Edge, m: int, messages: Mapping[tuple[str, int], Message], shape: tuple[int, ...] | None
+    ) -> Tensor:
+        """The gradient of a value, over its readers in their order."""
+        local = self.local.pop((edge.value, m), {})
+        total: Tensor | None = None
+        for k in edge.targets:
+            one = local[k] if k in local else self._arrived(messages[edge.value, k], edge, m, shape)
+            total = one if total is None else total + one
+        assert total is not None
+        return total
+
+    def _arrived(self, message: Message, edge: Edge, m: int, shape: tuple[int, ...] | None) -> Tensor:
+        mask = self.masks[edge.value, m, message.source]
+        return self.p.unpacked(message, edge, len(self.micros[m]), mask, shape)[0]
+
+    # -------------------------------------------------------------------------------------------------- weight
+
+    def _send_weight(self, m: int) -> None:
+        """The loss of `m` is known: send the target count to each peer whose last micro-batch this was.
+
+        Waiting for other peers' losses too could deadlock, since those may depend on this peer's backward passes.
+        """
+        for (to, lot), theirs in self.judged.items():
+            if m in theirs:
+                self.pending_losses[to, lot] -= 1
+                if not self.pending_losses[to, lot]:
+                    weight = total([number for k, number in self.targets.items() if k in theirs])
+                    self.send(to, Tag(WEIGHT, self.t, lot), dense(torch.tensor([weight], dtype=torch.float64)))
+
+    async def _receive_weight(self, stage: Stage) -> None:
+        lot, judges = self.p.paths.lot(stage.place), self.p.paths.loss_devices(stage.place)
+        if lot not in self.remote_targets and self.world.numeric:
+            messages = [await self.world.recv(Tag(WEIGHT, self.t, lot), source=judge) for judge in judges]
+            self.remote_targets[lot] = sum(
+                float(message.one(torch.zeros(1, dtype=torch.float64))) for message in messages
+            )
+
+    def _share(self, stage: Stage) -> float:
+        """The weight of the samples that `stage` computed here, relative to an equal part of the step."""
+        own = total([number for m, number in self.targets.items() if self._at(stage.place, m) == self.me])
+        return (own + self.remote_targets[self.p.paths.lot(stage.place)]) / self.p.norm * self.left_out
+
+    def _rng(self, *key: object) -> Generator:
+        parts: Key = ("codec", self.me, self.t, *(str(part) for part in key))
+        return self.world.rng(*parts)

@@ -1,0 +1,1 @@
+"""Operations through torch.distributed (Gloo or NCCL), issued in one order on all peers."""

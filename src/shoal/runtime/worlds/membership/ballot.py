@@ -1,0 +1,93 @@
+"""Proposals and encodings of the membership protocol in `shoal.runtime.worlds.membership.roster`."""
+
+from __future__ import annotations
+
+import hashlib
+from asyncio import AbstractEventLoop, Future
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from shoal.core.world import Members, Peer
+
+
+@dataclass(frozen=True, slots=True)
+class Ask:
+    """A membership proposal as it is sent to a peer."""
+
+    number: int
+    peers: tuple[Peer, ...]
+    broken: bool
+
+
+@dataclass(slots=True)
+class Ballot:
+    """A proposal at its coordinator: the new members `peers` (including the newcomers in `guests`) and the departing
+    `leavers`. `broken`: a member has failed. `steps`: the answers so far."""
+
+    number: int
+    peers: frozenset[Peer]
+    guests: frozenset[Peer]
+    leavers: frozenset[Peer]
+    broken: bool
+    steps: dict[Peer, int] = field(default_factory=dict)
+    epoch: int = 0
+
+    @property
+    def asked(self) -> frozenset[Peer]:
+        return self.peers | self.leavers
+
+    @property
+    def ask(self) -> Ask:
+        return Ask(self.number, tuple(sorted(self.asked)), self.broken)
+
+    def asks(self, peer: Peer) -> bool:
+        """Whether to ask `peer` now. Members are asked after all newcomers have answered, so none waits for one."""
+        return peer in self.guests or (peer in self.asked and self.guests <= self.steps.keys())
+
+
+class Notifier:
+    """A condition variable without a lock."""
+
+    def __init__(self, loop: AbstractEventLoop) -> None:
+        self._loop = loop
+        self._waits: list[Future[None]] = []
+
+    async def heard(self) -> None:
+        """Wait for the next `ring`."""
+        wait = self._loop.create_future()
+        self._waits.append(wait)
+        await wait
+
+    def ring(self, error: Exception | None = None) -> None:
+        """Wake all waiters, raising `error` in them if one is given."""
+        waits, self._waits = self._waits, []
+        for wait in waits:
+            if not wait.done():
+                wait.set_result(None) if error is None else wait.set_exception(error)
+
+
+def first_members(peers: Iterable[Peer]) -> Members:
+    """The initial membership of an elastic run."""
+    there = tuple(sorted(peers))
+    return Members(0, there, 0, mark_of(0, there))
+
+
+def rank(members: Members) -> tuple[int, int, int]:
+    return len(members.peers), members.since, members.mark
+
+
+def mark_of(epoch: int, *about: object) -> int:
+    """A number that identifies a membership, and is larger for a later epoch."""
+    return (epoch << 32) + int.from_bytes(hashlib.sha256(repr(about).encode()).digest()[:4], "big")
+
+
+def listed(members: Members) -> list[Any]:
+    return [members.epoch, list(members.peers), members.since, members.mark]
+
+
+def members_of(written: list[Any]) -> Members:
+    epoch, peers, since, mark = written
+    if not all(type(number) is int for number in (epoch, since, mark)) or not all(type(p) is str for p in peers):
+        raise ValueError("not members")
+    return Members(epoch, tuple(peers), since, mark)

@@ -1,0 +1,147 @@
+"""One peer's view of the membership, and its message channel; see `shoal.runtime.worlds.membership.roster`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from shoal.core.world import Members, Peer
+from shoal.runtime.worlds.membership.ballot import rank
+
+
+@dataclass(slots=True)
+class PeerView:
+    """What one peer knows about the others.
+
+    Args:
+        members: the newest membership known to include this peer; None before it has joined.
+        here: the connected peers, including this one.
+        elsewhere: peers that belong to another membership → its reachable members.
+        guests: peers that ask to join.
+        siblings: guest → the other workers of its host.
+        restarted: members that have crashed and restarted without their state.
+        leavers: members that want to leave.
+        answered: the epoch of the membership whose proposal this peer answered before it was a member of any.
+        departs: whether this peer wants to leave.
+    """
+
+    me: Peer
+    members: Members | None
+    here: set[Peer]
+    elsewhere: dict[Peer, Members] = field(default_factory=dict[Peer, Members])
+    guests: set[Peer] = field(default_factory=set[Peer])
+    siblings: dict[Peer, set[Peer]] = field(default_factory=dict[Peer, set[Peer]])
+    restarted: set[Peer] = field(default_factory=set[Peer])
+    leavers: set[Peer] = field(default_factory=set[Peer])
+    answered: int = -1
+    departs: bool = False
+
+    def is_member(self, peer: Peer) -> bool:
+        return self.members is not None and peer in self.members.peers
+
+    def there(self) -> set[Peer]:
+        """The members that are known to be connected and still in this membership."""
+        assert self.members is not None
+        return {p for p in self.members.peers if p in self.here and p not in self.elsewhere and p not in self.restarted}
+
+    def first(self) -> Peer:
+        """The coordinator: the first reachable member, preferring one that is not leaving."""
+        there = self.there()
+        return min(there - self.leavers or there)
+
+    def preferred(self) -> Members | None:
+        """Another reachable membership that outranks this peer's own, and that it should therefore join."""
+        reachable = [theirs for theirs in self.elsewhere.values() if {*theirs.peers} <= self.here]
+        best = max(reachable, key=rank, default=None)
+        if best is None or self.departs:
+            return None
+        if self.members is not None and (len(self.there()), self.members.since, self.members.mark) >= rank(best):
+            return None
+        return best
+
+    def knocks(self, peer: Peer, does: bool, siblings: Iterable[Peer] = ()) -> None:
+        """Record whether `peer` asks to join. Only non-members and restarted members can."""
+        outside = not self.is_member(peer) or peer in self.restarted
+        (self.guests.add if does and outside else self.guests.discard)(peer)
+        self.siblings[peer] = set(siblings)
+
+    def admissible(self) -> frozenset[Peer]:
+        """The guests whose whole host has asked to join, or has joined."""
+        ready = self.guests | self.there()
+        return frozenset(guest for guest in self.guests if self.siblings[guest] <= ready)
+
+    def unknown_to(self, peer: Peer) -> set[Peer]:
+        """Peers whose addresses `peer` may lack: all newcomers and, if `peer` is a newcomer, all members."""
+        members = () if self.members is None or self.is_member(peer) else self.members.peers
+        return {*self.guests, *members} - {peer}
+
+    def gone(self, peer: Peer) -> None:
+        """Record that `peer` has disconnected."""
+        self.here.discard(peer)
+        self.guests.discard(peer)
+        self.siblings.pop(peer, None)
+        self.elsewhere.pop(peer, None)
+
+    def adopt(self, members: Members) -> None:
+        """Make `members` the newest membership."""
+        self.members = members
+        self.guests -= set(members.peers)
+        self.restarted = set()
+        self.leavers &= {*members.peers}
+        self.elsewhere = {p: theirs for p, theirs in self.elsewhere.items() if p not in members.peers}
+
+
+class NoteChannel:
+    """Numbers the protocol's messages, drops duplicate and stale ones, and spreads peer addresses.
+
+    Args:
+        tell: sends a message to a connected peer.
+        address: returns this peer's current address.
+        on_address: called with a peer and its new address.
+    """
+
+    def __init__(
+        self, me: Peer, tell: Callable[[Peer, str], None], address: Callable[[], str], on_address: Callable[..., None]
+    ) -> None:
+        self._me, self._tell, self._address, self._on_address = me, tell, address, on_address
+        self._said = 0
+        self._told: dict[Peer, str] = {}  # the last message to each peer
+        self._heard: dict[Peer, int] = {}
+        self._addresses: dict[Peer, str] = {}
+
+    def begin(self, peer: Peer) -> None:
+        """Reset the state for a new connection to `peer`."""
+        self._heard.pop(peer, None)
+        self._told.pop(peer, None)
+
+    def again(self, *peers: Peer) -> None:
+        """Let the next message to these peers (by default all) through even if it is a duplicate."""
+        for peer in peers or [*self._told]:
+            self._told.pop(peer, None)
+
+    def say(self, to: Peer, note: Mapping[str, Any]) -> None:
+        text = json.dumps(note)
+        if self._told.get(to) != text:
+            self._told[to] = text
+            self._said += 1
+            self._tell(to, json.dumps({"n": self._said, **note}))
+
+    def is_new(self, peer: Peer, number: int) -> bool:
+        if number <= self._heard.get(peer, 0):
+            return False
+        self._heard[peer] = number
+        return True
+
+    def learn(self, peer: Peer, where: Mapping[Peer, str], here: Iterable[Peer]) -> None:
+        """Record the addresses that `peer` reports. For a peer that is connected (`here`), only its own word counts."""
+        for other, address in where.items():
+            if other != self._me and self._addresses.get(other) != address and (other == peer or other not in here):
+                self._addresses[other] = address
+                self._on_address(other, address)
+
+    def where(self, peers: Iterable[Peer]) -> dict[Peer, str]:
+        """The known addresses of `peers` and of this peer."""
+        found = {p: self._addresses.get(p, "") for p in sorted(peers)} | {self._me: self._address()}
+        return {peer: address for peer, address in found.items() if address}

@@ -1,0 +1,506 @@
+"""The membership protocol of an elastic run. It has no fixed coordinator.
+
+Every peer knows its newest `Members` and the peers that it is connected to. When the two differ, the first reachable
+member coordinates a *ballot*: every peer answers with the first step that it has not begun, and the new membership
+starts at the largest answer. If the coordinator fails, the next member starts a new ballot.
+
+* **Join or leave**: each peer answers at once, while it trains, and promises to begin no later step before the
+  decision. All reach the agreed step, since none stopped before it, so training does not pause.
+* **Failure**: work that involves the failed member cannot finish. Each peer aborts its attempt and then answers. The
+  new membership gets a new `mark`, which filters out the messages of the aborted attempt.
+* **Partition**: each side treats the other as failed and continues. When they reconnect, they see that their
+  memberships differ, and the peers of the smaller side join the larger one as newcomers.
+
+A newcomer is admitted once it is connected to all members. Every message carries the sender's newest membership, so a
+decision spreads even if its coordinator failed after telling only some peers. A newcomer that finds no member waits
+for one and then gives up, unless it is a *founder*, which continues alone.
+
+This is a state machine without I/O: the world reports events to it and sends its messages.
+"""
+
+from __future__ import annotations
+
+import json
+from asyncio import AbstractEventLoop
+from collections.abc import Callable, Iterable
+from dataclasses import asdict, replace
+from typing import Any
+
+from shoal.core.world import Members, Peer
+from shoal.errors import FINISHED, Late, PeerLost, UserError
+from shoal.runtime.worlds.membership.ballot import Ask, Ballot, Notifier, first_members, listed, mark_of, members_of
+from shoal.runtime.worlds.membership.peer_view import NoteChannel, PeerView
+
+NOBODY = ""
+"""Stands for the failed peer when an attempt was aborted although all members are connected."""
+GATHER_S = 0.05
+"""How long the coordinator waits for further newcomers: after a partition, peers return one after another."""
+ALONE_S = 5.0
+"""How long a founder looks for members, and any newcomer does after the last member has finished."""
+DIAL_S = 60.0
+"""How long other newcomers wait for a member to answer."""
+GUEST_S = 1.0
+"""Time limit for a newcomer's answer."""
+REMIND_S = 0.5
+"""Retransmission interval while a change is undecided."""
+
+
+class Roster:
+    """One peer's state in the membership protocol.
+
+    Args:
+        members: the initial membership, including `me`; None when joining a run in progress.
+        tell: sends a message to a connected peer.
+        on_broken: called with the failed peer and the reason when the steps in progress cannot finish.
+        patience: seconds after which a peer that does not answer a ballot counts as failed.
+        welcome: seconds within which this peer must be admitted.
+        address: returns this peer's current address, which is sent to the others.
+        on_address: called with another peer and its address.
+        siblings: the other workers of this peer's host, which are admitted together with it.
+        founder: although it joins, this peer may begin a membership of its own.
+    """
+
+    def __init__(
+        self,
+        loop: AbstractEventLoop,
+        me: Peer,
+        members: Members | None,
+        *,
+        tell: Callable[[Peer, str], None],
+        on_broken: Callable[[Peer, str], None],
+        patience: float,
+        welcome: float,
+        address: Callable[[], str] = str,
+        on_address: Callable[[Peer, str], None] = lambda peer, address: None,
+        siblings: Iterable[Peer] = (),
+        founder: bool = False,
+    ) -> None:
+        self.founder = founder or members is not None
+        self._loop, self._me, self._on_broken = loop, me, on_broken
+        self._patience, self._welcome, self._siblings = patience, welcome, sorted(siblings)
+        self._notes = NoteChannel(me, tell, address, on_address)
+        self._number = 0
+        self._gathered = self._reminding = self._over = False
+        self._finished: Peer | None = None  # the member that has most recently exited normally
+        self._changed = Notifier(loop)
+        self._start(PeerView(me, members, {me}))
+
+    def _start(self, view: PeerView) -> None:
+        self._view = view
+        self._current = view.members  # the membership of the step in progress
+        self._coming: list[Members] = []  # agreed memberships whose first step is still ahead
+        self._torn: dict[Peer, str] = {}  # members that have failed since the newest decision → the reason
+        self._begun = 0  # the first step that this peer has not begun
+        self._stopped = True  # no step is in progress or promised
+        self._interrupted: tuple[Peer, str] | None = None  # set when the work begun under `_current` cannot finish
+        self._ballot: Ballot | None = None
+        self._asks: dict[Peer, Ask] = {}
+        self._promised: Peer | None = None  # the coordinator that this peer has answered
+        self._renewing = False  # a peer has requested a new epoch, even with the same members
+        self._alone_s = 0.0  # for how long this newcomer has been connected to no member
+
+    # ------------------------------------------------------------------------------------- called for the worker
+
+    @property
+    def here(self) -> set[Peer]:
+        """The connected peers, including this one."""
+        return self._view.here
+
+    @property
+    def members(self) -> Members | None:
+        """The newest membership known to include this peer; None before it has joined."""
+        return self._view.members
+
+    @property
+    def interrupted(self) -> tuple[Peer, str] | None:
+        """The failed peer and the reason, if the work in progress cannot finish."""
+        return self._interrupted
+
+    async def begin(self, t: int) -> Members | None:
+        """The members of step `t`, while other work may be in progress. None after a failure: call `stop` then."""
+        while self._interrupted is None:
+            if self._promised is None or t < self._begun:
+                return self._enter(t)
+            await self._changed.heard()
+        return None
+
+    async def stop(self, t: int) -> Members:
+        """With no local work in progress, wait for agreement and return the members of the next step `t`.
+
+        Raises:
+            Late: no agreement was reached in time.
+        """
+        self._stopped = True
+        seconds = self._welcome if self.members is None else 3 * self._patience
+        late = Late("anyone", t, f"no agreement on the membership within {seconds:g} s")
+        timer = self._loop.call_later(seconds, self._changed.ring, late)
+        if self._interrupted is not None:
+            self._begun = min(self._begun, t)
+        self._consider()
+        try:
+            while self.members is None or self._torn or (self._promised is not None and t >= self._begun):
+                if self._view.departs and (self.members is None or self._torn):
+                    return Members(0, tuple(sorted(self.here - {self._me})))  # nothing to hand over: just leave
+                await self._changed.heard()
+        finally:
+            timer.cancel()
+        self._stopped, self._interrupted = False, None
+        if self._current is None or (self._coming and self._coming[0].mark != self._current.mark):
+            self._current = self._coming.pop(0)
+        return self._enter(t)
+
+    def _enter(self, t: int) -> Members:
+        while self._coming and self._coming[0].since <= t:
+            self._current = self._coming.pop(0)
+        assert self._current is not None
+        self._begun = max(self._begun, t + 1)
+        return self._current
+
+    def depart(self) -> None:
+        """Ask to leave the run."""
+        self._view.departs = True
+        if self.members is not None:
+            self._view.leavers.add(self._me)
+        self._consider()
+        self._changed.ring()
+
+    def rejoin(self) -> None:
+        """Give up the membership and become a newcomer again."""
+        view = self._view
+        self._start(PeerView(self._me, None, view.here, elsewhere=view.elsewhere, departs=view.departs))
+        for peer in sorted(self.here):
+            self._say(peer)
+        self._consider()
+
+    def renew(self) -> int | None:
+        """Request a new epoch. Returns its first step, once one is agreed."""
+        if not self._coming and not self._renewing:
+            self._renewing = True
+            self._consider()
+        return self._coming[0].since if self._coming else None
+
+    def change_agreed(self) -> bool:
+        """Whether a new membership begins with a step that is still ahead."""
+        return bool(self._coming)
+
+    def close(self) -> None:
+        """Stop taking part in the protocol."""
+        self._over = True
+
+    # ---------------------------------------------------------------------------------------- events from the world
+
+    def met(self, peer: Peer) -> None:
+        """Handle a new connection to `peer`."""
+        self.here.add(peer)
+        self._finished = None
+        self._notes.begin(peer)
+        self._say(peer)
+        self._consider()
+
+    def lost(self, peer: Peer, why: str) -> None:
+        """Handle the failure of the connection to `peer`; messages in flight are lost."""
+        self._view.gone(peer)
+        self._asks.pop(peer, None)
+        self._tear(peer, why)
+        if self._promised == peer:
+            self._promised = None
+        if self._ballot is not None and peer in self._ballot.asked:
+            self._put(None)
+        self._consider()
+        self._changed.ring()
+
+    def missed(self, peer: Peer, why: str) -> None:
+        """Handle a wait for `peer` that failed, for whatever reason."""
+        self._tear(peer, why)
+        if self._interrupted is None:  # no longer a member, but the others must learn that this peer has stopped
+            self._tear(NOBODY, f"{peer!r} {why}")
+        self._consider()
+
+    def ended(self, peer: Peer, why: str) -> None:
+        """Handle the normal exit of `peer`. Peers that still need it notice when they wait for it."""
+        if self._view.is_member(peer) or peer in self._view.elsewhere:
+            self._finished = peer
+        self._view.gone(peer)
+        self._consider()
+
+    def take(self, peer: Peer, text: str) -> None:
+        """Handle a protocol message from `peer`.
+
+        Raises:
+            ValueError, TypeError, LookupError: it is malformed.
+        """
+        note = json.loads(text)
+        if self._over or peer not in self.here or not self._notes.is_new(peer, note["n"]):
+            return
+        self._notes.learn(peer, note["where"], self.here)
+        theirs = None if note["members"] is None else members_of(note["members"])
+        self._compare(peer, theirs, note["there"])
+        if theirs is not None and theirs == self.members:
+            self._view.leavers |= set(note["leavers"])
+            self._renewing |= bool(note.get("renew"))
+            for other, why in note["torn"].items():
+                self._tear(NOBODY if other == self._me else other, f"{why} (says {peer!r})")  # may start a ballot
+        if theirs is None and self._view.is_member(peer):
+            self._view.restarted.add(peer)
+            self._tear(peer, "was relaunched")
+        elif theirs is not None:
+            self._view.restarted.discard(peer)
+        self._view.knocks(peer, bool(note["knocks"]), note.get("with", ()))
+        if not note["knocks"] and not self._view.is_member(peer):
+            self._say(peer)  # its view of this membership may be outdated
+        if (ask := note["ask"]) is not None:
+            self._notes.again(peer)  # a repeated request means that the answer was missed
+            self._asks[peer] = Ask(ask["number"], tuple(ask["peers"]), ask["broken"])
+        else:
+            self._asks.pop(peer, None)
+            if self._promised == peer:
+                self._promised = None
+                self._changed.ring()
+        if (said := note["here"]) is not None:
+            self._answered(peer, said["number"], said["step"], said["missing"], 0 if theirs is None else theirs.epoch)
+        self._consider()
+
+    # -------------------------------------------------------------------------------------------------- agreeing
+
+    def _consider(self) -> None:
+        """Advance the protocol after any change of state."""
+        if self._over or (self.members is not None and self._me not in self.members.peers):
+            return
+        if (wanted := self._view.preferred()) is not None:
+            self._put(None)
+            for peer in sorted(wanted.peers):  # ask to join
+                self._say(peer)
+        elif self.members is not None:
+            self._settle()
+        self._answer()
+        if not self._reminding and self._is_open():
+            self._reminding = True
+            self._loop.call_later(REMIND_S, self._remind)
+
+    def _settle(self) -> None:
+        """If the membership must change, start a ballot or notify the coordinator."""
+        assert self.members is not None
+        there, guests = self._view.there(), self._view.admissible()
+        peers, leavers = frozenset(there - self._view.leavers) | guests, frozenset(there & self._view.leavers)
+        broken = bool(self._torn)
+        if not broken and not self._renewing and peers == set(self.members.peers):
+            self._put(None)
+            return
+        first = self._view.first()
+        if first != self._me:
+            self._put(None)
+            self._say(first)
+        elif self._ballot is None or (self._ballot.peers, self._ballot.leavers) != (peers, leavers):
+            if guests and not broken and not self._gathered:
+                self._loop.call_later(GATHER_S, self._gather)
+                return
+            self._number += 1
+            self._put(Ballot(self._number, peers, guests, leavers, broken))
+
+    def _gather(self) -> None:
+        self._gathered = True
+        self._consider()
+        self._gathered = False
+
+    def _put(self, ballot: Ballot | None) -> None:
+        """Replace the current ballot; None withdraws it."""
+        before, self._ballot = self._ballot, ballot
+        if before is ballot:
+            return
+        asked = (frozenset() if before is None else before.asked) | (frozenset() if ballot is None else ballot.asked)
+        for peer in sorted(asked - {self._me}):
+            self._say(peer)
+        self._asks.pop(self._me, None)
+        if ballot is not None:
+            if ballot.asks(self._me):
+                self._asks[self._me] = ballot.ask
+            if ballot.guests:
+                self._loop.call_later(GUEST_S, self._give_up_guests, ballot)
+            self._loop.call_later(self._patience, self._give_up, ballot)
+        elif self._promised == self._me:
+            self._promised = None
+            self._changed.ring()
+
+    def _give_up(self, ballot: Ballot) -> None:
+        """Treat the peers that have not answered as failed."""
+        if self._ballot is ballot and not self._over:
+            for peer in sorted(ballot.asked - ballot.steps.keys() - {self._me}):
+                self.lost(peer, f"did not answer for {self._patience:g} s")
+
+    def _give_up_guests(self, ballot: Ballot) -> None:
+        """Drop the newcomers that have not answered; they may ask again."""
+        if self._ballot is ballot and not self._over:
+            self._view.guests -= ballot.guests - ballot.steps.keys()
+            self._consider()
+
+    def _answer(self) -> None:
+        """Answer the rightful coordinator's ballot; after a failure, only once local work has stopped."""
+        wanted = self._view.preferred()
+        by = self._view.first() if wanted is None and self.members is not None else None
+        for peer in sorted(self._asks) if by is None else [by]:
+            ask = self._asks.get(peer)
+            if ask is None or (wanted is not None and peer not in wanted.peers):
+                continue
+            if self._current is not None and (ask.broken or not self._view.is_member(peer)):
+                self._interrupt(peer, "has lost a member" if self._view.is_member(peer) else "takes this peer in")
+                if not self._stopped:
+                    return
+            self._promised = peer
+            if self.members is None and wanted is not None:
+                self._view.answered = wanted.epoch
+            missing = sorted(set(ask.peers) - self.here)
+            if peer == self._me:
+                self._answered(peer, ask.number, self._begun, missing, 0)
+            else:
+                self._say(peer, {"number": ask.number, "step": self._begun, "missing": missing})
+            return
+
+    def _answered(self, peer: Peer, number: int, step: int, missing: Iterable[Peer], epoch: int) -> None:
+        ballot = self._ballot
+        if ballot is None or ballot.number != number or self.members is None or peer not in ballot.asked:
+            return
+        if missing:
+            self._part(peer, missing)
+            return
+        before = ballot.asks(self._me)
+        ballot.steps[peer], ballot.epoch = step, max(ballot.epoch, epoch)
+        if ballot.asks(self._me) and not before:
+            self._asks[self._me] = ballot.ask
+            for other in sorted(ballot.asked - {self._me}):
+                self._say(other)
+        if len(ballot.steps) < len(ballot.asked):
+            return
+        since = max(ballot.steps.values())
+        if self._coming and not ballot.broken:
+            since = max(since, self._coming[-1].since + 1)
+        epoch = max(ballot.epoch, self.members.epoch) + 1
+        peers = tuple(sorted(ballot.peers))
+        mark = mark_of(epoch, peers, since, self._me) if ballot.broken else self.members.mark
+        self._ballot, told = None, ballot.asked | {*self.members.peers}  # a dropped member may still be waiting
+        self._adopt(Members(epoch, peers, since, mark))
+        for other in sorted(told - {self._me}):
+            self._say(other)
+
+    def _part(self, peer: Peer, missing: Iterable[Peer]) -> None:
+        """`peer` cannot reach `missing`: exclude one peer of each such pair, preferably a newcomer."""
+        for other in missing:
+            out = next((p for p in (peer, other) if p in self._view.guests), max(peer, other))
+            if out in self._view.guests:
+                self._view.guests.discard(out)  # it will ask again
+            elif out != self._me:
+                self._tear(out, f"does not reach {min(peer, other)!r}")
+                self._view.elsewhere[out] = Members(0, (out,))
+        self._put(None)
+
+    # --------------------------------------------------------------------------------------------------- members
+
+    def _adopt(self, members: Members) -> None:
+        """Make `members` the newest membership."""
+        self._put(None)
+        before = self.members
+        self._view.adopt(members)
+        if before is None or members.mark != before.mark:
+            self._coming = []
+        self._coming.append(members)
+        self._torn, self._renewing = {}, False
+        self._asks, self._promised = {}, None
+        if self._current is not None and members.mark != self._current.mark:
+            self._interrupt(members.leader if members.peers else self._me, "takes this peer in")
+        if self._me in members.peers:
+            for peer in members.peers:
+                if peer not in self.here:
+                    self._tear(peer, "is not connected")
+        self._changed.ring()
+
+    def _compare(self, peer: Peer, theirs: Members | None, there: Iterable[Peer]) -> None:
+        """Reconcile the newest membership that `peer` reports with the local one."""
+        mine = self.members
+        if theirs is None or theirs == mine:
+            self._view.elsewhere.pop(peer, None)
+        elif theirs.epoch > (self._view.answered if mine is None else mine.epoch) and (
+            (self._me in theirs.peers and (mine is not None or self._view.answered >= 0)) or self._view.departs
+        ):
+            self._view.elsewhere.pop(peer, None)
+            self._adopt(theirs)
+        elif mine is not None and theirs.epoch < mine.epoch and (peer in mine.peers or self._me in theirs.peers):
+            self._view.elsewhere.pop(peer, None)
+            self._say(peer)  # its membership is outdated
+        elif self._view.elsewhere.get(peer) != (theirs := replace(theirs, peers=tuple(there))):
+            self._view.elsewhere[peer] = theirs
+            self._tear(peer, "takes part in another run of these members")
+            self._say(peer)
+
+    def _tear(self, peer: Peer, why: str) -> None:
+        """Record the failure of `peer` if it is a member, or is leaving but still part of the step in progress."""
+        needed = (
+            peer == NOBODY or self._view.is_member(peer) or (self._current is not None and peer in self._current.peers)
+        )
+        if needed and peer != self._me and peer not in self._torn:
+            self._torn[peer] = why
+            self._interrupt(peer, why)
+            self._changed.ring()
+
+    def _interrupt(self, peer: Peer, why: str) -> None:
+        if self._interrupted is None and self._current is not None:
+            self._interrupted = peer, why
+            if not self._stopped:
+                self._on_broken(peer, why)
+            self._changed.ring()
+
+    # ----------------------------------------------------------------------------------------------------- notes
+
+    def _is_open(self) -> bool:
+        """Whether any change is undecided."""
+        return bool(
+            self.members is None
+            or self._torn
+            or self._renewing
+            or self._view.guests
+            or self._view.leavers
+            or self._ballot is not None
+            or self._promised is not None
+            or self._view.elsewhere
+        )
+
+    def _remind(self) -> None:
+        self._reminding = False
+        if self._over or not self._is_open():
+            return
+        if self.members is None:
+            self._await_members()
+        self._notes.again()
+        for peer in sorted({*self._view.elsewhere, *(self._ballot.asked if self._ballot else ())} - {self._me}):
+            self._say(peer)
+        self._consider()
+
+    def _await_members(self) -> None:
+        """End a newcomer's wait if no member is connected. Time is counted in reminders, which a suspension stops."""
+        self._alone_s = 0.0 if self._view.elsewhere else self._alone_s + REMIND_S
+        if self._alone_s < ALONE_S:
+            return
+        if self.founder:
+            if all(self._me < sibling for sibling in self._siblings):
+                self._adopt(first_members([self._me]))
+                for peer in sorted(self.here):
+                    self._say(peer)
+        elif self._finished is not None:
+            self._changed.ring(PeerLost(self._finished, 0, f"{FINISHED}, and nobody else is in the run"))
+        elif self._alone_s >= DIAL_S:
+            hint = "join again when one of them is running"
+            self._changed.ring(UserError(f"no member of the run has answered for {DIAL_S:g} s", hint=hint))
+
+    def _say(self, to: Peer, here: dict[str, Any] | None = None) -> None:
+        if to not in self.here or to == self._me or self._over:
+            return
+        ballot = self._ballot
+        note = {
+            "members": None if self.members is None else listed(self.members),
+            "there": [] if self.members is None else sorted(self._view.there()),
+            "knocks": self._view.preferred() is not None,
+            "torn": self._torn,
+            "leavers": sorted(self._view.leavers),
+            "where": self._notes.where(self._view.unknown_to(to)),
+            "ask": asdict(ballot.ask) if ballot is not None and ballot.asks(to) else None,
+            "here": here,
+        } | ({"renew": True} if self._renewing else {})
+        self._notes.say(to, note | ({"with": self._siblings} if self._siblings and note["knocks"] else {}))
