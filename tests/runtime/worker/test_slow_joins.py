@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -19,9 +19,11 @@ from runtime.worker.allocations import Allocations, watched
 from runtime.worlds.clusters import flat
 from shoal.core.state import packing
 from shoal.core.world import Peer, Tag, World
+from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic import elastic_pipeline, replication
+from shoal.runtime.elastic.links import LinkMeter
 from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partition, Strain
@@ -240,3 +242,49 @@ def test_a_receiver_keeps_its_whole_state_if_its_sender_fails_halfway(make_job: 
     outcomes, reports = replicas.train(job, 2, *faults)
     assert any(report.fields["text"].startswith("receiving") for _, report in reports if report.kind == "waiting")
     assert outcomes[SECOND].eval_loss == pytest.approx(replicas.train(job, 1)[0][FIRST].eval_loss, rel=1e-5)
+
+
+class Stopped(Exception):
+    pass
+
+
+def run_pool_until_one_stops(
+    job: Job, root: Path, monkeypatch: pytest.MonkeyPatch, stopping: Peer
+) -> dict[Peer, Outcome | None]:
+    """The worker `stopping` ends without an error while the founder and a joiner make their first plan."""
+    cluster = flat(2, latency=1e-3, bandwidth=1e7, flops=5e7, memory_bandwidth=2e8)
+    plan = planning.plan(job, replace(cluster, devices=cluster.devices[:1]))
+    measure = LinkMeter.measure
+
+    async def measure_or_stop(meter: LinkMeter, *arguments: Any) -> None:
+        if _owner.get() == stopping:
+            raise Stopped
+        await measure(meter, *arguments)
+
+    async def program(world: World) -> Outcome | None:
+        _owner.set(world.me)
+        if world.me == FIRST:
+            await world.sleep(1.0)  # the joiner is then admitted to the first epoch
+        with suppress(Stopped):
+            return await work(world, job, plan, folder=RunFolder(root / world.me).make(), cluster=cluster)
+        return None
+
+    monkeypatch.setattr(LinkMeter, "measure", measure_or_stop)
+    simulation = Simulation(cluster, faults=(Arrive(SECOND, 0.0),), open=True, threads=1)
+    return simulation.run(program, peers=(FIRST,))
+
+
+def test_a_pool_joiner_whose_host_stops_is_told_to_join_again(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(UserError, match=r"have stopped or finished.*join again"):
+        run_pool_until_one_stops(make_job(*JOBS["pool"]), tmp_path, monkeypatch, FIRST)
+
+
+def test_a_pool_founder_trains_on_when_a_member_stops_before_the_first_plan(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = make_job(*JOBS["pool"])
+    outcome = run_pool_until_one_stops(job, tmp_path, monkeypatch, SECOND)[FIRST]
+    assert outcome is not None
+    assert outcome.step == job.run.steps

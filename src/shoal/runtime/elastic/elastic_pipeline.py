@@ -214,8 +214,11 @@ class Pool(Membership):
             else:
                 history.done = await finish_step(self._world, parts, history.done)
         self._keep_live()
-        if FINISHED in error.why and not self._holdings.held():
-            raise UserError("the run is over: its members have finished", hint="join another run") from error
+        if FINISHED in error.why and not self._holdings.held() and not self._world.founder:
+            raise UserError(
+                "the other members have stopped or finished, and this machine has no checkpoint of the run",
+                hint="join again when one of them is running",
+            ) from error
 
     def _keep_live(self) -> None:
         """Training has stopped at a step's boundary."""
