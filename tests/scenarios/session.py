@@ -91,6 +91,11 @@ class Member:
         return any(command.last(r"^step \S+  (checkpoint) ") for command in self.commands)
 
     @property
+    def has_model(self) -> bool:
+        """It has the trained model on its disk, or in the memory of its latest command."""
+        return self.has_checkpoint or (bool(self.commands) and bool(self.command.steps))
+
+    @property
     def run(self) -> str:
         """Its run folder, as its user would type it."""
         assert self.folder is not None
@@ -229,7 +234,7 @@ class Session:
             return False
         if self.host not in members and self.script.kind == "pooled":
             return False  # nobody else need have all of the base model
-        if self.host not in members and not any(member.has_trained for member in members):
+        if self.host not in members and not any(member.has_model for member in members):
             return False
         reached = {members[0]}
         for _ in members:
@@ -303,9 +308,9 @@ class Session:
             return
         if command.status == 0 and self.actions_left is not None and self.step == STEPS:
             raise Inconclusive("the run finished before the last action")
-        lacks_model = member is not self.host and not member.has_trained
+        lacks_model = member is not self.host and not member.has_model
         others = (other for other in self.healthy if other is not member and other in member.acquainted)
-        helpers = [other for other in others if other is self.host or other.has_trained]
+        helpers = [other for other in others if not other.may_end and (other is self.host or other.has_model)]
         deserted = not any(other.present_since < command.began for other in helpers)
         require_success(command, may_refuse=member.was_full or (lacks_model and deserted))
         if command.status == 0 and self.actions_left is not None:
