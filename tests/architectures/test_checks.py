@@ -23,7 +23,7 @@ from architectures.sweep import (
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.core.checks import trials, verdicts, with_checked_execution, with_checked_model
-from shoal.core.graph import eager
+from shoal.core.graph.modules import eager
 from shoal.errors import Notice, UserError
 from shoal.models import miniature
 from shoal.models.lean import gated

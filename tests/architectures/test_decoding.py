@@ -11,7 +11,7 @@ import torch
 
 from architectures.sweep import kinds, save_miniature
 from architectures.test_sweep import VARIED
-from shoal.core.graph import boundaries, eager
+from shoal.core.graph.modules import boundaries, eager
 from shoal.models import hugging_face, sample
 from shoal.models.decoding import Decoder, Prompt
 from shoal.models.losses import next_token

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from miniatures import BATCH, adapted, loss_and_gradients, saved_by
-from shoal.core.graph.capture import capture
+from shoal.core.graph.operators.capture import capture
 from shoal.models import quantize, stored
 from shoal.models.compact import BLOCK, Kind, Matrix, compact
 from shoal.models.losses import next_token

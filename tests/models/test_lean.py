@@ -18,9 +18,10 @@ from miniatures import BATCH, VOCAB, adapted, loss_and_gradients, miniature, sav
 from shoal import job as jobs
 from shoal.cluster import local
 from shoal.core import costs
-from shoal.core.graph import fake_tensors, program
-from shoal.core.graph.capture import capture
-from shoal.core.graph.recomputing import recomputing
+from shoal.core.graph import fake_tensors
+from shoal.core.graph.modules.recomputing import recomputing
+from shoal.core.graph.operators import program
+from shoal.core.graph.operators.capture import capture
 from shoal.data.tokenizer import save_bytes
 from shoal.models import lean, stored
 from shoal.models.compact import compact

@@ -13,7 +13,7 @@ from torch import nn
 
 from shoal.core import loading
 from shoal.core.graph import fake_tensors
-from shoal.core.graph.slicing import sliced
+from shoal.core.graph.operators.slicing import sliced
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.models import hugging_face, weight_files

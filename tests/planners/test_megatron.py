@@ -13,7 +13,7 @@ from planners.graphs import chain, transformer, with_regions
 from shoal import cluster
 from shoal.cluster import Cluster
 from shoal.core.graph import OpGraph
-from shoal.core.graph.capture import capture
+from shoal.core.graph.operators.capture import capture
 from shoal.errors import UserError
 from shoal.planners import Draft, Estimator, Problem, Stage
 from shoal.planners.megatron import Options, megatron, repeated

@@ -18,10 +18,11 @@ from shoal.analysis.probe import blocks, retime
 from shoal.analysis.probe.host_facts import host_name
 from shoal.analysis.probe.profile import profile, save
 from shoal.core import costs, loading
-from shoal.core.graph import OpGraph, boundaries, fake_tensors
-from shoal.core.graph.deep import traced_quickly
+from shoal.core.graph import OpGraph, fake_tensors
 from shoal.core.graph.layers import repeated
-from shoal.core.graph.modules import module_graph
+from shoal.core.graph.modules import boundaries
+from shoal.core.graph.modules.deep import traced_quickly
+from shoal.core.graph.modules.module_graph import module_graph
 from shoal.core.plan import Plan
 from shoal.data.tokenizer import save_bytes
 from shoal.job import Job

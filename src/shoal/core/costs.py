@@ -20,9 +20,9 @@ from torch import Tensor, nn
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.counting import FlopCount
 from shoal.core.graph.loss import Loss, total_and_weight
+from shoal.core.graph.modules.recomputing import recomputing
+from shoal.core.graph.modules.shortening import Run, shortened
 from shoal.core.graph.opgraph import Op, OpGraph, Value, group
-from shoal.core.graph.recomputing import recomputing
-from shoal.core.graph.shortening import Run, shortened
 from shoal.errors import UserError
 from shoal.utils.copies import unchanged
 from shoal.utils.torch_private import DispatchMode, sparse_count, storage_id, tree_leaves

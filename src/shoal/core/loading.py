@@ -37,8 +37,8 @@ from shoal.utils.imports import call, explained, resolve
 from shoal.utils.tensors import is_base_weight, is_dense, pieces, plain, sketch
 
 if TYPE_CHECKING:
-    from shoal.core.graph.capture import Captured
     from shoal.core.graph.choice import Graph, Preference
+    from shoal.core.graph.operators.capture import Captured
 
 T = TypeVar("T")
 
@@ -326,7 +326,7 @@ def capture(job: Job, loaded: LoadedJob) -> Graph:
 
 def capture_operators(job: Job, loaded: LoadedJob) -> Captured:
     """The operator graph, for stages that were planned on it and do not run the model's own modules."""
-    from shoal.core.graph import capture as capturing
+    from shoal.core.graph.operators import capture as capturing
 
     planned, key = _captured.get(_graph_key(job, loaded, _preference(job))), _graph_key(job, loaded, "run")
     if isinstance(planned, capturing.Captured):

@@ -62,7 +62,7 @@ class Decoder:
 
     Args:
         device: where the model takes its inputs.
-        layers: for a pipeline stage, the paths of the modules that it runs; `shoal.core.graph.eager` skips the others.
+        layers: for a pipeline stage, the paths of the modules that it runs; the stage skips the others.
     """
 
     def __init__(

@@ -21,8 +21,8 @@ from shoal.planners import _profile
 from shoal.planners._protocol import Took
 
 if TYPE_CHECKING:
-    from shoal.core.graph.capture import Captured
     from shoal.core.graph.choice import Graph
+    from shoal.core.graph.operators.capture import Captured
 
 Durations = Mapping[tuple[str, str], Took]
 

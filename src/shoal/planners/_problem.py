@@ -13,8 +13,8 @@ from torch import nn
 from shoal.cluster import Cluster
 from shoal.core import costs, link_codecs, loading
 from shoal.core.graph import OpGraph, fake_tensors
-from shoal.core.graph.factors import linear_maps
 from shoal.core.graph.layers import repeated
+from shoal.core.graph.modules.factors import linear_maps
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.loading import LoadedJob
 from shoal.core.streaming import refusal
@@ -67,7 +67,7 @@ def pose(job: Job, cluster: Cluster, captured: Graph, loaded: LoadedJob | None =
 
 
 def _timed(job: Job, cluster: Cluster, captured: Graph, loaded: LoadedJob | None) -> Durations:
-    from shoal.core.graph.capture import Captured  # torch.export takes a second to import
+    from shoal.core.graph.operators.capture import Captured  # torch.export takes a second to import
 
     if isinstance(captured, Captured):
         return durations(job, cluster, captured)

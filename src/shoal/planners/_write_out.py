@@ -9,7 +9,7 @@ from torch import nn
 from shoal.core import link_codecs, loading
 from shoal.core.fusion import fused_patterns, regions_of
 from shoal.core.graph import OpGraph
-from shoal.core.graph.slicing import sliced
+from shoal.core.graph.operators.slicing import sliced
 from shoal.core.plan import Costs, Load, Plan, Prediction
 from shoal.job import Job
 from shoal.planners import _late, sync

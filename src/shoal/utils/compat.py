@@ -23,6 +23,8 @@ _GROUPED = {
 }
 MOVED = {name: f"{package}.{name}" for package, names in _GROUPED.items() for name in names.split()} | {
     "coded": "core.encoded",
+    "core.graph.cuts": "core.graph.operators.cuts",
+    "graph.cuts": "core.graph.operators.cuts",
     "ingredients": "core.loading",
     "plain": "utils.deserialize",
     "rehearse": "simulation.jobs",

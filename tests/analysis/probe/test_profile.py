@@ -20,8 +20,8 @@ from shoal import job as jobs
 from shoal.analysis.probe import Progress
 from shoal.analysis.probe.profile import Asked, profile, save, time_layers
 from shoal.core import loading
-from shoal.core.graph.capture import Captured
-from shoal.core.graph.program import Program
+from shoal.core.graph.operators.capture import Captured
+from shoal.core.graph.operators.program import Program
 from shoal.core.world import Work
 from shoal.errors import UserError
 from shoal.job import Job

@@ -11,8 +11,8 @@ from torch import nn
 from core.graph.models import MODELS, Branching, Looping, gpt, mlp, odd
 from shoal.core import costs
 from shoal.core.graph import OpGraph
-from shoal.core.graph.capture import capture
-from shoal.core.graph.program import Pass
+from shoal.core.graph.operators.capture import capture
+from shoal.core.graph.operators.program import Pass
 from shoal.errors import UserError
 from shoal.models import losses
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from core.graph.test_exact import by_parts, plainly, same
-from shoal.core.graph.capture import Captured, capture
+from shoal.core.graph.operators.capture import Captured, capture
 from shoal.errors import UserError
 from shoal.models import losses
 
@@ -99,7 +99,7 @@ def test_cut_anywhere_they_give_the_plain_gradients(data: st.DataObject) -> None
 
 
 def test_an_evaluation_has_no_dropout_and_leaves_statistics_alone() -> None:
-    from shoal.core.graph.program import Pass
+    from shoal.core.graph.operators.program import Pass
 
     model, captured = made()
     graph, one, before = captured.graph, batch(4), copy.deepcopy(model)

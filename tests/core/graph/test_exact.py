@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from core.graph.models import MODELS, Made, gpt
-from shoal.core.graph.capture import Captured, capture
-from shoal.core.graph.program import Pass, Program
+from shoal.core.graph.operators.capture import Captured, capture
+from shoal.core.graph.operators.program import Pass, Program
 
 CPU = torch.device("cpu")
 

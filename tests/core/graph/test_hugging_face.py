@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from core.graph.test_exact import by_parts, plainly, same
-from shoal.core.graph.capture import Captured, capture
+from shoal.core.graph.operators.capture import Captured, capture
 from shoal.errors import UserError
 from shoal.models import build, losses
 from soak import some

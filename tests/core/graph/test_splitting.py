@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from core.graph.models import MODELS, Made, gpt
 from core.graph.test_exact import by_parts, doubles, plainly
 from shoal.core.graph import Region, split
-from shoal.core.graph.capture import Captured, capture
-from shoal.core.graph.slicing import sliced
+from shoal.core.graph.operators.capture import Captured, capture
+from shoal.core.graph.operators.slicing import sliced
 from shoal.models import build, losses
 from shoal.utils import slices
 from soak import some

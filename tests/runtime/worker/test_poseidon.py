@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from runtime.worker.exact import check_exact
 from runtime.worker.pipelines import BASE
 from shoal import cluster as clusters
-from shoal.core.graph.factors import linear_maps, recording
+from shoal.core.graph.modules.factors import linear_maps, recording
 from shoal.core.plan import Plan
 from shoal.job import Job, load
 from shoal.models.gpt import GPT

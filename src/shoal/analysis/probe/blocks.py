@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from shoal.core import loading
 from shoal.core.graph.layers import module_layers, repeated
 from shoal.core.graph.loss import total_and_weight
-from shoal.core.graph.shortening import shortened
+from shoal.core.graph.modules.shortening import shortened
 from shoal.core.loading import LoadedJob
 from shoal.core.world import Work, World
 from shoal.errors import UserError

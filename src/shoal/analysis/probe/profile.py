@@ -25,9 +25,9 @@ from shoal.analysis.probe.protocol import Progress, Tell
 from shoal.cluster import Device
 from shoal.core import loading
 from shoal.core.graph import Layer
-from shoal.core.graph.capture import Captured
 from shoal.core.graph.choice import Graph
-from shoal.core.graph.program import Pass, Program
+from shoal.core.graph.operators.capture import Captured
+from shoal.core.graph.operators.program import Pass, Program
 from shoal.core.world import Work, World
 from shoal.errors import UserError
 from shoal.job import Job

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from shoal import models
 from shoal.core import loading
-from shoal.core.graph.eager import Runner
 from shoal.core.graph.loss import Loss
+from shoal.core.graph.modules.eager import Runner
 from shoal.core.tasks import task_of
 from shoal.errors import UserError
 from shoal.job import Job, published
@@ -234,7 +234,7 @@ def _by_modules(found: Any, model: nn.Module, batch: tuple[Tensor, ...], *, loss
 
 def _by_operators(found: Any, model: nn.Module, batch: tuple[Tensor, ...]) -> Any:
     """The loss of a pipeline with one stage for each layer of the operator graph `found`."""
-    from shoal.core.graph.program import Pass
+    from shoal.core.graph.operators.program import Pass
 
     graph, parameters, buffers = found.graph, dict(model.named_parameters()), dict(model.named_buffers())
     values: dict[str, Tensor] = dict(parameters)

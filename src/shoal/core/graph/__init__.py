@@ -3,13 +3,13 @@
 `OpGraph` is data: operators in topological order with their costs, grouped into the `Layer`s between which a planner
 may cut. There are two kinds (`choice` picks one):
 
-* The operator graph (`capture`) comes from ``torch.export``. A `Program` runs any set of its operators. A `Region` of
-  it can be computed tensor-parallel, in parts that each have a slice of the parameters; `split` rewrites it so.
+* The operator graph (`operators`) comes from ``torch.export``. A `Program` runs any set of its operators. A `Region`
+  of it can be computed tensor-parallel, in parts that each have a slice of the parameters; `split` rewrites it so.
 * The module graph (`modules`) comes from recording one eager pass, and has one node per layer. Its stages run the
-  model's own modules (`eager`), so it also serves models that cannot be exported faithfully.
+  model's own modules, so it also serves models that cannot be exported faithfully.
 """
 
+from shoal.core.graph.operators.splitting import split
 from shoal.core.graph.opgraph import Kind, Layer, Op, OpGraph, Region, Value
-from shoal.core.graph.splitting import split
 
 __all__ = ["Kind", "Layer", "Op", "OpGraph", "Region", "Value", "split"]

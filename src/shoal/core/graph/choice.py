@@ -12,12 +12,13 @@ from typing import Literal
 
 from torch import Tensor, nn
 
-from shoal.core.graph import boundaries, fake_tensors
-from shoal.core.graph.capture import Captured, capture
-from shoal.core.graph.deep import traced_quickly
+from shoal.core.graph import fake_tensors
 from shoal.core.graph.fidelity import Deviation, deviation
 from shoal.core.graph.loss import Loss
-from shoal.core.graph.modules import ModuleGraph, module_graph
+from shoal.core.graph.modules import boundaries
+from shoal.core.graph.modules.deep import traced_quickly
+from shoal.core.graph.modules.module_graph import ModuleGraph, module_graph
+from shoal.core.graph.operators.capture import Captured, capture
 from shoal.errors import Notice, UserError
 
 Graph = Captured | ModuleGraph

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from shoal.core.graph import fake_tensors
-from shoal.core.graph.boundaries import restored
 from shoal.core.graph.loss import Loss, total_and_weight
+from shoal.core.graph.modules.boundaries import restored
 from shoal.utils.torch_private import NormBase, custom_function_of, own_buffers
 
 _STATE = (bool, int, float, Tensor)

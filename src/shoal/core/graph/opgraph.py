@@ -270,7 +270,7 @@ class OpGraph:
         weight: the operator that counts valid targets.
         layers: every operator but the placeholders is in exactly one.
         ends: with local losses, the end of each part but the last.
-        regions: the disjoint tensor-parallel regions; see `shoal.core.graph.splitting`.
+        regions: the disjoint tensor-parallel regions; see `shoal.core.graph.operators.splitting`.
         splits: region → the units of each of its parts, if this graph was split.
         cuts: where stages can run the model's own modules; None: not analysed.
         of_modules: this is a module graph, whose operators are the intervals between `cuts` and can only run as

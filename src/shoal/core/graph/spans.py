@@ -3,7 +3,7 @@
 A *cut* is the first call of one of the model's layers, provided that the call's arguments include everything that was
 computed from parameters and is needed later. Masks and positions do not count: every stage computes them from the
 batch. There is no cut at a layer that the model checkpoints itself, nor after code between layers has branched on an
-activation. `shoal.core.graph.eager` runs the code between two cuts.
+activation. `shoal.core.graph.modules.eager` runs the code between two cuts.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ from torch import Tensor, nn
 
 from shoal.core import loading
 from shoal.core.decisions import collect
-from shoal.core.graph.capture import Captured
 from shoal.core.graph.fake_tensors import LARGE_BYTES
+from shoal.core.graph.operators.capture import Captured
 from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.packing import Packed, pack
 from shoal.core.state.transfer import State

@@ -17,7 +17,7 @@ from shoal.runtime.step.partition import partition
 from shoal.utils.placeholders import materialize
 
 if TYPE_CHECKING:
-    from shoal.core.graph.capture import Captured
+    from shoal.core.graph.operators.capture import Captured
 
 
 def load_part(

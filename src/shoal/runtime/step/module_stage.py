@@ -1,4 +1,4 @@
-"""A stage that runs the model's own modules (see `shoal.core.graph.eager`) instead of a captured graph."""
+"""A stage that runs the model's own modules (see `shoal.core.graph.modules.eager`) instead of a captured graph."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.core.graph import eager
 from shoal.core.graph.deferred import Deferring
-from shoal.core.graph.export import weight_tensor
 from shoal.core.graph.loss import total_and_weight
-from shoal.core.graph.recomputing import own_statistics, recomputing
+from shoal.core.graph.modules import eager
+from shoal.core.graph.modules.recomputing import own_statistics, recomputing
+from shoal.core.graph.operators.export import weight_tensor
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block

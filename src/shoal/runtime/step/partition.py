@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from shoal.core import loading
-from shoal.core.graph.eager import keep_only
-from shoal.core.graph.slicing import sliced
+from shoal.core.graph.modules.eager import keep_only
+from shoal.core.graph.operators.slicing import sliced
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Plan, Segment
 from shoal.errors import UserError
@@ -19,7 +19,7 @@ from shoal.job import Job
 from shoal.utils.torch_private import own_buffers, own_parameters
 
 if TYPE_CHECKING:
-    from shoal.core.graph.capture import Captured
+    from shoal.core.graph.operators.capture import Captured
 
 
 def partition(

@@ -13,7 +13,7 @@ from torch import Generator, Tensor
 
 from shoal.core import link_codecs
 from shoal.core.fusion import Fusion, fused_patterns
-from shoal.core.graph.capture import Captured
+from shoal.core.graph.operators.capture import Captured
 from shoal.core.loading import DTYPES, LoadedJob
 from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block

@@ -34,7 +34,7 @@ from shoal.runtime.step.trainer import Trainer
 from shoal.utils import registry
 
 if TYPE_CHECKING:
-    from shoal.core.graph.capture import Captured
+    from shoal.core.graph.operators.capture import Captured
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

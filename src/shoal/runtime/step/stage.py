@@ -18,11 +18,11 @@ import torch
 from torch import Tensor, nn
 
 from shoal.core.fusion import Fusion
-from shoal.core.graph.capture import Captured
 from shoal.core.graph.deferred import Weights
-from shoal.core.graph.factors import recording
-from shoal.core.graph.program import Pass, Program
-from shoal.core.graph.recomputing import recomputing
+from shoal.core.graph.modules.factors import recording
+from shoal.core.graph.modules.recomputing import recomputing
+from shoal.core.graph.operators.capture import Captured
+from shoal.core.graph.operators.program import Pass, Program
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan, Route, Segment
 from shoal.core.state import Block, Watch

@@ -1,4 +1,4 @@
-"""Rewrite a captured pass's nodes to match a graph that `shoal.core.graph.splitting` has split."""
+"""Rewrite a captured pass's nodes to match a graph that `shoal.core.graph.operators.splitting` has split."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import torch
 from torch import fx
 from torch.fx.node import map_arg
 
-from shoal.core.graph import sharing, trace
-from shoal.core.graph.cuts import SUM, Cut, resized, shape_of
+from shoal.core.graph.operators import sharing, trace
+from shoal.core.graph.operators.cuts import SUM, Cut, resized, shape_of
+from shoal.core.graph.operators.regions import Found, bias_of
+from shoal.core.graph.operators.sharing import Piece
+from shoal.core.graph.operators.splitting import Sliced, parts, slices, strips
+from shoal.core.graph.operators.trace import Shaped, Size, Trace
 from shoal.core.graph.opgraph import OpGraph, Region, Shared
-from shoal.core.graph.regions import Found, bias_of
-from shoal.core.graph.sharing import Piece
-from shoal.core.graph.splitting import Sliced, parts, slices, strips
-from shoal.core.graph.trace import Shaped, Size, Trace
 
 
 def in_parts(traced: Trace, graph: OpGraph, found: Mapping[str, Found], split: OpGraph) -> Trace:

@@ -22,10 +22,10 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
-from shoal.core.graph import measure
-from shoal.core.graph.export import PREFIX, Loss
-from shoal.core.graph.opaque import WholeLoss, WholeModule
-from shoal.core.graph.trace import PerSample, Shaped, Trace
+from shoal.core.graph.operators import measure
+from shoal.core.graph.operators.export import PREFIX, Loss
+from shoal.core.graph.operators.opaque import WholeLoss, WholeModule
+from shoal.core.graph.operators.trace import PerSample, Shaped, Trace
 from shoal.errors import UserError
 from shoal.utils.copies import deep_copy
 

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.core.graph.counting import FlopCount
-from shoal.core.graph.trace import tensors_in
+from shoal.core.graph.operators.trace import tensors_in
 from shoal.utils.torch_private import current_node, next_node_number, node_number, schema_of, storage_id, tree_leaves
 
 _SHAPE_ONLY = frozenset(

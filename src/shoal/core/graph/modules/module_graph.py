@@ -1,7 +1,7 @@
 """The module graph: an `OpGraph` with one operator for each interval between two cuts.
 
 It is measured on the model's own code, without ``torch.export``, so it is valid for any model and reflects what fused
-kernels really save. Its stages run as `shoal.core.graph.eager` spans.
+kernels really save. Its stages run as `shoal.core.graph.modules.eager` spans.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Any
 
 from torch import nn
 
-from shoal.core.graph.boundaries import Traced
-from shoal.core.graph.capture import held_by
+from shoal.core.graph.modules.boundaries import Traced
+from shoal.core.graph.modules.recording import Argument, Section
+from shoal.core.graph.operators.capture import held_by
 from shoal.core.graph.opgraph import LinearMap, Op, OpGraph, Value, grouped
-from shoal.core.graph.recording import Argument, Section
 from shoal.core.graph.spans import Cuts, Interval
 
 LOSS, WEIGHT = "loss", "loss:targets"
@@ -25,7 +25,7 @@ LOSS, WEIGHT = "loss", "loss:targets"
 
 @dataclass(frozen=True, kw_only=True)
 class ModuleGraph:
-    """A module graph, with the interface of `shoal.core.graph.capture.Captured` that planners use."""
+    """A module graph, with the interface of `shoal.core.graph.operators.capture.Captured` that planners use."""
 
     graph: OpGraph
     _shapes: Mapping[str, tuple[int, ...]] = field(repr=False)

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
 from shoal.core.graph.loss import Loss, total_and_weight
-from shoal.core.graph.recording import Argument, Recording, Section
+from shoal.core.graph.modules.recording import Argument, Recording, Section
 from shoal.core.graph.spans import Cuts, Interval
 from shoal.errors import UserError
 from shoal.utils.copies import unchanged

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor, fx, nn
 from torch.export import ExportedProgram
 
-from shoal.core.graph.export import PREFIX
-from shoal.core.graph.opaque import Opaque
+from shoal.core.graph.operators.export import PREFIX
+from shoal.core.graph.operators.opaque import Opaque
 from shoal.errors import UserError
 from shoal.utils.torch_private import OpOverload, schema_of
 

@@ -11,15 +11,16 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
-from shoal.core.graph import chain, layers, measure, trace
-from shoal.core.graph.export import Loss, export
-from shoal.core.graph.opaque import Opaque
+from shoal.core.graph import layers
+from shoal.core.graph.operators import chain, measure, trace
+from shoal.core.graph.operators.export import Loss, export
+from shoal.core.graph.operators.opaque import Opaque
+from shoal.core.graph.operators.parts import in_parts
+from shoal.core.graph.operators.program import Compiler, Program
+from shoal.core.graph.operators.regions import Regions
+from shoal.core.graph.operators.splitting import split
+from shoal.core.graph.operators.trace import Trace
 from shoal.core.graph.opgraph import End, Kind, LinearMap, Op, OpGraph, Value
-from shoal.core.graph.parts import in_parts
-from shoal.core.graph.program import Compiler, Program
-from shoal.core.graph.regions import Regions
-from shoal.core.graph.splitting import split
-from shoal.core.graph.trace import Trace
 from shoal.errors import UserError
 
 
@@ -142,7 +143,7 @@ def capture(
         batch: at least two samples.
         autocast: measure costs under bfloat16 autocast.
         in_a_row: modules that the model applies in sequence, each of which becomes one operator (see
-            `shoal.core.graph.chain`); None: use ``torch.export``.
+            `shoal.core.graph.operators.chain`); None: use ``torch.export``.
 
     Raises:
         UserError: it cannot be captured; names the place and an alternative.

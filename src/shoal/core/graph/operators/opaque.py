@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.core.graph.export import weight_tensor
 from shoal.core.graph.loss import Loss, total_and_weight
+from shoal.core.graph.operators.export import weight_tensor
 from shoal.errors import UserError
 from shoal.utils.copies import deep_copy
 

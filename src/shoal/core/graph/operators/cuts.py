@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import fx
 
-from shoal.core.graph import trace
+from shoal.core.graph.operators import trace
 from shoal.utils.torch_private import OpOverload
 
 _SAMPLES = 1_000_003

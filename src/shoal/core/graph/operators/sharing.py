@@ -12,8 +12,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from shoal.core.graph.cuts import Cut
-from shoal.core.graph.opaque import Opaque
+from shoal.core.graph.operators.cuts import Cut
+from shoal.core.graph.operators.opaque import Opaque
 from shoal.utils.torch_private import SAFE_SOFTMAX
 
 

@@ -9,8 +9,8 @@ from dataclasses import replace
 from torch import nn
 
 from shoal.core.graph import fake_tensors
-from shoal.core.graph.boundaries import Traced
-from shoal.core.graph.shortening import Run, shortened
+from shoal.core.graph.modules.boundaries import Traced
+from shoal.core.graph.modules.shortening import Run, shortened
 from shoal.core.graph.spans import Interval
 from shoal.errors import UserError
 

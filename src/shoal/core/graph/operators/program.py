@@ -17,10 +17,11 @@ import torch
 from torch import Tensor, fx, nn
 from torch.fx.node import map_aggregate, map_arg
 
-from shoal.core.graph import deferred, trace
-from shoal.core.graph.opaque import Opaque
+from shoal.core.graph import deferred
+from shoal.core.graph.operators import trace
+from shoal.core.graph.operators.opaque import Opaque
+from shoal.core.graph.operators.trace import Trace
 from shoal.core.graph.opgraph import OpGraph
-from shoal.core.graph.trace import Trace
 from shoal.errors import UserError
 from shoal.models.lean.attention import shares_keys
 

@@ -4,7 +4,7 @@ A region starts at a linear layer, a convolution or an embedding, whose output i
 while units stay separate, and backward to everything that must be cut with it: an attention's keys and values, the
 other half of a gated layer, LoRA's factors. It ends at a linear layer that sums over the units (the parts are added),
 at a cross entropy (their statistics are combined), or at an operator that needs the whole tensor (they are
-concatenated): a batch norm, a norm over the units, or any operator that `shoal.core.graph.cuts` does not know.
+concatenated): a batch norm, a norm over the units, or any operator that `operators.cuts` does not know.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Any, overload
 
 from torch import fx, nn
 
-from shoal.core.graph import trace
-from shoal.core.graph.cuts import LOSS, SUM, Coarser, Cut, Whole, related, shape_of
+from shoal.core.graph.operators import trace
+from shoal.core.graph.operators.cuts import LOSS, SUM, Coarser, Cut, Whole, related, shape_of
+from shoal.core.graph.operators.splitting import needed_by
+from shoal.core.graph.operators.trace import Trace
 from shoal.core.graph.opgraph import ITEM_BYTES, Cost, Join, OpGraph, Region, Shared, Value
-from shoal.core.graph.splitting import needed_by
-from shoal.core.graph.trace import Trace
 from shoal.utils.tensors import is_dense
 from shoal.utils.torch_private import OpOverload
 

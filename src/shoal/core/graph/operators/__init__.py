@@ -1,0 +1,1 @@
+"""The operator graph: a model captured by ``torch.export``, tensor parallelism, and programs that run its parts."""
