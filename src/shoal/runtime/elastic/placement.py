@@ -108,7 +108,7 @@ class Placement:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Choice:
+class PlanChoice:
     """The plan for the next epoch.
 
     Args:
@@ -194,7 +194,7 @@ class Chooser:
         steps: int,
         move_s: float,
         missing: Callable[[Peer, Collection[str]], float],
-    ) -> Choice:
+    ) -> PlanChoice:
         """The plan that is predicted to finish the run soonest.
 
         Args:
@@ -206,7 +206,7 @@ class Chooser:
         costs = _Costs(cluster, current, max(1, steps), missing)
         kept = None if current is None else costs.continued(current)
         if current is not None and kept is not None and (kept.flows or costs.is_as_good(kept, current)):
-            return Choice(plan=kept)
+            return PlanChoice(plan=kept)
         fastest = max(device.flops for device in cluster.devices)
         fast = {peer: machine for peer, machine in machines.items() if machine.device.flops >= SLOW * fastest}
         answers = [self._ask(each) for each in (cluster, *[cluster_of(fast)] * (len(fast) < len(machines)))]
@@ -215,16 +215,16 @@ class Chooser:
             fresh = [plan]
         best = min(filter(None, fresh), key=costs.total_s, default=None)
         if best is None or kept is None:
-            return Choice(plan=best or kept, why="" if best or kept else _lacking(answers[0], cluster))
+            return PlanChoice(plan=best or kept, why="" if best or kept else _lacking(answers[0], cluster))
         gain = step_s(kept, cluster) - step_s(best, cluster)
         if current is None or kept != current.plan:  # layers move anyway
-            return Choice(plan=min(kept, best, key=costs.total_s))
+            return PlanChoice(plan=min(kept, best, key=costs.total_s))
         if (
             gain < LEAST_GAIN * step_s(kept, cluster)
             or gain * (steps - costs.download_s(best) / step_s(kept, cluster)) < move_s
         ):
-            return Choice(plan=kept)
-        return Choice(plan=kept, upcoming=best) if costs.download_s(best) else Choice(plan=best)
+            return PlanChoice(plan=kept)
+        return PlanChoice(plan=kept, upcoming=best) if costs.download_s(best) else PlanChoice(plan=best)
 
     def _for_equal_speeds(self, cluster: Cluster) -> Plan | None:
         """A plan as if all members were as slow as the slowest, for planners that would overfill the faster ones."""

@@ -123,7 +123,7 @@ def contents(shard: Shard) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Request:
+class _StateRequest:
     """What a member needs from others: the names in each of its `buckets`, from the shards in `sources`."""
 
     sources: Mapping[Peer, Peer] = field(default_factory=dict[Peer, Peer])
@@ -140,7 +140,7 @@ class _Request:
 async def serve(world: World, to: Peer, shards: Mapping[Peer, Shard], on_progress: Callable[[Progress], None]) -> None:
     """Send `to` what it requests of `shards`, and wait until it has all its state. Every other member calls this."""
     tag = _tag(world, WANT)
-    request = validated(to, tag, _Request, read(await world.recv(tag, source=to, within=LONG_WAIT_S), {}))
+    request = validated(to, tag, _StateRequest, read(await world.recv(tag, source=to, within=LONG_WAIT_S), {}))
     wanted = checked(to, tag, lambda: [shards[shard] for shard in request.shards_of(world.me)])
 
     def source(move: Move) -> Packed:
@@ -177,7 +177,7 @@ async def take(
     if outside := tuple(snapshot.outside(parts.loaded.model, parts.trainer.blocks)):
         buckets[outside] = None
     incomplete = [names for names in buckets if remote and not (state.version.equal and local.issuperset(names))]
-    request = _Request(sources=remote, buckets=tuple(incomplete))
+    request = _StateRequest(sources=remote, buckets=tuple(incomplete))
     await _send_request(world, request)
 
     def install(move: Move, states: Mapping[Peer, bucket_state.State]) -> None:
@@ -194,10 +194,10 @@ async def take(
 
 async def decline(world: World) -> None:
     """Instead of `take`: tell the other members that this worker needs no state."""
-    await _send_request(world, _Request())
+    await _send_request(world, _StateRequest())
 
 
-async def _send_request(world: World, request: _Request) -> None:
+async def _send_request(world: World, request: _StateRequest) -> None:
     body = to_payload(asdict(request))
     for peer in world.peers:
         if peer != world.me:

@@ -124,14 +124,16 @@ class Edit(NamedTuple):
         return self.up is not None and self.down is not None and (self.up[1], self.down[1]) == (None, None)
 
 
-class Ask(NamedTuple):
+class Prepare(NamedTuple):
     """Prepare phase: if the edits are possible, lock their flows until `Do`."""
 
     deal: int
     edits: tuple[Edit, ...]
 
 
-class Answer(NamedTuple):
+class Vote(NamedTuple):
+    """The reply to `Prepare`."""
+
     deal: int
     yes: bool
 
@@ -143,15 +145,26 @@ class Do(NamedTuple):
     yes: bool
 
 
-Note = Offers | Take | Taken | Tell | Gone | Look | Seen | Ask | Answer | Do
+Note = Offers | Take | Taken | Tell | Gone | Look | Seen | Prepare | Vote | Do
 KINDS: dict[str, type[Any]] = {
-    kind.__name__: kind for kind in (Offers, Take, Taken, Tell, Gone, Look, Seen, Ask, Answer, Do)
+    "Offers": Offers,
+    "Take": Take,
+    "Taken": Taken,
+    "Tell": Tell,
+    "Gone": Gone,
+    "Look": Look,
+    "Seen": Seen,
+    "Ask": Prepare,
+    "Answer": Vote,
+    "Do": Do,
 }
+"""Name on the wire → message type. The fields follow by position."""
+_WIRE_NAMES = {kind: name for name, kind in KINDS.items()}
 
 
 def written(note: Note) -> list[Any]:
     """Encode a message for JSON."""
-    return [type(note).__name__, *note]
+    return [_WIRE_NAMES[type(note)], *note]
 
 
 def read(raw: Any) -> Note:
@@ -163,8 +176,8 @@ def read(raw: Any) -> Note:
     try:
         name, *fields = raw
         note = KINDS[name](*map(_tuples, fields))
-        if isinstance(note, Ask):
-            return Ask(note.deal, tuple(Edit(*edit) for edit in note.edits))
+        if isinstance(note, Prepare):
+            return Prepare(note.deal, tuple(Edit(*edit) for edit in note.edits))
         if isinstance(note, Seen):
             return note._replace(others=tuple(Other(*other) for other in note.others))
         return note

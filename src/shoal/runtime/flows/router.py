@@ -22,8 +22,6 @@ from dataclasses import dataclass, field
 from shoal.core.world import Peer
 from shoal.runtime.flows.deals import Edits
 from shoal.runtime.flows.messages import (
-    Answer,
-    Ask,
     Do,
     Edit,
     End,
@@ -33,10 +31,12 @@ from shoal.runtime.flows.messages import (
     Offers,
     Other,
     Place,
+    Prepare,
     Seen,
     Take,
     Taken,
     Tell,
+    Vote,
 )
 
 PATIENCE = 4
@@ -175,9 +175,9 @@ class Router:
                 self._show(source, note)
             case Seen():
                 self._choose(source, note)
-            case Ask():
+            case Prepare():
                 self._promise(source, note)
-            case Answer():
+            case Vote():
                 self._answered(source, note.deal, yes=note.yes)
             case Do():
                 self._do(source, note.deal, yes=note.yes)
@@ -369,16 +369,16 @@ class Router:
         self._deals[number] = _Deal(edits, others)
         for edit in edits[self.me]:
             self.hops[edit.hop].lock = self.me
-        self.out += [(place, Ask(number, tuple(edits[place]))) for place in sorted(others)]
+        self.out += [(place, Prepare(number, tuple(edits[place]))) for place in sorted(others)]
 
-    def _promise(self, source: Place, note: Ask) -> None:
+    def _promise(self, source: Place, note: Prepare) -> None:
         """Vote on a transaction, and lock its flows if the vote is yes."""
         good = all(self._can(edit) for edit in note.edits)
         if good:
             self._promised[source, note.deal] = note.edits
             for edit in note.edits:
                 self.hops.setdefault(edit.hop, Hop(edit.data)).lock = source
-        self.out.append((source, Answer(note.deal, good)))
+        self.out.append((source, Vote(note.deal, good)))
 
     def _can(self, edit: Edit) -> bool:
         hop = self.hops.get(edit.hop)

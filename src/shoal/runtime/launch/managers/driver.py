@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from shoal.errors import PeerError, ShoalError, UserError
 from shoal.runtime.launch import kernel
-from shoal.runtime.launch.managers.protocol import START_SECONDS, Assignment, Channel, Request
+from shoal.runtime.launch.managers.protocol import START_SECONDS, Assignment, Channel, ManagerRequest
 from shoal.runtime.launch.signals import StopSignals
 
 if TYPE_CHECKING:
@@ -43,7 +43,13 @@ _SUBMITTER = -1
 
 
 def launch(
-    request: Request, arguments: Sequence[str], *, job: Job, job_file: Path, runs: Path, note: Callable[[str], None]
+    request: ManagerRequest,
+    arguments: Sequence[str],
+    *,
+    job: Job,
+    job_file: Path,
+    runs: Path,
+    note: Callable[[str], None],
 ) -> int:
     """Run ``shoal ARGUMENTS`` as the ranks of one run, and return its exit status.
 
@@ -93,7 +99,9 @@ class _ManagerFailed(Exception):
 class Driver:
     """Handles the messages of the submitter and of all tasks, in one thread."""
 
-    def __init__(self, request: Request, submitter: Channel, signals: StopSignals, note: Callable[[str], None]) -> None:
+    def __init__(
+        self, request: ManagerRequest, submitter: Channel, signals: StopSignals, note: Callable[[str], None]
+    ) -> None:
         self._request, self._submitter, self._signals, self._note = request, submitter, signals, note
         self._inbox = queue.Queue[tuple[int, dict[str, Any]]](maxsize=1000)
         self._tasks: dict[int, Channel] = {}

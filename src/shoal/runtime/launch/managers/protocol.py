@@ -20,7 +20,7 @@ _KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class ManagerRequest:
     """What a run asks of a manager.
 
     Args:
@@ -35,6 +35,9 @@ class Request:
     workers: int
     threads: int
     gpus: bool
+
+
+Request = ManagerRequest
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.runtime.launch.managers.protocol import LOOPBACK, Assignment, Request, Session
+from shoal.runtime.launch.managers.protocol import LOOPBACK, Assignment, ManagerRequest, Session
 from shoal.runtime.launch.managers.task import run_rank
 
 _LOCAL = "local"
@@ -35,7 +35,7 @@ class Rank:
 
 
 @contextmanager
-def connect(request: Request, scratch: Path) -> Iterator[Session]:
+def connect(request: ManagerRequest, scratch: Path) -> Iterator[Session]:
     """Connect to the requested cluster, else to ``RAY_ADDRESS``, else start Ray on this machine.
 
     Raises:

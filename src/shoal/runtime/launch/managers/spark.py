@@ -12,14 +12,14 @@ from functools import partial
 from pathlib import Path
 
 from shoal.errors import UserError
-from shoal.runtime.launch.managers.protocol import LOOPBACK, Request, Session
+from shoal.runtime.launch.managers.protocol import LOOPBACK, ManagerRequest, Session
 from shoal.runtime.launch.managers.task import run_rank
 
 _UNCONFIGURED_MASTER = "local[*]"
 
 
 @contextmanager
-def connect(request: Request, scratch: Path) -> Iterator[Session]:
+def connect(request: ManagerRequest, scratch: Path) -> Iterator[Session]:
     """Connect to the requested master, else to the one in Spark's settings, else start Spark on this machine.
 
     Raises:

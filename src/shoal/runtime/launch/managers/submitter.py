@@ -16,7 +16,7 @@ import traceback
 from pathlib import Path
 
 from shoal.errors import UserError
-from shoal.runtime.launch.managers.protocol import Assignment, Channel, Request, Session
+from shoal.runtime.launch.managers.protocol import Assignment, Channel, ManagerRequest, Session
 
 _EXCEPTION = re.compile(r"\b\w+(?:Error|Exception|Failed): +\S.*")
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
@@ -24,7 +24,7 @@ _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 def submit(driver: Channel, scratch: Path) -> None:
     """Connect to the cluster that the driver requests, and run its assignment there."""
-    request = Request(**driver.receive())
+    request = ManagerRequest(**driver.receive())
     try:
         manager = importlib.import_module(f"{__package__}.{request.manager}")
         with manager.connect(request, scratch) as session:
