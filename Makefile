@@ -64,7 +64,7 @@ test: $(READY) ## lint, types, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,280)
 
 test-system: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) ## whole runs, real processes and networks, published models; CI runs it after make test
-	@$(call timed,$(BIN)/python -m pytest -n auto -m 'system and not slow and not gpu' $(ARGS),3300)
+	@$(call timed,$(BIN)/python -m pytest -n auto -m 'system and not quick and not slow and not gpu' $(ARGS),3300)
 
 test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
@@ -72,7 +72,7 @@ test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow
 # Offline and with an empty model cache, so that a test which needs a published model fails on every machine.
 quick: $(READY)
 	@HF_HUB_OFFLINE=1 HF_HUB_CACHE=$(abspath $(VENV))/no-models \
-		$(BIN)/python -m pytest -n auto -m 'not system and not slow and not gpu' $(ARGS)
+		$(BIN)/python -m pytest -n auto -m '(quick or not system) and not slow and not gpu' $(ARGS)
 
 all: $(READY)
 	@$(BIN)/python -m pytest -n auto -m 'not gpu' $(ARGS)

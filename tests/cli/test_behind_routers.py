@@ -8,11 +8,15 @@ import signal
 import sys
 from pathlib import Path
 
+import pytest
+
 from cli.test_joining import JOB, members, started, until
 from forks import Program
 from shoal.simulation import lab as labs
 from simulation.lab.conftest import own_labs
 from simulation.lab.hosts import make
+
+pytestmark = pytest.mark.system
 
 __all__ = ["own_labs", "started"]
 

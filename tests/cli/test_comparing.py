@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Any]
 
 THREE = ("--workers", "3", "--set", "batch.size=6")

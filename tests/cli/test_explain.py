@@ -10,6 +10,8 @@ import pytest
 
 from shoal.analysis.explain.advice import TOLERANCE
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Any]
 
 CLUSTER = """

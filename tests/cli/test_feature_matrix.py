@@ -15,6 +15,8 @@ import pytest
 
 from shoal.utils import registry
 
+pytestmark = pytest.mark.system
+
 PAGE = Path(__file__).parents[2] / "docs" / "limits.md"
 FEATURES = {
     "data parallelism": ("plan.name=data-parallel",),

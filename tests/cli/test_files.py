@@ -54,6 +54,7 @@ def test_init_writes_files_that_load_and_says_what_is_next(shoal: Shoal, tmp_pat
     assert job.load(folder / "job.toml").run.steps > 0
 
 
+@pytest.mark.system
 def test_the_files_of_init_belong_together_and_to_this_machine(
     shoal: Shoal, tiny_job: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

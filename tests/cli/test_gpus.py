@@ -10,6 +10,8 @@ from shoal.cli.running import _opening_line
 from shoal.runtime.launch.preparation import slots
 from shoal.runtime.launch.preparation.prepare import prepare
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(
     ("gpus", "workers", "said"),

@@ -21,6 +21,8 @@ from shoal.runtime.launch.credentials import MemberView, View
 from shoal.runtime.launch.logs import read_events
 from shoal.runtime.worlds.membership.peer_view import PeerView
 
+pytestmark = pytest.mark.system
+
 __all__ = ["machines", "node_a", "started"]
 
 TWO_HEADS = JOB.replace("width = 8, layers = 1, heads = 1", "width = 16, layers = 2, heads = 2")
@@ -54,12 +56,14 @@ def members(program: Program, count: int) -> dict[str, Any]:
     return report
 
 
+@pytest.mark.quick
 def test_a_worker_cannot_claim_to_be_on_another_machine() -> None:
     said = {"a-1": {"machine": ["a-1", "a-2"]}, "a-2": {"machine": ["a-1", "a-2"]}, "b-1": {}}
     said |= {"c-1": {"machine": ["a-1", "a-2"]}, "d-1": {"machine": ["b-1", "d-1"]}, "e-1": {"machine": "b-1"}}
     assert machines_of(said) == [("a-1", "a-2"), ("b-1",), ("c-1",), ("d-1",), ("e-1",)]
 
 
+@pytest.mark.quick
 def test_peers_adds_up_a_machines_workers() -> None:
     def doing(machine: str, speed: float) -> dict[str, Any]:
         workers = [f"{machine}-1", f"{machine}-2"]
@@ -75,6 +79,7 @@ def test_peers_adds_up_a_machines_workers() -> None:
     ]
 
 
+@pytest.mark.quick
 def test_a_machine_is_admitted_once_all_its_workers_ask() -> None:
     view = PeerView("a", Members(0, ("a",)), {"a", "b-1", "b-2", "c"})
     view.knocks("b-1", True, ["b-2"])
@@ -84,7 +89,6 @@ def test_a_machine_is_admitted_once_all_its_workers_ask() -> None:
     assert view.admissible() == {"b-1", "b-2", "c"}
 
 
-@pytest.mark.system
 def test_train_prints_its_path_and_keeps_it_on_resuming(node_a: Machine) -> None:
     (node_a.home / "job.toml").write_text(EXACT.replace("1000000", "4"))
     train = ("train", "job.toml", "--workers", 2, "--set", "plan.name=even")
@@ -95,7 +99,6 @@ def test_train_prints_its_path_and_keeps_it_on_resuming(node_a: Machine) -> None
     assert len(sent) == 4 and min(sent) >= 2 * 8 * 16 * 16 * 8  # steps, samples, tokens, width, bytes
 
 
-@pytest.mark.system
 def test_tensor_parallel_hosts_join_and_fail_as_units(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
@@ -120,7 +123,6 @@ def test_tensor_parallel_hosts_join_and_fail_as_units(
     assert len(sent) == 2 and min(sent) > 8 * 16 * 16 * 8
 
 
-@pytest.mark.system
 def test_data_parallel_hosts_leave_as_units_and_resume(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:

@@ -22,6 +22,8 @@ from shoal.cli.joining import _read_invitation
 from shoal.cli.members import invitation_text
 from shoal.transport.peering.invitation import RunCredentials
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Any]
 INSIDE = """
 import ctypes, os, sys
@@ -285,6 +287,7 @@ def test_after_all_have_crashed_they_return_in_any_order(
         assert len(json.loads(machine.run("peers", "--json"))["workers"]) == 1
 
 
+@pytest.mark.quick
 def test_a_pasted_message_is_read_past_its_empty_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     made = RunCredentials.new().invite(expires=0, contacts=[])
     wrapped = "\n\n".join(textwrap.wrap(str(made), 30))
@@ -293,6 +296,7 @@ def test_a_pasted_message_is_read_past_its_empty_lines(monkeypatch: pytest.Monke
         assert _read_invitation() == made
 
 
+@pytest.mark.quick
 def test_an_invitation_may_be_longer_than_a_name_of_a_file(shoal: Callable[..., Any]) -> None:
     ran = shoal("join", "shoal1" + "a7" * 300)
     assert ran.status == 2 and "Traceback" not in ran.err

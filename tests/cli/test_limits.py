@@ -64,6 +64,7 @@ def test_huge_options_are_refused(shoal, tiny_job, setting):
     assert "limits are" in message or "at most 16,384" in message
 
 
+@pytest.mark.system
 def test_too_many_processes_are_not_started(shoal, tiny_job):
     assert "the limit is 256" in refusal(shoal("train", tiny_job, "--workers", 1000))
     assert shoal("simulate", tiny_job, "--workers", 10**8).status == 2

@@ -14,6 +14,8 @@ from shoal.data.tokenizer import save_bytes
 from shoal.runtime.launch.heap import MEMBER_BYTES
 from simulation.lab.conftest import own_labs
 
+pytestmark = pytest.mark.system
+
 __all__ = ["own_labs"]
 
 JOB = """

@@ -24,6 +24,8 @@ from shoal.runtime.launch.preparation.prepare import Prepared, prepare
 from shoal.runtime.launch.preparation.resources import Resources
 from task_jobs import CASES, FILMS, PREFERENCES, QUESTIONS, write_images, write_job, write_records
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Any]
 PEERS = ("a", "b", "c")
 
@@ -52,7 +54,6 @@ def test_what_would_not_keep_the_data_private_is_refused(tiny_job: Path, setting
         hosted(tiny_job, setting)
 
 
-@pytest.mark.system
 def test_a_model_that_does_not_fit_is_not_pooled_and_another_plan_is_not_followed(tiny_job: Path) -> None:
     with pytest.raises(UserError, match="splitting the model would send activations of private data"):
         hosted(tiny_job, resources=Resources(memory_bytes=1e3))
@@ -94,7 +95,6 @@ def test_a_run_waits_for_its_first_members_and_then_for_a_majority_of_them(tiny_
     assert members_needed(job, 10, min_members=1, assembled=True) == 2
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("name", ["texts", "images", "masked", "t5", "dpo"])
 def test_a_member_builds_the_hosts_model_from_its_own_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
@@ -124,7 +124,6 @@ def test_a_member_builds_the_hosts_model_from_its_own_data(
         assert member.corpus.train.batch([0, 1])[-1].tolist() == [1, 1]
 
 
-@pytest.mark.system
 def test_unusable_data_is_reported_before_a_member_enters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (home := tmp_path / "host").mkdir()
     file = CASES["texts"].write(home, model__kernels="plain")
@@ -146,7 +145,6 @@ def test_unusable_data_is_reported_before_a_member_enters(tmp_path: Path, monkey
         hand_over(prepare(file, workers=1, runs=home / "runs"), tmp_path, monkeypatch, data=["other.csv"])
 
 
-@pytest.mark.system
 def test_finetune_chooses_a_job_that_can_be_hosted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     CASES["texts"].write(tmp_path)
@@ -170,6 +168,7 @@ def letters_in(dataset: Any) -> Counter[str]:
     return Counter(chr(token) for token in targets if token >= ord("u"))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("how", [{"by": "field", "field": "author"}, {"by": "shards"}, {"by": "random"}])
 def test_packed_records_are_divided_without_loss_or_overlap(tmp_path: Path, how: dict[str, str]) -> None:
     job = jobs.load(letters(tmp_path, **how))
@@ -183,6 +182,7 @@ def test_packed_records_are_divided_without_loss_or_overlap(tmp_path: Path, how:
         assert (max(train[0]) <= min(train[1]) and max(train[1]) <= min(train[2])) == (how["by"] == "shards")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("how", "peers", "problem"),
     [
@@ -198,7 +198,6 @@ def test_an_impossible_split_is_refused(tmp_path: Path, how: dict[str, str], pee
         private.overview(job, loading.load_corpus(job), [str(n) for n in range(peers)])
 
 
-@pytest.mark.system
 def test_simulated_clients_are_skewed_by_label_and_evaluate_their_own_data(
     shoal: Shoal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

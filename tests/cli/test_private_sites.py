@@ -25,6 +25,8 @@ from simulation.lab.hosts import make
 from task_jobs import save_model, write_records
 from wiretap import forms, found_in
 
+pytestmark = pytest.mark.system
+
 __all__ = ["own_labs", "started"]
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"

@@ -16,6 +16,8 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._profile import read
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Ran]
 
 
@@ -77,6 +79,7 @@ def test_places_where_no_profile_can_be_written(shoal: Shoal, tiny_job: Path, ou
     assert tiny_job.read_text() == before
 
 
+@pytest.mark.quick
 def test_the_help_has_examples(shoal: Shoal) -> None:
     ran = shoal("profile", "--help")
     assert ran.status == 0 and "shoal plan job.toml --measure --device cuda:1" in ran.out
@@ -100,6 +103,7 @@ def test_measuring_takes_the_cluster_and_recipe_options_of_plan(
     assert "threads 12" in shoal(*measure, "tune.toml", "--cluster", cluster).err  # one worker per host
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("flag", ["--layers", "--compare"])
 def test_other_modes_of_plan_apply_a_recipe(shoal: Shoal, tmp_path: Path, flag: str) -> None:
     (tmp_path / "job.toml").write_text('batch.drop_after = "2 s"')

@@ -17,6 +17,8 @@ import pytest
 import forks
 from shoal import cluster, job
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Any]
 
 BROKEN = """

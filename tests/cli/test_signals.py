@@ -16,7 +16,7 @@ import pytest
 
 import forks
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")
+pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")]
 
 Shoal = Callable[..., Any]
 LONG = ("--steps", "100000", "--set", "run.log_every=1", "--set", "run.checkpoint_every=1000", "--json")

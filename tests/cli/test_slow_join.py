@@ -11,6 +11,8 @@ from miniature import TEXT
 from shoal.core.plan import Plan
 from simulation.lab.conftest import own_labs
 
+pytestmark = pytest.mark.system
+
 __all__ = ["own_labs"]
 
 DEADLINE_S = 10

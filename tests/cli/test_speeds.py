@@ -10,6 +10,8 @@ import pytest
 
 from cli.conftest import Ran
 
+pytestmark = pytest.mark.system
+
 CLUSTER = """
 [defaults.within_island]
 latency = "1 ms"

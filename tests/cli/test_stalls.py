@@ -19,6 +19,8 @@ from shoal import cluster as clusters
 from shoal.cli.stalls import stall_cause
 from shoal.runtime.launch.credentials import MemberView, NetworkFolder, View
 
+pytestmark = pytest.mark.system
+
 __all__ = ["machines", "node_a", "started"]
 
 RUN = "runs/tiny-open/1"
@@ -54,6 +56,7 @@ def member(peer: str, *, received: float = 0.0, sent: float = 0.0, **doing: Any)
     return MemberView(peer=peer, part="member", doing=doing, received_bytes_per_s=received, sent_bytes_per_s=sent)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("doing", "others", "cause"),
     [
@@ -144,7 +147,6 @@ def test_a_joiner_outlasts_a_host_that_is_suspended_before_it_has_sent_the_model
     read_until(friend, "loss")
 
 
-@pytest.mark.system
 def test_a_second_interrupt_ends_a_command_that_is_stuck_in_native_code() -> None:
     program = """
 import ctypes, signal

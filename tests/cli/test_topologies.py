@@ -16,6 +16,8 @@ from shoal.errors import UserError
 from shoal.job import load
 from shoal.planners import sync
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Any]
 
 
@@ -25,6 +27,7 @@ def shown(shoal: Shoal, *arguments: str) -> dict[str, Any]:
     return json.loads(ran.out)
 
 
+@pytest.mark.quick
 def test_a_ring_is_shown_with_its_figures_and_drawn(shoal: Shoal) -> None:
     ran = shoal("topology", "show", "ring", "--workers", "8", "--bytes", "10 MB")
     assert ran.status == 0, ran.err
@@ -33,7 +36,6 @@ def test_a_ring_is_shown_with_its_figures_and_drawn(shoal: Shoal) -> None:
     assert shown(shoal, "ring", "--workers", "16")["contraction"] == pytest.approx(math.cos(math.pi / 8), abs=1e-12)
 
 
-@pytest.mark.system
 def test_options_islands_and_directions(shoal: Shoal) -> None:
     found = shown(shoal, "base-k-plus-1", "--workers", "7", "--set", "k=2")
     assert found["exact"] and found["period"] == 4 and not found["directed"]
@@ -44,12 +46,12 @@ def test_options_islands_and_directions(shoal: Shoal) -> None:
     assert "5→0 0.5" in shoal("topology", "show", "one-peer-exponential", "--workers", "6").out
 
 
+@pytest.mark.quick
 def test_bytes_of_groups_are_those_of_a_ring_all_reduce(shoal: Shoal) -> None:
     (step,) = shown(shoal, "complete", "--workers", "4", "--bytes", "100 MB")["steps"]
     assert step["sent_bytes"] == [150e6] * 4 and step["groups"] == [[0, 1, 2, 3]]
 
 
-@pytest.mark.system
 def test_a_cluster_gives_the_time_of_a_round(shoal: Shoal, tmp_path: Path) -> None:
     cluster = Path(__file__).parents[2] / "benchmarks" / "claims" / "three-regions.toml"
     found = shown(shoal, "complete", "--cluster", str(cluster), "--bytes", "10 MB")
@@ -61,19 +63,20 @@ def test_a_cluster_gives_the_time_of_a_round(shoal: Shoal, tmp_path: Path) -> No
     assert ran.status == 2 and "--workers" in ran.err
 
 
+@pytest.mark.quick
 def test_a_drawing_for_graphviz(shoal: Shoal, tmp_path: Path) -> None:
     dot = tmp_path / "graph.dot"
     ran = shoal("topology", "show", "graph", "--workers", "3", "--set", "edges=[[0,1],[1,2]]", "--dot", str(dot))
     assert ran.status == 0 and 'w0 -> w1 [dir=none, label="0: 0.333"]' in dot.read_text()
 
 
+@pytest.mark.quick
 def test_matrices_from_a_file(shoal: Shoal, tmp_path: Path) -> None:
     (tmp_path / "w.json").write_text("[[[0.75, 0.25], [0.25, 0.75]], [[0.5, 0.5], [0.5, 0.5]]]")
     found = shown(shoal, "matrices", "--workers", "2", "--set", f"file={tmp_path / 'w.json'}")
     assert found["period"] == 2 and found["exact"]
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

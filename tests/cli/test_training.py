@@ -12,6 +12,8 @@ import pytest
 
 import miniature
 
+pytestmark = pytest.mark.system
+
 Shoal = Callable[..., Any]
 
 FILES = ["checkpoints", "cluster.toml", "events", "inputs", "job.toml", "metrics.jsonl", "plan.json", "spans"]
@@ -164,8 +166,8 @@ def test_failed_rehearsal_has_a_summary_a_timeline_and_one_line(shoal: Shoal, ti
     assert (summary["status"], summary["exit_status"]) == ("failed", 4) and summary["failures"]
 
 
-@pytest.mark.smoke
 @pytest.mark.quick
+@pytest.mark.smoke
 def test_train_in_processes_equals_the_rehearsal_and_replays(shoal: Shoal, tiny_job: Path) -> None:
     """One job, three ways, the same bits."""
     trained = _lines(shoal("train", tiny_job, "--json").out)[-1]
@@ -198,7 +200,6 @@ def test_one_step_of_one_worker_is_singular(shoal: Shoal, tiny_job: Path) -> Non
     assert " parameters after 1 step, of worker-0" in shoal("export", "runs/tiny-virtual").out
 
 
-@pytest.mark.system
 def test_export_says_when_it_writes_only_an_adapter(shoal: Shoal, tmp_path: Path) -> None:
     job, run = miniature.write_job(tmp_path), tmp_path / "runs"
     assert shoal("simulate", job, "--steps", 1, "--runs", run).status == 0
@@ -208,7 +209,6 @@ def test_export_says_when_it_writes_only_an_adapter(shoal: Shoal, tmp_path: Path
     assert "parameters after 1 step" in merged and "the adapter" not in merged
 
 
-@pytest.mark.system
 def test_a_resumed_pretrained_model_is_not_compared_with_unigrams(shoal: Shoal, tmp_path: Path) -> None:
     simulate = ("simulate", miniature.write_job(tmp_path), "--runs", tmp_path / "runs")
     assert shoal(*simulate, "--steps", 1).status == 0

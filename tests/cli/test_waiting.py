@@ -56,6 +56,7 @@ def test_what_is_quick_or_silent_leaves_no_line(
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.system
 def test_a_run_whose_mixing_is_open_says_how_far_the_choice_is(
     shoal: Callable[..., Any], tiny_job: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

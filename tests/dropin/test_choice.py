@@ -8,6 +8,8 @@ import torch
 from shoal.dropin.choice import choose
 from shoal.errors import UserError
 
+pytestmark = pytest.mark.system
+
 
 def test_momentum_that_drives_processes_apart_is_refused_by_the_loops_own_name_for_it() -> None:
     peers = tuple(f"rank-{n}" for n in range(9))

@@ -8,6 +8,7 @@ import pickle
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 import torch
 from torch import distributed, nn
 from torch.distributed.algorithms import Join
@@ -18,6 +19,8 @@ from dropin.oracles import Values, assert_close, run, values, wrap
 from shoal import DecentralizedDataParallel
 from shoal.dropin import ddp_interface
 from shoal.errors import UserError
+
+pytestmark = pytest.mark.system
 
 DDP = nn.parallel.DistributedDataParallel
 

@@ -10,6 +10,8 @@ from dropin import oracles
 from dropin.loops import Loops
 from shoal.dropin.digests import CHUNK_WORDS, digest
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.quick
 def test_a_digest_depends_on_every_bit_and_its_position() -> None:

@@ -20,6 +20,8 @@ from dropin.user_loops import LOOPS
 from shoal.dropin.wrapper import replica_of
 from shoal.errors import Late, ShoalError
 
+pytestmark = pytest.mark.system
+
 
 def test_every_loop_is_one_process_on_the_joined_batch(loops: Loops) -> None:
     names = [name for name in LOOPS if name != "masked"]  # whose batch depends on the number of processes

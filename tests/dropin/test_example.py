@@ -10,6 +10,8 @@ import torch
 
 from dropin.loops import Loops, example
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.slow
 def test_the_example_learns_and_resumes(loops: Loops, tmp_path: Path) -> None:

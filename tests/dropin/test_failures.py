@@ -13,7 +13,10 @@ from dropin import failure_loops
 from dropin.loops import Loops
 from shoal.runtime.worlds.rendezvous import keep_store
 
+pytestmark = pytest.mark.system
 
+
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("mixing", ["gossip", "all-reduce"])
 @pytest.mark.parametrize(
     ("how", "ending", "words"),

@@ -12,6 +12,8 @@ from torch import nn
 from dropin import habit_loops, user_loops
 from dropin.loops import Loops
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(("scaled", "zeros"), [(False, False), (False, True), (True, False)])
 def test_a_process_without_a_batch_clips_and_unscales_the_same_mean(loops: Loops, scaled: bool, zeros: bool) -> None:

@@ -9,9 +9,12 @@ from dropin import island_loops
 from dropin.loops import Loops
 from dropin.runners import apart
 
+pytestmark = pytest.mark.system
+
 SHAPES = [(2, 1, "ring"), (4, 2, "one-peer-exponential"), pytest.param(6, 2, "ring", marks=pytest.mark.slow)]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("size", "inside", "topology"), SHAPES)
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_an_island_is_a_worker_with_its_members_mean_gradient(
@@ -34,6 +37,7 @@ def test_an_island_is_a_worker_with_its_members_mean_gradient(
             torch.testing.assert_close(value, middle, rtol=0, atol=1e-13)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 @pytest.mark.parametrize(
     ("mixing", "topology"),

@@ -16,6 +16,8 @@ from dropin.loops import Loops
 from dropin.runners import many
 from dropin.user_loops import LOOPS
 
+pytestmark = pytest.mark.system
+
 
 def equal(a: dict[str, Tensor], b: dict[str, Tensor]) -> bool:
     return a.keys() == b.keys() and all(torch.equal(a[name], b[name]) for name in a)
@@ -32,9 +34,9 @@ def test_gossip_is_the_loop_over_mixed_parameters_to_the_bit(loops: Loops, n: in
             assert equal(found[rank][k], expected[rank]), (name, rank)
 
 
+@pytest.mark.quick_cases("ring")
 @pytest.mark.smoke
 @pytest.mark.parametrize("collective", ["ring", "engine"])
-@pytest.mark.quick(cases=1)
 def test_all_reduce_is_one_process_on_the_joined_batch(loops: Loops, collective: str) -> None:
     """The engine's sums come in an order that is agreed once, whatever a loop does."""
     names = list(LOOPS)

@@ -16,6 +16,8 @@ from dropin import oracles
 from dropin.loops import WAITS, Loops
 from shoal import DecentralizedDataParallel
 
+pytestmark = pytest.mark.system
+
 SAVED_AT, STEPS = 2, 5
 OPTIONS = {
     "full": StateDictOptions(full_state_dict=True),

@@ -15,6 +15,8 @@ from dropin.oracles import Values, assert_close, run, values, wrap
 from shoal.errors import UserError
 from shoal.integrations import wrapping
 
+pytestmark = pytest.mark.system
+
 PROCESSES, PERIOD, STEPS = 3, 3, 7
 SAVED = (2, 3, 4)
 

@@ -16,6 +16,8 @@ from dropin.loops import Loops
 from dropin.oracles import Values, assert_close, run, values, wrap
 from shoal.errors import ShoalError
 
+pytestmark = pytest.mark.system
+
 STEPS = 6
 
 

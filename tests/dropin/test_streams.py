@@ -6,7 +6,11 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from shoal.dropin.background import Background
+
+pytestmark = pytest.mark.system
 
 
 def test_the_loops_stream_is_waited_for_and_memory_is_held_for_it() -> None:

@@ -10,6 +10,8 @@ import torch
 from dropin import tensor_loops
 from dropin.loops import Loops
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("mixing", ["gossip", "all-reduce"])
 def test_what_nobody_trains_stays_and_what_grows_is_averaged(loops: Loops, mixing: str) -> None:

@@ -24,6 +24,8 @@ from shoal.planners import planning
 from shoal.runtime.worker import Outcome, work
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 JOB = """
 [model]
 factory = "shoal.models.gpt:GPT"

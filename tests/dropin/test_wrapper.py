@@ -13,6 +13,8 @@ from dropin import runners, user_loops
 from dropin import wrapper_loops as loops_of
 from dropin.loops import Loops
 
+pytestmark = pytest.mark.system
+
 
 def test_state_dict_has_no_prefix_and_all_start_from_the_first(loops: Loops) -> None:
     """Frozen parameters and buffers are broadcast too."""

@@ -15,6 +15,8 @@ from dropin import oracles
 from dropin.loops import Loops
 from dropin.oracles import Values, assert_close, run, values, wrap
 
+pytestmark = pytest.mark.system
+
 STEPS = 6
 
 

@@ -10,7 +10,7 @@ from dropin.loops import Loops
 from gpu.jobs import loss, train
 from runtime.worker.networks import NET
 
-pytestmark = pytest.mark.gpu
+pytestmark = [pytest.mark.system, pytest.mark.gpu]
 
 PLAIN = "model.args={vocab=256, layers=2, width=32, heads=2}"
 JOBS = {

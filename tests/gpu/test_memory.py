@@ -9,7 +9,7 @@ import pytest
 from dropin.loops import Loops
 from gpu.jobs import loss, train
 
-pytestmark = pytest.mark.gpu
+pytestmark = [pytest.mark.system, pytest.mark.gpu]
 
 PLAIN = "model.args={vocab=256, layers=4, width=64, heads=2}"
 CHOICES = {

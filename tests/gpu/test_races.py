@@ -76,12 +76,14 @@ def quick(names: dict[str, object] | list[str]) -> list[object]:
     return [pytest.param(name, marks=[pytest.mark.slow] if n else []) for n, name in enumerate(names)]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("kind", quick({**JOBS}))
 def test_no_race_in_a_job(loops: Loops, job_file: Path, kind: str) -> None:
     for found in loops.run(2, train, job_file, JOBS[kind]):
         assert not found, found[0] if isinstance(found, list) else found
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("mixing", quick(["gossip", "all-reduce", "local-sgd", "one-bit-adam"]))
 def test_no_race_in_a_wrapped_loop(loops: Loops, mixing: str) -> None:
     for found in loops.run(2, loop, mixing):

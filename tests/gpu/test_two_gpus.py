@@ -19,7 +19,7 @@ from runtime.worlds.test_process_failures import arrive, lost
 from shoal.core.world import Tag, Work, World, dense
 from shoal.runtime.worlds.fast_links import Site
 
-pytestmark = pytest.mark.gpu
+pytestmark = [pytest.mark.system, pytest.mark.gpu]
 
 PEERS = ("worker-0", "worker-1")
 SITE = Site(gloo=True)

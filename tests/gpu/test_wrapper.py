@@ -11,7 +11,7 @@ import torch
 from dropin.loops import Loops
 from gpu.wrapping import Learned, with_ddp, wrapped
 
-pytestmark = pytest.mark.gpu
+pytestmark = [pytest.mark.system, pytest.mark.gpu]
 
 
 def learned(loops: Loops, loop: Callable[..., Learned], *arguments: Any, n: int = 2) -> list[Learned]:

@@ -20,41 +20,68 @@ def test_missing_network_namespaces_fail_in_ci_and_skip_elsewhere(
     assert raised.type is outcome
 
 
-def test_the_tiers_follow_folders_fixtures_and_markers(pytester: pytest.Pytester) -> None:
-    pytester.makeini("[pytest]\nmarkers =\n system\n quick\n slow")
-    pytester.makeconftest(
-        "import pytest, tiers\n"
-        "crowd = pytest.fixture(lambda: None, name='crowd')\n"
-        "def pytest_collection_modifyitems(items): tiers.mark_system_tests(items)"
+def _selected(pytester: pytest.Pytester, expression: str) -> list[str]:
+    pytester.makeini("[pytest]\nmarkers =\n system\n quick\n quick_cases\n each_value_once\n slow")
+    recorder = pytester.inline_run("--import-mode=importlib", "-m", expression, plugins=[tiers])
+    return [report.head_line for report in recorder.listoutcomes()[0]]
+
+
+def test_quick_markers_exempt_tests_and_cases_of_a_system_file(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(
+        test_unit="def test_plain(): ...",
+        test_runs="""
+            import pytest
+            pytestmark = pytest.mark.system
+            def test_processes(): ...
+            @pytest.mark.quick
+            def test_smoke(): ...
+            @pytest.mark.quick_cases("2")
+            @pytest.mark.parametrize("n", [1, 2, 3])
+            def test_cases(n): ...
+        """,
     )
-    tests = """
+    assert _selected(pytester, tiers.QUICK) == ["test_smoke", "test_cases[2]", "test_plain"]
+
+
+def test_an_unknown_quick_case_is_a_collection_error(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile("""
         import pytest
-        def test_plain(): ...
-        def test_processes(crowd): ...
-        @pytest.mark.quick
-        def test_smoke(crowd): ...
-        @pytest.mark.quick(cases=1)
-        @pytest.mark.parametrize("n", [pytest.param(0, marks=pytest.mark.slow), 1, 2])
-        def test_cases(crowd, n): ...
-    """
-    pair = "def test_contract(): ...\ndef test_detail(): ..."
-    pytester.makepyfile(**{"mixing/test_one": pair, "unit/test_unit": tests, "worker/test_runs": pair})
-    items, _ = pytester.inline_genitems("--import-mode=importlib")
-    assert len(items) == 10
-    quick = [item.name for item in items if not item.get_closest_marker("system")]
-    assert quick == ["test_contract", "test_plain", "test_smoke", "test_cases[1]"]
+        @pytest.mark.quick_cases("3")
+        @pytest.mark.parametrize("n", [1, 2])
+        def test_cases(n): ...
+    """)
+    result = pytester.runpytest_inprocess(plugins=[tiers])
+    result.assert_outcomes(errors=1)
+    result.stdout.fnmatch_lines(["*test_cases: quick_cases names '3'*"])
+
+
+def test_each_value_once_keeps_every_value_of_a_product(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile("""
+        import pytest
+        @pytest.mark.each_value_once
+        @pytest.mark.parametrize("letter", "ab")
+        @pytest.mark.parametrize("n", [1, 2, 3])
+        def test_cases(n, letter): ...
+    """)
+    assert _selected(pytester, "not slow") == ["test_cases[1-a]", "test_cases[2-b]", "test_cases[3-a]"]
+
+
+def test_the_makefile_selects_the_quick_tier_with_the_expression_that_skips_imports() -> None:
+    makefile = Path(__file__).parents[2] / "Makefile"
+    assert f"'{tiers.QUICK}'" in makefile.read_text()
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "skipped"),
+    ("text", "skipped"),
     [
-        ("unit/test_a.py", "import pytest\npytestmark = pytest.mark.system\n", True),
-        ("unit/test_a.py", "@pytest.mark.system\ndef test_a(): ...\ndef test_b(): ...", False),
-        ("worker/test_a.py", "def test_a(): ...", True),
-        ("worker/test_a.py", "@pytest.mark.quick\ndef test_a(): ...", False),
+        ("pytestmark = pytest.mark.system", True),
+        ("pytestmark = [\n    pytest.mark.timeout(600),\n    pytest.mark.system,\n]", True),
+        ("pytestmark = pytest.mark.smoke\n@pytest.mark.system\ndef test_a(): ...\ndef test_b(): ...", False),
+        ("pytestmark = pytest.mark.system\n@pytest.mark.quick\ndef test_a(): ...", False),
+        ("def test_a(): ...", False),
     ],
 )
-def test_only_files_without_quick_tests_are_not_imported(tmp_path: Path, name: str, text: str, skipped: bool) -> None:
-    (tmp_path / name).parent.mkdir()
-    (tmp_path / name).write_text(text)
-    assert tiers.has_no_quick_test(tmp_path / name) == skipped
+def test_only_files_without_quick_tests_are_not_imported(tmp_path: Path, text: str, skipped: bool) -> None:
+    file = tmp_path / "test_a.py"
+    file.write_text(text)
+    assert tiers.has_no_quick_test(file) == skipped

@@ -27,6 +27,8 @@ from shoal.errors import UserError
 from shoal.integrations import wrapping
 from shoal.integrations.hugging_face import decentralized, prepare
 
+pytestmark = pytest.mark.system
+
 
 def prepared(accelerator: Any, mixing: str | None, *objects: Any) -> Any:
     if mixing is None:

@@ -12,6 +12,8 @@ import pytest
 from dropin.loops import Loops, example
 from shoal.data.tokenizer import save_bytes
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).parent.parent.parent
 
 

@@ -16,6 +16,8 @@ from dropin.runners import apart
 from integrations import hf_loops
 from integrations.hf_loops import STEPS, Values
 
+pytestmark = pytest.mark.system
+
 GOSSIP = {"mixing": "gossip", "topology": "one-peer-exponential"}
 
 

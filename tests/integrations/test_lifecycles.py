@@ -16,6 +16,8 @@ from dropin.oracles import assert_close, distance, mean_of, recorded_warnings, r
 from integrations import lifecycles
 from integrations.lifecycles import BEST, EVERY, STEPS, Record
 
+pytestmark = pytest.mark.system
+
 MIXINGS: dict[str, dict[str, Any]] = {
     "gossip": {"mixing": "gossip"},
     "diloco": {"mixing": "diloco", "options": {"period": 5}},  # so that checkpoints fall within a round

@@ -15,6 +15,8 @@ from dropin.runners import apart
 from integrations import lightning_loops
 from integrations.lightning_loops import EPOCHS, STEPS, Values
 
+pytestmark = pytest.mark.system
+
 GOSSIP = {"mixing": "gossip", "topology": "one-peer-exponential"}
 
 

@@ -22,6 +22,8 @@ from shoal.simulation.virtual.faults import Crash, Jitter
 from shoal.simulation.virtual.simulation import recorded_takes
 from soak import some
 
+pytestmark = pytest.mark.system
+
 ORDERS = ["fixed", "random"]
 PARTS = 3
 """Buckets of the problem's model."""
@@ -139,6 +141,8 @@ def blocks_in_order(parts: list[Any]) -> list[Any]:
     return parts[::-1]
 
 
+@pytest.mark.quick_cases("2-fixed")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("n", [2, 3, 5, 6])
 def test_it_is_what_the_log_says(order: str, n: int) -> None:
@@ -153,6 +157,7 @@ def _flat(tensors: dict[str, torch.Tensor]) -> Array:
     return torch.cat([tensors[f"model/{name}"].double().reshape(-1) for name in ("a", "b", "c")]).numpy()
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("bound", [1, 2])
 def test_a_gradient_is_no_older_than_the_bound(order: str, bound: int) -> None:
@@ -170,6 +175,7 @@ def test_a_gradient_is_no_older_than_the_bound(order: str, bound: int) -> None:
     assert reached == bound < unbound
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("n", [2, 5])
 def test_without_steps_the_sum_stays_and_the_spread_never_grows(order: str, n: int) -> None:
@@ -192,6 +198,7 @@ def assert_replayed(problem: Problem, run: Trained, s: Setting) -> None:
     )
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("bound", [None, 1])
 @pytest.mark.parametrize("order", ORDERS)
 def test_a_run_is_replayed_to_the_bit_whatever_the_weather(order: str, bound: int | None) -> None:
@@ -243,6 +250,7 @@ def test_no_order_of_messages_stops_it_or_its_replay_in_thousands_of_runs(part: 
     endures(range(300 * part, 300 * part + 300))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("slow", ["p0000", "p0001"])
 def test_a_slow_worker_slows_nobody_down(order: str, slow: str) -> None:

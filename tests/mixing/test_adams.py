@@ -22,6 +22,8 @@ from shoal.mixing.zero_one_adam import Steps, sync_steps, variance_steps
 from shoal.simulation.virtual.faults import Delay, Jitter
 from soak import some
 
+pytestmark = pytest.mark.system
+
 LR, DECAY, B1, B2, EPS = 0.05, 0.1, 0.9, 0.999, 1e-8
 
 
@@ -48,6 +50,7 @@ def adam_reference(problem: Problem, steps: int) -> list[Array]:
     return out
 
 
+@pytest.mark.quick_cases("1")
 @pytest.mark.parametrize("n", [1, 5])
 def test_without_loss_both_are_adam_without_bias_correction(n: int) -> None:
     """0/1 Adam that syncs losslessly at every step, and 1-bit Adam in its warm-up, are Adam without bias correction."""
@@ -58,6 +61,7 @@ def test_without_loss_both_are_adam_without_bias_correction(n: int) -> None:
     assert_close(train(problem, one_bit("sign", freeze=8, steps=8)).xs, want, 1e-13)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [2, 5])
 @pytest.mark.parametrize("codec", ["sign", "top-k/0.5", "none"])
 def test_one_bit_adam_is_its_definition(n: int, codec: str) -> None:
@@ -79,6 +83,7 @@ def test_one_bit_adam_is_its_definition(n: int, codec: str) -> None:
         assert np.array_equal(x, np.broadcast_to(x[0], x.shape))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [2, 5])
 @pytest.mark.parametrize("codec", ["sign", "top-k/0.5", "none"])
 def test_zero_one_adam_is_its_definition(n: int, codec: str) -> None:
@@ -184,6 +189,7 @@ def test_resumed_settled_and_stormy_runs_have_the_same_bits(setting: Setting) ->
     assert_same_bits(train(problem, replace(setting, simulation=storm, settle_each_step=True)).xs, whole.xs)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("setting", SETTINGS, ids=["one-bit", "zero-one"])
 @pytest.mark.parametrize("broken", [{1: 0}, {4: 2}])
 def test_an_infinite_gradient_does_not_spread(setting: Setting, broken: dict[int, int]) -> None:

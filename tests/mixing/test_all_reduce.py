@@ -25,6 +25,8 @@ from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.registry import NoOptions
 
+pytestmark = pytest.mark.system
+
 SETTING = Setting(mixing=AllReduce, topology=None)
 
 
@@ -33,6 +35,8 @@ def assert_close(got: Sequence[Array], want: Sequence[Array], tolerance: float) 
         np.testing.assert_allclose(a, np.broadcast_to(b, a.shape), rtol=0, atol=tolerance)
 
 
+@pytest.mark.quick_cases("1-1")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 6, 8])
 @pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
 def test_all_reduce_is_one_process_on_the_joined_batch(n: int, bucket_bytes: int) -> None:

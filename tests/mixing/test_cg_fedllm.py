@@ -16,6 +16,8 @@ from shoal.errors import BadMessage
 from shoal.mixing import Context
 from shoal.mixing.cg_fedllm import CGFedLLM, Options, autoencoder
 
+pytestmark = pytest.mark.system
+
 
 def member(context: Context) -> CGFedLLM:
     return CGFedLLM(replace(context, samples=SAMPLES[number(context.world.me)]))
@@ -26,6 +28,7 @@ def trained(latent: int, **more: Any) -> Trained:
     return train(PROBLEM, Setting(**{"mixing": member, "options": options, "topology": None, "steps": STEPS, **more}))
 
 
+@pytest.mark.quick
 def test_updates_are_projected_onto_the_components_of_the_first_round() -> None:
     early, sizes = list[Array](), list[int]()
 
@@ -66,7 +69,6 @@ def test_a_malformed_message_names_its_sender(what: str) -> None:
         trained(1, mixing=lied_to(member, liar, spoil))
 
 
-@pytest.mark.system
 def test_training_improves_on_the_components_and_those_on_a_random_projection() -> None:
     generator = torch.Generator().manual_seed(0)
     mixture = torch.randn(2, 16, generator=generator), torch.randn(2, 16, generator=generator)

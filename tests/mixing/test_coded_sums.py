@@ -15,11 +15,15 @@ from mixing.harness import Problem, Setting, adamw, train
 from shoal.mixing import _two_hops, all_reduce, deep_squeeze, gossip
 from shoal.simulation.virtual.faults import Delay, Jitter
 
+pytestmark = pytest.mark.system
+
 LR = 0.1
 TOPOLOGIES = ["ring", "complete", "one-peer-exponential", "alternating-exponential-ring"]
 ERRORS = ["error.worker", "error.server"]
 
 
+@pytest.mark.quick_cases("sign-True-2")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [2, 5])
 @pytest.mark.parametrize(
     ("codec", "feedback"), [("sign", True), ("top-k/0.5", True), ("int8/4", False), ("fp16", True), ("fp16", False)]

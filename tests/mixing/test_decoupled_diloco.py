@@ -29,6 +29,8 @@ from shoal.mixing.fit import traits_of, unfit
 from shoal.simulation.virtual.faults import Freeze, Jitter
 from soak import some
 
+pytestmark = pytest.mark.system
+
 NEAR = {"latency": 1e-4, "bandwidth": 1e9}
 
 
@@ -40,6 +42,7 @@ def setting(steps: int = 13, **options: Any) -> Setting:
 # -------------------------------------------------------------------------------------------------------- merging
 
 
+@pytest.mark.quick
 def test_rda_keeps_the_length_that_a_plain_mean_loses() -> None:
     for m in (1, 2, 4, 8):
         apart = list(3.0 * torch.eye(m, 12, dtype=torch.float64))
@@ -100,6 +103,7 @@ def by_its_algorithm(problem: Problem, s: Setting, weights: Sequence[float]) -> 
     return xs
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 4])
 @pytest.mark.parametrize(
     "options",

@@ -19,6 +19,8 @@ from shoal.mixing import far_all_reduce
 from shoal.mixing.delayed_gradient_averaging import DelayedGradientAveraging, Options
 from shoal.mixing.none import Alone
 
+pytestmark = pytest.mark.system
+
 SETTING = Setting(mixing=DelayedGradientAveraging, topology=None, steps=8)
 OPTIMIZERS = [(sgd, reference.SGD(), 0.1), (adamw, reference.AdamW(weight_decay=0.1), 0.05)]
 
@@ -48,6 +50,8 @@ def expected(
     return states
 
 
+@pytest.mark.quick_cases("1-1")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 3, 5])
 @pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
 def test_every_worker_is_one_trial_step_ahead_of_what_all_agree_on(n: int, bucket_bytes: int) -> None:

@@ -25,6 +25,8 @@ from shoal.mixing.fit import Setting as FitTo
 from shoal.mixing.fit import spread, traits_of, unfit
 from shoal.simulation.virtual.faults import Freeze
 
+pytestmark = pytest.mark.system
+
 
 def columns() -> list[slice]:
     """The columns of each bucket, last parameter first, with one bucket per parameter."""
@@ -33,6 +35,8 @@ def columns() -> list[slice]:
     return [slice(int(end) - size, int(end)) for end, size in zip(ends, sizes, strict=True)][::-1]
 
 
+@pytest.mark.quick_cases("options0-1")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 5])
 @pytest.mark.parametrize(
     "options",
@@ -85,6 +89,7 @@ def by_its_algorithm(problem: Problem, s: Setting, **how: Any) -> list[Array]:
 NOLOCO = {"period": 3, "outer_momentum": 0.5, "nesterov": False}
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("topology", "n"), [("random-matching", 5), ("random-matching", 8), ("ring", 4), ("ring", 1)])
 @pytest.mark.parametrize("options", [NOLOCO, {"period": 4, "fragments": 2, "overlap": 3}])
 def test_among_neighbours_diloco_is_noloco(topology: str, n: int, options: dict[str, Any]) -> None:

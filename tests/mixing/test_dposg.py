@@ -21,6 +21,8 @@ from shoal.topology import Topology, graph, matrix
 from shoal.topology.graph import Graph
 from shoal.utils import registry
 
+pytestmark = pytest.mark.system
+
 TOPOLOGIES = [("ring", 5), ("complete", 3), ("one-peer-exponential", 4), ("random-matching", 6)]
 
 
@@ -37,6 +39,8 @@ def still(params: Any, decay: bool) -> torch.optim.Optimizer:
     return torch.optim.SGD(params, lr=0.0)
 
 
+@pytest.mark.quick_cases("1-ring-5")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("topology", "n"), TOPOLOGIES)
 @pytest.mark.parametrize("rounds", [1, 2, 3])
 def test_it_follows_the_recurrence(topology: str, n: int, rounds: int) -> None:
@@ -56,6 +60,7 @@ def test_it_follows_the_recurrence(topology: str, n: int, rounds: int) -> None:
     assert_close(found, expected)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("topology", "n"), TOPOLOGIES)
 @pytest.mark.parametrize("rounds", [1, 3])
 def test_without_steps_distances_shrink_by_the_product_of_the_rounds(topology: str, n: int, rounds: int) -> None:
@@ -79,6 +84,7 @@ def test_a_constant_graph_contracts_by_its_second_eigenvalue_to_the_power_of_the
             np.testing.assert_allclose(apart[t], (2 / 3) ** (rounds * t) * apart[0], rtol=0, atol=1e-12)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("topology", "n"), TOPOLOGIES)
 @pytest.mark.parametrize("rounds", [1, 2])
 def test_the_mean_is_one_worker_with_the_mean_loss(topology: str, n: int, rounds: int) -> None:

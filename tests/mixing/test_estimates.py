@@ -21,6 +21,8 @@ from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import graph
 from shoal.topology.graph import Graph
 
+pytestmark = pytest.mark.system
+
 TOPOLOGIES = ["ring", "complete", "one-peer-exponential", "alternating-exponential-ring"]
 LR = 0.1
 
@@ -61,6 +63,7 @@ def ecd_reference(problem: Problem, W: Callable[[int], Array], C: Callable[[Arra
     return out
 
 
+@pytest.mark.quick_cases("ring")
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_choco_is_its_recurrence(topology: str) -> None:
     for seed, (n, codec) in enumerate([(2, "top-k/0.25"), (5, "sign"), (6, "int8/4")]):
@@ -183,6 +186,7 @@ def test_constant_weights_need_one_vector_for_all_neighbours() -> None:
     np.testing.assert_allclose(sums, (owns.sum(0) - owns) / 5, atol=1e-14)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("module", [choco, dcd, ecd])
 @pytest.mark.parametrize("topology", ["ring", "complete"])
 def test_resumed_settled_and_stormy_runs_have_the_same_bits(module: object, topology: str) -> None:

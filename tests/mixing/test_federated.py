@@ -18,6 +18,8 @@ from shoal.mixing import Context, federated
 from shoal.mixing.federated import Federated, Options
 from shoal.runtime.worlds.seeds import generator
 
+pytestmark = pytest.mark.system
+
 N, PERIOD, STEPS, LR = 4, 3, 9, 0.1
 SAMPLES = (5, 1, 20, 8)
 PROBLEM = Problem(N, equal_start=True)
@@ -74,6 +76,8 @@ def close(found: Trained, expected: list[Array], tolerance: float = 1e-12) -> No
     np.testing.assert_allclose(np.stack(found.xs), np.stack(expected), rtol=0, atol=tolerance)
 
 
+@pytest.mark.quick_cases("1-options0-rule0")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("options", "rule"),
     [
@@ -136,7 +140,6 @@ def test_a_round_with_too_few_members_sends_no_update(secure: bool) -> None:
     assert {tag.part[1] for tag in sent} == {"offer"}
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(("options", "deviation"), [({}, 0.1), ({"secure": True, "min_clients": 4}, 0.05)])
 def test_whole_updates_are_clipped_noised_and_weighted_equally(
     monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], deviation: float
@@ -151,7 +154,6 @@ def test_whole_updates_are_clipped_noised_and_weighted_equally(
     close(found, reference(weights=[1] * N, release=release), 1e-8)
 
 
-@pytest.mark.system
 def test_noise_does_not_follow_from_the_seed() -> None:
     first, second = (trained(privacy={"clip": 1, "noise": 1, "epsilon": 1e3}).xs[-1] for _ in range(2))
     assert not np.isclose(first, second).any() and (first == first[0]).all()

@@ -16,6 +16,8 @@ from mixing.test_federated import PERIOD, PROBLEM, SAMPLES, STEPS, close, refere
 from shoal.mixing import Context
 from shoal.mixing.fedfnn import FedFNN, Options, Predictor
 
+pytestmark = pytest.mark.system
+
 SIZE = 4000
 
 
@@ -37,6 +39,7 @@ def setting(steps: int = STEPS, **options: Any) -> Setting:
     return Setting(mixing=member, options=Options(period=PERIOD, **options), topology=None, steps=steps)
 
 
+@pytest.mark.quick
 def test_linear_members_are_predicted_exactly() -> None:
     optima = torch.randn(4, SIZE, generator=torch.Generator().manual_seed(1))
     predictor, model = observed(lambda i, model: 0.3 * (optima[i] - model))
@@ -67,7 +70,6 @@ class Stationary(Problem):
         return np.ones(14), super().terms(0, i)[1]
 
 
-@pytest.mark.system
 def test_with_predictions_two_members_reach_the_optimum_of_all() -> None:
     problem, rounds = Stationary(4, equal_start=True, ripple=0.0), 20
     assert {i for round_ in range(rounds) for i in sampled(round_, 2)} == {0, 1, 2, 3}

@@ -26,6 +26,8 @@ from shoal.topology.fmmd import design
 from shoal.utils.registry import NoOptions
 from soak import some
 
+pytestmark = pytest.mark.system
+
 TOPOLOGIES = ["ring", "complete", "one-peer-exponential", "alternating-exponential-ring"]
 
 
@@ -85,6 +87,8 @@ def assert_same_bits(got: Sequence[Array], want: Sequence[Array]) -> None:
     assert all(np.array_equal(a, b) for a, b in zip(got, want, strict=True))
 
 
+@pytest.mark.quick_cases("ring-1")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 6, 8])
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_gossip_is_the_recurrence(topology: str, n: int) -> None:
@@ -317,6 +321,7 @@ def test_planted_races_are_found(mixing: type[Gossip]) -> None:
             train(Problem(n), Setting(mixing=mixing, cluster={"link": lopsided}))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("codec", ["none", "int8"])
 @pytest.mark.parametrize("order", ["adapt-while-combine", "adapt-then-combine"])
 def test_what_is_handed_on_by_others_is_the_same_to_the_bit(order: str, codec: str) -> None:

@@ -18,6 +18,8 @@ from mixing.test_timing import spans, time_only
 from shoal.mixing import gradient_flow
 from shoal.simulation.virtual.faults import Delay, Jitter
 
+pytestmark = pytest.mark.system
+
 LR, MOMENTUM = 0.1, 0.9
 
 
@@ -35,6 +37,7 @@ def messages(run: Any, kind: str = "reduce") -> int:
     return sum(span.lane == "send" and span.name == kind for span in run.simulation.traces["p0000"].spans)
 
 
+@pytest.mark.quick_cases("2")
 @pytest.mark.parametrize("n", [2, 5])
 def test_neither_theta_nor_bucket_size_changes_a_bit(n: int) -> None:
     """From one byte to infinity; the number of all-reduces is that of the fused plan."""
@@ -96,6 +99,7 @@ def definition(problem: Problem, steps: int, dense: int) -> Iterator[tuple[Array
         yield x, H, sent
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [2, 4])
 @pytest.mark.parametrize("dense", [0, 3])
 def test_sparse_steps_are_their_definition(n: int, dense: int) -> None:

@@ -16,6 +16,8 @@ from shoal.mixing import Context, Groups, Mixing
 from shoal.utils.registry import NoOptions, load, split
 from shoal.utils.registry import options as options_of
 
+pytestmark = pytest.mark.system
+
 EMBEDDING = slice(0, 6)
 """Where the first parameter's elements are. A gradient's elements depend on no others of the problem's."""
 
@@ -42,6 +44,7 @@ def grouped(first: Chosen, others: Chosen) -> Callable[[Context], Mixing]:
     return make
 
 
+@pytest.mark.quick_cases("all-reduce-gossip")
 @pytest.mark.parametrize(
     ("first", "others"),
     [

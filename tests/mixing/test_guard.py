@@ -19,6 +19,8 @@ from shoal.mixing.gossip import Gossip
 from shoal.topology import Topology
 from shoal.utils.units import WrongValueError
 
+pytestmark = pytest.mark.system
+
 LIAR = "p0001"
 LIES = {
     "nan": lambda x: torch.full_like(x, torch.nan),
@@ -60,6 +62,8 @@ def without(topology: Topology, n: int, *, liar: int, since: int) -> Callable[[i
     return weights
 
 
+@pytest.mark.quick_cases("none-nan")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("lie", LIES)
 @pytest.mark.parametrize("codec", ["none", "fp16"])
 def test_neighbours_go_on_with_their_own_weight(lie: str, codec: str) -> None:
@@ -92,6 +96,7 @@ def test_a_common_mean_is_of_the_others(lie: str) -> None:
     assert {f["source"] for fields in refusals(run).values() for f in fields} == {LIAR}
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("mixing", [all_reduce, direct_all_reduce])
 @pytest.mark.parametrize("n", [1, 2, 4])
 def test_whose_gradient_is_not_finite_leaves_itself_out(mixing: Any, n: int) -> None:

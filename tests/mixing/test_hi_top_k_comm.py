@@ -17,6 +17,8 @@ from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.hi_top_k_comm import HiTopKComm, Options
 from shoal.simulation.virtual.faults import Leave
 
+pytestmark = pytest.mark.system
+
 CODEC = "ms-top-k/0.1/same/64"
 
 
@@ -43,6 +45,7 @@ def expected(problem: Problem, size: int, ratio: float, steps: int) -> list[Arra
     return [np.stack([x] * problem.n) for x in xs]
 
 
+@pytest.mark.quick_cases("4-2")
 @pytest.mark.parametrize(("n", "size"), [(4, 2), (5, 3), (3, 1)])
 def test_it_follows_its_equations_with_equal_replicas(n: int, size: int) -> None:
     problem = Problem(n, equal_start=True)

@@ -21,6 +21,8 @@ from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import heads, matrix
 from shoal.utils import registry
 
+pytestmark = pytest.mark.system
+
 TOPOLOGIES = ["ring", "complete", "one-peer-exponential", "alternating-exponential-ring"]
 
 
@@ -28,6 +30,8 @@ def hierarchical(**settings: object) -> Setting:
     return Setting(mixing=Hierarchical, **settings)  # type: ignore[arg-type]
 
 
+@pytest.mark.quick_cases("1-ring")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize("n", [1, 2, 5])
 def test_islands_of_one_are_gossip_to_the_bit(topology: str, n: int) -> None:
@@ -68,6 +72,7 @@ def expected(problem: Problem, setting: Setting) -> list[Array]:
     return [x[at] for x in xs]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("n", "size"), [(4, 2), (6, 2), (6, 3), (5, 2), (7, 3), (9, 3)])
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_islands_gossip_as_workers_do(topology: str, n: int, size: int) -> None:
@@ -105,6 +110,7 @@ OTHERS: dict[str, tuple[dict[str, Any], str | None]] = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 5])
 @pytest.mark.parametrize("name", OTHERS)
 def test_islands_of_one_are_the_mixing_between_them_to_the_bit(name: str, n: int) -> None:

@@ -16,11 +16,14 @@ from shoal.core.world import Payload, Tag
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.homomorphic import Homomorphic, Options, SharedScale
 
+pytestmark = pytest.mark.system
+
 
 def setting(bits: Any = 8, **more: Any) -> Setting:
     return Setting(**{"mixing": Homomorphic, "options": Options(bits=bits), "topology": None, **more})
 
 
+@pytest.mark.quick_cases("3")
 @pytest.mark.parametrize("n", [3, 2])
 def test_the_result_is_the_sum_of_the_decoded_parts(n: int) -> None:
     problem, levels = Problem(n, equal_start=True), 127 - n

@@ -20,6 +20,8 @@ from shoal.mixing.hop import UPDATE, Hop
 from shoal.simulation.virtual.faults import Crash, Delay, Jitter
 from shoal.simulation.virtual.simulation import recorded_takes
 
+pytestmark = pytest.mark.system
+
 RULES = {
     "plain": Rules(),
     "tokens": Rules(max_gap=2),
@@ -63,6 +65,8 @@ def storm(seed: int, **more: Any) -> dict[str, Any]:
 # -------------------------------------------------------------------------------------------------------- values
 
 
+@pytest.mark.quick_cases("plain-sgd")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("optimizer", [sgd, adamw])
 @pytest.mark.parametrize("name", EXACT)
 def test_without_backup_and_staleness_it_is_gossip_to_the_bit(name: str, optimizer: Any) -> None:
@@ -91,6 +95,7 @@ def logs_of(run: Trained) -> list[list[tuple[str, Any]]]:
     return logs
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("name", RULES)
 @pytest.mark.parametrize(("n", "offsets"), [(3, (1, 2)), (5, (1, 4)), (6, (1, 3, 4))])
 def test_it_is_what_the_log_says(name: str, n: int, offsets: tuple[int, ...]) -> None:
@@ -177,6 +182,7 @@ def test_parameters_that_are_not_finite_do_not_spread(name: str) -> None:
         train(problem, setting(RULES[name], circulant(5, 1, 4), refuse_nonfinite=False))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("name", RULES)
 @pytest.mark.parametrize("crash", [Crash("p0002", step=3), Crash("p0002", at=0.05)], ids=["step", "time"])
 def test_a_lost_neighbour_ends_the_run_and_is_named(name: str, crash: Crash) -> None:

@@ -23,6 +23,8 @@ from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 # ---------------------------------------------------------------------------------------------------------- gaps
 
 
@@ -122,6 +124,7 @@ def crowded(world: World, mixing: Hop, t: int, rules: Rules) -> Iterator[str]:
             yield f"{world.me} holds {held} updates of {peer} at step {t}"
 
 
+@pytest.mark.quick
 def test_a_queue_holds_what_can_be_of_use() -> None:
     from shoal.mixing.hop import UpdateQueue
 
@@ -162,6 +165,7 @@ NEVER = 1e4
 """A straggler with this factor has not done its first step when all others stand still."""
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("graph", GRAPHS)
 @pytest.mark.parametrize(
     "rules", [Rules(), Rules(max_gap=1), Rules(max_gap=2), Rules(staleness=2), Rules(max_gap=4, staleness=1)], ids=str
@@ -234,6 +238,7 @@ INSTANT: dict[str, Any] = {"latency": 0.0, "bandwidth": 1e18, "memory_bandwidth"
 STEP = FLOPS / 1e9
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("name", [name for name, rules in RULES.items() if not rules.skip])
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_steps_begin_when_the_rules_let_them(name: str, graph: str) -> None:

@@ -18,6 +18,8 @@ from shoal.mixing import diloco, local_sgd, sparse_loco
 from shoal.mixing._protocol import Context, Mixing
 from soak import some
 
+pytestmark = pytest.mark.system
+
 GOAL = np.linspace(-2.0, 2.0, D)
 START = np.full(D, 3.0)
 LIAR = 1
@@ -66,6 +68,8 @@ def left(mixing: Any, mean: str, lie: str, **options: Any) -> float:
     return float(np.linalg.norm(honest - GOAL) / np.linalg.norm(START - GOAL))
 
 
+@pytest.mark.quick_cases("shoal.mixing.local_sgd-options0-centred-clipping")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("mean", ["centred-clipping", "trimmed-mean/0.2"])
 @pytest.mark.parametrize(
     ("mixing", "options"),

@@ -21,6 +21,8 @@ from shoal.mixing.all_reduce import AllReduce
 from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import matrix
 
+pytestmark = pytest.mark.system
+
 LR = 0.1  # of the harness's sgd
 PLAIN = {"outer_lr": 1.0, "outer_momentum": 0.0}  # an outer step of DiLoCo that only averages
 MODULES: dict[str, Any] = {
@@ -58,6 +60,8 @@ def numpy_adamw() -> oracles.Local:
 ORDERS = {"adapt-then-combine": oracles.adapt_then_combine, "combine-then-adapt": oracles.combine_then_adapt}
 
 
+@pytest.mark.quick_cases("ring-1-adapt-then-combine")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize(
     ("topology", "n"), [("ring", 1), ("ring", 5), ("complete", 3), (TOPOLOGIES[3], 8), (TOPOLOGIES[2], 6)]
@@ -85,6 +89,7 @@ def test_with_gradients_after_mixing_the_complete_graph_is_all_reduce(n: int) ->
 # ------------------------------------------------------------------------------------------------------- local SGD
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("topology", "n"), [(None, 1), (None, 2), (None, 5), ("ring", 4), (TOPOLOGIES[2], 6)])
 @pytest.mark.parametrize("period", [1, 3])
 @pytest.mark.parametrize("state", ["keep", "reset"])
@@ -125,6 +130,7 @@ def test_local_sgd_sends_once_in_a_period() -> None:
 # ---------------------------------------------------------------------------------------------------------- OLDSGD
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("topology", "n"), [("ring", 1), ("ring", 4), ("complete", 3), (TOPOLOGIES[2], 6)])
 @pytest.mark.parametrize("period", [1, 2, 4, 5])
 def test_oldsgd_is_its_recurrence_and_keeps_the_mean(topology: str, n: int, period: int) -> None:
@@ -172,6 +178,7 @@ def test_an_oldsgd_round_takes_the_longer_of_its_steps_and_a_transfer(transfer: 
 # ----------------------------------------------------------------------------------------------------------- DMSGD
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("omega", [0.0, 0.5, 1.0])
 @pytest.mark.parametrize(("topology", "n"), [("ring", 1), ("ring", 4), ("complete", 5), (TOPOLOGIES[2], 6)])
 def test_dmsgd_is_its_recurrence_and_its_mean_is_heavy_ball(omega: float, topology: str, n: int) -> None:

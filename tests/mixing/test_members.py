@@ -15,6 +15,8 @@ from shoal.mixing import traits_of
 from shoal.simulation.virtual.faults import Leave
 from shoal.utils.registry import NoOptions, load
 
+pytestmark = pytest.mark.system
+
 N, GONE, AT, LR = 5, 1, 3, 0.1
 STAY = [i for i in range(N) if i != GONE]
 
@@ -30,6 +32,8 @@ def left(problem: Problem, used: Setting, gone: int = GONE) -> Trained:
     return train(problem, replace(used, simulation={"faults": [Leave(f"p{gone:04d}", AT)]}))
 
 
+@pytest.mark.quick_cases("ring-gossip")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("name", ["gossip", "choco", "dcd", "ecd"])
 @pytest.mark.parametrize("topology", ["ring", "one-peer-exponential"])
 def test_gossip_goes_on_among_the_rest(name: str, topology: str) -> None:
@@ -73,6 +77,7 @@ def test_what_a_codec_has_left_out_is_still_owed() -> None:
     np.testing.assert_allclose(summed + owed(after, [*range(N - 1)]), G.sum(0) + owed(before, STAY), atol=1e-12)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("name", "options", "topology"),
     [

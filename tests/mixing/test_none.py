@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 
 import reference
 from mixing.harness import Problem, Setting, adamw, train
 from shoal.mixing.none import Alone
 
+pytestmark = pytest.mark.system
 
+
+@pytest.mark.quick
 def test_every_worker_follows_its_own_optimizer() -> None:
     problem = Problem(3)
     run = train(problem, Setting(mixing=Alone, topology=None, optimizer=adamw))

@@ -18,6 +18,8 @@ from shoal.mixing import local_sgd, oscars
 from shoal.mixing.all_reduce import AllReduce
 from shoal.simulation.virtual.faults import Jitter
 
+pytestmark = pytest.mark.system
+
 STEP_S = 0.030
 
 
@@ -27,6 +29,7 @@ def setting(period: int, speeds: list[float] | None = None, **more: Any) -> Sett
     return Setting(mixing=oscars.Oscars, options=options, topology=None, **more)
 
 
+@pytest.mark.quick_cases("4-speeds0-H0")
 @pytest.mark.parametrize(
     ("period", "speeds", "H"),
     [

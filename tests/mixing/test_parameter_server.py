@@ -19,6 +19,8 @@ from shoal.mixing import parameter_server
 from shoal.mixing.parameter_server import ParameterServer, push_tag
 from shoal.simulation.virtual.faults import Delay, Jitter
 
+pytestmark = pytest.mark.system
+
 Staleness = int | Literal["unbounded"]
 
 
@@ -27,6 +29,7 @@ def setting(staleness: Staleness = 0, servers: int = 1, **more: Any) -> Setting:
     return Setting(mixing=ParameterServer, options=options, topology=None, **more)
 
 
+@pytest.mark.quick_cases("2-1")
 @pytest.mark.parametrize(("n", "servers"), [(2, 1), (4, 1), (5, 2), (5, 3), (6, 4)])
 def test_in_step_it_is_all_reduce_over_the_workers(n: int, servers: int) -> None:
     """SSP with s = 0 and BSP follow the synchronous trajectory, weighted by samples."""
@@ -85,6 +88,7 @@ def replayed(problem: Problem, run: Trained, slack: int | None) -> tuple[Array, 
     return X, gap
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("staleness", [1, 2, "unbounded"])
 @pytest.mark.parametrize("n", [2, 3, 5])
 def test_out_of_step_it_is_what_the_log_says(staleness: Staleness, n: int) -> None:
@@ -193,6 +197,7 @@ def test_a_bad_push_names_the_peer_and_the_step() -> None:
         train(Problem(3), replace(setting(), mixing=Spoiler))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize("staleness", [0, 1, "unbounded"])
 def test_timing_mode_has_the_same_spans_as_numeric_mode(staleness: Staleness, servers: int) -> None:

@@ -16,6 +16,8 @@ from shoal.mixing import pipe_sgd
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.none import Alone
 
+pytestmark = pytest.mark.system
+
 SETTING = Setting(mixing=pipe_sgd.PipeSGD, topology=None, steps=8)
 
 
@@ -32,6 +34,8 @@ def expected(problem: Problem, optimizer: reference.Optimizer, lr: float, sample
     return states
 
 
+@pytest.mark.quick_cases("1-1")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 3, 5])
 @pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
 def test_every_step_is_done_with_the_mean_gradient_of_the_one_before(n: int, bucket_bytes: int) -> None:

@@ -21,6 +21,8 @@ from shoal.mixing.all_reduce import AllReduce
 from shoal.runtime.worlds.seeds import generator
 from shoal.simulation.virtual.faults import Delay, Jitter
 
+pytestmark = pytest.mark.system
+
 LR = 0.1
 SHAPES = {"a": (5, 7), "b": (9,), "c": (8, 3, 2), "d": (2, 2)}
 SIZES = [35, 9, 48, 4]
@@ -77,6 +79,7 @@ def reference(problem: Problem, rank: int, steps: int) -> tuple[list[Array], Arr
     return out, E.sum(0)
 
 
+@pytest.mark.quick_cases("2-1")
 @pytest.mark.parametrize(("n", "rank"), [(2, 1), (5, 2), (3, 2)])
 def test_it_is_the_algorithm(n: int, rank: int) -> None:
     with matrices():

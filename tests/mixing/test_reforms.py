@@ -15,9 +15,12 @@ from shoal.simulation.virtual.simulation import Simulation
 from shoal.topology import make
 from shoal.utils import registry
 
+pytestmark = pytest.mark.system
+
 ABLE = {"all-reduce", "diloco", "gossip"}
 
 
+@pytest.mark.quick
 def test_others_are_refused_with_the_name_of_one_that_can() -> None:
     able = set[str]()
     for name in registry.names("mixing"):

@@ -21,6 +21,8 @@ from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.registry import load
 
+pytestmark = pytest.mark.system
+
 SIZE, STEPS, STEP_S, LATENCY_S, LR = 16, 12, 0.01, 0.002, 0.1
 LOST = "p0002"
 ROUNDS = {"outer_lr": 1.0, "outer_momentum": 0.0, "nesterov": False}
@@ -72,6 +74,7 @@ async def trained(world: World, name: str) -> tuple[int, Block]:
     return broken, block
 
 
+@pytest.mark.quick_cases("all-reduce")
 @pytest.mark.parametrize("name", MIXINGS)
 def test_a_sum_that_came_to_nothing_changes_no_memory(name: str) -> None:
     """All progress of the two survivors is in the shared model or in a residual, exactly once."""

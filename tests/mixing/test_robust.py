@@ -11,6 +11,8 @@ import torch
 from shoal.mixing._robust import centred_clipping, trimmed_mean
 from soak import some
 
+pytestmark = pytest.mark.system
+
 SHAPES = [(3, 1), (5, 7), (10, 100)]
 
 
@@ -23,6 +25,8 @@ def tensors(x: np.ndarray) -> list[torch.Tensor]:
     return list(torch.from_numpy(x))
 
 
+@pytest.mark.quick_cases("0.3-3-1")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("n", "numel"), SHAPES)
 @pytest.mark.parametrize("radius", [0.3, 2.0, 1e9])
 def test_centred_clipping_is_its_definition(n: int, numel: int, radius: float) -> None:
@@ -52,6 +56,7 @@ def test_without_a_radius_it_is_the_median_of_the_distances() -> None:
     np.testing.assert_allclose(got.numpy(), np.array([1.0, 2.0, 3.0, 3.0, 3.0]) / 5)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("n", "numel"), SHAPES)
 @pytest.mark.parametrize("share", [0.1, 0.2, 0.4])
 def test_the_trimmed_mean_is_its_definition(n: int, numel: int, share: float) -> None:

@@ -14,6 +14,8 @@ from mixing.harness import Array, D, Problem, Setting, adamw, train
 from mixing.test_timing import spans, time_only
 from shoal.mixing import local_sgd, sparse_loco
 
+pytestmark = pytest.mark.system
+
 SIGNS = "top-signs/2/8"
 
 
@@ -43,6 +45,8 @@ def by_its_algorithm(problem: Problem, s: Setting) -> tuple[list[Array], Array]:
     return xs, memory
 
 
+@pytest.mark.quick_cases("options0-1")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 5])
 @pytest.mark.parametrize(
     "options", [{}, {"over": "senders"}, {"decay": 0.5, "outer_lr": 0.65}, {"outer_momentum": 0.3, "nesterov": False}]

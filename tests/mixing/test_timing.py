@@ -23,6 +23,8 @@ from shoal.mixing.none import Alone
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.registry import entries, load
 
+pytestmark = pytest.mark.system
+
 N = 4
 
 
@@ -64,6 +66,8 @@ def of_islands(name: str, **options: object) -> Callable[[Context], Mixing]:
     return lambda context: Hierarchical(replace(context, options=chosen))
 
 
+@pytest.mark.quick_cases("None-Alone-None")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("mixing", "topology"),
     [

@@ -11,6 +11,8 @@ import pytest
 
 from shoal.mixing._radio import Allocation, Device, allocate
 
+pytestmark = pytest.mark.system
+
 OVERHEAD_S = 0.2
 
 
@@ -23,6 +25,7 @@ def efficiency(found: Allocation) -> float:
     return math.sqrt(sum(found.batches)) / (found.finish_s + OVERHEAD_S)
 
 
+@pytest.mark.quick_cases("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_all_finish_together_and_no_batch_sizes_are_better(seed: int) -> None:
     devices = devices_of(seed, 12)

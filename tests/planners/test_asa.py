@@ -15,6 +15,8 @@ from shoal.planners.asa import Table
 from shoal.utils import registry
 from soak import some
 
+pytestmark = pytest.mark.system
+
 MEMBERS = np.array([[1.0, 1.0, 1.0], [1.0, 1.0, 0.0], [1.0, 0.0, 0.0], [0.0, 0.0, 1.0]])
 
 
@@ -28,6 +30,7 @@ def table(seed: int) -> Table:
     return Table(seconds=random((6, 4)), crossing=crossing, moving=moving, state=random(6), members=MEMBERS)
 
 
+@pytest.mark.quick_cases("0")
 @pytest.mark.parametrize("seed", some(range(40), 6))
 def test_the_cheapest_is_that_of_all_choices(seed: int) -> None:
     made = table(seed)

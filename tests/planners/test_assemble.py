@@ -11,8 +11,6 @@ from planners.graphs import chain, cluster, draft, transformer
 from shoal.core.plan import Edge
 from shoal.planners import Draft, Estimator, Problem, Stage, routes_of
 
-pytestmark = pytest.mark.quick
-
 
 def test_segments_hold_their_operators_and_work() -> None:
     graph = chain([1.0, 2.0, 4.0], parameters=[3, 5, 7], saved=[10.0, 20.0, 40.0])

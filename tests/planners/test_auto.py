@@ -12,7 +12,10 @@ from shoal.planners.auto import auto
 from shoal.utils import registry
 from shoal.utils.registry import NoOptions
 
+pytestmark = pytest.mark.system
 
+
+@pytest.mark.quick_cases("100 Gbps")
 @pytest.mark.parametrize("between", ["100 Gbps", "100 Mbps"])
 def test_as_fast_as_the_fastest(between: str) -> None:
     made = problem(boxes((2, 40, 8), (1, 20, 8), between=between), blocks=2)

@@ -17,8 +17,6 @@ from shoal.planners.manual import Options, manual
 from shoal.utils import registry
 from shoal.utils.registry import NoOptions
 
-pytestmark = pytest.mark.quick
-
 
 def sizes(draft: Draft) -> list[int]:
     ((_, stages),) = draft.routes

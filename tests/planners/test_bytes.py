@@ -10,6 +10,8 @@ from shoal.job import Job, load
 from shoal.planners._bytes import state_bytes_per_element, vectors_after_a_step
 from shoal.utils import registry
 
+pytestmark = pytest.mark.system
+
 JOB = """
 [model]
 factory = "shoal.models.gpt:GPT"
@@ -39,6 +41,7 @@ OURS = [f'name="{entry.name}"' for entry in registry.entries("optim")]
 OPTIONS = ['name="adam", amsgrad=true', 'name="sgd", momentum=0.9', 'name="accum-adamw", window=1']
 
 
+@pytest.mark.quick_cases('name="accum-adam"-float32')
 @pytest.mark.parametrize("precision", ["float32", "bfloat16", "float64"])
 @pytest.mark.parametrize("optimizer", [*OURS, *OPTIONS])
 def test_optimizers_keep_what_they_say(job_file: Path, optimizer: str, precision: str) -> None:

@@ -13,8 +13,6 @@ from shoal.cluster import Cluster, Rule
 from shoal.errors import UserError
 from shoal.planners import Draft, Stage, check
 
-pytestmark = pytest.mark.quick
-
 GRAPH = chain([1.0] * 4, skips=[(0, 2)])
 WHERE = cluster([1.0] * 4)
 GOOD = (Stage("d00", (0, 1)), Stage("d01", (2, 3)))

@@ -16,8 +16,6 @@ from shoal.planners import Draft, Estimator, Problem, Stage, routes_of
 from shoal.planners._partition import StageCosts
 from shoal.runtime.step.stage import segment_work
 
-pytestmark = pytest.mark.quick
-
 BOUND = {"computing": (1e9, 1e18), "memory": (1e18, 1e9)}
 """What a device is short of → its FLOP/s and bytes/s."""
 

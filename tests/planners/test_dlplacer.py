@@ -20,6 +20,8 @@ from shoal.planners._units import units
 from shoal.planners.dlplacer import Options, dlplacer
 from soak import some
 
+pytestmark = pytest.mark.system
+
 
 def planned(made: Problem, ways: int | None = None) -> Draft:
     score = Estimator(made)
@@ -32,6 +34,7 @@ def seconds(made: Problem, draft: Draft) -> float:
     return Estimator(made)(draft).step_s
 
 
+@pytest.mark.quick_cases("0")
 @pytest.mark.parametrize("seed", some(range(40), 5))
 def test_as_good_as_trying_all_pipelines(seed: int) -> None:
     made = instance(seed, largest=3, layers=6)

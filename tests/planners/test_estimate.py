@@ -21,6 +21,8 @@ from shoal.schedule import replay
 from shoal.utils import registry
 from soak import some
 
+pytestmark = pytest.mark.system
+
 
 def problem(graph: Any, where: Cluster, **other: Any) -> Problem:
     return Problem(graph=graph, cluster=where, **{"batch": 4, "micro": 1, **other})
@@ -45,6 +47,7 @@ def built(
     return made, one_each(count, batch=made.batch)
 
 
+@pytest.mark.quick_cases("forward0-18.0-gpipe")
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
 @pytest.mark.parametrize(("forward", "step"), [([1.0, 1.0, 1.0], 18.0), ([1.0, 2.0, 1.0], 30.0)])
 def test_unequal_stages(forward: list[float], step: float, schedule: str) -> None:

@@ -20,6 +20,8 @@ from shoal.planners import planning
 from shoal.planners._fit import DeviceDemand, cheapest
 from shoal.simulation.jobs import judge
 
+pytestmark = pytest.mark.system
+
 SMALL = ("model.args={layers=4, width=128, heads=4}", "data.sequence=64", "batch={size=8, micro=4}",
          'mixing={name="all-reduce", bucket="300 kB"}')  # fmt: skip
 
@@ -36,6 +38,7 @@ def hold(*, held: float) -> DeviceDemand:
     return DeviceDemand(parts=((part,) * 4,), held=held, arriving=0.0, flying=1, updated=0.0)
 
 
+@pytest.mark.quick_cases("110.0-4.0-resident")
 @pytest.mark.parametrize(
     ("memory", "bus", "chosen"),
     [

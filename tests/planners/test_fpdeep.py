@@ -13,6 +13,8 @@ from shoal.planners._assemble import routes_of
 from shoal.planners._split import over
 from shoal.planners.fpdeep import Options, fpdeep
 
+pytestmark = pytest.mark.system
+
 
 def made(random: Random, devices: int, layers: int) -> Problem:
     graph = chain([random.uniform(1, 100) for _ in range(layers)], parameters=100)
@@ -25,6 +27,7 @@ def planned(problem: Problem, **options: object) -> Draft:
     return fpdeep(problem, Options.model_validate(options), Estimator(problem))
 
 
+@pytest.mark.quick_cases("0")
 @pytest.mark.parametrize("seed", range(20))
 def test_work_is_equal_to_within_one_unit(seed: int) -> None:
     random = Random(seed)

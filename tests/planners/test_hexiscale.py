@@ -17,6 +17,8 @@ from shoal.planners.megatron import Options as Degrees
 from shoal.planners.megatron import megatron
 from soak import some
 
+pytestmark = pytest.mark.system
+
 
 def boxes(*cards: tuple[int, int, int], between: str = "10 Gbps", inside: str = "200 Gbps") -> Cluster:
     """Hosts with so many cards of so many TFLOP/s and GiB each."""
@@ -50,6 +52,7 @@ CLUSTERS = [
 ]
 
 
+@pytest.mark.quick_cases("cards0-100 Gbps")
 @pytest.mark.parametrize(("cards", "between"), some(list(product(CLUSTERS, ["100 Gbps", "1 Gbps", "100 Mbps"])), 3))
 def test_never_slower_than_equal_degrees(cards: list[tuple[int, int, int]], between: str) -> None:
     made = problem(boxes(*cards, between=between))

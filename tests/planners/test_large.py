@@ -18,6 +18,8 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 
+pytestmark = pytest.mark.system
+
 
 class LooksAtValues(nn.Module):
     """A model whose own code cannot do without numbers."""
@@ -65,6 +67,7 @@ def told(job: Job) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.quick_cases("data-parallel-float64")
 @pytest.mark.parametrize(("planner", "precision"), [("data-parallel", "float64"), ("op-fence", "float32")])
 def test_a_model_without_memory_has_the_same_plan(
     folder: Path, monkeypatch: pytest.MonkeyPatch, planner: str, precision: str

@@ -14,6 +14,8 @@ from shoal.job import Job, validate_options
 from shoal.planners import planning
 from shoal.utils import registry
 
+pytestmark = pytest.mark.system
+
 N, FLOPS = 4, 1e9
 
 
@@ -36,6 +38,7 @@ def late(plan: Plan) -> float:
     return float(registry.split(sync.mixing)[1]["late"])
 
 
+@pytest.mark.quick
 def test_the_slower_the_links_the_more_comes_late(plan: Plan) -> None:
     links = [(0.0, 1e12), (0.006, 1e7), (0.01, 1e7), (0.01, 3e6), (0.01, 2e6), (1.0, 1e7)]
     none, *some, all_but_traffic, all_late = [late(planning.under(job(), cluster(*link), plan)) for link in links]

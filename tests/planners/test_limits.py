@@ -20,6 +20,8 @@ from shoal.job import Job
 from shoal.planners import _overhead, planning
 from shoal.runtime.launch.preparation.prepare import prepare
 
+pytestmark = pytest.mark.system
+
 SMALL = ("model.args={layers=8, width=128, heads=4}", "data.sequence=64", "batch.size=8", 'mixing.bucket="300 kB"')
 LARGE = ("model.args={layers=2, width=1024, heads=4}", "data.sequence=16", "batch={size=2, micro=1}")
 STATE = 4
@@ -55,6 +57,7 @@ def state_on(plan: Plan, device: str) -> float:
     return STATE * sum(block_bytes(block) for block in plan.blocks if device in (block.owners or plan.peers))
 
 
+@pytest.mark.quick_cases('"tag", playouts=20')
 @pytest.mark.parametrize("planner", ['"tag", playouts=20', '"asa"', '"zorse"', '"even"'])
 def test_offloading_activations_never_promises_less_than_the_state(folder: Path, planner: str) -> None:
     """Two devices of 11 MB cannot hold 26 MB of state, whatever happens to activations."""

@@ -20,6 +20,8 @@ from shoal.planners.megatron import Options, megatron, repeated
 from shoal.schedule import replay
 from shoal.utils import registry
 
+pytestmark = pytest.mark.system
+
 
 def boxes(*sizes: int, between: str = "1 Gbps", memory: str = "24 GiB", speed: str = "10 TFLOP/s") -> Cluster:
     """Hosts with so many equal cards."""
@@ -49,6 +51,7 @@ def degrees(draft: Draft) -> tuple[int, int, int]:
     return size, depth, len(draft.routes)
 
 
+@pytest.mark.quick_cases("10 Mbps")
 @pytest.mark.parametrize("between", ["10 Mbps", "1 Gbps", "100 Gbps"])
 def test_the_best_of_all_equal_degrees(between: str) -> None:
     """Against every plan of its kind, written down anew."""

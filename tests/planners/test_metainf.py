@@ -16,10 +16,13 @@ from shoal.planners._cases import Case
 from shoal.planners._experience import case_of, guesses, logs, simulated
 from shoal.planners.metainf import Options, metainf
 
+pytestmark = pytest.mark.system
+
 MADE = problem(boxes((2, 40, 8), (1, 20, 8)), blocks=2)
 NAMES = tried(3)[0]
 
 
+@pytest.mark.quick
 def test_there_is_experience_of_every_planner_that_is_tried() -> None:
     assert all(sorted(case.slower) == NAMES for case in simulated().cases)
 

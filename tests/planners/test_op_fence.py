@@ -30,6 +30,8 @@ from shoal.planners.op_fence import Options, op_fence
 from shoal.utils.registry import NoOptions
 from soak import some
 
+pytestmark = pytest.mark.system
+
 
 def options(**chosen: Any) -> Options:
     return Options.model_validate(chosen)
@@ -54,6 +56,7 @@ def scattered(random: Random, islands: list[int], **other: Any) -> tuple[Cluster
     return where, dict(zip(where.peers, number, strict=True))
 
 
+@pytest.mark.quick_cases("islands0-0")
 @pytest.mark.parametrize("seed", some(range(4), 1))
 @pytest.mark.parametrize("islands", [[3, 3], [2, 2, 2], [4, 1, 2]])
 def test_a_pipeline_crosses_each_slow_link_once(islands: list[int], seed: int) -> None:

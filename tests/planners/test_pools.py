@@ -11,6 +11,8 @@ from shoal.errors import UserError
 from shoal.planners import Draft, Estimator, Problem
 from shoal.planners.pools import Options, pools
 
+pytestmark = pytest.mark.system
+
 
 def planned(seconds: list[float], flops: list[float], *, stages: int | None = None, batch: int = 16) -> Draft:
     problem = Problem(graph=chain(seconds), cluster=cluster(flops), batch=batch, micro=2)
@@ -21,6 +23,7 @@ def members(draft: Draft) -> list[set[str]]:
     return [{stages[k].device for _, stages in draft.routes} for k in range(len(draft.routes[0][1]))]
 
 
+@pytest.mark.quick_cases("0")
 @pytest.mark.parametrize("seed", range(12))
 def test_every_device_has_its_place_and_every_pool_somebody_to_spare(seed: int) -> None:
     random = Random(seed)

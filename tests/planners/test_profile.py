@@ -23,6 +23,8 @@ from shoal.planners import planning
 from shoal.planners._profile import Timing, choose, nearest, read, shapes_of
 from shoal.simulation.jobs.evaluator import judge
 
+pytestmark = pytest.mark.system
+
 SPEED = 1e9
 JOB = """
 [model]
@@ -85,6 +87,7 @@ def measured(job: Job, shares: Mapping[str, float], **other: Any) -> list[Timing
 # --------------------------------------------------------------------------------------------------- one timing
 
 
+@pytest.mark.quick_cases("fields0-0.25")
 @pytest.mark.parametrize(
     ("fields", "share"),
     [

@@ -30,6 +30,8 @@ from shoal.planners import planning
 from shoal.planners._profile import Profile
 from shoal.utils import placeholders
 
+pytestmark = pytest.mark.system
+
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
 LAYERS, WIDTH, SEQUENCE, VOCAB = 8, 32, 16, 4096
@@ -65,6 +67,7 @@ def loads(plan: Plan) -> list[Any]:
     return [plan.prediction.loads[segment.device] for segment in plan.routes[0].segments]
 
 
+@pytest.mark.quick
 def test_a_frozen_tied_embedding_is_held_twice_and_never_sent(load: Load) -> None:
     first, last = loads(planning.plan(load(LORA, "plan.name=even"), pair()))
     assert first.sent_bytes == last.sent_bytes == 4 * SEQUENCE * WIDTH * 4
@@ -128,7 +131,6 @@ def test_timing_reads_two_blocks_and_tells_all(load: Load, monkeypatch: pytest.M
     assert timed.of(timed.layers.keys() - timed.blocks).forward_s > 0
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("planner", ["data-parallel", "even"])
 def test_predictions_go_by_the_times_of_this_machine(load: Load, planner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever speed the cluster file states; by a profile, and when `shoal plan` times the blocks itself."""

@@ -14,6 +14,8 @@ from shoal.planners import Draft, Estimator, Problem, Stage
 from shoal.planners._search import Search
 from shoal.planners._state import Pipe, State, alone
 
+pytestmark = pytest.mark.system
+
 PAIR = ("d00", "d01")
 
 
@@ -22,6 +24,7 @@ def problem(*, memory: float = 1e12, inside: float = 1e10) -> Problem:
     return Problem(graph=divisible(), cluster=where, batch=4, micro=2)
 
 
+@pytest.mark.quick
 def test_a_stage_of_a_team_costs_the_search_what_the_estimate_says() -> None:
     search = Search(Estimator(problem()))
     (busy, _), _ = search.fences._matrices((PAIR, ("d02",)), 4, 2)

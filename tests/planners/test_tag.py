@@ -17,7 +17,10 @@ from shoal.planners._tree import explore
 from shoal.planners.tag import Options, Tree, tag
 from soak import some
 
+pytestmark = pytest.mark.system
 
+
+@pytest.mark.quick
 def test_a_small_tree_is_seen_whole_and_once() -> None:
     seen = []
     explore(3, lambda _: np.full(3, 1 / 3), lambda decided: seen.append(decided) or 0.0, 1000)

@@ -14,6 +14,8 @@ from shoal.core.plan import Costs, Plan
 from shoal.planners import Draft, Estimator, Problem, Stage, as_run, planning, routes_of
 from shoal.planners._split import over
 
+pytestmark = pytest.mark.system
+
 LAYERS = tuple(range(4))
 
 
@@ -28,6 +30,7 @@ def estimator(speeds: list[float], *, inside: float = FAST, latency: float = 0.0
     return Estimator(Problem(graph=divisible(units), cluster=where, batch=1, micro=1))
 
 
+@pytest.mark.quick
 def test_a_pass_waits_for_the_slowest_share_and_its_ways() -> None:
     made = estimator([1e9, 3e9], inside=1e6, latency=0.5)
     part = made.part(Stage("d00", LAYERS, ("d01",)))

@@ -17,6 +17,8 @@ from shoal.planners._protocol import Sharded
 from shoal.planners.zorse import Options, split, zorse
 from soak import some
 
+pytestmark = pytest.mark.system
+
 
 def planned(made: Problem, **options: int) -> Draft:
     return zorse(made, Options(**options), Estimator(made))
@@ -28,6 +30,7 @@ def samples(draft: Draft) -> list[Counter[str]]:
     return [Counter(own[k].device for share, own in draft.routes for _ in range(share)) for k in stages]
 
 
+@pytest.mark.quick_cases("0")
 @pytest.mark.parametrize("seed", some(range(30), 4))
 def test_what_is_cut_is_within_its_bound_of_the_least(seed: int) -> None:
     random = Random(seed)

@@ -24,7 +24,7 @@ EXACT = ("digest", "losses", "sums")
 NEAR = {"float64": 1e-9, "bfloat16": 3e-2, "float32": 1e-4}
 """Relative tolerances elsewhere, by precision."""
 
-pytestmark = pytest.mark.xdist_group("released")  # they share a process
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("released")]  # they share a process
 
 
 @pytest.mark.parametrize("name", WHOLE | PIPED)

@@ -9,7 +9,7 @@ import pytest
 
 from released import runs, stored
 
-pytestmark = pytest.mark.xdist_group("released")
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("released")]
 
 WHOLE = {
     "optimizer, model, loss and data": "",

@@ -16,14 +16,12 @@ from shoal.errors import UserError
 from shoal.runtime.launch.members import manifest
 
 RECORDED = json.loads((projects.PROJECT / "went_on.json").read_text())
-QUICK = ("cp1252", "bom", "decoded", "nf4")
 
 pytestmark = pytest.mark.xdist_group("released")
 
 
-@pytest.mark.parametrize(
-    "name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.system) for name in projects.RUNS]
-)
+@pytest.mark.system
+@pytest.mark.parametrize("name", projects.RUNS)
 def test_a_stored_run_opens_and_goes_on(name: str, tmp_path: Path, steady: Executor, exact: dict[str, bool]) -> None:
     run, recorded = projects.RUNS[name], RECORDED["runs"][name]
     if run.adapted:

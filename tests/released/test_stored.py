@@ -36,6 +36,7 @@ def test_a_cluster_with_every_key_means_the_same() -> None:
     assert clusters.load(WRITTEN / "cluster.toml") == clusters.load(WRITTEN / "cluster.complete.toml")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", stored.RUNS)
 def test_a_run_is_replayed_and_goes_on(name: str, tmp_path: Path, steady: Executor, exact: Mapping[str, bool]) -> None:
     found, recorded = steady.submit(stored.go_on, name, tmp_path).result(), WENT_ON["runs"][name]

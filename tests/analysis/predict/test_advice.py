@@ -11,6 +11,8 @@ from shoal import job as jobs
 from shoal.analysis.predict.advice import advice, of_the_job
 from shoal.job import Job, validate_options
 
+pytestmark = pytest.mark.system
+
 
 def suggested(folder: Path, *overrides: str, workers: int = 8) -> dict[str, object]:
     return {each.key: each.value for each in advice(made.job(folder, *overrides), workers)}

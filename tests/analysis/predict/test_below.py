@@ -19,6 +19,8 @@ from shoal.core.plan import Page, Plan, Segment
 from shoal.simulation.jobs import rehearse
 from soak import some
 
+pytestmark = pytest.mark.system
+
 WINDOW = "shoal.memory.window:Window"
 ALONE = Choice(mixing="none", agrees=False)
 

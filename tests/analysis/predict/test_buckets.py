@@ -25,6 +25,8 @@ from shoal.job import Job
 from shoal.planners import planning
 from soak import some
 
+pytestmark = pytest.mark.system
+
 
 def free(ready: Sequence[float], seconds: Sequence[float], begins: Sequence[int]) -> float:
     """When a line has carried all groups, one after another."""

@@ -21,6 +21,8 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.simulation.jobs.steady_state import measured_steps
 
+pytestmark = pytest.mark.system
+
 TEXT = """
 defaults.within_island = { latency = "0.2 ms", bandwidth = "1 Gbps" }
 defaults.between_islands = { latency = "20 ms", bandwidth = "50 Mbps", price = "0.1 $/GB" }

@@ -22,6 +22,8 @@ from shoal.simulation.jobs.steady_state import measured_steps
 from shoal.utils import registry
 from soak import some
 
+pytestmark = pytest.mark.system
+
 CHOICES = (
     Choice(mixing="none", agrees=False),
     Choice(mixing="all-reduce"),

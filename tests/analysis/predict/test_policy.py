@@ -22,6 +22,8 @@ from shoal.job.stored import load_stored
 from shoal.planners import planning
 from shoal.runtime.launch.preparation.defaults import open_defaults
 
+pytestmark = pytest.mark.system
+
 __all__ = ["job_file", "shoal"]
 
 WIDE = (*BASE, "model.args={layers=1, width=32, heads=2}", "data.sequence=6")
@@ -45,7 +47,6 @@ def test_fast_links_get_plain_all_reduce(tmp_path: Path) -> None:
     assert chosen(tmp_path, clusters.parse(pair("100 Gbps"))) == Policy(RING, 1 << 20)
 
 
-@pytest.mark.system
 def test_slow_links_get_late_compressed_sums_only_if_allowed_and_if_they_fit(tmp_path: Path) -> None:
     slow = clusters.parse(pair("5 Mbps"))
     method = chosen(tmp_path, slow).method
@@ -54,13 +55,11 @@ def test_slow_links_get_late_compressed_sums_only_if_allowed_and_if_they_fit(tmp
     assert not chosen(tmp_path, slow, used_bytes=2**30 - 1e6).method.late
 
 
-@pytest.mark.system
 def test_tensors_with_time_to_travel_stay_exact(tmp_path: Path) -> None:
     policy = chosen(tmp_path, clusters.parse(pair("80 Mbps")))
     assert policy.method.codec == "int8" and policy.other.codec == "none" and "p0" in policy.apart
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("method", EXACT, ids=str)
 @pytest.mark.parametrize("grouped", [False, True], ids=["whole", "grouped"])
 def test_without_a_codec_every_policy_trains_as_one_process(job_file: Path, method: Method, grouped: bool) -> None:
@@ -77,7 +76,6 @@ def test_a_policy_refuses_keys_that_it_would_overwrite(tmp_path: Path, key: str)
         made.job(tmp_path, f'mixing={{policy="fastest", {key}}}')
 
 
-@pytest.mark.system
 def test_an_elastic_run_fixes_the_options_that_lossless_needs(job_file: Path) -> None:
     jobs = [open_defaults(load(job_file, [f'mixing={{policy="{name}"}}'])) for name in ("lossless", "fastest")]
     assert [job.mixing.chosen for job in jobs] == [
@@ -87,7 +85,6 @@ def test_an_elastic_run_fixes_the_options_that_lossless_needs(job_file: Path) ->
     assert all(job.mixing.reason in planning.fit(job, clusters.local(1)).notes[0] for job in jobs)
 
 
-@pytest.mark.system
 def test_the_choice_is_shown_stored_and_kept(shoal: Callable[..., Ran], job_file: Path, tmp_path: Path) -> None:
     (cluster := tmp_path / "cluster.toml").write_text(pair("1 Mbps"))
     settings = [word for each in (*WIDE, 'mixing={policy="fastest"}', "run.sample=0") for word in ("--set", each)]

@@ -16,6 +16,8 @@ from shoal.core.graph.operators.program import Pass
 from shoal.errors import UserError
 from shoal.models import losses
 
+pytestmark = pytest.mark.system
+
 
 @cache
 def graph_of(name: str) -> OpGraph:
@@ -23,6 +25,7 @@ def graph_of(name: str) -> OpGraph:
     return capture(model, loss, batch(3)).graph
 
 
+@pytest.mark.quick
 @pytest.mark.smoke
 def test_a_gpt_falls_into_its_blocks() -> None:
     graph = graph_of("gpt")

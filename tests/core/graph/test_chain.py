@@ -15,6 +15,8 @@ from shoal.core.graph.operators.capture import Captured, capture
 from shoal.errors import UserError
 from shoal.models import losses
 
+pytestmark = pytest.mark.system
+
 LAYERS = ["embed", "blocks.*", "head"]
 
 
@@ -62,6 +64,7 @@ def made(extra: str = "", layers: list[str] | None = None) -> tuple[nn.Module, C
     return model, capture(model, losses.regression, batch(3), in_a_row=layers or LAYERS)
 
 
+@pytest.mark.quick
 def test_every_module_is_a_layer_with_its_costs() -> None:
     model, captured = made()
     graph = captured.graph

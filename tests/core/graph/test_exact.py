@@ -17,6 +17,8 @@ from core.graph.models import MODELS, Made, gpt
 from shoal.core.graph.operators.capture import Captured, capture
 from shoal.core.graph.operators.program import Pass, Program
 
+pytestmark = pytest.mark.system
+
 CPU = torch.device("cpu")
 
 
@@ -94,6 +96,7 @@ def same(model: nn.Module, other: nn.Module) -> None:
         assert torch.allclose(b.double(), c.double(), rtol=0, atol=1e-12), name
 
 
+@pytest.mark.quick
 @settings(deadline=None, max_examples=25)
 @given(st.sampled_from(sorted(MODELS)), st.data())
 def test_layers_cut_anywhere_give_the_plain_gradients(name: str, data: st.DataObject) -> None:

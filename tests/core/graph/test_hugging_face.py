@@ -20,6 +20,8 @@ from shoal.errors import UserError
 from shoal.models import build, losses
 from soak import some
 
+pytestmark = pytest.mark.system
+
 pytest.importorskip("transformers", reason="needs shoal[hf]")
 
 VOCAB, LENGTH = 40, 12
@@ -60,6 +62,7 @@ def captured(kind: str) -> tuple[nn.Module, Captured]:
     return model, capture(model, LOSS[kind], batch(2))
 
 
+@pytest.mark.quick_cases("bert")
 @settings(deadline=None, max_examples=3)
 @given(st.data())
 @pytest.mark.parametrize("kind", sorted(SMALL))

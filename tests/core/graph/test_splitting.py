@@ -20,6 +20,8 @@ from shoal.models import build, losses
 from shoal.utils import slices
 from soak import some
 
+pytestmark = pytest.mark.system
+
 Splits = Mapping[str, tuple[int, ...]]
 
 
@@ -88,6 +90,7 @@ KINDS = {
 }
 
 
+@pytest.mark.quick_cases("gpt")
 @pytest.mark.parametrize("name", some(KINDS, 4))
 def test_any_split_gives_the_plain_gradients(name: str) -> None:
     torch.manual_seed(0)

@@ -31,6 +31,8 @@ from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.speed import Seconds
 from soak import some
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 STEPS, BATCH, TOKENS = 24, 12, 16
 RUN = (
@@ -145,6 +147,7 @@ def test_the_choice_follows_the_links(
     assert (played.ends[-1] - played.ends[3]) / (STEPS - 4) <= 1.05 * choice["step_s"]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("hops", [1, 2])
 @pytest.mark.parametrize("speeds", [{}, {1: 0.5}, {0: 0.01}])
 def test_exact_gradients_equal_a_single_process(
@@ -157,7 +160,7 @@ def test_exact_gradients_equal_a_single_process(
     assert played.stayed[0].eval_loss == pytest.approx(alone.stayed[0].eval_loss, rel=1e-5)
 
 
-@pytest.mark.quick(cases=1)
+@pytest.mark.quick_cases("adaptive")
 @pytest.mark.parametrize("mixing", ["adaptive", "decoupled-diloco"])
 def test_steps_and_evaluations_do_not_wait_for_a_member_ten_times_slower(make_job: MakeJob, mixing: str) -> None:
     job = make_job(*RUN, "run.steps=12", "run.eval_every=4", f"mixing.name={mixing}")
@@ -292,7 +295,7 @@ def test_throughput_is_what_the_members_compute(make_job: MakeJob, alone: Played
     assert all(0.9 * capacity < rate < 2.01 * capacity for rate in rates[2:]), rates
 
 
-@pytest.mark.quick(cases=1)
+@pytest.mark.quick_cases("0")
 @pytest.mark.parametrize("seed", some(range(30), 3))
 def test_samples_seen_twice_are_counted(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Compared with what the members really drew. With local steps each half has work that the other never heard of."""

@@ -25,6 +25,8 @@ from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Event
 
+pytestmark = pytest.mark.system
+
 FAST, SLOW = 1e8, 1e6
 SETS = ("model.args={layers=2, width=64, heads=2}", "data.sequence=16", "batch={size=8, micro=4}")
 ADAPTIVE = 'compress={policy="adaptive", factor=20.0, every=2}'

@@ -21,6 +21,8 @@ from shoal.runtime.loop.run import Run
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture
 def blamed(monkeypatch: pytest.MonkeyPatch) -> list[str]:

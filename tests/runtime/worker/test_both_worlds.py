@@ -12,6 +12,8 @@ from shoal import cluster as clusters
 from shoal.runtime.worker import Outcome
 from shoal.simulation.virtual.simulation import Simulation, recorded_takes
 
+pytestmark = pytest.mark.system
+
 BUCKET = 'bucket="16 KiB"'
 MIXINGS = [
     f'mixing={{name="all-reduce", {BUCKET}}}',

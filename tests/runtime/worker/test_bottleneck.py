@@ -16,6 +16,8 @@ from shoal.job import load
 from shoal.planners import Draft, planning
 from shoal.simulation.jobs import judge
 
+pytestmark = pytest.mark.system
+
 SIZES = "layers=4, width={width}, heads=2"
 NARROW = 'model={{factory="shoal.models.subspace:SubspaceGPT", args={{rank=4, {sizes}}}}}'
 WIDE = 6  # the layer from which on the whole stream crosses

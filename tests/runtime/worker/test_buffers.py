@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
 import safetensors.torch
 import torch
 
@@ -15,6 +16,8 @@ from shoal.planners import planning
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
+
+pytestmark = pytest.mark.system
 
 SETS = ("run.eval_every=2", "run.eval_batches=1", "batch={size=4, micro=2}", "run.checkpoint_every=2")
 GOSSIP = 'mixing={name="gossip", topology="ring"}'

@@ -29,6 +29,8 @@ from shoal.simulation.jobs import rehearse
 from shoal.simulation.jobs.evaluator import rehearsed
 from shoal.simulation.virtual.faults import Crash
 
+pytestmark = pytest.mark.system
+
 CARAMEL, DIRECT = (f'mixing={{name={name}, bucket="2 KiB"}}' for name in ('"caramel", unit=512', '"direct-all-reduce"'))
 UNCLIPPED = 'optimizer={name="adamw", lr=1e-2}'
 SLOW = clusters.parse("""
@@ -50,7 +52,6 @@ def test_sums_overlap_the_next_forward_pass_unless_the_step_may_be_clipped(tmp_p
     assert step_s("caramel", "optimizer.clip=1.0") > 1.13
 
 
-@pytest.mark.system
 def test_a_bucket_that_is_needed_first_overtakes_those_that_were_ready_sooner(tmp_path: Path) -> None:
     choice = Choice(mixing="caramel")
     job = choice.job(made.job(tmp_path, "run.steps=1"))
@@ -78,7 +79,6 @@ def test_a_parameter_is_awaited_once_and_before_any_use_outside_its_module() -> 
     assert awaited == ["bias", "weight"]
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("clip", [0.05, 2.0, 1e3], ids=["always", "near the norm", "never"])
 def test_it_trains_and_clips_as_one_process(job_file: Path, clip: float) -> None:
     check_exact(load(job_file, (*BASE, CARAMEL, f"optimizer.clip={clip}")), clusters.local(3), steps=3)
@@ -88,7 +88,6 @@ def sometimes_infinite(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Ten
     return model(batch[0]).square().sum() * (math.inf if int(batch[0].sum()) % 7 == 0 else 1.0), 1.0
 
 
-@pytest.mark.system
 def test_a_gradient_that_is_not_finite_skips_the_step_for_all_buckets(job_file: Path) -> None:
     settings = (*BASE, UNCLIPPED, f'model.loss="{__name__}:sometimes_infinite"', "run.steps=6", "run.sample=0")
     job = load(job_file, (*settings, CARAMEL))
@@ -113,7 +112,6 @@ class Delayed(Train):
         return await Train.__call__(self, world)
 
 
-@pytest.mark.system
 def test_real_processes_and_their_checkpoints_equal_an_all_reduce(crowd: Crowd, job_file: Path, tmp_path: Path) -> None:
     settings = (
         UNCLIPPED,
@@ -134,7 +132,6 @@ def test_real_processes_and_their_checkpoints_equal_an_all_reduce(crowd: Crowd, 
     assert resumed.digest == expected.digest and resumed.sent_bytes < real["worker-0"].sent_bytes / 2
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("name", ["caramel", "poseidon"])
 def test_survivors_of_a_failure_hold_the_same_model(job_file: Path, name: str) -> None:
     sizes = ("model.args={layers=1, width=32, heads=2}", "data.sequence=4", "run.steps=5", "run.sample=0")

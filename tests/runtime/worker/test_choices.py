@@ -21,6 +21,8 @@ from shoal.runtime.loop.consensus import MeanModel, sizes_of
 from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 
 

@@ -17,6 +17,8 @@ from shoal.planners import planning
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import Rehearsal, rehearse
 
+pytestmark = pytest.mark.system
+
 CUT = 'plan={name="manual", devices=["pc-0", "pc-1"], cuts=["base_model.model.model.layers.1"]}'
 
 

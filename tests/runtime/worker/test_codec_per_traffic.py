@@ -20,6 +20,8 @@ from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 
+pytestmark = pytest.mark.system
+
 RECIPE = (*FOUR_HEADS, *recipes.load("mzhybrid").overrides)
 DRAFT = Draft(routes=((4, stages("01", "2", cuts=(3,))), (3, stages("34", "5", cuts=(3,)))), micro=2)
 Sent = dict[str, list[Payload]]

@@ -16,6 +16,8 @@ from shoal.planners import planning
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 SEED = 1234
 OPTIMIZER = 'optimizer={name="adamw", lr=3e-3, weight_decay=0.1, clip=0.5}'
@@ -107,6 +109,7 @@ def test_a_codec_between_stages_that_do_not_exist_is_refused(make_job: MakeJob, 
         run(make_job(f"compress={table}"))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("mixing", ["one-bit-adam", "zero-one-adam"])
 @pytest.mark.parametrize(
     ("optimizer", "why"),

@@ -26,6 +26,8 @@ from shoal.runtime.step.handshake import Hello, judge
 from shoal.runtime.worker import Outcome, Report, work
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 MODULE = '''
 import torch
 from torch import nn

@@ -15,6 +15,8 @@ from shoal.planners import planning
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
 
+pytestmark = pytest.mark.system
+
 BASE = ("model.args={layers=1, width=16, heads=2}", "run.steps=4", "run.eval_every=2", "run.eval_batches=1")
 GOSSIP = 'mixing={name="gossip", topology="ring"}'
 

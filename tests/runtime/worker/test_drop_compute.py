@@ -28,6 +28,8 @@ from shoal.runtime.step.setup import assemble
 from shoal.runtime.worker import RunFolder, work
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 PLAIN = (
     'run.precision="float64"',
@@ -188,6 +190,7 @@ def brute_force(latencies: np.ndarray, communication: float) -> float:  # type: 
     return found
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("communication", [0.0, 0.4])
 def test_the_threshold_is_that_of_a_brute_force_search(seed: int, communication: float) -> None:

@@ -24,6 +24,8 @@ from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Trace
 from soak import some
 
+pytestmark = pytest.mark.system
+
 STEPS, RUN_S = 12, 1.0
 """About so long take the steps."""
 RUN = (

@@ -20,6 +20,8 @@ from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Partition
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 STEPS = 3
 RUN = (
     *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=1", "run.sample=0", "batch={size=12, micro=2}"),

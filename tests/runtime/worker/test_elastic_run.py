@@ -31,6 +31,8 @@ from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter, Part, 
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 STEPS, BATCH = 20, 12
 RUN_S = 1.2
 """About so long take the steps."""
@@ -97,6 +99,7 @@ def undisturbed(make_job: Callable[..., Job]) -> float:
     return cast(float, train(make_job(*RUN, ALL_REDUCE), 1)[0]["p0000"].eval_loss)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("at", some([k * RUN_S / 60 for k in range(60)], 2))
 @pytest.mark.parametrize(("end", "peer"), [(Crash, "p0000"), (Crash, "p0001"), (Part, "p0000")])
 def test_the_others_do_what_one_process_would(

@@ -17,6 +17,8 @@ from shoal.planners import Draft, Estimator, Stage, as_run, planning
 from shoal.planners._protocol import Took
 from shoal.utils import registry
 
+pytestmark = pytest.mark.system
+
 PLANNERS = [name for name in registry.names("planners") if name not in ("manual", "experts", "pools")]
 """The others need options, or a model, of their own."""
 
@@ -32,6 +34,7 @@ def home(between: str) -> Cluster:
         ]""")
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("planner", PLANNERS)
 @pytest.mark.parametrize("between", ["5 Mbps", "1 Gbps"])
 @pytest.mark.parametrize("model", [(), GATED], ids=["gpt", "gated"])

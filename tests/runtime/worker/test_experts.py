@@ -27,6 +27,8 @@ from shoal.simulation.virtual.faults import Delay, Freeze
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 MIXTURE = (
     'model={factory="shoal.models.mixture_gpt:MixtureGPT", args={layers=2, width=16, heads=2, grid=[2, 3], hidden=8}}'
 )
@@ -82,7 +84,7 @@ def test_the_leader_writes_with_the_experts_of_all(job_file: Path) -> None:
     assert text
 
 
-@pytest.mark.system
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("slow", ["worker-0", "worker-2"])
 @pytest.mark.parametrize("step_s", [6.0, 25.0])
 def test_the_end_waits_one_deadline_for_each_step_of_a_slow_peer(job_file: Path, slow: str, step_s: float) -> None:

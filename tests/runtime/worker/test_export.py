@@ -27,6 +27,8 @@ from shoal.runtime.worlds.seeds import generator
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 SETS = ("run.eval_batches=3", "batch={size=6, micro=2}", 'run.precision="float64"', "run.steps=3")
 GOSSIP = 'mixing={name="gossip", topology="ring"}'
 GPT = "model.args={vocab=256, layers=2, width=16, heads=2, dropout=0.1}"
@@ -158,7 +160,6 @@ def test_a_model_of_hugging_face_is_one_again(job_file: Path, tmp_path: Path) ->
     assert transformers.AutoTokenizer.from_pretrained(done.path).encode("é") == list("é".encode())
 
 
-@pytest.mark.system
 def test_a_machine_exports_without_the_shards_of_other_machines(make_job: Callable[..., Job], tmp_path: Path) -> None:
     job = make_job(*SETS, GPT)
     loss = ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)

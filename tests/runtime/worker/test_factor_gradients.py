@@ -16,6 +16,8 @@ from shoal.job import Job, load
 from shoal.planners import Draft, planning
 from shoal.simulation.jobs import judge
 
+pytestmark = pytest.mark.system
+
 CLUSTER = clusters.local(3)
 COPIES = [(4, [0], []), (2, [1], []), (1, [2], [])]
 SHARED = [(4, [0, 1], [2]), (2, [1, 2], [2]), (1, [0, 2], [2])]
@@ -27,6 +29,7 @@ def with_all_factors(job: Job, routes: list) -> Draft:
     return Draft(routes=made, micro=2, factors=problem.linear)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("model", [(), GATED], ids=["gpt", "gated"])
 @pytest.mark.parametrize("routes", [COPIES, SHARED], ids=["copies", "shared"])
 @pytest.mark.parametrize("how", ["plan.schedule=1f1b", "plan.recompute=true", "memory.name=window"])

@@ -39,6 +39,8 @@ from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Part, Partitio
 from shoal.simulation.virtual.world import VirtualWorld
 from soak import some
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 FLOAT64 = 'run.precision="float64"'
 
@@ -108,7 +110,6 @@ def wire(monkeypatch: pytest.MonkeyPatch) -> Wire:
 
 
 @pytest.mark.parametrize("fault", [Crash("p0000", 0.4), Part("p0001", 0.4), Arrive("p0003", 0.4)])
-@pytest.mark.system
 def test_the_members_end_with_one_model(make_job: MakeJob, fault: Fault) -> None:
     job = make_job(*RUN, federated('clients=2, server="adam", proximal=0.1, codec="int8", broadcast_codec="int8"'))
     outcomes, told = train(job, 3 + isinstance(fault, Arrive), fault, first=3)
@@ -130,7 +131,6 @@ def test_the_members_end_with_one_model(make_job: MakeJob, fault: Fault) -> None
         2,
     ),
 )
-@pytest.mark.system
 def test_a_member_that_is_killed_in_the_last_secure_round_costs_no_round(
     make_job: MakeJob, wire: Wire, peer: Peer, after: str
 ) -> None:
@@ -145,7 +145,6 @@ def test_a_member_that_is_killed_in_the_last_secure_round_costs_no_round(
 
 
 @pytest.mark.parametrize("secure", [True, False])
-@pytest.mark.system
 def test_no_message_holds_a_local_value(make_job: MakeJob, wire: Wire, tmp_path: Path, secure: bool) -> None:
     """With a joiner, a partition and a failure, and evaluation and checkpoints within rounds. Without secure
     aggregation the updates are found, which shows that the search works."""
@@ -171,7 +170,6 @@ def test_no_message_holds_a_local_value(make_job: MakeJob, wire: Wire, tmp_path:
     assert evaluations and not any(values[2:4].any() for values in evaluations)  # distance and norm
 
 
-@pytest.mark.system
 def test_each_member_exports_its_personal_parameters(make_job: MakeJob, tmp_path: Path) -> None:
     job = make_job(*RUN[:-1], *NET, "run.steps=4", federated('personal=["head.*"]'))
     simulate(job, 3, tmp_path)[0].or_raise()
@@ -182,7 +180,6 @@ def test_each_member_exports_its_personal_parameters(make_job: MakeJob, tmp_path
     assert torch.equal(a["stem.weight"], b["stem.weight"]) and not torch.equal(a["head.weight"], b["head.weight"])
 
 
-@pytest.mark.system
 def test_a_checkpoint_within_a_round_exports_and_resumes_the_global_model(make_job: MakeJob, tmp_path: Path) -> None:
     often = ("run.steps=8", "run.eval_every=2", "run.checkpoint_every=6", "run.eval_batches=3", FLOAT64)
     job = make_job(*RUN, *often, federated('clients=2, server="adam"'))
@@ -207,7 +204,6 @@ def test_a_checkpoint_within_a_round_exports_and_resumes_the_global_model(make_j
 
 
 @pytest.mark.parametrize("elastic", [False, True])
-@pytest.mark.system
 def test_the_privacy_budget_ends_the_run_and_stays_spent(
     make_job: MakeJob, wire: Wire, tmp_path: Path, elastic: bool
 ) -> None:
@@ -224,14 +220,12 @@ def test_the_privacy_budget_ends_the_run_and_stays_spent(
         assert sum((sender, *tag.part[-1:]) == ("p0001", "vector") for sender, _, tag, _ in wire.sent) == 2
 
 
-@pytest.mark.system
 def test_a_lone_member_skips_its_secure_rounds(make_job: MakeJob) -> None:
     _, reports = simulate(make_job(*RUN, "run.steps=4", "run.eval_every=2", federated("secure=true")), 1)
     assert notes(reports) == ["round 1 is skipped: it needs the updates of at least 2 members"]
     assert len({report.fields["loss"] for report in reports if report.kind == "eval"}) == 1
 
 
-@pytest.mark.system
 def test_a_joiner_with_other_rounding_is_not_sent_the_untrained_tensors_of_a_member(
     make_job: MakeJob, wire: Wire
 ) -> None:
@@ -241,7 +235,6 @@ def test_a_joiner_with_other_rounding_is_not_sent_the_untrained_tensors_of_a_mem
     assert "state" in kinds and VALUES not in kinds
 
 
-@pytest.mark.system
 def test_simulated_clients_share_the_corpus_and_the_digest_of_the_plan(make_job: MakeJob) -> None:
     job = make_job(*RUN, "run.steps=4", federated("clients=2"))
     plan = planning.plan(job, crowd(6))
@@ -282,7 +275,6 @@ def test_a_joiner_is_told_of_the_missing_extra(
 
 
 @pytest.mark.parametrize("seed", some(range(20), 1))
-@pytest.mark.system
 def test_secure_rounds_survive_any_mix_of_faults(make_job: MakeJob, seed: int) -> None:
     random = Random(seed)
     first, second = random.sample(["p0000", "p0001", "p0002", "p0003"], 2)

@@ -18,18 +18,23 @@ from shoal.planners import planning
 from shoal.runtime.elastic import placement
 from shoal.simulation.virtual.faults import Arrive, Crash, Partition
 
+pytestmark = pytest.mark.system
+
 __all__ = ["plans_once"]
 
 D = "p0003"
 MakeJob = Callable[..., Job]
-system = pytest.mark.system
 
 
 @pytest.mark.parametrize(
     "kind",
     [
         "all-reduce",
-        *(pytest.param(kind, marks=system) for kind in ("private", "pooled", "diloco", "decoupled", "gossip")),
+        "private",
+        "pooled",
+        "diloco",
+        "decoupled",
+        "gossip",
     ],
 )
 def test_late_members_get_the_final_model_from_any_finished_member(
@@ -48,7 +53,6 @@ def test_late_members_get_the_final_model_from_any_finished_member(
     members.check_exports((A, C, D), final)
 
 
-@system
 @pytest.mark.parametrize("kind", ["all-reduce", "private", "pooled"])
 def test_member_whose_disk_was_full_gets_the_final_model(
     make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -63,7 +67,6 @@ def test_member_whose_disk_was_full_gets_the_final_model(
     members.check_exports((A, B), final)
 
 
-@system
 def test_serving_member_stays_when_the_others_finish(make_job: MakeJob, tmp_path: Path) -> None:
     members = members_of("all-reduce", make_job, tmp_path)
     session = members.run((A, B, C), Arrive(D, 5.0), serving={B}, leaves={B: 8.0})
@@ -71,7 +74,6 @@ def test_serving_member_stays_when_the_others_finish(make_job: MakeJob, tmp_path
     members.check_exports((A, B, C, D))
 
 
-@system
 def test_member_that_has_finished_alone_takes_the_served_model(make_job: MakeJob, tmp_path: Path) -> None:
     members = members_of("diloco", make_job, tmp_path, "run.steps=7")
     members.run((A, B), Crash(A, step=5))
@@ -81,7 +83,6 @@ def test_member_that_has_finished_alone_takes_the_served_model(make_job: MakeJob
     members.check_exports((A, B), final)
 
 
-@system
 def test_training_alone_does_not_change_the_final_model(make_job: MakeJob, tmp_path: Path) -> None:
     members = members_of("all-reduce", make_job, tmp_path, "run.steps=12")
     members.run((A, B, C), Crash(A, step=3))
@@ -92,7 +93,6 @@ def test_training_alone_does_not_change_the_final_model(make_job: MakeJob, tmp_p
     members.check_exports((A, B), final)
 
 
-@system
 def test_pool_that_cannot_hold_the_model_still_hands_it_over(
     make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,7 +111,6 @@ def test_pool_that_cannot_hold_the_model_still_hands_it_over(
     members.check_exports((A, D))
 
 
-@system
 def test_running_statistics_are_equal_in_all_exports(make_job: MakeJob, tmp_path: Path) -> None:
     members = members_of("all-reduce", make_job, tmp_path)
     job = make_job(*NET, "run.steps=4", "batch.size=12", "run.sample=0", 'mixing={name="all-reduce"}')
@@ -125,7 +124,6 @@ def test_running_statistics_are_equal_in_all_exports(make_job: MakeJob, tmp_path
 # ------------------------------------------------------------------------------------------------------ private runs
 
 
-@system
 @pytest.mark.parametrize("hosted", [True, False])
 def test_resumed_private_run_waits_for_its_minimum_of_members(make_job: MakeJob, tmp_path: Path, hosted: bool) -> None:
     members = members_of("private", make_job, tmp_path, "data.min_members=3", "run.steps=8")
@@ -140,7 +138,6 @@ def test_resumed_private_run_waits_for_its_minimum_of_members(make_job: MakeJob,
     members.check_exports((A, B, C))
 
 
-@system
 def test_lower_minimum_at_one_member_lets_the_run_go_on(make_job: MakeJob, tmp_path: Path) -> None:
     members = members_of("private", make_job, tmp_path, "run.steps=8")
     members.run((A, B), Crash(A, step=5), Crash(B, step=5))
@@ -149,7 +146,6 @@ def test_lower_minimum_at_one_member_lets_the_run_go_on(make_job: MakeJob, tmp_p
     assert (outcome.rounds, outcome.member_rounds, outcome.missing) == (4, {A: 4, B: 2}, (B,))
 
 
-@system
 @pytest.mark.parametrize("step", [3, 5])
 def test_sites_that_lose_each_other_do_not_finish_separately(make_job: MakeJob, tmp_path: Path, step: int) -> None:
     members = members_of("private", make_job, tmp_path)
@@ -160,7 +156,6 @@ def test_sites_that_lose_each_other_do_not_finish_separately(make_job: MakeJob, 
     members.check_exports((A, B))
 
 
-@system
 def test_private_run_survives_a_partition_at_any_time(make_job: MakeJob, tmp_path: Path) -> None:
     seconds = members_of("private", make_job, tmp_path).run((A, B)).ended_at[A]
     for tenth in range(1, 11):
@@ -169,7 +164,6 @@ def test_private_run_survives_a_partition_at_any_time(make_job: MakeJob, tmp_pat
         members.check_exports([peer for peer, outcome in session.outcomes.items() if not outcome.stopped])
 
 
-@system
 def test_rounds_of_sampled_sites_are_counted(make_job: MakeJob, tmp_path: Path) -> None:
     members = members_of("private", make_job, tmp_path, "mixing.clients=2", "run.steps=10")
     outcomes = members.run((A, B, C)).outcomes
@@ -177,7 +171,6 @@ def test_rounds_of_sampled_sites_are_counted(make_job: MakeJob, tmp_path: Path) 
     assert (outcomes[A].rounds, sum(outcomes[A].member_rounds.values())) == (5, 10)
 
 
-@system
 def test_run_that_has_spent_its_privacy_budget_is_served(make_job: MakeJob, tmp_path: Path) -> None:
     privacy = "mixing.privacy={clip=0.1, noise=2.0, epsilon=3.5}"
     members = members_of("private", make_job, tmp_path, privacy, "run.steps=40")
@@ -187,7 +180,6 @@ def test_run_that_has_spent_its_privacy_budget_is_served(make_job: MakeJob, tmp_
     members.with_job(members_of("private", make_job, tmp_path, privacy, f"run.steps={step}").job).check_exports((A, C))
 
 
-@system
 def test_member_that_only_waited_reports_its_earlier_checkpoint(make_job: MakeJob, tmp_path: Path) -> None:
     members = members_of("private", make_job, tmp_path)
     members.run((A, B), Crash(A, step=5), Crash(B, step=5))
@@ -195,7 +187,6 @@ def test_member_that_only_waited_reports_its_earlier_checkpoint(make_job: MakeJo
     assert (outcome.stopped, outcome.checkpoint) == (True, str(tmp_path / A / "checkpoints" / "step-00000004"))
 
 
-@system
 def test_host_without_a_checkpoint_helps_to_complete_the_interrupted_first_round(
     make_job: MakeJob, tmp_path: Path
 ) -> None:

@@ -26,6 +26,8 @@ from shoal.simulation.jobs.simulate import Rehearsal
 from shoal.simulation.virtual.faults import Arrive, Crash
 from soak import some
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 STEPS, INITIAL, GROWTH_STEPS = 14, 2.0**21, 3
 FLOAT16 = (

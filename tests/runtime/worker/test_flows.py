@@ -27,6 +27,8 @@ from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 POOLS = {
     "two of each": [([0, 2, 0], 3), ([1, 3, 1], 4)],
     "unequal": [([0, 1, 0], 3), ([0, 2, 0], 2), ([0, 3, 0], 2)],

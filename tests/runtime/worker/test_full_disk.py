@@ -18,6 +18,8 @@ from shoal.planners import planning
 from shoal.runtime.worker import Report, RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 FULL = "worker-1 cannot write: No space left on device"
 
 

@@ -30,6 +30,8 @@ from shoal.models.gpt import GPT, Block
 from shoal.planners import planning
 from shoal.planners._fusion import fused
 
+pytestmark = pytest.mark.system
+
 FAST = clusters.parse(pair("100 Gbps"))
 DISCO = recipes.load("disco").overrides
 
@@ -50,7 +52,6 @@ def test_a_region_is_shorter_and_holds_back_its_gradients(tmp_path: Path) -> Non
     assert found.costs.forward_flops == pytest.approx(0.95 * plan.costs.forward_flops)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(
     ("bandwidth", "steps", "regions"),
     [("100 Gbps", 10**5, ["a", "b"]), ("100 Gbps", 1000, []), ("30 Mbps", 10**5, ["b"])],
@@ -65,7 +66,6 @@ def test_the_search_equals_trying_everything(tmp_path: Path, bandwidth: str, ste
     assert bucket is None or search.cost_s(found, bucket) == pytest.approx(min(cost_s.values()))
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("backend", ["aot_eager", pytest.param("inductor", marks=pytest.mark.slow)])
 def test_compiled_blocks_train_as_one_process(job_file: Path, backend: str) -> None:
     if not can_compile(backend):
@@ -93,7 +93,6 @@ def test_without_a_compiler_regions_run_uncompiled(monkeypatch: pytest.MonkeyPat
         assert model(torch.ones(1, 2)).grad_fn.name() == "AddmmBackward0"
 
 
-@pytest.mark.system
 def test_a_failing_compiler_leaves_regions_uncompiled() -> None:
     def fail(*_: object) -> None:
         raise RuntimeError("no headers")
@@ -111,7 +110,6 @@ def test_regions_are_the_outermost_matches_and_must_exist() -> None:
         regions_of(model, ["block.*"])
 
 
-@pytest.mark.system
 def test_a_resumed_run_keeps_its_regions_and_buckets(make_job: Callable[..., Job], tmp_path: Path) -> None:
     job = make_job(*BASE, *DISCO, "plan.fuse_backend=eager", 'plan.fuse_time="0 s"')
     chosen = settle(job, FAST)

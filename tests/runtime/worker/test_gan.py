@@ -15,6 +15,8 @@ from shoal.planners import planning
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 FOLDER = Path(__file__).parents[3] / "examples" / "gan"
 
 

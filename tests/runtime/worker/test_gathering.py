@@ -17,6 +17,8 @@ from shoal.planners import planning
 from shoal.runtime.loop.gathering import gather
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("more", [5, "nothing", "embed.weight", "embed.weight[0:0:99999]"])
 def test_a_peer_whose_part_has_more_than_the_model_is_named(job_file: Path, more: object) -> None:

@@ -20,6 +20,8 @@ from shoal.errors import UserError
 from shoal.job import Job, dump, load
 from shoal.planners import planning
 
+pytestmark = pytest.mark.system
+
 WORKERS, STEPS, LR = 3, 4, 0.1
 
 

@@ -25,6 +25,8 @@ from shoal.runtime.worker import Outcome, work
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 SMALL = ("run.steps=4", "run.eval_every=0", "run.sample=0", "model.args={vocab=256, layers=2, width=8, heads=2}")
 Change = Callable[[torch.Tensor], torch.Tensor]
 
@@ -63,7 +65,7 @@ def trained(job: Job, n: int, change: Change | None, *, odd: str = "p0001", firs
     return {peer: f"{outcome.digest} {outcome.eval_loss}" for peer, outcome in outcomes.items()}
 
 
-@pytest.mark.quick(cases=1)
+@pytest.mark.quick_cases('mixing={name="all-reduce"}')
 @pytest.mark.parametrize(
     "setting",
     [

@@ -7,6 +7,8 @@ import pytest
 
 from shoal.runtime.elastic.links import LinkMeter
 
+pytestmark = pytest.mark.system
+
 
 class NewConnection:
     """Acknowledges each burst after the time that slow start and the bandwidth need for it."""

@@ -27,6 +27,8 @@ from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import rehearse
 from shoal.utils import placeholders
 
+pytestmark = pytest.mark.system
+
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
 

@@ -22,6 +22,8 @@ from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import judge, rehearse
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 PARTS = ("model.args={layers=4, width=16, heads=2}", "model.local.parts=3")
 STEADY = 'optimizer={name="adamw", lr=1e-2, weight_decay=0.1, betas=[0.9, 0.95]}'
 """Without clipping, which is by the norm of a part in a pipeline and by that of all in one process."""

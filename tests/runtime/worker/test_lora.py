@@ -31,6 +31,8 @@ from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
 
@@ -113,6 +115,7 @@ def test_gradients_that_are_averaged_give_what_one_process_gives(folder: Path, t
     assert any(product.abs().max() > 1e-3 for product in products(job, one["worker-0"]))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("bandwidth", [1e12, 1e2])
 def test_an_open_run_trains_both_factors_unless_it_takes_local_steps(
     folder: Path, tmp_path: Path, bandwidth: float
@@ -132,6 +135,7 @@ def test_an_open_run_trains_both_factors_unless_it_takes_local_steps(
         torch.testing.assert_close(saved[f"model/{name}"], tensor, atol=1e-6, rtol=0)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("mixing", "turn"), [(GOSSIP, 3), (LOCAL, 4)])
 def test_the_mean_of_adapters_is_the_mean_of_models(
     folder: Path, tmp_path: Path, mixing: Mapping[str, Any], turn: int

@@ -7,13 +7,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
-import pytest
-
 from shoal.data import Drawn, Leases
 from shoal.runtime.elastic.member_state import NEW, BucketMove, MemberState, RecoveryPlan, owed, plan_recovery
 from shoal.utils.deserialize import rebuilt
-
-pytestmark = pytest.mark.quick
 
 SIZES = [100, 100, 100]
 SHARES = ((10, {"a": 2, "b": 2, "c": 2}),)

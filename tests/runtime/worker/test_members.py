@@ -22,6 +22,8 @@ from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Leave
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 N, AT, STEPS = 4, 2, 5
 RUN = (f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=1", "run.sample=0", "batch.size=12")
 GOSSIP = 'mixing={name="gossip", topology="ring", bucket="16 KiB"}'
@@ -74,6 +76,7 @@ def alone(job: Job, leaver: Peer) -> dict[Peer, str]:
     return Simulation(fewer, seed=job.run.seed, threads=1).run(then)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("leaver", ["worker-0", "worker-2"])
 @pytest.mark.parametrize("mixing", [GOSSIP, 'mixing={name="all-reduce", bucket="16 KiB"}'])
 def test_the_others_go_on(make_job: Callable[..., Job], mixing: str, leaver: Peer) -> None:

@@ -20,6 +20,8 @@ from shoal.planners import planning
 from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 GPT = ("model.args={layers=8, width=64, heads=4}", "data.sequence=64", "batch={size=16, micro=2}", "run.threads=1",
        'optimizer={name="adamw", clip=1.0}', 'mixing={name="all-reduce"}')  # fmt: skip
 FOUR = ", ".join(f'"worker-{k}"' for k in range(4))

@@ -19,6 +19,8 @@ from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 EXACT = 1e-10
 SENTENCES = (
     'data={source="runtime.worker.eager_models:sentences", collate="runtime.worker.eager_models:padded"}',
@@ -41,6 +43,7 @@ def runs_modules(plan: Plan) -> bool:
     return all(segment.span is not None for each in plan.routes for segment in each.segments)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     "quirk",
     [

@@ -13,6 +13,8 @@ from runtime.worlds.processes import Crowd
 from shoal.runtime.worlds.process import run_process
 from shoal.utils.trace import Trace
 
+pytestmark = pytest.mark.system
+
 PLAIN = (*BASE, 'run.precision="float32"')
 DROPOUT = "model.args={layers=2, width=16, heads=2, dropout=0.2}"
 CHOICES = {
@@ -42,6 +44,7 @@ JOBS = {
 QUICK = ("whole", "batch norm", "stages", "stages, weights late", "two stages on a device")
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("choice", CHOICES)
 @pytest.mark.parametrize("job", [pytest.param(job, marks=() if job in QUICK else pytest.mark.slow) for job in JOBS])
 def test_the_bits_are_those_of_resident_training(job_file: Path, choice: str, job: str) -> None:
@@ -52,6 +55,7 @@ def test_the_bits_are_those_of_resident_training(job_file: Path, choice: str, jo
     assert all(torch.equal(v, found[peer][name]) for peer, own in expected.items() for name, v in own.items())
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("choice", ["window", "offload"])
 @pytest.mark.parametrize("job", ["whole", "dropout", "batch norm"])
 def test_a_whole_model_may_forget_what_its_layers_make(job_file: Path, choice: str, job: str) -> None:

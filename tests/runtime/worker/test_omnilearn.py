@@ -22,6 +22,8 @@ from shoal.runtime.step.setup import assemble
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 PLAIN = (
     'run.precision="float64"',

@@ -21,6 +21,8 @@ from shoal.planners import Draft, planning
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
 
+pytestmark = pytest.mark.system
+
 GPT = "model.args={layers=2, width=16, heads=2}"
 MODELS = {"gpt": (*BASE, GPT), "residual": (*BASE, *NET)}
 SETS = ("batch={size=6, micro=2}", 'schedule={name="constant", warmup=0}', "run.eval_batches=3", "run.eval_every=1")
@@ -62,6 +64,7 @@ def losses(said: Sequence[Report]) -> list[float]:
     return [report.fields["loss"] for report in said if report.kind == "eval"]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("cuts", "devices"), CUTS)
 @pytest.mark.parametrize("model", sorted(MODELS))
 def test_other_cuts_go_on_as_if_nothing_had_happened(

@@ -22,6 +22,8 @@ from shoal.runtime.loop.epoch_loop import Training
 from shoal.simulation.virtual.faults import Arrive, Crash
 from soak import some
 
+pytestmark = pytest.mark.system
+
 __all__ = ["plans_once"]
 
 A, B, C = "p0000", "p0001", "p0002"
@@ -73,7 +75,6 @@ def test_full_disk_costs_only_its_member_the_checkpoints(
     members.check_exports(session.outcomes)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("kind", ["all-reduce", "pooled"])
 def test_member_saves_again_once_its_disk_has_room(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -85,7 +86,6 @@ def test_member_saves_again_once_its_disk_has_room(
     members.check_exports((A, B, C))
 
 
-@pytest.mark.system
 def test_older_checkpoints_make_room_for_the_last_one(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,7 +95,6 @@ def test_older_checkpoints_make_room_for_the_last_one(
     assert (members.saved(A), members.saved(B)) == ([2, 4, 6], [4, 6])
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(("full", "failing"), [(B, A), (B, C), (A, B)])
 def test_pool_with_a_full_disk_survives_another_members_failure(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full: Peer, failing: Peer
@@ -109,7 +108,6 @@ def test_pool_with_a_full_disk_survives_another_members_failure(
     assert members.saved(healthy)[-1] == 6
 
 
-@pytest.mark.system
 def test_pool_that_stops_keeps_the_stage_of_a_full_disk(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,7 +119,6 @@ def test_pool_that_stops_keeps_the_stage_of_a_full_disk(
     assert members.run((A,), Arrive(C, 0.01), hosted=False).fields(A, "plan")[0]["step"] == stopped.step
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("slow", [A, B])
 def test_last_checkpoint_does_not_wait_for_a_slow_member(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: Peer
@@ -155,7 +152,6 @@ def test_no_room_is_made_at_the_cost_of_the_last_intact_checkpoint(tmp_path: Pat
     assert checkpoint.committed(tmp_path) == [4, 6]
 
 
-@pytest.mark.system
 def test_member_that_is_stopped_during_anothers_stall_saves_in_time(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -174,7 +170,6 @@ def test_member_that_is_stopped_during_anothers_stall_saves_in_time(
     members.check_exports((B, C))
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("kind", ["all-reduce", "private", "pooled"])
 @pytest.mark.parametrize("failing", some([A, B], 1))
 def test_failure_during_the_last_checkpoint_leaves_the_others_their_model(
@@ -195,7 +190,6 @@ def test_failure_during_the_last_checkpoint_leaves_the_others_their_model(
         assert any(failing in wait["text"] and "checkpoint" in wait["text"] for wait in session.fields(peer, "waiting"))
 
 
-@pytest.mark.system
 def test_site_that_cannot_record_its_privacy_budget_releases_no_update(
     make_job: Callable[..., Job], tmp_path: Path
 ) -> None:

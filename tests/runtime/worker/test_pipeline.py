@@ -13,6 +13,8 @@ from runtime.worlds.processes import Crowd
 from shoal.errors import ShoalError
 from shoal.simulation.virtual.faults import Crash
 
+pytestmark = pytest.mark.system
+
 ABA = (
     'plan={name="manual", devices=["worker-0", "worker-1", "worker-0", "worker-2"], '
     'cuts=["blocks.0", "blocks.1", "norm"]}'
@@ -29,9 +31,9 @@ PLANS = [
 ]
 
 
+@pytest.mark.quick_cases('{name="even"}')
 @pytest.mark.smoke
 @pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan[5:60])
-@pytest.mark.quick(cases=1)
 def test_a_pipeline_trains_like_one_process(job_file: Path, plan: str) -> None:
     """Tied embedding across stages, a last micro-batch of one sample, clipping by the norm over all stages."""
     steps = Steps(job_file, (*BASE, plan), 3)

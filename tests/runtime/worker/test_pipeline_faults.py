@@ -19,6 +19,8 @@ from shoal.simulation.virtual.faults import Crash, Delay, Freeze
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 PEERS = ("worker-0", "worker-1", "worker-2")
 STEPS = 3
 

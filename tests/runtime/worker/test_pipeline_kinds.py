@@ -22,6 +22,8 @@ from shoal.simulation.virtual.faults import Delay
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(("first", "second"), [([2], [2]), ([1, 4], [3]), ([2], [])], ids=["alike", "unlike", "whole"])
 def test_two_routes_are_one_process_on_the_joined_batch(job_file: Path, first: list[int], second: list[int]) -> None:
@@ -71,6 +73,7 @@ def test_averaging_after_every_step_of_sgd_is_all_reduce(job_file: Path, mixing:
         assert largest_difference({peer: own}, expected[peer]) < 1e-10
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("recompute", ["true", "false"])
 @pytest.mark.parametrize("schedule", ["1f1b", "zero-bubble"])
 def test_running_statistics_are_those_of_one_process(job_file: Path, schedule: str, recompute: str) -> None:

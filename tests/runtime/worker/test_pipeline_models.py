@@ -19,6 +19,8 @@ from shoal.job import Job, load
 from shoal.planners import Draft, Stage
 from soak import some
 
+pytestmark = pytest.mark.system
+
 GPT: tuple[str, ...] = ()
 HUGGING_FACE = (
     'model={factory="shoal.models.hugging_face:causal", args={n_layer=2, n_embd=16, n_head=2, resid_pdrop=0.0, '
@@ -122,6 +124,7 @@ def hybrid(job: Job, first: list[int], second: list[int]) -> dict[str, dict[str,
     return trained(job, planned(job, a + b, make), a + b, 2)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("clip", ["", "optimizer.clip=0.01"], ids=["loose", "clipped"])
 @pytest.mark.parametrize("schedule", ["1f1b", "zero-bubble"])
 @pytest.mark.parametrize(("first", "second"), [([2], [2]), ([1, 3], [4]), ([3], [])], ids=["alike", "unlike", "whole"])

@@ -19,6 +19,8 @@ from shoal.planners import Draft
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
 
+pytestmark = pytest.mark.system
+
 GPT = "model.args={layers=2, width=16, heads=2, dropout=0.1}"
 STEADY = 'schedule={name="constant", warmup=0}'
 MODELS = {"gpt": (*BASE, GPT), "residual": (*BASE, *NET)}

@@ -12,6 +12,8 @@ from runtime.worker.pipelines import BASE
 from shoal import cluster as clusters
 from shoal.job import load
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("name", [pytest.param("dlplacer", marks=pytest.mark.slow), "hexiscale"])
 def test_plans_train_as_one_process(job_file: Path, name: str) -> None:

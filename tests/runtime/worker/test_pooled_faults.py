@@ -26,6 +26,8 @@ from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze,
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 STEPS = 6
 RUN = (
     PERCEPTRON[0].replace("Perceptron", "Deep"),
@@ -254,7 +256,6 @@ def test_checkpoints_by_the_clock_are_replicated(make_job: Callable[..., Job], l
     assert 0 < ran.fields(A, "plan")[1]["step"] < STEPS
 
 
-@pytest.mark.system
 def test_copies_leave_room_on_the_link_unless_training_has_stopped_for_them(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ from shoal.models.gpt import GPT
 from shoal.planners import planning
 from shoal.simulation.jobs import rehearse
 
+pytestmark = pytest.mark.system
+
 POSEIDON = (*BASE, "model.args={layers=1, width=32, heads=2}", "data.sequence=6", 'mixing={name="poseidon"}')
 CLUSTER, ROWS = clusters.local(3), 7 * 6
 
@@ -34,7 +36,6 @@ def sent_bytes(job: Job, *, timing: bool = False) -> int:
     return sum(span.args["bytes"] for span in sends if span.args["step"] == 1)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("how", ["plan.recompute=false", "plan.recompute=true", "memory.name=window"])
 def test_it_trains_as_one_process_in_the_bytes_of_its_rule(job_file: Path, how: str) -> None:
     job = load(job_file, (*POSEIDON, how))
@@ -56,7 +57,6 @@ class Penalised(GPT):
         return logits * (1.0 + weight.square().sum()) if len(ids) == 1 else logits
 
 
-@pytest.mark.system
 def test_factors_that_miss_a_part_of_one_workers_gradient_are_not_used(job_file: Path) -> None:
     plan = check_exact(load(job_file, (*POSEIDON, f'model.factory="{__name__}:Penalised"')), CLUSTER)
     assert "blocks.0.feed.down.weight" in factored(plan)
@@ -73,7 +73,6 @@ def test_a_weight_with_another_use_has_no_factors() -> None:
     assert [(one.weight, one.rows) for one in found] == [("1.weight", 3)]
 
 
-@pytest.mark.system
 def test_the_factors_of_a_transposed_layer_multiply_to_its_gradient() -> None:
     layer, noted = pytest.importorskip("transformers.pytorch_utils").Conv1D(5, 3), list[Tensor]()
     with recording(layer, {id(layer.weight): lambda x, g: noted.append(g.flatten(0, 1).t() @ x.flatten(0, 1))}):
@@ -81,6 +80,5 @@ def test_the_factors_of_a_transposed_layer_multiply_to_its_gradient() -> None:
     torch.testing.assert_close(noted, [layer.weight.grad])
 
 
-@pytest.mark.system
 def test_plain_all_reduce_gets_no_factors(make_job: Callable[..., Job]) -> None:
     assert not factored(planning.plan(make_job(*POSEIDON, 'mixing={name="all-reduce"}'), CLUSTER))

@@ -18,6 +18,8 @@ from shoal.runtime.worker import work
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.tensors import is_base_weight
 
+pytestmark = pytest.mark.system
+
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
 SMALL = {"vocab_size": 256, "hidden_size": 16, "num_hidden_layers": 4, "num_attention_heads": 2, "pad_token_id": 0}
@@ -99,7 +101,6 @@ def test_lora_in_bfloat16_evaluates_like_the_whole_model(job_file: Path, tmp_pat
     assert held_out_loss(job, 2) == pytest.approx(held_out_loss(whole, 1), abs=5e-3)
 
 
-@pytest.mark.system
 def test_an_empty_slice_is_no_region(job_file: Path, tmp_path: Path) -> None:
     """Phi-3 slices off the channels that it does not rotate, and by default there are none."""
     job = published(job_file, tmp_path, "phi3", 'plan.execution="graph"')

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, cast
 
+import pytest
 import torch
 
 from mixing.harness import Lying
@@ -16,6 +17,8 @@ from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.worker import Report, work
 from shoal.simulation.virtual.simulation import Simulation
+
+pytestmark = pytest.mark.system
 
 
 def nonsense(tag: Tag, body: Payload) -> Payload:

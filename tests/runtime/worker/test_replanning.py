@@ -13,6 +13,8 @@ from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic.replanning import remaining
 
+pytestmark = pytest.mark.system
+
 
 @pytest.fixture(scope="module")
 def plan(make_job: Callable[..., Job]) -> Plan:

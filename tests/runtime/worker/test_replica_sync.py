@@ -12,6 +12,8 @@ from shoal.job import load
 from shoal.planners import Draft, planning
 from shoal.simulation.jobs import rehearse
 
+pytestmark = pytest.mark.system
+
 SGD = 'optimizer={name="sgd", lr=0.05, clip=0.5}'
 BARE = 'optimizer={name="sgd", lr=0.05}'
 ADAM = 'optimizer={name="adamw", lr=1e-2, eps=1e-3}'  # with less, rounding noise becomes ±lr where a gradient is zero

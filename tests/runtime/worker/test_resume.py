@@ -16,6 +16,8 @@ from shoal.runtime.step.handshake import Hello, judge
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 OFFERS = {"a": (10, 20), "b": ()}
 SHORT = ["schedule.name='constant'", "schedule.warmup=0", "model.args.layers=1"]
@@ -36,11 +38,12 @@ def digests(outcomes: dict[str, Outcome]) -> list[str]:
     return [o.digest for o in outcomes.values()]
 
 
+@pytest.mark.quick_cases("accum-adamw-ar")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     "mixing", ['{name="all-reduce"}', '{name="gossip", topology="ring"}', '{name="none"}'], ids=["ar", "gossip", "none"]
 )
 @pytest.mark.parametrize("optimizer", ["accum-adamw", "adam", "sgd"])
-@pytest.mark.quick(cases=1)
 def test_cut_in_two_is_the_same_run(make_job: MakeJob, tmp_path: Path, mixing: str, optimizer: str) -> None:
     """Parameters, optimizer state in the middle of a window, mixing, data position and dropout all continue."""
     both = [*SHORT, f"mixing={mixing}", f"optimizer.name={optimizer!r}"]

@@ -10,6 +10,8 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
 
+pytestmark = pytest.mark.system
+
 HOST = {
     "model": {"pretrained": "model", "task": "causal-lm", "adapt": {"name": "lora", "initial": "adapter"}},
     "data": {"source": "records", "files": ["a.csv"], "fields": ["text"], "encoding": "cp1252", "template": "a.jinja"},

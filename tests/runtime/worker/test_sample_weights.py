@@ -26,6 +26,8 @@ from shoal.runtime.step.setup import assemble
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 from shoal.utils import registry
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 Parameters = dict[str, Tensor]
 LR, STEPS = 0.05, 5
@@ -93,6 +95,7 @@ def check(job: Job, workers: Sequence[Sequence[Parameters]], shares: Sequence[Se
             torch.testing.assert_close(then, now + d, rtol=0, atol=1e-12, msg=lambda m, t=t, n=name: f"{t} {n}: {m}")
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("optimizer", [SGD, ADAMW], ids=["sgd", "adamw"])
 @pytest.mark.parametrize(
     "mixing",

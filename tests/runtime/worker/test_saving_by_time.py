@@ -19,6 +19,8 @@ from shoal.simulation.virtual.faults import Jitter, Leave
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 STEPS = 12
 RUN = (f"run.steps={STEPS}", "run.keep=100", "model.args.layers=1", "schedule={name='constant', warmup=0}")

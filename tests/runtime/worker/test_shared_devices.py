@@ -18,6 +18,8 @@ from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import judge, rehearse
 from soak import some
 
+pytestmark = pytest.mark.system
+
 LAYERS = 7
 SHARED = {
     "two devices take turns before one": [([0, 2], 4), ([1, 2], 3)],

@@ -30,6 +30,8 @@ from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partit
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 FIRST, SECOND, JOINER = "p0000", "p0001", "p0002"
 DEADLINE_S, SLOW_S, ARRIVAL_S = 2.0, 8.0, 0.25
@@ -182,6 +184,7 @@ def test_a_sender_with_a_full_disk_waits_instead_of_copying_its_state(
     assert next(at for _, at, report in result.reports if report.kind == "members") > 3 * DEADLINE_S
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("name", ["all-reduce", "diloco", "pool", "experts"])
 @pytest.mark.parametrize("stalled", ["sender", "receiver"])
 def test_a_stalled_transfer_is_blamed_on_the_member_that_stalls(

@@ -18,6 +18,8 @@ from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import rehearse
 
+pytestmark = pytest.mark.system
+
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
 STEPS, BATCH, RATE = 2, 4, 0.1
@@ -66,6 +68,7 @@ def wav2vec2() -> tuple[Any, list[int]]:
     return transformers.Wav2Vec2ForCTC(config), [64]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("planner", ["even", "equal-compute"])
 @pytest.mark.parametrize("make", [whisper, wav2vec2])
 def test_two_stages_train_like_a_plain_loop(tmp_path: Path, make: Any, planner: str) -> None:

@@ -29,6 +29,8 @@ from shoal.simulation.jobs import rehearse
 from shoal.utils import slices
 from soak import some
 
+pytestmark = pytest.mark.system
+
 
 def scattered(job: Job, workers: int, rng: random.Random, share: int = 7) -> Plan:
     """Some regions in unequal parts; layers, parts among them, on any device."""

@@ -17,8 +17,6 @@ from shoal.runtime.step.state_transfer import Move, no_install, no_source, trans
 from shoal.simulation.virtual.faults import Delay
 from shoal.simulation.virtual.simulation import Simulation
 
-pytestmark = pytest.mark.quick
-
 A, B, C = flat(3).peers
 TAG = Tag("state", 4)
 

@@ -9,6 +9,8 @@ from shoal.core.world import Payload, Peer, Tag, World
 from shoal.runtime.loop.stopping import WHEN, Stopping
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 
 class _SlowToReturn:
     """A world whose `send` returns long after the message has arrived, as a transport's acknowledgement may."""

@@ -15,6 +15,8 @@ from shoal.job import load
 from shoal.planners import Draft, Stage
 from soak import some
 
+pytestmark = pytest.mark.system
+
 FOUR_HEADS = (*BASE, "model.args={layers=2, width=16, heads=4}")
 LAYERS = 7
 

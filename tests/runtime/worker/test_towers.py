@@ -16,6 +16,8 @@ from shoal.core.plan import Plan
 from shoal.job import Job, load
 from shoal.planners import Draft, Estimator, Stage, planning
 
+pytestmark = pytest.mark.system
+
 
 def side_by_side(job: Job) -> Plan:
     """What both branches read, a part of each branch, and the rest, on four devices."""

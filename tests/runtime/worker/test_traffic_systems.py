@@ -17,6 +17,8 @@ from shoal.runtime.worker import Outcome, RunFolder
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Arrive, Crash
 
+pytestmark = pytest.mark.system
+
 SHORT = ("run.sample=0", "run.eval_batches=1", "run.eval_every=0", "optimizer.clip=1e9")
 SETTINGS = {
     "poseidon": ("plan.name=data-parallel", "data.sequence=2", "model.adapt.rank=32"),
@@ -28,7 +30,6 @@ SETTINGS = {
 }
 
 
-@pytest.mark.system
 def test_exact_systems_equal_an_all_reduce_although_members_join_and_fail(job_file: Path) -> None:
     first, cluster = (flat(n, latency=1e-3, bandwidth=1e7, flops=7e7, memory_bandwidth=2e8) for n in (2, 3))
     sizes = ("model.args={layers=1, width=32, heads=2}", "data.sequence=2", "run.steps=14", 'mixing.bucket="1 MiB"')

@@ -23,6 +23,8 @@ from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 from soak import some
 
+pytestmark = pytest.mark.system
+
 
 def test_every_transfer_gets_its_rank_and_all_orders_give_the_same_bits(
     job_file: Path, monkeypatch: pytest.MonkeyPatch

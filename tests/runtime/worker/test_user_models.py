@@ -19,6 +19,8 @@ from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
 
+pytestmark = pytest.mark.system
+
 JOB = """
 [model]
 factory = "runtime.worker.brought:net"
@@ -87,6 +89,7 @@ def test_layers_that_the_model_unfreezes_are_trained_or_told_of(file: Path) -> N
     assert not [report for report in said if report.kind == "untrained"]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("name", "why"),
     [

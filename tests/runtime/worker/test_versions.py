@@ -13,6 +13,8 @@ from shoal.runtime.step import handshake
 from shoal.runtime.step.handshake import Hello, brief, judge, refuse_mismatch
 from shoal.transport import _protocol as transport
 
+pytestmark = pytest.mark.system
+
 
 def hello(*, package: str = "0.2.0", protocol: int = 2, build: str = "2.13.0+cpu", plan: str = "p") -> Hello:
     """Of a peer that has these versions installed."""

@@ -20,6 +20,8 @@ from shoal.simulation.virtual.faults import Delay
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 from soak import some
 
+pytestmark = pytest.mark.system
+
 MakeJob = Callable[..., Job]
 MIXINGS = [
     'mixing={name="all-reduce", bucket="16 KiB"}',
@@ -51,9 +53,10 @@ def test_disturbance_leaves_the_bits_alone(make_job: MakeJob, mixing: str) -> No
     assert bits(rehearse(job, 3, network_seed=9, faults=[Delay(0.2, seed=9)], expand_collectives=True)) == still
 
 
+@pytest.mark.quick_cases("1-all-reduce", "2-direct-all-reduce", "3-all-reduce", "4-all-reduce")
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("mixing", ["all-reduce", "direct-all-reduce"])
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
-@pytest.mark.quick
 def test_all_reduce_is_single_process_training_on_the_joined_batch(make_job: MakeJob, n: int, mixing: str) -> None:
     """Field case D13: the batch is global, so the number of workers does not change what is computed."""
     overrides = ["run.steps=8", 'run.precision="float64"', "model.args.dropout=0.0", 'optimizer.name="adamw"']

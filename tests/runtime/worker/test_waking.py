@@ -16,6 +16,8 @@ from shoal.job import Job
 from shoal.runtime.elastic.member_state import MemberState, plan_recovery
 from shoal.simulation.virtual.faults import Fault, Freeze, Partition
 
+pytestmark = pytest.mark.system
+
 SLEEPER = "p0001"
 LONG_RUN = (*RUN, "run.steps=40", 'run.precision="float64"')
 

@@ -25,6 +25,8 @@ from shoal.runtime.step.setup import assemble
 from shoal.runtime.step.wire import Mask, Wire
 from shoal.simulation.virtual.simulation import Simulation
 
+pytestmark = pytest.mark.system
+
 CODECS = [
     "none",
     "top-k/0.1",
@@ -64,6 +66,7 @@ def message(body: Payload, kind: str = "value") -> Message:
     return Message("b", Tag(kind, 7, (0, "x")), body)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("dtype", sorted(SIZES))
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_value_and_its_gradient_have_the_planned_size(codec: str, dtype: str) -> None:
@@ -142,6 +145,7 @@ def test_a_gradient_at_other_elements_than_were_sent_is_refused() -> None:
         wire("none").unpack(message(body, "gradient"), (2, 60), edge(), Mask(torch.arange(12), parse("none")))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("shape", [(2, 17, 64), (3, 1, 5), (7,), (), (0, 4)], ids=str)
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_message_can_state_its_shape(codec: str, shape: tuple[int, ...]) -> None:
@@ -204,6 +208,7 @@ def steps(job: Job, plan: Plan, lies: Mapping[Peer, tuple[str, Callable[[Payload
     return simulation.run(program, peers=plan.peers)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("liar", "kind", "named"),
     [("worker-0", "value", "value of tanh"), ("worker-1", "value", "value of tanh_2"),
@@ -227,6 +232,7 @@ def test_a_peer_that_sends_nonsense_is_named(
         steps(job, chain(job), {liar: (kind, lie)})
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("precision", sorted(SIZES))
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_timed_step_sends_what_a_computed_one_does(job_file: Path, codec: str, precision: str) -> None:

@@ -17,6 +17,8 @@ from shoal.planners import planning
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Leave
 
+pytestmark = pytest.mark.system
+
 ZERO, DIRECT = "mixing.name=zero", "mixing.name=direct-all-reduce"
 
 

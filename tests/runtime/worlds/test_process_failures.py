@@ -14,6 +14,8 @@ from runtime.worlds.processes import Crowd, Ending
 from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import PeerLost
 
+pytestmark = pytest.mark.system
+
 NAMES = ["a", "b", "c"]
 LONG = 60.0
 

@@ -11,6 +11,8 @@ from runtime.worlds.suite import SEED, Program, WorldSuite
 from shoal.core.world import Peer
 from shoal.runtime.worlds.fast_links import Site
 
+pytestmark = pytest.mark.system
+
 
 class TestProcessWorld(WorldSuite):
     site: Site | None = None
@@ -30,7 +32,6 @@ class TestProcessWorld(WorldSuite):
         return {peer: ending.value if ending.error is None else ending.error for peer, ending in endings.items()}
 
 
-@pytest.mark.system
 class TestProcessWorldOverGloo(TestProcessWorld):
     """Every tensor travels through the engine."""
 

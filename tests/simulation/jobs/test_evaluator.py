@@ -11,6 +11,8 @@ from shoal.job import load
 from shoal.planners import planning
 from shoal.simulation.jobs import judge
 
+pytestmark = pytest.mark.system
+
 JOB = ("model.args={layers=8, width=64, heads=4}", "data.sequence=64", "batch={size=64, micro=2}",
        'mixing={name="all-reduce"}', 'plan={name="even"}', 'run.wait_deadline="24 h"')  # fmt: skip
 

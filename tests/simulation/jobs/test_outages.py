@@ -18,6 +18,8 @@ from shoal.simulation.lab import Change, load_script
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, FullDisk, Part, Partition, Strain
 from simulation.lab.hosts import make
 
+pytestmark = pytest.mark.system
+
 Prepare = Callable[..., Prepared]
 
 A, B, C, D = "p0000", "p0001", "p0002", "p0003"

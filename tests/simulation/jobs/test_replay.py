@@ -12,6 +12,8 @@ from shoal.runtime.worker import Report
 from shoal.simulation.jobs import Recording, Rehearsal, rehearse, replay
 from shoal.utils.trace import Event
 
+pytestmark = pytest.mark.system
+
 Prepare = Callable[..., Prepared]
 
 

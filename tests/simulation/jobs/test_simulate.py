@@ -9,6 +9,8 @@ from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import rehearse
 
+pytestmark = pytest.mark.system
+
 Prepare = Callable[..., Prepared]
 
 

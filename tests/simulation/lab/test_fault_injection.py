@@ -7,9 +7,13 @@ import signal
 import time
 from pathlib import Path
 
+import pytest
+
 from shoal.simulation import lab as labs
 from shoal.simulation.lab import Change, Lab, load_script
 from simulation.lab.hosts import ECHO, make, said, serving
+
+pytestmark = pytest.mark.system
 
 DIGEST = """
 import hashlib, socket

@@ -19,6 +19,8 @@ from shoal.simulation.lab import Change, Lab, Settings, namespaces
 from simulation.lab.hosts import ECHO, make, said, serving
 from soak import some
 
+pytestmark = pytest.mark.system
+
 TESTS = Path(__file__).parents[2]
 ASK = """
 import socket, sys, time

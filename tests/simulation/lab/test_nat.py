@@ -123,6 +123,7 @@ for host in sys.argv[2:]:
 """
 
 
+@pytest.mark.system
 def test_a_host_behind_a_router_can_call_and_cannot_be_called(own_labs: None) -> None:
     with labs.up(make(2), labs.Settings(routers=(("h-0", "home"),))) as lab:
         (home, _), (far, _) = lab.addresses["h-0"], lab.addresses["h-1"]

@@ -13,6 +13,8 @@ from shoal import cluster as clusters
 from shoal.simulation import lab as labs
 from shoal.simulation.lab import namespaces
 
+pytestmark = pytest.mark.system
+
 CLUSTER = """
 [defaults.between_islands]
 latency = "5 ms"
@@ -132,6 +134,7 @@ def test_what_is_said_of_a_lab_needs_one(
     assert ran.status == 2 and problem in ran.err
 
 
+@pytest.mark.quick
 def test_a_setting_without_a_value_is_refused(shoal: Callable[..., Any], cluster: Path) -> None:
     ran = shoal("lab", "up", cluster, "--sysctl", "net.ipv4.tcp_ecn")
     assert ran.status == 2 and "write net.ipv4.tcp_ecn=VALUE" in ran.err

@@ -15,6 +15,8 @@ from shoal.simulation.lab import Lab
 from simulation.lab.conftest import own_labs
 from simulation.lab.hosts import make
 
+pytestmark = pytest.mark.system
+
 __all__ = ["own_labs"]
 
 NAMES = ["open", "one", "other", "stubborn"]
