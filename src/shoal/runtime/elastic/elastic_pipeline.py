@@ -37,7 +37,6 @@ from shoal.runtime.elastic import replication, resharding
 from shoal.runtime.elastic.group import finish_step
 from shoal.runtime.elastic.links import LinkMeter
 from shoal.runtime.elastic.local_state import Holdings
-from shoal.runtime.elastic.log_exchange import receive_logs
 from shoal.runtime.elastic.placement import (
     ANY,
     Chooser,
@@ -57,6 +56,7 @@ from shoal.runtime.flows.flow_trainer import FlowTrainer
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.log_exchange import receive_logs
 from shoal.runtime.loop.membership import LOAD, Membership
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.resume_checks import manifest_meta

@@ -19,12 +19,12 @@ from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Tag, World
 from shoal.errors import PeerError, PeerLost, UserError
 from shoal.job import Job
-from shoal.runtime.elastic import attendance
-from shoal.runtime.elastic.attendance import Attendance
 from shoal.runtime.elastic.group import Group
 from shoal.runtime.elastic.replanning import remaining
 from shoal.runtime.experts.expert_group import ExpertGroup
 from shoal.runtime.hooks.federation import has_sites, members_needed
+from shoal.runtime.loop import attendance
+from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import ReplicaSaver, Saver
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
 from shoal.runtime.loop.membership import LOAD, Membership

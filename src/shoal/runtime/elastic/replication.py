@@ -26,11 +26,11 @@ from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.models import weight_files
-from shoal.runtime.elastic import attendance
-from shoal.runtime.elastic.attendance import Attendance
 from shoal.runtime.elastic.replica_store import Store, tensors_and_scalars
 from shoal.runtime.elastic.resharding import Held, Shard, State, Version
 from shoal.runtime.elastic.spares import among
+from shoal.runtime.loop import attendance
+from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import Saver, cannot_write
 from shoal.runtime.loop.resume_checks import manifest_meta
 from shoal.runtime.step.setup import Parts

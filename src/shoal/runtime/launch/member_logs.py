@@ -23,7 +23,7 @@ _SEPARATOR = "\0"
 
 
 class MemberLogs:
-    """A `shoal.runtime.elastic.log_exchange.SharedLogs`.
+    """A `shoal.runtime.loop.log_exchange.SharedLogs`.
 
     Args:
         trace: of the worker `me`.

@@ -11,10 +11,10 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Budget, Ledger
 from shoal.core.world import Peer, World
-from shoal.runtime.elastic.attendance import Attendance
-from shoal.runtime.elastic.log_exchange import SharedLogs
+from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.chat import Mailbox
 from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.weights import Weights
 from shoal.runtime.step.meter import Tally

@@ -19,12 +19,12 @@ from shoal.data.accounting import accounting_of
 from shoal.errors import NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.elastic.elastic_pipeline import Pool, is_pooled
-from shoal.runtime.elastic.log_exchange import exchange_results, receive_logs, send_logs
 from shoal.runtime.elastic.replicas import Replicas
 from shoal.runtime.hooks.federation import refuse_unfederated_plan
 from shoal.runtime.loop.chat import Chat
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
 from shoal.runtime.loop.epoch_loop import Training
+from shoal.runtime.loop.log_exchange import exchange_results, receive_logs, send_logs
 from shoal.runtime.loop.membership import Fixed
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping

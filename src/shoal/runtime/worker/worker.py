@@ -9,11 +9,11 @@ from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Ledger
 from shoal.core.world import Peer, World
 from shoal.job import Job
-from shoal.runtime.elastic.log_exchange import SharedLogs
 from shoal.runtime.hooks.ledger import LedgerFiles
 from shoal.runtime.loop.chat import Mailbox
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.run import Run
 from shoal.runtime.loop.weights import LocalWeights, Weights
