@@ -29,12 +29,12 @@ _ALONG = ("up", "pipe", "down")  # in the order in which a packet meets them
 
 @dataclass(slots=True, eq=False)
 class _Message:
-    """`unsent` bytes are not yet sent, or were lost; `flying` packets are not known to have passed all queues.
+    """`unsent` bytes are not yet sent, or were lost; `in_flight` packets are not known to have passed all queues.
     `through` is the time when the last one has."""
 
     number: int
     unsent: float
-    flying: int = 0
+    in_flight: int = 0
     through: float = math.inf
 
 
@@ -44,7 +44,7 @@ class _Connection:
 
     Attributes:
         path: the queues that a packet passes; the first is a rate limiter while the path is capped at `most`.
-        flying: unacknowledged packets.
+        in_flight: unacknowledged packets.
         messages: active messages, in order; those in `unsent` have bytes left to send.
         heard: time of the last acknowledgement.
     """
@@ -54,7 +54,7 @@ class _Connection:
     window: Window
     path: tuple[_Queue, ...] = ()
     most: float = math.inf  # bytes/s
-    flying: int = 0
+    in_flight: int = 0
     messages: deque[_Message] = field(default_factory=deque)
     unsent: deque[_Message] = field(default_factory=deque)
     heard: float = 0.0
@@ -89,7 +89,7 @@ class PacketNetwork(MessageNetwork[_Connection]):
         """The number of packets sent so far."""
         self._queues: dict[str, _Queue] = {}
         self._most: Most | None = None
-        self._agenda: list[tuple[float, int, Callable[[Any], None], Any]] = []  # heap of (time, number, handler, arg)
+        self._events: list[tuple[float, int, Callable[[Any], None], Any]] = []  # heap of (time, number, handler, arg)
         self._count = 0
 
     def cancel(self, flows: Iterable[int], now: float) -> None:
@@ -114,17 +114,17 @@ class PacketNetwork(MessageNetwork[_Connection]):
 
     def next_completion(self, until: float = math.inf) -> float:
         """As `Network.next_completion`."""
-        agenda = self._agenda
-        while agenda and agenda[0][0] <= until and not self._ended:
-            self._now, _, happen, what = heapq.heappop(agenda)
-            happen(what)
+        events = self._events
+        while events and events[0][0] <= until and not self._ended:
+            self._now, _, handler, argument = heapq.heappop(events)
+            handler(argument)
         if self._ended:
             return self._now
-        return agenda[0][0] if agenda else math.inf
+        return events[0][0] if events else math.inf
 
-    def _push(self, when: float, happen: Callable[[Any], None], what: Any) -> None:
+    def _push(self, when: float, handler: Callable[[Any], None], argument: Any) -> None:
         self._count += 1
-        heapq.heappush(self._agenda, (when, self._count, happen, what))
+        heapq.heappush(self._events, (when, self._count, handler, argument))
 
     # ------------------------------------------------------------------------------------------- connections
 
@@ -157,35 +157,39 @@ class PacketNetwork(MessageNetwork[_Connection]):
         most = math.inf if self._most is None else self._most(src, dst)
         if most != connection.most or not connection.path:
             gate = (self._queue(most),) if 0.0 < most < math.inf else ()
-            connection.most, connection.path = most, (*gate, *connection.queues)
+            connection.most = most
+            connection.path = (*gate, *connection.queues)
 
     def _begin(self, connection: _Connection) -> None:
         """Resume sending after a new message or a change of limit."""
-        if not connection.flying and self._now > connection.heard and connection.unsent and connection.most:
+        if not connection.in_flight and self._now > connection.heard and connection.unsent and connection.most:
             connection.window.rested(self._now - connection.heard)
             connection.heard = self._now
         self._send(connection)
 
     def _send(self, connection: _Connection) -> None:
         """Send what the window allows."""
-        unsent, window, packet = connection.unsent, connection.window, self._packet
-        while unsent and connection.flying + 1 <= window.size and connection.most:
+        unsent = connection.unsent
+        window = connection.window
+        packet = self._packet
+        while unsent and connection.in_flight + 1 <= window.size and connection.most:
             message = unsent[0]
             if message.unsent > packet:
                 size = packet
                 message.unsent -= packet
             else:
-                size, message.unsent = message.unsent, 0.0
+                size = message.unsent
+                message.unsent = 0.0
                 unsent.popleft()
-            connection.flying += 1
-            message.flying += 1
+            connection.in_flight += 1
+            message.in_flight += 1
             self.packets += 1
             self._forward((connection, message, len(connection.path), size, self._now))
 
     def _acknowledged(self, connection: _Connection) -> None:
         """Handle an acknowledgement."""
-        connection.window.acknowledged(self._now, connection.flying)
-        connection.flying -= 1
+        connection.window.acknowledged(self._now, connection.in_flight)
+        connection.in_flight -= 1
         connection.heard = self._now
         if connection.unsent:
             self._send(connection)
@@ -193,10 +197,10 @@ class PacketNetwork(MessageNetwork[_Connection]):
     def _lost(self, packet: _Packet) -> None:
         """Handle the loss of `packet`, at the time when its acknowledgement was due."""
         connection, message, _, size, _ = packet
-        connection.window.lost(self._now, connection.flying)
-        connection.flying -= 1
+        connection.window.lost(self._now, connection.in_flight)
+        connection.in_flight -= 1
         connection.heard = self._now
-        message.flying -= 1
+        message.in_flight -= 1
         if message.number in self._carrier:
             if not message.unsent:
                 connection.unsent.appendleft(message)
@@ -220,18 +224,20 @@ class PacketNetwork(MessageNetwork[_Connection]):
             if queue.lines or queue.free > now:
                 self._wait(queue, (connection, message, hops, size, whole))
                 return
-            queue.free = free = now + size / queue.capacity
+            free = now + size / queue.capacity
+            queue.free = free
             if free > whole:
                 whole = free
             hops -= 1
         self._push(whole + connection.round_trip, self._acknowledged, connection)
-        message.flying -= 1
-        if not message.flying and not message.unsent:
+        message.in_flight -= 1
+        if not message.in_flight and not message.unsent:
             message.through = whole
             self._push(whole, self._arrive, connection)
 
     def _wait(self, queue: _Queue, packet: _Packet) -> None:
-        lines, connection = queue.lines, packet[0]
+        lines = queue.lines
+        connection = packet[0]
         if not lines:
             self._push(queue.free, self._next, queue)
         if connection in lines:
@@ -256,7 +262,8 @@ class PacketNetwork(MessageNetwork[_Connection]):
         line = lines.pop(turn)
         connection, message, hops, size, whole = line.popleft()
         queue.held -= size
-        queue.free = free = self._now + size / queue.capacity
+        free = self._now + size / queue.capacity
+        queue.free = free
         if line:
             lines[turn] = line
         if lines:
