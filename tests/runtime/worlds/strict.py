@@ -98,8 +98,10 @@ class Strictly:
     program: Callable[[Any], Awaitable[Any]]
 
     async def __call__(self, world: Any) -> tuple[Any, list[Issued]]:
-        record, connect = Record(), world._engine._group
-        world._engine._group = lambda peers, *recurring: StrictGroup(connect(peers, *recurring), peers, record)
+        record = Record()
+        engine = world._backend._engine
+        connect = engine._group
+        engine._group = lambda peers, *recurring: StrictGroup(connect(peers, *recurring), peers, record)
         await _barrier_beside_the_engine(world)
         return await self.program(world), record.issued
 

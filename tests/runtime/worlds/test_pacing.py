@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from shoal.core.world import Work
-from shoal.runtime.worlds.pacing import Pace
+from shoal.runtime.worlds.pacing import Pacer
 from shoal.runtime.worlds.process_lanes import Lanes
 
 
@@ -19,26 +19,26 @@ def by_flops(work: Work) -> float:
     return work.flops
 
 
-def lanes(pace: Pace, spans: list[tuple[str, float, float]]) -> Lanes:
+def lanes(pacer: Pacer, spans: list[tuple[str, float, float]]) -> Lanes:
     return Lanes(
         torch.device("cpu"),
         seed=0,
         threads=1,
         on_span=lambda lane, label, start, stop: spans.append((label, start, stop)),
-        pace=pace,
+        pacer=pacer,
     )
 
 
 def test_computations_take_their_devices_time_and_never_less() -> None:
     async def main() -> None:
-        pace, spans = Pace(by_flops), []
-        lane = lanes(pace, spans)
+        pacer, spans = Pacer(by_flops), []
+        lane = lanes(pacer, spans)
         began = monotonic()
         for n in range(4):
             await lane.run(lambda: None, Work(str(n), flops=0.03))
         assert monotonic() - began >= 4 * 0.03 - 0.001
         assert all(stop - start >= 0.02 for _, start, stop in spans)
-        assert pace.count.asked_s == pytest.approx(0.12) and pace.count.debt_s < 0.12
+        assert pacer.count.asked_s == pytest.approx(0.12) and pacer.count.debt_s < 0.12
         lane.close(1.0)
 
     asyncio.run(main())
@@ -46,22 +46,22 @@ def test_computations_take_their_devices_time_and_never_less() -> None:
 
 def test_what_took_too_long_is_counted_and_paid_back() -> None:
     """A computation of 10 ms that took 60: the next ones are as much shorter, so that the sum is right again."""
-    pace = Pace(by_flops)
+    pacer = Pacer(by_flops)
     start = monotonic()
     sleep(0.06)
-    assert pace.hold("compute", 0.01, start) >= start + 0.06
-    assert pace.count.debt_s >= 0.05
-    assert pace.room("compute", 0.1) == pytest.approx(0.05, abs=0.049)
-    assert pace.room("update", 0.1) == 0.1  # another lane owes nothing
+    assert pacer.hold("compute", 0.01, start) >= start + 0.06
+    assert pacer.count.debt_s >= 0.05
+    assert pacer.room("compute", 0.1) == pytest.approx(0.05, abs=0.049)
+    assert pacer.room("update", 0.1) == 0.1  # another lane owes nothing
     began = monotonic()
-    pace.hold("compute", 10.0, began - 9.99 + pace.room("compute", 0.0))
-    assert pace.count.debt_s < 0.2 and pace.count.asked_s == 10.01
+    pacer.hold("compute", 10.0, began - 9.99 + pacer.room("compute", 0.0))
+    assert pacer.count.debt_s < 0.2 and pacer.count.asked_s == 10.01
 
 
 def test_marks_come_at_their_share_of_the_interval_in_order() -> None:
     async def main() -> None:
-        pace, spans, reached = Pace(by_flops), [], list[tuple[Hashable, float]]()
-        lane = lanes(pace, spans)
+        pacer, spans, reached = Pacer(by_flops), [], list[tuple[Hashable, float]]()
+        lane = lanes(pacer, spans)
 
         def work(mark: Callable[[Hashable], None]) -> None:
             for key in "abcd":
@@ -82,8 +82,8 @@ def test_marks_come_at_their_share_of_the_interval_in_order() -> None:
 
 def test_the_worlds_end_waits_for_no_device() -> None:
     async def main() -> None:
-        pace, spans = Pace(by_flops), []
-        lane = lanes(pace, spans)
+        pacer, spans = Pacer(by_flops), []
+        lane = lanes(pacer, spans)
         running = asyncio.ensure_future(lane.run(lambda: None, Work("for ever", flops=1000.0)))
         await asyncio.sleep(0.02)
         lane.close(5.0)

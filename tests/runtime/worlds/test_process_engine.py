@@ -47,7 +47,7 @@ def test_the_device_decides_between_gloo_and_nccl(
         )
 
     async def connect() -> None:
-        settings: dict[str, Any] = {"store": HashStore(), "host": "127.0.0.1", "tell": None, "prepare": lambda: None}
+        settings: dict[str, Any] = {"store": HashStore(), "host": "127.0.0.1", "send": None, "prepare": lambda: None}
         both = process_engine.Engine("b", ["a", "b"], device=torch.device(device), deadline=1.0, **settings)
         await both.connect(shared=shared)
         both.close(1.0)

@@ -27,11 +27,11 @@ class Network:
         self.issued: dict[str, list[Call]] = {peer: [] for peer in PEERS}
         self.refused: dict[str, dict[Call, PeerError]] = {peer: {} for peer in PEERS}
         self.orders = {
-            peer: SharedOrder(peer, PEERS, tell=partial(self._tell, peer), on_go=partial(self._go, peer))
+            peer: SharedOrder(peer, PEERS, send=partial(self._send, peer), on_go=partial(self._go, peer))
             for peer in PEERS
         }
 
-    def _tell(self, source: str, to: str, frame: Frame) -> None:
+    def _send(self, source: str, to: str, frame: Frame) -> None:
         self.queues[source, to].append(frame)
 
     def _go(self, peer: str, call: Call, error: PeerError | None) -> None:

@@ -21,9 +21,9 @@ def test_a_newcomer_that_is_dropped_right_after_its_admission_is_told(monkeypatc
         loop, notes = asyncio.get_running_loop(), list[tuple[str, str, str]]()
 
         def roster(me: str, *members: str) -> Roster:
-            tell = partial(lambda me, to, text: notes.append((me, to, text)), me)
+            send = partial(lambda me, to, text: notes.append((me, to, text)), me)
             first = first_members(members) if members else None
-            return Roster(loop, me, first, tell=tell, on_broken=lambda *_: None, patience=60, welcome=60)
+            return Roster(loop, me, first, send=send, on_broken=lambda *_: None, patience=60, welcome=60)
 
         both = {"a": roster("a"), "b": roster("b", "b")}
         both["a"].met("b")
@@ -54,8 +54,8 @@ def test_a_member_that_has_given_up_an_attempt_gets_a_new_one(missed: str) -> No
         loop, notes, first = asyncio.get_running_loop(), list[tuple[str, str, str]](), first_members("ab")
 
         def roster(me: str) -> Roster:
-            tell = partial(lambda me, to, text: notes.append((me, to, text)), me)
-            return Roster(loop, me, first, tell=tell, on_broken=lambda *_: None, patience=60, welcome=60)
+            send = partial(lambda me, to, text: notes.append((me, to, text)), me)
+            return Roster(loop, me, first, send=send, on_broken=lambda *_: None, patience=60, welcome=60)
 
         both, stopping = {me: roster(me) for me in "ab"}, dict[str, asyncio.Task[object]]()
         both["a"].here.add("b")

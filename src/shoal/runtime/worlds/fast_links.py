@@ -87,7 +87,8 @@ def fast_groups(facts: Mapping[Peer, Facts]) -> list[tuple[Peer, ...]]:
 
 def describe(facts: Mapping[Peer, Facts], transport: str) -> str:
     """The paths between these peers, for the user."""
-    groups, names = fast_groups(facts), {"nccl": "NCCL", "gloo": "Gloo"}
+    groups = fast_groups(facts)
+    names = {"nccl": "NCCL", "gloo": "Gloo"}
     parts = []
     for group in groups:
         members = ", ".join(group) if len(group) < 5 else plural(len(group), "worker")

@@ -63,9 +63,12 @@ class Inbox:
         call_later: CallLater | None = None,
         open: bool = False,
     ) -> None:
-        self._loop, self._deadline, self._open = loop, deadline, open
+        self._loop = loop
+        self._deadline = deadline
+        self._open = open
         self._call_later: CallLater = call_later or loop.call_later
-        self._me, self._members = me, members
+        self._me = me
+        self._members = members
         self._lost: dict[Peer, str] = {}
         self._broken: dict[Peer, str] = {}  # lost under the current members, even if connected again
         self._arrivals = 0
@@ -162,7 +165,8 @@ class Inbox:
         """`peer` is gone: fail the waits for it. Its messages that have arrived can still be taken."""
         if peer in self._lost:
             return
-        self._lost[peer] = self._broken[peer] = why
+        self._lost[peer] = why
+        self._broken[peer] = why
         self._fail(peer, peer, why)
         self._give_up()
 
@@ -293,7 +297,8 @@ class Inbox:
 
     def _put_back(self, message: Message) -> None:
         """Requeue, at the front, a message whose receive was cancelled at the instant of delivery."""
-        key, kind = (message.source, message.tag), message.tag.kind
+        key = (message.source, message.tag)
+        kind = message.tag.kind
         if key in self._waits or (None, kind) in self._waits:
             self.put(message)
             return

@@ -26,8 +26,8 @@ class PaceCount:
     debt_s: float = 0.0
 
 
-class Pace:
-    """The pace of one peer's lanes.
+class Pacer:
+    """Paces one peer's lanes.
 
     Args:
         seconds: the duration of a computation on the emulated device.
@@ -37,7 +37,8 @@ class Pace:
         self.seconds = seconds
         self._owed: dict[str, float] = {}  # by lane, seconds
         self._stopped = threading.Event()
-        self.count = self.of_steps = PaceCount()
+        self.count = PaceCount()
+        self.of_steps = self.count
 
     def room(self, lane: str, seconds: float) -> float:
         """The target duration `seconds` less the debt of `lane`."""
@@ -55,12 +56,12 @@ class Pace:
         self._owed[lane] = ended - start - seconds + self._owed.get(lane, 0.0)
         return ended
 
-    def forgive(self) -> None:
+    def reset(self) -> None:
         """Reset debts and totals. The first step is not representative: it loads code and fills caches."""
         self._owed.clear()
         self.count = PaceCount()
 
-    def note(self) -> None:
+    def end_step(self) -> None:
         """Snapshot the totals at the end of a step, so that work after the last step is not reported."""
         self.of_steps = replace(self.count)
 

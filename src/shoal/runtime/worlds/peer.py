@@ -46,9 +46,14 @@ class PeerWorld(ABC):
     def __init__(
         self, me: Peer, members: Members, inbox: Inbox, trace: Trace, tasks: TaskGroup, seed: int, replay: Replay
     ) -> None:
-        self.me, self.members = me, members
+        self.me = me
+        self.members = members
         self._loop: asyncio.AbstractEventLoop = asyncio.get_running_loop()
-        self._inbox, self._trace, self._task_group, self._seed, self._replay = inbox, trace, tasks, seed, replay
+        self._inbox = inbox
+        self._trace = trace
+        self._task_group = tasks
+        self._seed = seed
+        self._replay = replay
         self.roster: Roster | None = None
         """The membership protocol; None in a fixed-membership run."""
         self._undisturbed = 0
@@ -122,18 +127,23 @@ class PeerWorld(ABC):
             members = await self._planned(t)
         elif self._attempt is None:
             members = await self.roster.stop(t)
-        elif (found := await self.roster.begin(t)) is not None:
-            members = found
         else:
-            raise self._loss()
+            members = await self.roster.begin(t)
+            if members is None:
+                raise self._loss()
         if members is not self.members:
             self._enter(members)
         return members
 
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
-        before, tasks = (self._task_group, self._attempt, self._lasting), TaskGroup(self._loop, forgives=self._forgives)
-        self._task_group, self._lasting = tasks, lasting
-        main = self._attempt = tasks.spawn(coro, "attempt")
+        outer_tasks = self._task_group
+        outer_attempt = self._attempt
+        outer_lasting = self._lasting
+        tasks = TaskGroup(self._loop, forgives=self._forgives)
+        self._task_group = tasks
+        self._lasting = lasting
+        main = tasks.spawn(coro, "attempt")
+        self._attempt = main
         if self.roster is not None and self.roster.interrupted:
             self.interrupt(*self.roster.interrupted)
         try:
@@ -142,13 +152,15 @@ class PeerWorld(ABC):
         except PeerLost as lost:
             if main.done() and not main.cancelled() and main.exception() is None:
                 return main.result()
-            if self.roster is not None and before[1] is None:
+            if self.roster is not None and outer_attempt is None:
                 self.roster.missed(lost.peer, lost.why)
             raise
         finally:
             await tasks.wind_up()
             await self._at_rest()
-            self._task_group, self._attempt, self._lasting = before
+            self._task_group = outer_tasks
+            self._attempt = outer_attempt
+            self._lasting = outer_lasting
             if self.roster is not None and self.roster.interrupted:
                 self.interrupt(*self.roster.interrupted)
 
@@ -188,12 +200,14 @@ class PeerWorld(ABC):
 
     def _enter(self, members: Members) -> None:
         """Switch to a new membership. Messages of an aborted attempt are never delivered afterwards."""
-        before, self.members = self.members, members
+        before = self.members
+        self.members = members
         self._inbox.regroup(members)
         if members.mark != before.mark:
             self._past.add(before.mark)
             self._inbox.purge(members.mark)
-            early, self._early = self._early, []
+            early = self._early
+            self._early = []
             for message in early:
                 if message.mark == members.mark:
                     self._inbox.put(message)

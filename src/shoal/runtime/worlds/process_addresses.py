@@ -112,9 +112,9 @@ def is_loopback(address: str) -> bool:
 def loopback(host: str) -> str | None:
     """The loopback address that `host` resolves to; None unless it resolves to loopback addresses only."""
     with suppress(OSError):
-        found = sorted({str(where[0]) for *_, where in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)})
-        if found and all(map(is_loopback, found)):
-            return found[0]  # IPv4 before IPv6
+        resolved = sorted({str(where[0]) for *_, where in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)})
+        if resolved and all(map(is_loopback, resolved)):
+            return resolved[0]  # IPv4 before IPv6
     return None
 
 
@@ -180,7 +180,7 @@ def listen(host: str, ports: range | None, *, needed: int) -> socket.socket:
     wider = f"{needed} ports are needed on this machine, one for each of its peers"
     if ports is not None and len(ports) < needed:
         raise UserError(
-            f"{len(ports)} ports are too few", key=PORT_RANGE, value=_said(ports), hint=f"{wider}; allow more"
+            f"{len(ports)} ports are too few", key=PORT_RANGE, value=_range_text(ports), hint=f"{wider}; allow more"
         )
     for port in ports or (0,):
         sock = socket.socket(family(host), socket.SOCK_STREAM)
@@ -197,7 +197,7 @@ def listen(host: str, ports: range | None, *, needed: int) -> socket.socket:
                 f"cannot listen at {spoken(host, port)}: {error.strerror}", hint=f"set {INTERFACE}"
             ) from None
         return sock
-    raise UserError("every port of it is taken", key=PORT_RANGE, value=_said(ports), hint=f"{wider}; allow more")
+    raise UserError("every port of it is taken", key=PORT_RANGE, value=_range_text(ports), hint=f"{wider}; allow more")
 
 
 def port_owner(port: int) -> str:
@@ -216,5 +216,5 @@ def port_owner(port: int) -> str:
     return "another process"
 
 
-def _said(ports: range | None) -> str | None:
+def _range_text(ports: range | None) -> str | None:
     return f"{ports.start}-{ports.stop - 1}" if ports else None

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 import torch
 
 from shoal.core.world import Work
-from shoal.runtime.worlds.pacing import LEAST_S, Pace
+from shoal.runtime.worlds.pacing import LEAST_S, Pacer
 from shoal.runtime.worlds.seeds import seeded
 from shoal.transport.lane import Lane
 from shoal.utils.gpu import Event, Gpu
@@ -74,7 +74,7 @@ class Lanes:
         seed: the job's seed; together with `Work.seed` it seeds a computation.
         threads: intra-op threads of each lane.
         on_span: called on the loop with lane, label, start and stop (`time.monotonic`) of each computation.
-        pace: stretches computations; None runs them at full speed.
+        pacer: stretches computations; None runs them at full speed.
     """
 
     def __init__(
@@ -85,17 +85,19 @@ class Lanes:
         seed: int,
         threads: int,
         on_span: OnSpan,
-        pace: Pace | None = None,
+        pacer: Pacer | None = None,
     ) -> None:
-        self._device, self._gpu = device, gpu
-        self._seed, self._threads, self._on_span = seed, threads, on_span
-        self._pace = pace
+        self._device = device
+        self._gpu = gpu
+        self._seed = seed
+        self._threads = threads
+        self._on_span = on_span
+        self._pacer = pacer
         self._lanes: dict[str, Lane] = {}
         if gpu is not None:
             self._lanes[MARKS] = Lane("marks", gpu.select)  # it only waits
-        self._rng_lock = (
-            threading.Lock()
-        )  # the default generators belong to the process: one seeded computation at a time
+        # the default generators belong to the process: one seeded computation at a time
+        self._rng_lock = threading.Lock()
         self.running: dict[str, str] = {}
         """Lane → the label of its computation in progress."""
         self._stopped = False
@@ -106,7 +108,7 @@ class Lanes:
         if self._fits_the_loop(work):
             result, start, stop = self._compute(fn, work)
         else:
-            job = self.lane(work.lane).job(partial(self._compute, fn, work, self._asked()))
+            job = self.lane(work.lane).job(partial(self._compute, fn, work, self._queued_work()))
             result, start, stop = await job.result()
         self._on_span(work.lane, work.label, start, stop)
         return result
@@ -114,7 +116,7 @@ class Lanes:
     async def reach(self, fn: Callable[[Callable[[Hashable], None]], Any], work: Work) -> AsyncIterator[Hashable]:
         """Run ``fn(mark)`` on its lane and yield what it marks, when it marks it."""
         marks = Reached(self._loop)
-        job = self.lane(work.lane).job(partial(self._compute_marking, fn, work, self._asked(), marks))
+        job = self.lane(work.lane).job(partial(self._compute_marking, fn, work, self._queued_work(), marks))
         job.done.add_done_callback(lambda _: self._when_reached(None, marks.close))
         try:
             while (marked := await marks.queue.get()) is not None:
@@ -126,11 +128,12 @@ class Lanes:
 
     def beside(self, fn: Callable[[], T], work: Work) -> Callable[[], T]:
         """As `World.beside`. On a GPU, `fn` runs after the work that the calling thread has queued."""
-        done, asked = Future[T](), None if self._gpu is None else self._gpu.event()
+        done = Future[T]()
+        queued = None if self._gpu is None else self._gpu.event()
 
         def compute() -> None:
             try:
-                result, start, stop = self._compute(fn, work, asked)
+                result, start, stop = self._compute(fn, work, queued)
             except BaseException as error:
                 done.set_exception(error)
                 return
@@ -146,7 +149,9 @@ class Lanes:
         done = Future[None]()
 
         def ended(task: asyncio.Task[Any]) -> None:
-            if error := Stopped("the awaited task was cancelled") if task.cancelled() else task.exception():
+            if task.cancelled():
+                done.set_exception(Stopped("the awaited task was cancelled"))
+            elif error := task.exception():
                 done.set_exception(error)
             else:
                 done.set_result(None)
@@ -183,17 +188,17 @@ class Lanes:
 
     async def settled(self) -> None:
         """Wait for the GPU work that the event loop itself has queued."""
-        asked = self._asked()
-        if asked is not None:
-            await self._lanes[MARKS].submit(asked.synchronize)
+        queued = self._queued_work()
+        if queued is not None:
+            await self._lanes[MARKS].submit(queued.synchronize)
 
     def after_queued(self, fn: Callable[[], None]) -> Callable[[], None]:
         """`fn` for another thread, whose GPU work then follows what the event loop has queued so far."""
-        asked = self._asked()
+        queued = self._queued_work()
 
         def follow() -> None:
-            if self._gpu is not None and asked is not None:
-                self._gpu.follow(asked)
+            if self._gpu is not None and queued is not None:
+                self._gpu.follow(queued)
             fn()
 
         return follow
@@ -219,8 +224,8 @@ class Lanes:
     def close(self, seconds: float) -> None:
         """End all threads: computations end at their next mark, and are waited for `seconds` at most. Blocks."""
         self._stopped = True
-        if self._pace is not None:
-            self._pace.stop()
+        if self._pacer is not None:
+            self._pacer.stop()
         for lane in self._lanes.values():
             lane.finish()
         until = monotonic() + seconds
@@ -230,21 +235,21 @@ class Lanes:
     def _fits_the_loop(self, work: Work) -> bool:
         if work.slow or work.flops or work.seed or not 0 < work.touched_bytes < INLINE_BYTES:
             return False
-        if self._device.type != "cpu" or (self._pace is not None and self._pace.seconds(work) >= LEAST_S):
+        if self._device.type != "cpu" or (self._pacer is not None and self._pacer.seconds(work) >= LEAST_S):
             return False
         return work.lane not in self._lanes or self._lanes[work.lane].idle
 
-    def _asked(self) -> Event | None:
+    def _queued_work(self) -> Event | None:
         """An event after the GPU work that the loop has queued; None if that work is done."""
         if self._gpu is None:
             return None
         event = self._gpu.event()
         return None if event.query() else event
 
-    def _compute(self, fn: Callable[[], T], work: Work, asked: Event | None = None) -> tuple[T, float, float]:
+    def _compute(self, fn: Callable[[], T], work: Work, queued: Event | None = None) -> tuple[T, float, float]:
         start = monotonic()
-        if self._gpu is not None and asked is not None:
-            self._gpu.follow(asked)
+        if self._gpu is not None and queued is not None:
+            self._gpu.follow(queued)
         self.running[work.lane] = work.label
         try:
             with (
@@ -256,15 +261,16 @@ class Lanes:
             self.until_done()
         finally:
             self.running.pop(work.lane, None)
-        if self._pace is not None:
-            return result, start, self._pace.hold(work.lane, self._pace.seconds(work), start)
+        if self._pacer is not None:
+            return result, start, self._pacer.hold(work.lane, self._pacer.seconds(work), start)
         return result, start, monotonic()
 
     def _compute_marking(
-        self, fn: Callable[[Callable[[Hashable], None]], T], work: Work, asked: Event | None, marks: Reached
+        self, fn: Callable[[Callable[[Hashable], None]], T], work: Work, queued: Event | None, marks: Reached
     ) -> tuple[T, float, float]:
-        start, share = monotonic(), 0.0
-        room = self._pace.room(work.lane, self._pace.seconds(work)) if self._pace is not None else 0.0
+        start = monotonic()
+        share = 0.0
+        room = self._pacer.room(work.lane, self._pacer.seconds(work)) if self._pacer is not None else 0.0
 
         def mark(key: Hashable) -> None:
             nonlocal share
@@ -274,7 +280,7 @@ class Lanes:
             event = None if self._gpu is None else self._gpu.event()  # `key` is reached when the device comes to it
             self._loop.call_soon_threadsafe(self._when_reached, event, partial(marks.put, key, start + share * room))
 
-        return self._compute(partial(fn, mark), work, asked)
+        return self._compute(partial(fn, mark), work, queued)
 
     def _when_reached(self, event: Event | None, then: Callable[[], None]) -> None:
         """Call `then` on the loop: at once on a CPU, or when the GPU has reached `event`. Calls keep their order."""

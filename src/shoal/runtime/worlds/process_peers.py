@@ -31,7 +31,7 @@ OnGone = Callable[[Peer, str, bool], None]
 """Called with the peer, the reason, and whether it failed, that is, ended without finishing its program."""
 
 
-class Speaker(Protocol):
+class FrameSender(Protocol):
     """The part of a transport that failure detection uses."""
 
     async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None: ...
@@ -42,7 +42,7 @@ class Peers:
     """Detects which peers have exited or failed.
 
     Args:
-        who: returns the peers to monitor at the moment; may include `me`.
+        monitored: returns the peers to monitor at the moment; may include `me`.
         deadline: seconds of silence after which a peer counts as failed.
         on_gone: called once for each peer that is gone.
         elastic: this peer outlives failures, so it must also learn of peers that stop because of one.
@@ -53,8 +53,8 @@ class Peers:
     def __init__(
         self,
         me: Peer,
-        who: Callable[[], Iterable[Peer]],
-        transport: Speaker,
+        monitored: Callable[[], Iterable[Peer]],
+        transport: FrameSender,
         *,
         deadline: float,
         on_gone: OnGone,
@@ -63,25 +63,30 @@ class Peers:
         private: bool = False,
     ) -> None:
         self._private = private
-        self._who, self._elastic, self._siblings = who, elastic, siblings
-        self._me, self._transport, self._deadline, self._on_gone = me, transport, deadline, on_gone
+        self._monitored = monitored
+        self._elastic = elastic
+        self._siblings = siblings
+        self._me = me
+        self._transport = transport
+        self._deadline = deadline
+        self._on_gone = on_gone
         self._gone: dict[Peer, bool] = {}  # whether it failed
         self._silent = Counter[Peer]()  # ticks since the last byte
-        self._signs: dict[Peer, asyncio.Task[None]] = {}
+        self._heartbeats: dict[Peer, asyncio.Task[None]] = {}
         self._parting: list[asyncio.Task[None]] = []  # ``abort`` frames to failed peers
 
     @property
     def alive(self) -> list[Peer]:
         """The peers that have neither finished nor failed."""
-        return [peer for peer in self._who() if peer != self._me and peer not in self._gone]
+        return [peer for peer in self._monitored() if peer != self._me and peer not in self._gone]
 
     def take(self, peer: Peer, frame: Frame) -> None:
         """Handle a control frame."""
         if frame.purpose == "bye":
             self.gone(peer, FINISHED, failed=False)
         elif frame.purpose == "abort":
-            said = [str(item) for item in frame.tag.part]
-            culprit, why = said if len(said) == 2 else (peer, "has failed")
+            fields = [str(item) for item in frame.tag.part]
+            culprit, why = fields if len(fields) == 2 else (peer, "has failed")
             if culprit in self.alive and culprit != peer:
                 self.gone(culprit, f"{why} (says {peer!r})")
             if self._gone.get(culprit) and not self._elastic:
@@ -106,12 +111,13 @@ class Peers:
         Silence is counted in ticks of this process's own loop, so a process that was itself suspended does not declare
         all others dead when it wakes. The bytes of a large message in flight count as heartbeats.
         """
-        heard, silent = {peer: self._transport.heard(peer) for peer in self.alive}, self._silent
+        heard = {peer: self._transport.heard(peer) for peer in self.alive}
+        silent = self._silent
         tick = 0
         try:
             while True:
                 if tick % 2 == 0:
-                    self._give_signs()
+                    self._send_heartbeats()
                 await asyncio.sleep(self._deadline / TICKS)
                 tick += 1
                 for peer in self.alive:
@@ -122,20 +128,20 @@ class Peers:
                     if silent[peer] >= deadlines * TICKS - 1:
                         self.gone(peer, f"silent for {deadlines * self._deadline:g} s")
         finally:
-            for sign in self._signs.values():
-                sign.cancel()
-            self._signs.clear()
+            for heartbeat in self._heartbeats.values():
+                heartbeat.cancel()
+            self._heartbeats.clear()
 
-    def _give_signs(self) -> None:
+    def _send_heartbeats(self) -> None:
         """Send a heartbeat to each peer, unless the previous one is still queued behind a large message."""
         for peer in self.alive:
-            if peer not in self._signs or self._signs[peer].done():
-                sign = self.tell(peer, Frame(Tag("alive"), purpose="alive"))
-                self._signs[peer] = asyncio.get_running_loop().create_task(sign, name=f"heartbeat to {peer}")
+            if peer not in self._heartbeats or self._heartbeats[peer].done():
+                heartbeat = self.send_control(peer, Frame(Tag("alive"), purpose="alive"))
+                self._heartbeats[peer] = asyncio.get_running_loop().create_task(heartbeat, name=f"heartbeat to {peer}")
 
     async def say_goodbye(self) -> None:
         """Announce a normal exit, behind all queued messages."""
-        await self._tell_all(Frame(Tag("bye"), purpose="bye"), priority=-URGENT)
+        await self._send_to_all(Frame(Tag("bye"), purpose="bye"), priority=-URGENT)
 
     async def say_failure(self, error: BaseException, step: int) -> None:
         """Announce this peer's failure at `step`. If another peer caused it, that peer is named. Failed peers are
@@ -143,15 +149,17 @@ class Peers:
         culprit, why = blame(error, self._me, step, private=self._private)
         frame = Frame(Tag("abort", step, (culprit, why[:TEXT_LIMIT])), purpose="abort")
         self._parting = [
-            asyncio.get_running_loop().create_task(self.tell(peer, frame)) for peer in self._gone if self._gone[peer]
+            asyncio.get_running_loop().create_task(self.send_control(peer, frame))
+            for peer in self._gone
+            if self._gone[peer]
         ]
         await asyncio.sleep(0)  # start them; closing the transport ends them
-        await self._tell_all(frame, priority=URGENT)
+        await self._send_to_all(frame, priority=URGENT)
 
-    async def _tell_all(self, frame: Frame, *, priority: int) -> None:
-        await asyncio.gather(*(self.tell(peer, frame, priority) for peer in self.alive))
+    async def _send_to_all(self, frame: Frame, *, priority: int) -> None:
+        await asyncio.gather(*(self.send_control(peer, frame, priority) for peer in self.alive))
 
-    async def tell(self, peer: Peer, frame: Frame, priority: int = URGENT) -> None:
+    async def send_control(self, peer: Peer, frame: Frame, priority: int = URGENT) -> None:
         with suppress(PeerLost):  # the transport reports it itself
             await self._transport.send(peer, frame, priority=priority)
 

@@ -36,7 +36,8 @@ from shoal.transport.lane import Lane
 
 T = TypeVar("T")
 
-_FIRST_PAUSE, _LONGEST_PAUSE = 0.005, 0.25
+_FIRST_PAUSE = 0.005
+_LONGEST_PAUSE = 0.25
 _CONNECT_SECONDS = 3.0
 
 
@@ -76,7 +77,8 @@ def from_environment(env: Mapping[str, str] = os.environ) -> Coordinator:
         UserError: ``MASTER_ADDR`` or ``MASTER_PORT`` is missing or cannot be used.
     """
     env = as_torchrun(env)
-    host, port = env.get("MASTER_ADDR", "").strip(), env.get("MASTER_PORT", "").strip()
+    host = env.get("MASTER_ADDR", "").strip()
+    port = env.get("MASTER_PORT", "").strip()
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     if not host:
@@ -124,13 +126,16 @@ async def meet(
     until = asyncio.get_running_loop().time() + deadline
     allowed = addresses.port_range(os.environ.get(addresses.PORT_RANGE))
     store: Store = HashStore()
-    host, where = "127.0.0.1", "the store"
+    host = "127.0.0.1"
+    where = "the store"
     if coordinator is not None:
         store, host = await _find(coordinator, me, min(peers), allowed, deadline)
         where = str(coordinator)
-    found = Rendezvous(store, me=me, peers=peers, host=host, where=where, deadline=deadline, until=until, ports=allowed)
-    del store  # only `found` may hold it, so that `close` releases it
-    return await found.join(digest)
+    rendezvous = Rendezvous(
+        store, me=me, peers=peers, host=host, where=where, deadline=deadline, until=until, ports=allowed
+    )
+    del store  # only `rendezvous` may hold it, so that `close` releases it
+    return await rendezvous.join(digest)
 
 
 async def _find(
@@ -182,8 +187,14 @@ class Rendezvous:
         until: float | None = None,
         ports: range | None = None,
     ) -> None:
-        self.store, self.peers, self.host, self.deadline = store, tuple(sorted(peers)), host, deadline
-        self._me, self._where, self.ports, self._neighbours = me, where, ports, 1
+        self.store = store
+        self.peers = tuple(sorted(peers))
+        self.host = host
+        self.deadline = deadline
+        self._me = me
+        self._where = where
+        self.ports = ports
+        self._neighbours = 1
         self._until = asyncio.get_running_loop().time() + deadline if until is None else until
         self._lane = Lane("rendezvous")
 
@@ -191,9 +202,9 @@ class Rendezvous:
         """Claim this peer's name and wait for all others. Raises as `meet` does, after closing itself."""
         with ExitStack() as undo:
             undo.callback(self.close)
-            run = await self._settle("run", secrets.token_hex(16))
+            run = await self._set_default("run", secrets.token_hex(16))
             self.hello = Hello(run=run, peer=self._me, digest=digest)
-            listed = json.loads(await self._settle("peers", json.dumps(self.peers)))
+            listed = json.loads(await self._set_default("peers", json.dumps(self.peers)))
             if tuple(listed) != self.peers:
                 raise UserError(
                     f"the run at {self._where} is one of {', '.join(listed)}",
@@ -201,15 +212,15 @@ class Rendezvous:
                     hint="start all peers from the same cluster file, or give this run another MASTER_PORT",
                 )
             claim = f"process {os.getpid()} on {socket.gethostname()} ({secrets.token_hex(4)})"
-            owner = await self._settle(f"claim/{self._me}", claim)
+            owner = await self._set_default(f"claim/{self._me}", claim)
             if owner != claim:
                 raise UserError(
                     f"{owner.rpartition(' ')[0]} already is peer {self._me!r} of the run at {self._where}",
                     hint="start every peer once, or give this run another MASTER_PORT",
                 )
             about = {"hello": asdict(self.hello), "host": self.host, "machine": addresses.machine_name()}
-            told = await self.exchange("who", json.dumps(about))
-            self._check({peer: json.loads(text) for peer, text in told.items()})
+            published = await self.exchange("who", json.dumps(about))
+            self._check({peer: json.loads(text) for peer, text in published.items()})
             undo.pop_all()
         return self
 
@@ -232,8 +243,8 @@ class Rendezvous:
                 raise PeerLost((missing or self.peers[-1:])[0], 0, why)
             await asyncio.sleep(pause)
             pause = min(1.5 * pause, _LONGEST_PAUSE)
-        told = await self._ask(partial(self.store.multi_get, keys))
-        return {peer: value.decode() for peer, value in zip(self.peers, told, strict=True)}
+        values = await self._ask(partial(self.store.multi_get, keys))
+        return {peer: value.decode() for peer, value in zip(self.peers, values, strict=True)}
 
     def listen(self) -> socket.socket:
         return addresses.listen(self.host, self.ports, needed=self._neighbours)
@@ -253,14 +264,14 @@ class Rendezvous:
         self._lane.join(1.0)
         vars(self).pop("store", None)
 
-    def _check(self, told: Mapping[Peer, dict[str, Any]]) -> None:
+    def _check(self, published: Mapping[Peer, dict[str, Any]]) -> None:
         """Check that all peers have the same plan and version, and advertise mutually reachable addresses."""
-        mine = told[self._me]
-        self._neighbours = sum(about["machine"] == mine["machine"] for about in told.values())
-        for peer, about in told.items():
+        own = published[self._me]
+        self._neighbours = sum(about["machine"] == own["machine"] for about in published.values())
+        for peer, about in published.items():
             if why := refusal(self.hello, Hello(**about["hello"])):
                 raise BadMessage(peer, 0, why)
-            alone = all(other["machine"] == about["machine"] for other in told.values())
+            alone = all(other["machine"] == about["machine"] for other in published.values())
             if addresses.is_loopback(about["host"]) and not alone:
                 raise UserError(
                     f"peer {peer!r} offers {about['host']}, which no other machine can reach",
@@ -273,9 +284,9 @@ class Rendezvous:
                     hint=f"use one address family for MASTER_ADDR, or set {addresses.INTERFACE} to such an address",
                 )
 
-    async def _settle(self, key: str, mine: str) -> str:
-        """Set `key` to `mine` unless it is set already, and return its value."""
-        return (await self._ask(partial(self.store.compare_set, key, "", mine))).decode()
+    async def _set_default(self, key: str, value: str) -> str:
+        """Set `key` to `value` unless it is set already, and return what it holds."""
+        return (await self._ask(partial(self.store.compare_set, key, "", value))).decode()
 
     async def _ask(self, question: Callable[[], T]) -> T:
         try:
@@ -314,16 +325,18 @@ def _connect(coordinator: Coordinator, deadline: float) -> TCPStore:
 async def _reach(coordinator: Coordinator, keeper: Peer | None, lane: Lane, deadline: float) -> str:
     """The local address of a connection to the store. Retries all of the coordinator's addresses until one answers."""
     loop = asyncio.get_running_loop()
-    until, pause = loop.time() + deadline, _FIRST_PAUSE
+    until = loop.time() + deadline
+    pause = _FIRST_PAUSE
     while True:
         reasons: dict[str, str] = {}
         try:
-            found = await lane.submit(
+            candidates = await lane.submit(
                 partial(socket.getaddrinfo, coordinator.host, coordinator.port, type=socket.SOCK_STREAM)
             )
         except OSError as error:
-            found, reasons[coordinator.host] = [], error.strerror or str(error)
-        for kind, *_, where in found:
+            candidates = []
+            reasons[coordinator.host] = error.strerror or str(error)
+        for kind, *_, where in candidates:
             with socket.socket(kind, socket.SOCK_STREAM) as sock:
                 sock.setblocking(False)
                 try:
@@ -336,12 +349,13 @@ async def _reach(coordinator: Coordinator, keeper: Peer | None, lane: Lane, dead
             break
         await asyncio.sleep(pause)
         pause = min(1.5 * pause, _LONGEST_PAUSE)
-    said = ", ".join(f"{address}: {why}" for address, why in reasons.items())
+    details = ", ".join(f"{address}: {why}" for address, why in reasons.items())
     if keeper is None:
         raise UserError(
-            f"nothing answered within {deadline:g} s ({said})",
+            f"nothing answered within {deadline:g} s ({details})",
             key="MASTER_ADDR, MASTER_PORT",
             value=str(coordinator),
             hint="is the launcher of this worker still running, and is the address reachable from here?",
         )
-    raise PeerLost(keeper, 0, f"keeps the store, but nothing answered at {coordinator} within {deadline:g} s ({said})")
+    why = f"keeps the store, but nothing answered at {coordinator} within {deadline:g} s ({details})"
+    raise PeerLost(keeper, 0, why)

@@ -42,10 +42,12 @@ async def ring_all_reduce(
         PeerLost, Late: as `World.send` and `World.recv`.
         BadMessage: a peer sent a chunk of another shape or dtype.
     """
-    n, me = len(peers), position(peers, world.me)
+    n = len(peers)
+    me = position(peers, world.me)
     if n == 1:
         return
-    to, source = peers[(me + 1) % n], peers[me - 1]
+    to = peers[(me + 1) % n]
+    source = peers[me - 1]
     costs = chunk_nbytes(x.numel(), n, x.numel() * x.element_size() if nbytes is None else nbytes)
     flat = x.detach().reshape(-1)
     if n == 2:
@@ -102,9 +104,11 @@ def ring_sum(tensors: Sequence[Tensor]) -> Tensor:
 
     Inputs have one shape and dtype; none is written. The result has their shape and is contiguous.
     """
-    n, first = len(tensors), tensors[0]
+    n = len(tensors)
+    first = tensors[0]
     out = torch.empty(first.shape, dtype=first.dtype, device=first.device)
-    total, parts = out.view(-1), [tensor.detach().reshape(-1) for tensor in tensors]
+    total = out.view(-1)
+    parts = [tensor.detach().reshape(-1) for tensor in tensors]
     cuts = chunks(first.numel(), n)
     # Chunk c adds peers c, c+1, ..., n-1 and then 0, ..., c-1. So a first round over peers adds peer p to all chunks
     # up to p, and a second one to all chunks after p: long stretches instead of n² short ones.

@@ -16,7 +16,9 @@ from dataclasses import dataclass
 from shoal.errors import PeerLost
 from shoal.transport.engines import PrefixStore, Store
 
-_FIRST_PAUSE, _LONGEST_PAUSE, _READ_SECONDS = 0.005, 0.25, 2.0
+_FIRST_PAUSE = 0.005
+_LONGEST_PAUSE = 0.25
+_READ_SECONDS = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +38,8 @@ class Round:
 
 def heard(store: Store, key: str, seconds: float) -> str | None:
     """Wait for the value of `key`; None on a time-out. Unlike torch's own wait, this can be interrupted by Ctrl-C."""
-    until, pause = time.monotonic() + seconds, _FIRST_PAUSE
+    until = time.monotonic() + seconds
+    pause = _FIRST_PAUSE
     while not store.check([key]):
         if time.monotonic() > until:
             return None
@@ -57,37 +60,39 @@ def join_round(store: Store, number: int, size: int, *, mine: str = "", deadline
         PeerLost: some ranks did not join; names them.
     """
     if number:
-        asked = secrets.token_hex(8)
-        store.set(f"ask/{number}", asked)
-        token = heard(store, f"answer/{asked}", deadline)
+        nonce = secrets.token_hex(8)
+        store.set(f"ask/{number}", nonce)
+        token = heard(store, f"answer/{nonce}", deadline)
         if token is None:
             raise PeerLost("rank 0", 0, f"did not come within {deadline:g} s")
-        corner = PrefixStore(token, store)
-        corner.set(f"here/{number}", mine)
-        if missing := json.loads(heard(corner, "missing", 2 * deadline) or "[0]"):
-            corner.add("read", 1)
+        round_store = PrefixStore(token, store)
+        round_store.set(f"here/{number}", mine)
+        if missing := json.loads(heard(round_store, "missing", 2 * deadline) or "[0]"):
+            round_store.add("read", 1)
             raise _lost(missing, size, deadline)
-        return Round(token, corner, {})
+        return Round(token, round_store, {})
     token = secrets.token_hex(8)
-    corner = PrefixStore(token, store)
-    said, answered = {0: mine}, dict[int, bytes]()
-    until, pause = time.monotonic() + deadline, _FIRST_PAUSE
-    while missing := [other for other in range(size) if other not in said]:
+    round_store = PrefixStore(token, store)
+    values = {0: mine}
+    answered = dict[int, bytes]()
+    until = time.monotonic() + deadline
+    pause = _FIRST_PAUSE
+    while missing := [other for other in range(size) if other not in values]:
         for other in missing:
-            if other in answered and corner.check([f"here/{other}"]):
-                said[other] = corner.get(f"here/{other}").decode()
-            elif store.check([f"ask/{other}"]) and (asked := store.get(f"ask/{other}")) != answered.get(other):
-                store.set(f"answer/{asked.decode()}", token)  # the nonce may be from an earlier round
-                answered[other] = asked
+            if other in answered and round_store.check([f"here/{other}"]):
+                values[other] = round_store.get(f"here/{other}").decode()
+            elif store.check([f"ask/{other}"]) and (nonce := store.get(f"ask/{other}")) != answered.get(other):
+                store.set(f"answer/{nonce.decode()}", token)  # the nonce may be from an earlier round
+                answered[other] = nonce
         if time.monotonic() > until:
-            corner.set("missing", json.dumps(missing))
-            while corner.add("read", 0) < len(said) - 1 and time.monotonic() < until + _READ_SECONDS:
+            round_store.set("missing", json.dumps(missing))
+            while round_store.add("read", 0) < len(values) - 1 and time.monotonic() < until + _READ_SECONDS:
                 time.sleep(_FIRST_PAUSE)  # the store may end with this process
             raise _lost(missing, size, deadline)
         time.sleep(pause)
         pause = min(1.5 * pause, _LONGEST_PAUSE)
-    corner.set("missing", "[]")
-    return Round(token, corner, said)
+    round_store.set("missing", "[]")
+    return Round(token, round_store, values)
 
 
 def _lost(missing: Sequence[int], size: int, deadline: float) -> PeerLost:

@@ -21,14 +21,17 @@ def as_torchrun(env: Mapping[str, str]) -> Mapping[str, str]:
 
     The rendezvous is on the step's first node, at a port derived from the job and step IDs.
     """
-    size = env.get("SLURM_STEP_NUM_TASKS") or (env.get("SLURM_NTASKS", "") if env.get("ENVIRONMENT") != "BATCH" else "")
+    size = env.get("SLURM_STEP_NUM_TASKS", "")
+    if not size and env.get("ENVIRONMENT") != "BATCH":
+        size = env.get("SLURM_NTASKS", "")
     if "RANK" in env or "SLURM_PROCID" not in env or not size.isdigit() or int(size) < 2:
         return env
     nodes = env.get("SLURM_STEP_NODELIST") or env.get("SLURM_JOB_NODELIST") or env.get("SLURM_NODELIST", "")
     ports = port_range(env.get(PORT_RANGE)) or _PORTS
     job, step = (int(text) if (text := env.get(key, "")).isdigit() else 0 for key in ("SLURM_JOB_ID", "SLURM_STEP_ID"))
-    node, local = env.get("SLURM_NODEID", ""), env.get("SLURM_LOCALID", "")
-    told = {
+    node = env.get("SLURM_NODEID", "")
+    local = env.get("SLURM_LOCALID", "")
+    derived = {
         "RANK": env["SLURM_PROCID"],
         "WORLD_SIZE": size,
         "LOCAL_RANK": local,
@@ -38,7 +41,7 @@ def as_torchrun(env: Mapping[str, str]) -> Mapping[str, str]:
         "TORCHELASTIC_RUN_ID": f"slurm-{job}.{step}",
         KEEPER: str(node == local == "0") if node and local else "",
     }
-    return {**{name: text for name, text in told.items() if text}, **env}
+    return {**{name: text for name, text in derived.items() if text}, **env}
 
 
 def tasks_on(per_node: str, node: str) -> str:

@@ -23,7 +23,8 @@ class TaskGroup:
         *,
         forgives: Callable[[asyncio.Task[Any], BaseException], bool] = lambda task, error: False,
     ) -> None:
-        self._loop, self._forgives = loop, forgives
+        self._loop = loop
+        self._forgives = forgives
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self.over: asyncio.Future[None] = loop.create_future()
         """Done when all tasks are, or failed with the first failure."""

@@ -40,7 +40,7 @@ class SimulatedMembership:
             self._loop,
             worker.peer,
             self._first if begins else None,
-            tell=world.note,
+            send=world.note,
             on_broken=world.interrupt,
             patience=self._settings.wait_deadline,
             welcome=self._settings.start_deadline,

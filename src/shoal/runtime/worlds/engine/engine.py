@@ -24,7 +24,6 @@ from torch import Tensor
 from shoal.core.world import Key, Peer, Tag
 from shoal.errors import BadMessage, Late, PeerError, ShoalError
 from shoal.runtime.worlds.engine.order import Call, SharedOrder
-from shoal.runtime.worlds.engine.recurring import RecurringOrder
 from shoal.transport import Frame
 from shoal.transport.engines import (
     Group,
@@ -44,7 +43,62 @@ from shoal.utils.tensors import byte_view
 _STALL_SECONDS = 60.0
 """Time limit for each of Gloo's segments, which are at most a megabyte."""
 
-_LAST_WORDS = 1.0  # seconds to wait for news of the peer failure behind an engine error
+_FAILURE_NEWS_SECONDS = 1.0  # seconds to wait for news of the peer failure behind an engine error
+
+
+class RecurringOrder:
+    """A fixed order for all-reduces that recur in every step. Whichever is ready first, each peer issues them by round
+    and then by position in `order`, so only the first occurrence of each needs the leader.
+
+    They have a process group of their own, so other collectives cannot disturb the order.
+
+    Args:
+        name: unique to this order, and the same on all peers of the group.
+        order: the parts of their tags.
+    """
+
+    def __init__(self, name: str, order: Sequence[Key]) -> None:
+        self.name = name
+        self._places = {part: place for place, part in enumerate(order)}
+        self.lane = Lane("collectives")  # only waits: the engine runs several collectives at a time
+        self._rounds = dict.fromkeys(order, 0)
+        self._ready: dict[int, tuple[Tensor, asyncio.Future[Job[None]]]] = {}
+        self._turn = 0
+        self._group: Group | None = None
+
+    def bring(self, part: Key, x: Tensor) -> asyncio.Future[Job[None]]:
+        """Queue `x` as the next all-reduce of `part`. The future resolves to its job once it is issued."""
+        number = self._rounds[part] * len(self._places) + self._places[part]
+        self._rounds[part] += 1
+        issued: asyncio.Future[Job[None]] = asyncio.get_running_loop().create_future()
+        self._ready[number] = x, issued
+        self._issue()
+        return issued
+
+    def open(self, group: Group) -> None:
+        """Start issuing on the connected `group`."""
+        self._group = group
+        self._issue()
+
+    def close(self) -> None:
+        """Release the process group."""
+        self._group = None
+
+    def _issue(self) -> None:
+        while self._group is not None and self._turn in self._ready:
+            x, issued = self._ready.pop(self._turn)
+            self._turn += 1
+            flat = x.detach().contiguous()
+            works = [self._group.allreduce([flat])] if x.numel() else []
+            issued.set_result(self.lane.job(partial(_finish, works, flat, x)))
+
+
+def _finish(works: list[Work], flat: Tensor, x: Tensor) -> None:
+    """Wait for the work, if any, and drop it: an error's traceback would keep the engine's connections alive."""
+    if works:
+        works.pop().wait()
+    if flat.data_ptr() != x.data_ptr():
+        x.detach().copy_(flat)
 
 
 @dataclass(slots=True, eq=False)
@@ -62,7 +116,7 @@ class Engine:
 
     Args:
         peers: all peers of the engine, sorted; the first one leads.
-        tell: sends a frame to a peer in FIFO order; does nothing if the peer is lost.
+        send: sends a frame to a peer in FIFO order; does nothing if the peer is lost.
         deadline: seconds for one operation.
         prepare: initialises the issuing thread.
         until_done: blocks that thread until the device has finished its queued work.
@@ -79,26 +133,33 @@ class Engine:
         host: str,
         device: torch.device,
         deadline: float,
-        tell: Callable[[Peer, Frame], Coroutine[Any, Any, None]],
+        send: Callable[[Peer, Frame], Coroutine[Any, Any, None]],
         prepare: Callable[[], None],
         until_done: Callable[[], None] = lambda: None,
         after_queued: Callable[[Callable[[], None]], Callable[[], None]] = lambda fn: fn,
         concurrent: bool = True,
     ) -> None:
-        self._me, self.peers = me, tuple(peers)
+        self._me = me
+        self.peers = tuple(peers)
         self._store: Store | None = store
-        self._host, self._device, self._nccl = host, device, False
-        self._deadline, self._tell, self._concurrent = deadline, tell, concurrent and device.type != "cuda"
+        self._host = host
+        self._device = device
+        self._nccl = False
+        self._deadline = deadline
+        self._send = send
+        self._concurrent = concurrent and device.type != "cuda"
         self._loop = asyncio.get_running_loop()
-        self._order = SharedOrder(me, peers, tell=self.say, on_go=self._go)
+        self._order = SharedOrder(me, peers, send=self.send_control, on_go=self._go)
         self._waiting: dict[Call, deque[Pending]] = {}  # for their turn
         self._due: deque[Call] = deque()  # in the shared order; the first may wait for this peer's buffers
         self._left: dict[Peer, asyncio.Future[None]] = defaultdict(self._loop.create_future)
         self._groups: dict[tuple[tuple[Peer, ...], str], Group] = {}
         self._recurring: dict[tuple[str, tuple[Peer, ...], tuple[Key, ...]], RecurringOrder] = {}
         self._places: dict[tuple[str, Key, tuple[Peer, ...]], tuple[tuple[str, int], RecurringOrder]] = {}
-        self._telling: set[asyncio.Task[None]] = set()
-        self._lane, self._until_done, self._after_queued = Lane("collectives", prepare), until_done, after_queued
+        self._sending: set[asyncio.Task[None]] = set()
+        self._lane = Lane("collectives", prepare)
+        self._until_done = until_done
+        self._after_queued = after_queued
 
     async def connect(self, *, shared: bool = False) -> None:
         """Connect the group of all peers, which carries point-to-point transfers and most collectives. Smaller groups
@@ -171,7 +232,7 @@ class Engine:
             await self._release(pending)
             raise
         except RuntimeError as error:
-            await asyncio.sleep(_LAST_WORDS)
+            await asyncio.sleep(_FAILURE_NEWS_SECONDS)
             others = ", ".join(peer for peer in call.group if peer != self._me)
             what = f"the {call.operation} {call.kind!r} of step {call.step} with {others}"
             raise ShoalError(f"{what} failed in the engine: {brief(error)}") from None
@@ -200,11 +261,11 @@ class Engine:
         """As `SharedOrder.expire`."""
         self._order.expire(marks)
 
-    def say(self, to: Peer, frame: Frame) -> None:
+    def send_control(self, to: Peer, frame: Frame) -> None:
         """Send a control frame in a task of its own. Tasks start in the order of their creation."""
-        task = self._loop.create_task(self._tell(to, frame))
-        self._telling.add(task)
-        task.add_done_callback(self._telling.discard)
+        task = self._loop.create_task(self._send(to, frame))
+        self._sending.add(task)
+        task.add_done_callback(self._sending.discard)
 
     def close(self, seconds: float) -> None:
         """Release the engine and abort its pending operations.
@@ -225,16 +286,17 @@ class Engine:
         for recurring in self._recurring.values():
             recurring.close()
         self._store = None
-        for task in self._telling:
+        for task in self._sending:
             task.cancel()
 
     def _known(self, call: Call, x: Tensor) -> RecurringOrder | None:
         """The recurring order that `call` belongs to, if one was agreed in an earlier step."""
         before, recurring = self._places.get((call.kind, call.part, call.group), (_shape(x), None))
         if before != _shape(x):
-            (dtype, numel), (old, had) = _shape(x), before
+            dtype, numel = _shape(x)
+            old_dtype, old_numel = before
             what = f"the sum {call.kind!r} {call.part} of step {call.step}"
-            raise ValueError(f"{what} has {numel} elements of {dtype}, and had {had} of {old}")
+            raise ValueError(f"{what} has {numel} elements of {dtype}, and had {old_numel} of {old_dtype}")
         return recurring
 
     def _ordered(self, call: Call, x: Tensor, order: Sequence[Key]) -> RecurringOrder | None:
@@ -306,7 +368,9 @@ class Engine:
         if call.operation == "send":
             group = self._group(self.peers)
             (other,) = (self.peers.index(peer) for peer in call.group if peer != self._me)
-            return (group.send if leads else group.recv)([byte_view(flat)], other, 0)
+            if leads:
+                return group.send([byte_view(flat)], other, 0)
+            return group.recv([byte_view(flat)], other, 0)
         group = self._group(call.group)
         if call.operation == "all-reduce":
             return group.allreduce([flat])
@@ -325,11 +389,11 @@ class Engine:
             store = PrefixStore("/".join(("collective", *peers, recurring)), self._store)
             rank = peers.index(self._me)
             if self._nccl:
-                made = nccl_group(store, rank=rank, size=len(peers), deadline=self._deadline)
+                group = nccl_group(store, rank=rank, size=len(peers), deadline=self._deadline)
             else:
                 seconds = 2 * self._deadline if recurring else min(self._deadline, _STALL_SECONDS)
-                made = gloo_group(store, rank=rank, size=len(peers), host=self._host, deadline=seconds)
-            self._groups[peers, recurring] = made
+                group = gloo_group(store, rank=rank, size=len(peers), host=self._host, deadline=seconds)
+            self._groups[peers, recurring] = group
         return self._groups[peers, recurring]
 
 

@@ -63,7 +63,7 @@ class SharedOrder:
 
     Args:
         peers: sorted.
-        tell: sends a frame to another peer, in FIFO order.
+        send: sends a frame to another peer, in FIFO order.
         on_go: called with each operation of this peer when it is next; with an error if it will never be issued.
     """
 
@@ -72,10 +72,12 @@ class SharedOrder:
         me: Peer,
         peers: Sequence[Peer],
         *,
-        tell: Callable[[Peer, Frame], None],
+        send: Callable[[Peer, Frame], None],
         on_go: Callable[[Call, PeerError | None], None],
     ) -> None:
-        self._me, self._tell, self._on_go = me, tell, on_go
+        self._me = me
+        self._send = send
+        self._on_go = on_go
         self.peers = list(peers)
         """Those that have not left; the first one leads."""
         self._announced: list[tuple[Call, Shape]] = []  # by this peer, and not answered yet
@@ -89,7 +91,7 @@ class SharedOrder:
             self._on_go(call, error)
             return
         self._announced.append((call, shape))
-        self._say(self.peers[:1], _frame("ready", call, *shape))
+        self._send_to(self.peers[:1], _frame("ready", call, *shape))
 
     def refusal(self, call: Call) -> PeerLost | None:
         """The error for an operation that needs a peer that has left."""
@@ -112,12 +114,12 @@ class SharedOrder:
         if self.peers[0] != (self._me if frame.purpose == "ready" else source):
             self._early.append((source, frame))
             return
-        fields, *words = cast(tuple[Any, ...], frame.tag.part)
+        fields, *details = cast(tuple[Any, ...], frame.tag.part)
         call = Call(*fields)
         if frame.purpose == "ready":
-            self._note(call, source, (words[0], words[1]))
+            self._note(call, source, (details[0], details[1]))
         else:
-            self._go(call, *words)
+            self._go(call, *details)
 
     def _note(self, call: Call, source: Peer, shape: Shape) -> None:
         """At the leader: record that `source` has reached `call`, and send ``go`` once all its callers have."""
@@ -130,18 +132,19 @@ class SharedOrder:
             if call.mark in self._expired:
                 self._give_up(call)
             return
-        shapes = {peer: came.popleft() for peer, came in reached.items()}
+        shapes = {peer: announced.popleft() for peer, announced in reached.items()}
         if not any(reached.values()):
             del self._reached[call]
         odd = next((peer for peer in callers if shapes[peer] != shapes[callers[0]]), "")
         sizes = [f"{peer!r} has {shapes[peer][1]} elements of {shapes[peer][0]}" for peer in (callers[0], odd) if odd]
-        self._say([*self.peers] if call.operation == "leave" else call.group, _frame("go", call, odd, ", ".join(sizes)))
+        recipients = [*self.peers] if call.operation == "leave" else call.group
+        self._send_to(recipients, _frame("go", call, odd, ", ".join(sizes)))
 
     def _give_up(self, call: Call) -> None:
         """At the leader: answer each announcement of an incomplete `call` with a caller that is missing."""
         reached = self._reached.pop(call)
         missing = next(peer for peer, shapes in reached.items() if not shapes)
-        self._say([peer for peer, shapes in reached.items() for _ in shapes], _frame("go", call, missing, ""))
+        self._send_to([peer for peer, shapes in reached.items() for _ in shapes], _frame("go", call, missing, ""))
 
     def _go(self, call: Call, odd: Peer, sizes: str) -> None:
         if self._me in call.callers:
@@ -161,24 +164,26 @@ class SharedOrder:
         led = leaving.root == self.peers[0]
         self.peers.remove(leaving.root)
         self._reached = {call: reached for call, reached in self._reached.items() if leaving.root not in call.group}
-        before, self._announced = self._announced, []
+        before = self._announced
+        self._announced = []
         self._on_go(leaving, None)
         for call, shape in before:
             if led or leaving.root in call.group:
                 self.announce(call, shape)
             else:
                 self._announced.append((call, shape))
-        early, self._early = self._early, []
+        early = self._early
+        self._early = []
         for source, frame in early:
             self.take(source, frame)
 
-    def _say(self, to: Sequence[Peer], frame: Frame) -> None:
+    def _send_to(self, to: Sequence[Peer], frame: Frame) -> None:
         for peer in to:
             if peer != self._me:
-                self._tell(peer, frame)
+                self._send(peer, frame)
         for _ in range(to.count(self._me)):
             self.take(self._me, frame)
 
 
-def _frame(purpose: Literal["ready", "go"], call: Call, *words: str | int) -> Frame:
-    return Frame(Tag(call.kind, call.step, (tuple(call), *words)), purpose=purpose)
+def _frame(purpose: Literal["ready", "go"], call: Call, *details: str | int) -> Frame:
+    return Frame(Tag(call.kind, call.step, (tuple(call), *details)), purpose=purpose)

@@ -58,8 +58,14 @@ class Transfers:
         deliver: Callable[[Message], None],
         fail: Callable[[Exception], None],
     ) -> None:
-        self._me, self.peers, self._engine, self._device, self._sums = me, frozenset(peers), engine, device, sums
-        self._allocate, self._deliver, self._fail = allocate, deliver, fail
+        self._me = me
+        self.peers = frozenset(peers)
+        self._engine = engine
+        self._device = device
+        self._sums = sums
+        self._allocate = allocate
+        self._deliver = deliver
+        self._fail = fail
         self._numbers = count()
         self._outgoing: dict[Call, dict[Peer, Frame]] = {}  # offers of broadcasts whose other messages will follow
         self._incoming: dict[Call, dict[Peer, Message]] = {}  # likewise, of reductions
@@ -73,19 +79,22 @@ class Transfers:
 
     async def send(self, to: Peer, frame: Frame) -> None:
         """Returns when the frame's tensors may be written again. Raises as `Engine.finish`."""
-        call, tag, body = self._call(to, frame), frame.tag, frame.body
+        call = self._call(to, frame)
+        tag = frame.tag
+        body = frame.body
         header = (tag.part, tuple(call), tuple(map(described, body.tensors)))
         offers = self._outgoing.setdefault(call, {})
         offers[to] = Frame(replace(tag, part=header), Payload((), body.nbytes, body.codec), "offer", frame.mark)
         if call.operation == "broadcast" and len(offers) < len(call.group) - 1:
             return  # the last message's tensors stand for all
         for peer, offer in self._outgoing.pop(call).items():
-            self._engine.say(peer, offer)
+            self._engine.send_control(peer, offer)
         with suppress(PeerLost):  # the receiver has finished or given up the step; a connection would drop it too
             await self._engine.finish(self._engine.begin(call, body.tensors))
 
     def _call(self, to: Peer, frame: Frame) -> Call:
-        tag, shared = frame.tag, frame.body.collective
+        tag = frame.tag
+        shared = frame.body.collective
         usable = shared is not None and len(shared.peers) > 1 and self.peers.issuperset(shared.peers)
         if shared is None or not usable or (shared.operation == "reduce" and not self._sums):
             return Call("send", tag.kind, tag.step, (next(self._numbers),), (self._me, to), self._me, frame.mark)
@@ -96,7 +105,8 @@ class Transfers:
     def take(self, source: Peer, offer: Frame) -> None:
         """Prepare to receive what `source` offers."""
         part, fields, shapes = cast(tuple[Any, ...], offer.tag.part)
-        call, tag = Call(*fields), Tag(offer.tag.kind, offer.tag.step, part)
+        call = Call(*fields)
+        tag = Tag(offer.tag.kind, offer.tag.step, part)
         messages = self._incoming.setdefault(call, {})
         if source == call.callers[0]:
             tensors = tuple(self._allocate(shape, dtype_of(name)) for name, shape in shapes)
@@ -105,9 +115,11 @@ class Transfers:
         messages[source] = Message(source, tag, replace(offer.body, tensors=tensors), offer.mark)
         if len(messages) < len(call.callers):
             return
-        buffers, slot = self._incoming.pop(call)[call.callers[0]].body.tensors, _Slot()
-        for buffer in buffers if call.operation == "reduce" else ():
-            buffer.zero_()
+        buffers = self._incoming.pop(call)[call.callers[0]].body.tensors
+        slot = _Slot()
+        if call.operation == "reduce":
+            for buffer in buffers:
+                buffer.zero_()
         if call.operation == "send":
             self._slots[source].append(slot)
         self._start(self._receive(self._engine.begin(call, buffers), [*messages.values()], slot), call.group)

@@ -12,7 +12,7 @@ from shoal.core.world import Members, Peer
 
 
 @dataclass(frozen=True, slots=True)
-class Ask:
+class Proposal:
     """A membership proposal as it is sent to a peer."""
 
     number: int
@@ -34,16 +34,16 @@ class Ballot:
     epoch: int = 0
 
     @property
-    def asked(self) -> frozenset[Peer]:
+    def voters(self) -> frozenset[Peer]:
         return self.peers | self.leavers
 
     @property
-    def ask(self) -> Ask:
-        return Ask(self.number, tuple(sorted(self.asked)), self.broken)
+    def proposal(self) -> Proposal:
+        return Proposal(self.number, tuple(sorted(self.voters)), self.broken)
 
     def asks(self, peer: Peer) -> bool:
         """Whether to ask `peer` now. Members are asked after all newcomers have answered, so none waits for one."""
-        return peer in self.guests or (peer in self.asked and self.guests <= self.steps.keys())
+        return peer in self.guests or (peer in self.voters and self.guests <= self.steps.keys())
 
 
 class Notifier:
@@ -61,16 +61,21 @@ class Notifier:
 
     def ring(self, error: Exception | None = None) -> None:
         """Wake all waiters, raising `error` in them if one is given."""
-        waits, self._waits = self._waits, []
+        waits = self._waits
+        self._waits = []
         for wait in waits:
-            if not wait.done():
-                wait.set_result(None) if error is None else wait.set_exception(error)
+            if wait.done():
+                continue
+            if error is None:
+                wait.set_result(None)
+            else:
+                wait.set_exception(error)
 
 
 def first_members(peers: Iterable[Peer]) -> Members:
     """The initial membership of an elastic run."""
-    there = tuple(sorted(peers))
-    return Members(0, there, 0, mark_of(0, there))
+    members = tuple(sorted(peers))
+    return Members(0, members, 0, mark_of(0, members))
 
 
 def rank(members: Members) -> tuple[int, int, int]:

@@ -53,7 +53,7 @@ class PeerView:
 
     def preferred(self) -> Members | None:
         """Another reachable membership that outranks this peer's own, and that it should therefore join."""
-        reachable = [theirs for theirs in self.elsewhere.values() if {*theirs.peers} <= self.here]
+        reachable = [other for other in self.elsewhere.values() if {*other.peers} <= self.here]
         best = max(reachable, key=rank, default=None)
         if best is None or self.departs:
             return None
@@ -64,7 +64,10 @@ class PeerView:
     def knocks(self, peer: Peer, does: bool, siblings: Iterable[Peer] = ()) -> None:
         """Record whether `peer` asks to join. Only non-members and restarted members can."""
         outside = not self.is_member(peer) or peer in self.restarted
-        (self.guests.add if does and outside else self.guests.discard)(peer)
+        if does and outside:
+            self.guests.add(peer)
+        else:
+            self.guests.discard(peer)
         self.siblings[peer] = set(siblings)
 
     def admissible(self) -> frozenset[Peer]:
@@ -90,48 +93,51 @@ class PeerView:
         self.guests -= set(members.peers)
         self.restarted = set()
         self.leavers &= {*members.peers}
-        self.elsewhere = {p: theirs for p, theirs in self.elsewhere.items() if p not in members.peers}
+        self.elsewhere = {p: other for p, other in self.elsewhere.items() if p not in members.peers}
 
 
 class NoteChannel:
     """Numbers the protocol's messages, drops duplicate and stale ones, and spreads peer addresses.
 
     Args:
-        tell: sends a message to a connected peer.
+        send: sends a message to a connected peer.
         address: returns this peer's current address.
         on_address: called with a peer and its new address.
     """
 
     def __init__(
-        self, me: Peer, tell: Callable[[Peer, str], None], address: Callable[[], str], on_address: Callable[..., None]
+        self, me: Peer, send: Callable[[Peer, str], None], address: Callable[[], str], on_address: Callable[..., None]
     ) -> None:
-        self._me, self._tell, self._address, self._on_address = me, tell, address, on_address
-        self._said = 0
-        self._told: dict[Peer, str] = {}  # the last message to each peer
-        self._heard: dict[Peer, int] = {}
+        self._me = me
+        self._send = send
+        self._address = address
+        self._on_address = on_address
+        self._number = 0
+        self._last_sent: dict[Peer, str] = {}  # the last message to each peer
+        self._last_received: dict[Peer, int] = {}  # the number of the newest message from each peer
         self._addresses: dict[Peer, str] = {}
 
     def begin(self, peer: Peer) -> None:
         """Reset the state for a new connection to `peer`."""
-        self._heard.pop(peer, None)
-        self._told.pop(peer, None)
+        self._last_received.pop(peer, None)
+        self._last_sent.pop(peer, None)
 
     def again(self, *peers: Peer) -> None:
         """Let the next message to these peers (by default all) through even if it is a duplicate."""
-        for peer in peers or [*self._told]:
-            self._told.pop(peer, None)
+        for peer in peers or [*self._last_sent]:
+            self._last_sent.pop(peer, None)
 
-    def say(self, to: Peer, note: Mapping[str, Any]) -> None:
+    def send(self, to: Peer, note: Mapping[str, Any]) -> None:
         text = json.dumps(note)
-        if self._told.get(to) != text:
-            self._told[to] = text
-            self._said += 1
-            self._tell(to, json.dumps({"n": self._said, **note}))
+        if self._last_sent.get(to) != text:
+            self._last_sent[to] = text
+            self._number += 1
+            self._send(to, json.dumps({"n": self._number, **note}))
 
     def is_new(self, peer: Peer, number: int) -> bool:
-        if number <= self._heard.get(peer, 0):
+        if number <= self._last_received.get(peer, 0):
             return False
-        self._heard[peer] = number
+        self._last_received[peer] = number
         return True
 
     def learn(self, peer: Peer, where: Mapping[Peer, str], here: Iterable[Peer]) -> None:
@@ -143,5 +149,5 @@ class NoteChannel:
 
     def where(self, peers: Iterable[Peer]) -> dict[Peer, str]:
         """The known addresses of `peers` and of this peer."""
-        found = {p: self._addresses.get(p, "") for p in sorted(peers)} | {self._me: self._address()}
-        return {peer: address for peer, address in found.items() if address}
+        addresses = {p: self._addresses.get(p, "") for p in sorted(peers)} | {self._me: self._address()}
+        return {peer: address for peer, address in addresses.items() if address}

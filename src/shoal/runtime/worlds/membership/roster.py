@@ -28,7 +28,15 @@ from typing import Any
 
 from shoal.core.world import Members, Peer
 from shoal.errors import FINISHED, Late, PeerLost, UserError
-from shoal.runtime.worlds.membership.ballot import Ask, Ballot, Notifier, first_members, listed, mark_of, members_of
+from shoal.runtime.worlds.membership.ballot import (
+    Ballot,
+    Notifier,
+    Proposal,
+    first_members,
+    listed,
+    mark_of,
+    members_of,
+)
 from shoal.runtime.worlds.membership.peer_view import NoteChannel, PeerView
 
 NOBODY = ""
@@ -50,7 +58,7 @@ class Roster:
 
     Args:
         members: the initial membership, including `me`; None when joining a run in progress.
-        tell: sends a message to a connected peer.
+        send: sends a message to a connected peer.
         on_broken: called with the failed peer and the reason when the steps in progress cannot finish.
         patience: seconds after which a peer that does not answer a ballot counts as failed.
         welcome: seconds within which this peer must be admitted.
@@ -66,7 +74,7 @@ class Roster:
         me: Peer,
         members: Members | None,
         *,
-        tell: Callable[[Peer, str], None],
+        send: Callable[[Peer, str], None],
         on_broken: Callable[[Peer, str], None],
         patience: float,
         welcome: float,
@@ -76,11 +84,17 @@ class Roster:
         founder: bool = False,
     ) -> None:
         self.founder = founder or members is not None
-        self._loop, self._me, self._on_broken = loop, me, on_broken
-        self._patience, self._welcome, self._siblings = patience, welcome, sorted(siblings)
-        self._notes = NoteChannel(me, tell, address, on_address)
+        self._loop = loop
+        self._me = me
+        self._on_broken = on_broken
+        self._patience = patience
+        self._welcome = welcome
+        self._siblings = sorted(siblings)
+        self._notes = NoteChannel(me, send, address, on_address)
         self._number = 0
-        self._gathered = self._reminding = self._over = False
+        self._gathered = False
+        self._reminding = False
+        self._over = False
         self._finished: Peer | None = None  # the member that has most recently exited normally
         self._changed = Notifier(loop)
         self._start(PeerView(me, members, {me}))
@@ -94,7 +108,7 @@ class Roster:
         self._stopped = True  # no step is in progress or promised
         self._interrupted: tuple[Peer, str] | None = None  # set when the work begun under `_current` cannot finish
         self._ballot: Ballot | None = None
-        self._asks: dict[Peer, Ask] = {}
+        self._proposals: dict[Peer, Proposal] = {}
         self._promised: Peer | None = None  # the coordinator that this peer has answered
         self._renewing = False  # a peer has requested a new epoch, even with the same members
         self._alone_s = 0.0  # for how long this newcomer has been connected to no member
@@ -144,7 +158,8 @@ class Roster:
                 await self._changed.heard()
         finally:
             timer.cancel()
-        self._stopped, self._interrupted = False, None
+        self._stopped = False
+        self._interrupted = None
         if self._current is None or (self._coming and self._coming[0].mark != self._current.mark):
             self._current = self._coming.pop(0)
         return self._enter(t)
@@ -169,7 +184,7 @@ class Roster:
         view = self._view
         self._start(PeerView(self._me, None, view.here, elsewhere=view.elsewhere, departs=view.departs))
         for peer in sorted(self.here):
-            self._say(peer)
+            self._notify(peer)
         self._consider()
 
     def renew(self) -> int | None:
@@ -194,17 +209,17 @@ class Roster:
         self.here.add(peer)
         self._finished = None
         self._notes.begin(peer)
-        self._say(peer)
+        self._notify(peer)
         self._consider()
 
     def lost(self, peer: Peer, why: str) -> None:
         """Handle the failure of the connection to `peer`; messages in flight are lost."""
         self._view.gone(peer)
-        self._asks.pop(peer, None)
+        self._proposals.pop(peer, None)
         self._tear(peer, why)
         if self._promised == peer:
             self._promised = None
-        if self._ballot is not None and peer in self._ballot.asked:
+        if self._ballot is not None and peer in self._ballot.voters:
             self._put(None)
         self._consider()
         self._changed.ring()
@@ -233,31 +248,32 @@ class Roster:
         if self._over or peer not in self.here or not self._notes.is_new(peer, note["n"]):
             return
         self._notes.learn(peer, note["where"], self.here)
-        theirs = None if note["members"] is None else members_of(note["members"])
-        self._compare(peer, theirs, note["there"])
-        if theirs is not None and theirs == self.members:
+        reported = None if note["members"] is None else members_of(note["members"])
+        self._compare(peer, reported, note["there"])
+        if reported is not None and reported == self.members:
             self._view.leavers |= set(note["leavers"])
             self._renewing |= bool(note.get("renew"))
             for other, why in note["torn"].items():
                 self._tear(NOBODY if other == self._me else other, f"{why} (says {peer!r})")  # may start a ballot
-        if theirs is None and self._view.is_member(peer):
+        if reported is None and self._view.is_member(peer):
             self._view.restarted.add(peer)
             self._tear(peer, "was relaunched")
-        elif theirs is not None:
+        elif reported is not None:
             self._view.restarted.discard(peer)
         self._view.knocks(peer, bool(note["knocks"]), note.get("with", ()))
         if not note["knocks"] and not self._view.is_member(peer):
-            self._say(peer)  # its view of this membership may be outdated
-        if (ask := note["ask"]) is not None:
+            self._notify(peer)  # its view of this membership may be outdated
+        if (proposal := note["ask"]) is not None:
             self._notes.again(peer)  # a repeated request means that the answer was missed
-            self._asks[peer] = Ask(ask["number"], tuple(ask["peers"]), ask["broken"])
+            self._proposals[peer] = Proposal(proposal["number"], tuple(proposal["peers"]), proposal["broken"])
         else:
-            self._asks.pop(peer, None)
+            self._proposals.pop(peer, None)
             if self._promised == peer:
                 self._promised = None
                 self._changed.ring()
-        if (said := note["here"]) is not None:
-            self._answered(peer, said["number"], said["step"], said["missing"], 0 if theirs is None else theirs.epoch)
+        if (answer := note["here"]) is not None:
+            epoch = 0 if reported is None else reported.epoch
+            self._answered(peer, answer["number"], answer["step"], answer["missing"], epoch)
         self._consider()
 
     # -------------------------------------------------------------------------------------------------- agreeing
@@ -269,7 +285,7 @@ class Roster:
         if (wanted := self._view.preferred()) is not None:
             self._put(None)
             for peer in sorted(wanted.peers):  # ask to join
-                self._say(peer)
+                self._notify(peer)
         elif self.members is not None:
             self._settle()
         self._answer()
@@ -280,8 +296,10 @@ class Roster:
     def _settle(self) -> None:
         """If the membership must change, start a ballot or notify the coordinator."""
         assert self.members is not None
-        there, guests = self._view.there(), self._view.admissible()
-        peers, leavers = frozenset(there - self._view.leavers) | guests, frozenset(there & self._view.leavers)
+        there = self._view.there()
+        guests = self._view.admissible()
+        peers = frozenset(there - self._view.leavers) | guests
+        leavers = frozenset(there & self._view.leavers)
         broken = bool(self._torn)
         if not broken and not self._renewing and peers == set(self.members.peers):
             self._put(None)
@@ -289,7 +307,7 @@ class Roster:
         first = self._view.first()
         if first != self._me:
             self._put(None)
-            self._say(first)
+            self._notify(first)
         elif self._ballot is None or (self._ballot.peers, self._ballot.leavers) != (peers, leavers):
             if guests and not broken and not self._gathered:
                 self._loop.call_later(GATHER_S, self._gather)
@@ -304,16 +322,17 @@ class Roster:
 
     def _put(self, ballot: Ballot | None) -> None:
         """Replace the current ballot; None withdraws it."""
-        before, self._ballot = self._ballot, ballot
+        before = self._ballot
+        self._ballot = ballot
         if before is ballot:
             return
-        asked = (frozenset() if before is None else before.asked) | (frozenset() if ballot is None else ballot.asked)
-        for peer in sorted(asked - {self._me}):
-            self._say(peer)
-        self._asks.pop(self._me, None)
+        voters = {peer for each in (before, ballot) if each is not None for peer in each.voters}
+        for peer in sorted(voters - {self._me}):
+            self._notify(peer)
+        self._proposals.pop(self._me, None)
         if ballot is not None:
             if ballot.asks(self._me):
-                self._asks[self._me] = ballot.ask
+                self._proposals[self._me] = ballot.proposal
             if ballot.guests:
                 self._loop.call_later(GUEST_S, self._give_up_guests, ballot)
             self._loop.call_later(self._patience, self._give_up, ballot)
@@ -324,7 +343,7 @@ class Roster:
     def _give_up(self, ballot: Ballot) -> None:
         """Treat the peers that have not answered as failed."""
         if self._ballot is ballot and not self._over:
-            for peer in sorted(ballot.asked - ballot.steps.keys() - {self._me}):
+            for peer in sorted(ballot.voters - ballot.steps.keys() - {self._me}):
                 self.lost(peer, f"did not answer for {self._patience:g} s")
 
     def _give_up_guests(self, ballot: Ballot) -> None:
@@ -336,39 +355,41 @@ class Roster:
     def _answer(self) -> None:
         """Answer the rightful coordinator's ballot; after a failure, only once local work has stopped."""
         wanted = self._view.preferred()
-        by = self._view.first() if wanted is None and self.members is not None else None
-        for peer in sorted(self._asks) if by is None else [by]:
-            ask = self._asks.get(peer)
-            if ask is None or (wanted is not None and peer not in wanted.peers):
+        knows_coordinator = wanted is None and self.members is not None
+        coordinators = [self._view.first()] if knows_coordinator else sorted(self._proposals)
+        for peer in coordinators:
+            proposal = self._proposals.get(peer)
+            if proposal is None or (wanted is not None and peer not in wanted.peers):
                 continue
-            if self._current is not None and (ask.broken or not self._view.is_member(peer)):
+            if self._current is not None and (proposal.broken or not self._view.is_member(peer)):
                 self._interrupt(peer, "has lost a member" if self._view.is_member(peer) else "takes this peer in")
                 if not self._stopped:
                     return
             self._promised = peer
             if self.members is None and wanted is not None:
                 self._view.answered = wanted.epoch
-            missing = sorted(set(ask.peers) - self.here)
+            missing = sorted(set(proposal.peers) - self.here)
             if peer == self._me:
-                self._answered(peer, ask.number, self._begun, missing, 0)
+                self._answered(peer, proposal.number, self._begun, missing, 0)
             else:
-                self._say(peer, {"number": ask.number, "step": self._begun, "missing": missing})
+                self._notify(peer, {"number": proposal.number, "step": self._begun, "missing": missing})
             return
 
     def _answered(self, peer: Peer, number: int, step: int, missing: Iterable[Peer], epoch: int) -> None:
         ballot = self._ballot
-        if ballot is None or ballot.number != number or self.members is None or peer not in ballot.asked:
+        if ballot is None or ballot.number != number or self.members is None or peer not in ballot.voters:
             return
         if missing:
             self._part(peer, missing)
             return
         before = ballot.asks(self._me)
-        ballot.steps[peer], ballot.epoch = step, max(ballot.epoch, epoch)
+        ballot.steps[peer] = step
+        ballot.epoch = max(ballot.epoch, epoch)
         if ballot.asks(self._me) and not before:
-            self._asks[self._me] = ballot.ask
-            for other in sorted(ballot.asked - {self._me}):
-                self._say(other)
-        if len(ballot.steps) < len(ballot.asked):
+            self._proposals[self._me] = ballot.proposal
+            for other in sorted(ballot.voters - {self._me}):
+                self._notify(other)
+        if len(ballot.steps) < len(ballot.voters):
             return
         since = max(ballot.steps.values())
         if self._coming and not ballot.broken:
@@ -376,10 +397,11 @@ class Roster:
         epoch = max(ballot.epoch, self.members.epoch) + 1
         peers = tuple(sorted(ballot.peers))
         mark = mark_of(epoch, peers, since, self._me) if ballot.broken else self.members.mark
-        self._ballot, told = None, ballot.asked | {*self.members.peers}  # a dropped member may still be waiting
+        self._ballot = None
+        recipients = ballot.voters | {*self.members.peers}  # a dropped member may still be waiting
         self._adopt(Members(epoch, peers, since, mark))
-        for other in sorted(told - {self._me}):
-            self._say(other)
+        for other in sorted(recipients - {self._me}):
+            self._notify(other)
 
     def _part(self, peer: Peer, missing: Iterable[Peer]) -> None:
         """`peer` cannot reach `missing`: exclude one peer of each such pair, preferably a newcomer."""
@@ -402,8 +424,10 @@ class Roster:
         if before is None or members.mark != before.mark:
             self._coming = []
         self._coming.append(members)
-        self._torn, self._renewing = {}, False
-        self._asks, self._promised = {}, None
+        self._torn = {}
+        self._renewing = False
+        self._proposals = {}
+        self._promised = None
         if self._current is not None and members.mark != self._current.mark:
             self._interrupt(members.leader if members.peers else self._me, "takes this peer in")
         if self._me in members.peers:
@@ -412,23 +436,23 @@ class Roster:
                     self._tear(peer, "is not connected")
         self._changed.ring()
 
-    def _compare(self, peer: Peer, theirs: Members | None, there: Iterable[Peer]) -> None:
+    def _compare(self, peer: Peer, reported: Members | None, there: Iterable[Peer]) -> None:
         """Reconcile the newest membership that `peer` reports with the local one."""
-        mine = self.members
-        if theirs is None or theirs == mine:
+        local = self.members
+        if reported is None or reported == local:
             self._view.elsewhere.pop(peer, None)
-        elif theirs.epoch > (self._view.answered if mine is None else mine.epoch) and (
-            (self._me in theirs.peers and (mine is not None or self._view.answered >= 0)) or self._view.departs
+        elif reported.epoch > (self._view.answered if local is None else local.epoch) and (
+            (self._me in reported.peers and (local is not None or self._view.answered >= 0)) or self._view.departs
         ):
             self._view.elsewhere.pop(peer, None)
-            self._adopt(theirs)
-        elif mine is not None and theirs.epoch < mine.epoch and (peer in mine.peers or self._me in theirs.peers):
+            self._adopt(reported)
+        elif local is not None and reported.epoch < local.epoch and (peer in local.peers or self._me in reported.peers):
             self._view.elsewhere.pop(peer, None)
-            self._say(peer)  # its membership is outdated
-        elif self._view.elsewhere.get(peer) != (theirs := replace(theirs, peers=tuple(there))):
-            self._view.elsewhere[peer] = theirs
+            self._notify(peer)  # its membership is outdated
+        elif self._view.elsewhere.get(peer) != (reachable := replace(reported, peers=tuple(there))):
+            self._view.elsewhere[peer] = reachable
             self._tear(peer, "takes part in another run of these members")
-            self._say(peer)
+            self._notify(peer)
 
     def _tear(self, peer: Peer, why: str) -> None:
         """Record the failure of `peer` if it is a member, or is leaving but still part of the step in progress."""
@@ -469,8 +493,11 @@ class Roster:
         if self.members is None:
             self._await_members()
         self._notes.again()
-        for peer in sorted({*self._view.elsewhere, *(self._ballot.asked if self._ballot else ())} - {self._me}):
-            self._say(peer)
+        recipients = set(self._view.elsewhere)
+        if self._ballot is not None:
+            recipients |= self._ballot.voters
+        for peer in sorted(recipients - {self._me}):
+            self._notify(peer)
         self._consider()
 
     def _await_members(self) -> None:
@@ -482,14 +509,14 @@ class Roster:
             if all(self._me < sibling for sibling in self._siblings):
                 self._adopt(first_members([self._me]))
                 for peer in sorted(self.here):
-                    self._say(peer)
+                    self._notify(peer)
         elif self._finished is not None:
             self._changed.ring(PeerLost(self._finished, 0, f"{FINISHED}, and nobody else is in the run"))
         elif self._alone_s >= DIAL_S:
             hint = "join again when one of them is running"
             self._changed.ring(UserError(f"no member of the run has answered for {DIAL_S:g} s", hint=hint))
 
-    def _say(self, to: Peer, here: dict[str, Any] | None = None) -> None:
+    def _notify(self, to: Peer, here: dict[str, Any] | None = None) -> None:
         if to not in self.here or to == self._me or self._over:
             return
         ballot = self._ballot
@@ -500,7 +527,11 @@ class Roster:
             "torn": self._torn,
             "leavers": sorted(self._view.leavers),
             "where": self._notes.where(self._view.unknown_to(to)),
-            "ask": asdict(ballot.ask) if ballot is not None and ballot.asks(to) else None,
+            "ask": asdict(ballot.proposal) if ballot is not None and ballot.asks(to) else None,
             "here": here,
-        } | ({"renew": True} if self._renewing else {})
-        self._notes.say(to, note | ({"with": self._siblings} if self._siblings and note["knocks"] else {}))
+        }
+        if self._renewing:
+            note["renew"] = True
+        if self._siblings and note["knocks"]:
+            note["with"] = self._siblings
+        self._notes.send(to, note)
