@@ -7,25 +7,25 @@ seconds.
 from __future__ import annotations
 
 import math
-import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from shoal.core.graph import fake_tensors
-from shoal.core.graph.counting import FlopCount
+from shoal.core.graph.counting import FlopCount, tensors_in
+from shoal.core.graph.live_bytes import LiveBytes
 from shoal.core.graph.loss import Loss, total_and_weight
 from shoal.core.graph.modules.recomputing import recomputing
-from shoal.core.graph.modules.shortening import Run, shortened
+from shoal.core.graph.modules.shortening import Run, extrapolated
 from shoal.core.graph.opgraph import Op, OpGraph, Value, group
 from shoal.errors import UserError
 from shoal.utils.copies import unchanged
-from shoal.utils.torch_private import DispatchMode, sparse_count, storage_id, tree_leaves
+from shoal.utils.torch_private import sparse_count, storage_id, tree_leaves
 
 WHOLE = "all"
 """The name of the whole model as one operator."""
@@ -79,123 +79,189 @@ def profile(
     Raises:
         UserError: the loss has no gradient, an embedding table is too small, or nothing is trainable.
     """
-    state, precision = torch.get_rng_state(), precision or nullcontext()
-    how = (largest, saved_below, recompute, MAPPED_BYTES if large_apart else math.inf)
+    random_state = torch.get_rng_state()
+    run = partial(
+        _pass,
+        model,
+        loss,
+        micro=micro,
+        precision=precision or nullcontext(),
+        largest=largest,
+        saved_below=saved_below,
+        recompute=recompute,
+        large_apart=large_apart,
+    )
     try:
         if not fake_tensors.has_fake_parameters(model):
             with unchanged(model):
-                return _pass(model, loss, batch, micro, precision, most_flops, *how)
+                return run(batch, most_flops=most_flops)
         with fake_tensors.mode_of(model):  # fake tensors need no restoring
             batch = fake_tensors.like(batch, model)
-            run = partial(_pass, model, loss, batch, micro, precision, math.inf, *how)
-            if shorten:
-                with suppress(UserError), shortened(model, _Stretch.KEPT) as runs:  # it may need all of its layers
-                    if len(runs) == 1:
-                        return run(runs[0])
-            return run()
+            estimate = extrapolated(model, partial(run, batch)) if shorten else None
+            return estimate or run(batch)
     finally:
-        torch.set_rng_state(state)
+        torch.set_rng_state(random_state)
 
 
 def _pass(
     model: nn.Module,
     loss: Loss,
     batch: tuple[Tensor, ...],
+    shortened: Run | None = None,
+    *,
     micro: int | None,
     precision: AbstractContextManager[object],
-    most_flops: float,
     largest: int,
     saved_below: bool,
     recompute: bool,
-    large: float,
-    short: Run | None = None,
+    large_apart: bool,
+    most_flops: float = math.inf,
 ) -> Profile:
-    trainable = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
+    trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
     if not trainable:
         raise UserError("the model has no trainable parameter", key="model.factory", hint="leave requires_grad on")
-    order: list[str] = []
-    hooks = [p.register_post_accumulate_grad_hook(_note(order, name)) for name, p in trainable]
-    for _, p in trainable:
-        p.grad = torch.zeros_like(p)  # gradients are preallocated in training
+    gradients = [torch.zeros_like(p) for p in trainable.values()]  # they are preallocated in training
+    for p, gradient in zip(trainable.values(), gradients, strict=True):
+        p.grad = gradient
     samples = max(1, batch[0].shape[0])
-    lasting = [*model.parameters(), *model.buffers(), *batch, *(p.grad for _, p in trainable if p.grad is not None)]
-    live = LiveBytes(lasting, model.parameters(), samples=samples, aim=micro or samples, large=large)
+    scale = (micro or samples) / samples
+    meter = _Meter(model, [*batch, *gradients], scale=scale, large_apart=large_apart, most_flops=most_flops)
+    order: list[str] = []
     try:
-        with _tables_of_at_least(largest, model, batch), FlopCount(most_flops) as counter, live:
-            stretch = None if short is None else _Stretch(model, short, counter, live)
-            hooks += stretch.hooks if stretch else []
-            again, below = recomputing(model) if recompute else nullcontext(), live.without_saved()
-            with precision, again, below if saved_below else nullcontext():
+        with ExitStack() as hooks, _tables_of_at_least(largest, model, batch), meter:
+            for name, p in trainable.items():
+                hooks.enter_context(p.register_post_accumulate_grad_hook(lambda _, name=name: order.append(name)))
+            if shortened is not None:
+                for block in map(model.get_submodule, shortened.kept[-2:]):
+                    hooks.enter_context(block.register_forward_pre_hook(meter.mark_block, with_kwargs=True))
+            checkpointing = recomputing(model) if recompute else nullcontext()
+            offloading = meter.without_saved() if saved_below else nullcontext()
+            with precision, checkpointing, offloading:
                 total, _ = total_and_weight(loss, model, batch)
-            forward = counter.flops
+            forward_flops = meter.flops
             total.backward()
-            both = counter.flops
     except UserError:
         raise
     except Exception as error:
-        said = str(error).partition("\n")[0]
+        first_line = str(error).partition("\n")[0]
         hint = "check that the model, loss and data are compatible; `shoal --debug` shows the traceback"
         raise UserError(
-            f"a pass on the job's data fails: {type(error).__name__}: {said}", key="model", hint=hint
+            f"a pass on the job's data fails: {type(error).__name__}: {first_line}", key="model", hint=hint
         ) from error
-    finally:
-        for hook in hooks:
-            hook.remove()
-    least = 2.0 * sum(p.numel() for _, p in trainable)  # models of elementwise operations count as zero
-    seen = set(order)
-    found = Profile(
-        forward_flops=max(forward / samples, least),
-        backward_flops=max((both - forward) / samples, 2 * least),
-        ready_order=(*order, *(name for name, _ in trainable if name not in seen)),
-        pass_bytes=live.most,
-        large_bytes=live.most_large,
-        mapped_share=live.most_mapped / (live.most or 1.0),
+    least = 2.0 * sum(p.numel() for p in trainable.values())  # models of elementwise operations count as zero
+    used = set(order)
+    measured = Profile(
+        forward_flops=max(forward_flops / samples, least),
+        backward_flops=max((meter.flops - forward_flops) / samples, 2 * least),
+        ready_order=(*order, *(name for name in trainable if name not in used)),
+        pass_bytes=meter.peak,
+        large_bytes=meter.peak_large,
+        mapped_share=meter.mapped_at_peak / (meter.peak or 1.0),
     )
-    return found if stretch is None else stretch.whole(found, samples)
+    return measured if shortened is None else _extended(measured, shortened, meter.marks, samples)
 
 
-class _Stretch:
-    """Extrapolates a shortened model's pass to the whole model, as if the removed layers ran before the last kept one.
+class _Mark(NamedTuple):
+    """A meter's readings at the input of a block. `recent_peak` is the peak since the previous mark."""
 
-    The cost of each is measured on the last but one kept layer, between its call and the next, in both directions.
+    flops: float
+    held: float
+    large: float
+    recent_peak: float
+
+
+class _Meter(FlopCount):
+    """Counts the FLOPs and the peak memory of a pass, for a batch that is `scale` times as large.
+
+    Attributes:
+        peak_large: with `large_apart`, the peak of the large parameter-shaped tensors, which `peak` then omits.
+        mapped_at_peak: the part of `peak` in tensors of at least `MAPPED_BYTES`.
     """
 
-    KEPT = 3
+    def __init__(
+        self, model: nn.Module, lasting: Iterable[Tensor], *, scale: float, large_apart: bool, most_flops: float
+    ) -> None:
+        super().__init__(most_flops)
+        self.peak = self.peak_large = self.mapped_at_peak = self._recent_peak = 0.0
+        self.marks: list[_Mark] = []
+        self._live = LiveBytes(model, lasting, large_bytes=MAPPED_BYTES, scale=scale)
+        self._scale = scale
+        self._large_apart = large_apart
+        self._offloading = False
 
-    def __init__(self, model: nn.Module, run: Run, counter: FlopCount, live: LiveBytes) -> None:
-        self._run, self._counter, self._live = run, counter, live
-        self._marks: list[tuple[float, ...]] = []  # FLOPs, bytes held, peak since the previous mark, large bytes
-        blocks = map(model.get_submodule, run.kept[-2:])
-        self.hooks = [block.register_forward_pre_hook(self._called, with_kwargs=True) for block in blocks]
+    @property
+    def _large(self) -> float:
+        return float(self._live.fixed.large) if self._large_apart else 0.0
 
-    def _called(self, block: nn.Module, args: Any, kwargs: Any) -> None:
+    @property
+    def _held(self) -> float:
+        return self._scale * self._live.growing.total + self._live.fixed.total - self._large
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        out = super().__torch_dispatch__(func, types, args, kwargs)
+        if self._offloading:
+            return out
+        for tensor in tensors_in(out):
+            self._live.allocate(tensor)
+        if self._held > self.peak:
+            self.peak = self._held
+            self.mapped_at_peak = self._scale * self._live.growing.large + self._live.fixed.large - self._large
+        self.peak_large = max(self.peak_large, self._large)
+        self._recent_peak = max(self._recent_peak, self._held)
+        return out
+
+    def without_saved(self) -> AbstractContextManager[None]:
+        """Do not count tensors that autograd saves in this context until the backward pass unpacks them."""
+
+        def offload(tensor: Tensor) -> Tensor:
+            self._offloading = True
+            try:
+                return tensor.detach().clone() if self._live.is_temporary(tensor) else tensor
+            finally:
+                self._offloading = False
+
+        def restore(saved: Tensor) -> Tensor:
+            return saved.clone() if self._live.is_temporary(saved) else saved
+
+        return torch.autograd.graph.saved_tensors_hooks(offload, restore)
+
+    def mark_block(self, block: nn.Module, args: Any, kwargs: Any) -> None:
+        """A forward pre-hook that adds a mark now, and another when the block's input gets its gradient."""
         self._mark()
-        trained = [x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor) and x.requires_grad]
-        for x in trained[:1]:
-            x.register_hook(self._mark)
+        inputs = [x for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor) and x.requires_grad]
+        if inputs:
+            inputs[0].register_hook(lambda _: self._mark())
 
-    def _mark(self, *_: object) -> None:
-        self._marks.append((self._counter.flops, self._live.held, self._live.recent, self._live.held_large))
-        self._live.recent = self._live.held
+    def _mark(self) -> None:
+        self.marks.append(_Mark(self.flops, self._held, self._large, self._recent_peak))
+        self._recent_peak = self._held
 
-    def whole(self, seen: Profile, samples: int) -> Profile:
-        """The whole model's profile. Raises `UserError` unless each layer ran once in each direction."""
-        if len(self._marks) != 4:
-            raise UserError("its repeated layers are not interchangeable", key="model")
-        (flops, held, _, large), (later_flops, later_held, _, later_large) = self._marks[:2]
-        (back, _, inside, _), (later_back, *_) = self._marks[2:]
-        count, last = len(self._run.removed), f"{self._run.kept[-1]}."
-        own = [name.removeprefix(last) for name in seen.ready_order if name.startswith(last)]
-        at = next((k for k, name in enumerate(seen.ready_order) if name.startswith(last)), 0)
-        more = [f"{path}.{name}" for path in reversed(self._run.removed) for name in own]
-        return replace(
-            seen,
-            forward_flops=seen.forward_flops + count * (later_flops - flops) / samples,
-            backward_flops=seen.backward_flops + count * (later_back - back) / samples,
-            ready_order=(*seen.ready_order[:at], *more, *seen.ready_order[at:]),
-            pass_bytes=max(seen.pass_bytes, inside + count * (later_held - held)),
-            large_bytes=seen.large_bytes + count * (later_large - large),
-        )
+
+def _extended(short: Profile, run: Run, marks: Sequence[_Mark], samples: int) -> Profile:
+    """The whole model's profile, as if the removed blocks ran before the last kept one.
+
+    Each costs as much as the last but one kept block, which ran between two `marks` in each direction.
+
+    Raises:
+        UserError: the blocks did not run once in each direction.
+    """
+    if len(marks) != 4:
+        raise UserError("its repeated layers are not interchangeable", key="model")
+    forward_start, forward_end, backward_start, backward_end = marks
+    count = len(run.removed)
+    prefix = f"{run.kept[-1]}."
+    order = short.ready_order
+    own = [name.removeprefix(prefix) for name in order if name.startswith(prefix)]
+    position = next((k for k, name in enumerate(order) if name.startswith(prefix)), 0)
+    removed = [f"{path}.{name}" for path in reversed(run.removed) for name in own]
+    return replace(
+        short,
+        forward_flops=short.forward_flops + count * (forward_end.flops - forward_start.flops) / samples,
+        backward_flops=short.backward_flops + count * (backward_end.flops - backward_start.flops) / samples,
+        ready_order=(*order[:position], *removed, *order[position:]),
+        pass_bytes=max(short.pass_bytes, backward_start.recent_peak + count * (forward_end.held - forward_start.held)),
+        large_bytes=short.large_bytes + count * (forward_end.large - forward_start.large),
+    )
 
 
 def as_graph(model: nn.Module, seen: Profile, *, share: float = 1.0, elsewhere: int = 0) -> OpGraph:
@@ -238,10 +304,9 @@ def _tables_of_at_least(largest: int, model: nn.Module, batch: tuple[Tensor, ...
     """Apply `check_tables` to every embedding that looks up the batch's ids; `largest` may be in a later batch."""
     ids = {storage_id(t.untyped_storage()) for t in batch[:1] if t.layout == torch.strided}  # not the positions
 
-    def check(name: str, table: nn.Embedding, asked: tuple[Any, ...]) -> None:
+    def check(name: str, table: nn.Embedding, args: tuple[Any, ...]) -> None:
         if any(
-            isinstance(x, Tensor) and x.layout == torch.strided and storage_id(x.untyped_storage()) in ids
-            for x in asked
+            isinstance(x, Tensor) and x.layout == torch.strided and storage_id(x.untyped_storage()) in ids for x in args
         ):
             check_tables({name: table.num_embeddings}, largest)
 
@@ -260,95 +325,3 @@ def _tables_of_at_least(largest: int, model: nn.Module, batch: tuple[Tensor, ...
 def _nbytes(x: Tensor) -> int:
     """Bytes of `x`; for a sparse tensor, its values and two indices for each."""
     return sparse_count(x) * (x.element_size() + 16) if "sparse" in str(x.layout) else x.nbytes
-
-
-def _note(order: list[str], name: str) -> Callable[[Tensor], None]:
-    return lambda _: order.append(name)
-
-
-class LiveBytes(DispatchMode):
-    """Tracks the live bytes of the tensors that are allocated in this mode.
-
-    Tensors in the shape of a parameter (a gradient before accumulation, a cast weight) are taken to be independent of
-    the batch size, and all others to be proportional to it.
-
-    Args:
-        lasting: existing tensors, which are not counted.
-        parameters: their shapes identify the tensors that do not grow with the batch.
-        samples: the batch size of the observed pass.
-        aim: the batch size to which the peak, `most`, is scaled.
-        large: parameter-shaped tensors of at least this many bytes count in `most_large` instead.
-    """
-
-    def __init__(
-        self,
-        lasting: Iterable[Tensor],
-        parameters: Iterable[Tensor],
-        *,
-        samples: int,
-        aim: int,
-        large: float = math.inf,
-    ) -> None:
-        super().__init__()
-        # Keeping the storages alive stops their addresses from being reused.
-        self._lasting = [t.untyped_storage() for t in lasting if t.layout == torch.strided]
-        self._known = {storage_id(memory) for memory in self._lasting}
-        self._stay, self._counts = frozenset(self._known), True
-        self._shapes = {shape for p in parameters for shape in (p.shape, p.shape[::-1])}
-        self._factor = aim / samples
-        self._large = large
-        self.held = self.most = self.held_large = self.most_large = 0.0
-        self._mapped = self.most_mapped = 0.0
-        """Of `most`, the bytes in tensors of at least `MAPPED_BYTES`."""
-        self.recent = 0.0
-        """As `most`, but the caller may reset it."""
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        out = func(*args, **(kwargs or {}))
-        for made in tree_leaves(out):
-            if isinstance(made, Tensor) and made.layout == torch.strided:
-                self._take(made)
-        return out
-
-    @contextmanager
-    def without_saved(self) -> Iterator[None]:
-        """Do not count tensors that autograd saves in this context until the backward pass unpacks them."""
-
-        def save(tensor: Tensor) -> Tensor:
-            if tensor.layout != torch.strided or storage_id(tensor.untyped_storage()) in self._stay:
-                return tensor
-            before, self._counts = self._counts, False
-            try:
-                return tensor.detach().clone()
-            finally:
-                self._counts = before
-
-        def get(saved: Tensor) -> Tensor:
-            stays = saved.layout != torch.strided or storage_id(saved.untyped_storage()) in self._stay
-            return saved if stays else saved.clone()
-
-        with torch.autograd.graph.saved_tensors_hooks(save, get):
-            yield
-
-    def _take(self, made: Tensor) -> None:
-        if not self._counts:
-            return
-        memory = made.untyped_storage()
-        key = storage_id(memory)
-        if key in self._known:
-            return
-        fixed = made.shape in self._shapes and made.ndim > 1
-        nbytes = memory.nbytes() * (1.0 if fixed else self._factor)
-        nbytes, large = (0.0, nbytes) if fixed and nbytes >= self._large else (nbytes, 0.0)
-        self._known.add(key)
-        self.held, self.held_large = self.held + nbytes, self.held_large + large
-        self.most_large = max(self.most_large, self.held_large)
-        self._mapped += nbytes * (nbytes >= MAPPED_BYTES)
-        self.most_mapped = self._mapped if self.held > self.most else self.most_mapped
-        self.most, self.recent = max(self.most, self.held), max(self.recent, self.held)
-        weakref.finalize(memory, self._gone, key, nbytes, large)
-
-    def _gone(self, key: int, nbytes: float, large: float) -> None:
-        self._known.discard(key)
-        self.held, self.held_large = self.held - nbytes, self.held_large - large
-        self._mapped -= nbytes * (nbytes >= MAPPED_BYTES)

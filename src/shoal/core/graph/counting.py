@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from torch import Tensor
@@ -47,6 +47,15 @@ class FlopCount(DispatchMode):
             self.touched_bytes += times * touched
             self.most_bytes = max(self.most_bytes, touched)
         return out
+
+
+def tensors_in(value: Any) -> Iterable[Tensor]:
+    """The tensors among an operator's arguments or results."""
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from tensors_in(item)
 
 
 _ATTENTION: dict[Any, Callable[..., float]] = {

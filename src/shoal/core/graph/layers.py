@@ -8,6 +8,7 @@ previous one.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import Any
 
 from torch import nn
 
@@ -112,3 +113,14 @@ def _named(runs: Sequence[tuple[str, list[Op]]]) -> list[tuple[str, list[Op]]]:
         times[name] = times.get(name, 0) + 1
         out.append((name if times[name] == 1 else f"{name} ({times[name]})", ops))
     return out
+
+
+def held_by(parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
+    """The fields of an `Op` that describe its own parameters."""
+    trained = [p for p in parameters if p.requires_grad]
+    return {
+        "parameter_numel": sum(p.numel() for p in parameters),
+        "parameter_bytes": sum(p.nbytes for p in parameters),
+        "trainable_numel": sum(p.numel() for p in trained),
+        "largest_bytes": max((p.nbytes for p in trained), default=0),
+    }

@@ -3,27 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 
 from torch import nn
 
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.modules.boundaries import Traced
-from shoal.core.graph.modules.shortening import Run, shortened
+from shoal.core.graph.modules.shortening import KEPT, Run, extrapolated
 from shoal.core.graph.spans import Interval
-from shoal.errors import UserError
-
-KEPT = 3
-"""The first block, one that stands for those in the middle, and one for the last."""
 
 
 def traced_quickly(model: nn.Module, trace: Callable[[], Traced]) -> Traced:
     """The result of `trace` for `model`. All blocks are run unless three of them form a plain chain."""
     if fake_tensors.has_fake_parameters(model) and _is_plain_decoder(model):
-        with suppress(UserError), shortened(model, KEPT) as runs:
-            if len(runs) == 1 and (whole := _extended(trace(), runs[0])) is not None:
-                return whole
+        whole = extrapolated(model, lambda run: _extended(trace(), run))
+        if whole is not None:
+            return whole
     return trace()
 
 

@@ -14,9 +14,9 @@ from typing import Any
 
 from torch import nn
 
+from shoal.core.graph.layers import held_by
 from shoal.core.graph.modules.boundaries import Traced
 from shoal.core.graph.modules.recording import Argument, Section
-from shoal.core.graph.operators.capture import held_by
 from shoal.core.graph.opgraph import LinearMap, Op, OpGraph, Value, grouped
 from shoal.core.graph.spans import Cuts, Interval
 

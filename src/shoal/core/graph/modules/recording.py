@@ -6,21 +6,19 @@ Tensors are identified by their storage, so a view counts as its base.
 
 from __future__ import annotations
 
-import weakref
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from shoal.core.graph.counting import FlopCount
-from shoal.core.graph.operators.trace import tensors_in
-from shoal.utils.torch_private import current_node, next_node_number, node_number, schema_of, storage_id, tree_leaves
+from shoal.core.graph.counting import FlopCount, tensors_in
+from shoal.core.graph.live_bytes import LiveBytes
+from shoal.utils.torch_private import current_node, next_node_number, node_number, schema_of, tree_leaves
 
 _SHAPE_ONLY = frozenset(
     {"empty_like", "zeros_like", "ones_like", "full_like", "rand_like", "randn_like"}
@@ -91,38 +89,21 @@ class Recording(FlopCount):
 
     def __init__(self, model: nn.Module, batch: Sequence[Tensor], most_flops: float) -> None:
         super().__init__(most_flops)
-        self.sections, self.events = [Section("")], list[Event]()
-        self.visible, self.unwritable, self.tables = set[int](), set[int](), set[int]()
-        self._numbers, self._next = dict[int, int](), count()
-        self._model, self._section, self._backward = model, 0, False
+        self.sections = [Section("")]
+        self.events: list[Event] = []
+        self.visible: set[int] = set()
+        self.unwritable: set[int] = set()
+        self.tables: set[int] = set()
+        self._model = model
+        self._section = 0
+        self._backward = False
         self._calls: list[bool] = []  # for each running layer, whether it has parameters
         self._first_node = [0]  # autograd's sequence number at the start of each section
-        self._allocated: dict[int, tuple[bool, int]] = {}
-        self._live = [0, 0]  # bytes that grow with the batch, and fixed ones
-        self._shapes = {shape for p in model.parameters() if p.ndim > 1 for shape in (p.shape, p.shape[::-1])}
+        self._live = LiveBytes(model, batch)
+        self.numbers = self._live.numbers
         trained = [p.shape for p in model.parameters() if p.requires_grad and p.ndim == 2]
         self._trained_shapes = {*trained, *(shape[::-1] for shape in trained)}
         self._tokens = self.numbers(batch[:1])
-        self._lasting = set(self.numbers([*batch, *model.parameters(), *model.buffers()]))
-
-    def numbers(self, tensors: Iterable[Tensor]) -> tuple[int, ...]:
-        """The numbers of their storages; numbers are never reused."""
-        return tuple(self._number(tensor) for tensor in tensors if tensor.layout == torch.strided)
-
-    def _number(self, tensor: Tensor) -> int:
-        storage = tensor.untyped_storage()
-        key = storage_id(storage)
-        if key not in self._numbers:
-            self._numbers[key] = next(self._next)
-            weakref.finalize(storage, self._freed, key).atexit = False
-        return self._numbers[key]
-
-    def _freed(self, key: int) -> None:
-        self._release(self._numbers.pop(key))
-
-    def _release(self, number: int) -> None:
-        fixed, nbytes = self._allocated.pop(number, (False, 0))
-        self._live[fixed] -= nbytes
 
     @contextmanager
     def watching(self, layers: Iterable[str]) -> Iterator[None]:
@@ -150,19 +131,22 @@ class Recording(FlopCount):
         if known is not None and self._backward:
             known.recomputed = True
         elif known is None and not self._calls and not self._backward:
-            section = Section(path, held=(self._live[0], self._live[1]))
-            for position, leaf in enumerate(tree_leaves((args, kwargs))):
-                if isinstance(leaf, Tensor) and _fills_storage(leaf):
-                    found = Argument(
-                        position, tuple(leaf.shape), str(leaf.dtype).removeprefix("torch."), leaf.requires_grad
-                    )
-                    known_argument = section.arguments.get(self._number(leaf))
-                    if known_argument is None or found.gradient > known_argument.gradient:
-                        section.arguments[self._number(leaf)] = found
+            held = (self._live.growing.total, self._live.fixed.total)
+            section = Section(path, arguments=self._arguments(tree_leaves((args, kwargs))), held=held)
             self._section = len(self.sections)
             self.sections.append(section)
             self._first_node.append(next_node_number())
         self._calls.append(next(module.parameters(), None) is not None)
+
+    def _arguments(self, leaves: Sequence[Any]) -> dict[int, Argument]:
+        arguments: dict[int, Argument] = {}
+        for position, leaf in enumerate(leaves):
+            if isinstance(leaf, Tensor) and _fills_storage(leaf):
+                (number,) = self.numbers([leaf])
+                if number not in arguments or leaf.requires_grad > arguments[number].gradient:
+                    dtype = str(leaf.dtype).removeprefix("torch.")
+                    arguments[number] = Argument(position, tuple(leaf.shape), dtype, leaf.requires_grad)
+        return arguments
 
     def _leave(self, module: nn.Module, args: Any, output: Any) -> None:
         self._calls.pop()
@@ -172,70 +156,68 @@ class Recording(FlopCount):
     _leave.shoal_passive = True  # type: ignore[attr-defined]
 
     def _save(self, tensor: Tensor) -> Tensor:
-        for number in self.numbers([tensor]):
-            if number not in self._lasting and not self._backward:
-                section = self.sections[self._section]
-                kind = section.fixed_saved if tensor.shape in self._shapes else section.saved
-                kind[number] = tensor.untyped_storage().nbytes()
+        if self._live.is_temporary(tensor) and not self._backward:
+            section = self.sections[self._section]
+            saved = section.fixed_saved if self._live.is_fixed(tensor) else section.saved
+            (number,) = self.numbers([tensor])
+            saved[number] = tensor.untyped_storage().nbytes()
         return tensor.detach()
 
     def _accumulated(self, gradient: Tensor | None) -> None:
         """In training a parameter's gradient is added to a preallocated one, and freed."""
         for number in self.numbers([] if gradient is None else [gradient]):
-            self._release(number)
+            self._live.release(number)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         flops, touched = self.flops, self.touched_bytes
         out = super().__torch_dispatch__(func, types, args, kwargs)
-        made = list(tensors_in(out))
+        outputs = list(tensors_in(out))
         if func.is_view:
-            self.unwritable.update(self.numbers(made) if len(made) > 1 else ())
+            self.unwritable.update(self.numbers(outputs) if len(outputs) > 1 else ())
             return out
         if func.namespace == "prim":
             return out
         read = list(tensors_in([*args, *(kwargs or {}).values()]))
         if self._backward:
-            self._count_backward(self.flops - flops, read, made)
+            self._count_backward(self.flops - flops, read, outputs)
         else:
             self.sections[self._section].forward_flops += self.flops - flops
             self.sections[self._section].touched_bytes += self.touched_bytes - touched
-            self._note(func, args, read, made)
-        self._allocate(made, {*self.numbers(read)})
+            self._note(func, args, read, outputs)
+        self._allocate(outputs, read)
         return out
 
-    def _note(self, func: Any, args: Sequence[Any], read: Sequence[Tensor], made: Sequence[Tensor]) -> None:
+    def _note(self, func: Any, args: Sequence[Any], read: Sequence[Tensor], outputs: Sequence[Tensor]) -> None:
         name = func.overloadpacket.__name__
-        written = [a for a, said in zip(args, schema_of(func).arguments, strict=False) if said.is_write]
+        written = [a for a, schema in zip(args, schema_of(func).arguments, strict=False) if schema.is_write]
         if "batch_norm" in name:  # its schema does not say that it writes the running statistics
             written += args[3:5]
         reads = self.numbers([] if name in _SHAPE_ONLY else read)
-        escapes = not made or any(tag in func.tags for tag in _ESCAPES)
-        writes = self.numbers([*made, *tensors_in(written)])
+        escapes = not outputs or any(tag in func.tags for tag in _ESCAPES)
+        writes = self.numbers([*outputs, *tensors_in(written)])
         if not name.startswith("_assert"):
             self.events.append(Event(self._section, any(self._calls), reads, writes, escapes and name != "index"))
         if name == "embedding" and reads[-1] in self._tokens:
             self.tables.add(reads[0])
 
-    def _count_backward(self, flops: float, read: Sequence[Tensor], made: Sequence[Tensor]) -> None:
+    def _count_backward(self, flops: float, read: Sequence[Tensor], outputs: Sequence[Tensor]) -> None:
         node = current_node()
         if node is not None and not hasattr(node, "variable"):  # accumulators have no place in the order
             self._section = bisect_right(self._first_node, node_number(node)) - 1
         section = self.sections[self._section]
         section.backward_flops += flops
-        if flops and made[0].shape in self._trained_shapes:
+        if flops and outputs[0].shape in self._trained_shapes:
             section.weight_flops += flops
             section.deferred_bytes += sum(tensor.nbytes for tensor in read)
 
-    def _allocate(self, made: Iterable[Tensor], known: set[int]) -> None:
-        for tensor in made:
-            for number in self.numbers([tensor]):
-                if number not in known and number not in self._allocated and number not in self._lasting:
-                    fixed, nbytes = tensor.shape in self._shapes, tensor.untyped_storage().nbytes()
-                    self._allocated[number] = fixed, nbytes
-                    self._live[fixed] += nbytes
+    def _allocate(self, outputs: Iterable[Tensor], read: Iterable[Tensor]) -> None:
+        existing = set(self.numbers(read))
+        for tensor in outputs:
+            if existing.isdisjoint(self.numbers([tensor])):
+                self._live.allocate(tensor)
         section = self.sections[self._section]
-        section.peak = max(section.peak, self._live[0] - section.held[0])
-        section.fixed_peak = max(section.fixed_peak, self._live[1] - section.held[1])
+        section.peak = max(section.peak, self._live.growing.total - section.held[0])
+        section.fixed_peak = max(section.fixed_peak, self._live.fixed.total - section.held[1])
 
 
 def _fills_storage(tensor: Tensor) -> bool:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import groupby
+from typing import TypeVar
 
 from torch import nn
 
 from shoal.core.graph.layers import repeated
+from shoal.errors import UserError
 from shoal.utils.torch_private import own_children
+
+T = TypeVar("T")
+
+KEPT = 3
+"""The blocks from which a pass is extrapolated: the first, one that stands for those in the middle, and the last."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +39,8 @@ def shortened(model: nn.Module, keep: int) -> Iterator[list[Run]]:
         for _, run in groupby(before[parent].items(), key=lambda named: _shapes(named[1])):
             names = [name for name, _ in run]
             paths = tuple(f"{path}.{name}".removeprefix(".") for name in names)
-            runs += [Run(paths[:keep], paths[keep:])] if paths[keep:] else []
+            if paths[keep:]:
+                runs.append(Run(paths[:keep], paths[keep:]))
             for name in names[keep:]:
                 del own_children(parent)[name]
     try:
@@ -41,6 +49,17 @@ def shortened(model: nn.Module, keep: int) -> Iterator[list[Run]]:
         for parent, modules in before.items():
             own_children(parent).clear()
             own_children(parent).update(modules)
+
+
+def extrapolated(model: nn.Module, measure: Callable[[Run], T | None]) -> T | None:
+    """The result of `measure`, which is called while `model` has only `KEPT` blocks and extrapolates to all.
+
+    None unless exactly one run is longer than that, or if `measure` raises `UserError`: the model may need every block.
+    """
+    with suppress(UserError), shortened(model, KEPT) as runs:
+        if len(runs) == 1:
+            return measure(runs[0])
+    return None
 
 
 def _shapes(block: nn.Module | None) -> Hashable:

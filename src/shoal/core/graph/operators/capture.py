@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any
 
 import torch
 from torch import Tensor, fx, nn
@@ -209,7 +208,7 @@ class _GraphMaker:
             module=name.rpartition(".")[0],
             value=value,
             parameters=(name,),
-            **held_by([p]),
+            **layers.held_by([p]),
         )
 
     def _op(self, name: str) -> Op:
@@ -242,7 +241,7 @@ class _GraphMaker:
             backward_flops=cost.flops * measure.backward_share(node, gradients=needing + weights),
             weight_flops=0.0 if isinstance(node.target, Opaque) else cost.flops * weights,  # cannot be deferred
             touched_bytes=cost.touched_bytes,
-            **held_by([self._parameters[p] for p in own]),
+            **layers.held_by([self._parameters[p] for p in own]),
             buffer_bytes=sum(self._buffers[b].nbytes for b in buffers),
             saved_bytes=cost.saved_bytes,
             saved_fixed_bytes=cost.saved_fixed_bytes,
@@ -272,17 +271,6 @@ class _GraphMaker:
                     pairs.append((writers[buffer], name))
                 writers[buffer] = name
         return pairs
-
-
-def held_by(parameters: Sequence[nn.Parameter]) -> dict[str, Any]:
-    """The fields of an `Op` that describe its own parameters."""
-    trained = [p for p in parameters if p.requires_grad]
-    return {
-        "parameter_numel": sum(p.numel() for p in parameters),
-        "parameter_bytes": sum(p.nbytes for p in parameters),
-        "trainable_numel": sum(p.numel() for p in trained),
-        "largest_bytes": max((p.nbytes for p in trained), default=0),
-    }
 
 
 def _placeholder(name: str, t: Trace) -> Op:

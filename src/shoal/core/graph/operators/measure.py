@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
-from shoal.core.graph.counting import FlopCount
+from shoal.core.graph.counting import FlopCount, tensors_in
 from shoal.core.graph.operators.opaque import Opaque
-from shoal.core.graph.operators.trace import ATTENTION, PerSample, Size, Trace, base_name, tensors_in, written_by
+from shoal.core.graph.operators.trace import ATTENTION, PerSample, Size, Trace, base_name, written_by
 from shoal.utils.torch_private import FakeTensorMode, storage_id
 
 SAMPLES = 4

@@ -8,7 +8,7 @@ from the number of samples.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -328,11 +328,3 @@ def evaluate(value: Any, samples: int) -> Any:
     if isinstance(value, torch.SymBool):
         return bool(result)
     return float(result) if isinstance(value, torch.SymFloat) else int(result)
-
-
-def tensors_in(value: Any) -> Iterable[Tensor]:
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from tensors_in(item)
