@@ -13,7 +13,8 @@ from shoal.core.decisions import read, to_payload
 from shoal.core.world import Message, Payload, Peer, Tag, Task, World
 from shoal.runtime.elastic.member_state import RecoveryPlan
 
-WHERE, BEGINS = "where", "begins"
+WHERE = "where"
+BEGINS = "begins"
 
 
 async def first_step(

@@ -14,11 +14,14 @@ import torch
 from shoal.core.decisions import LONG_WAIT_S
 from shoal.core.world import Link, Payload, Peer, Tag, World
 
-BURST, ACK = "link-burst", "link-ack"
+BURST = "link-burst"
+ACK = "link-ack"
 BURST_BYTES = (1, 1 << 16, 1 << 18, 1 << 20, 1 << 22)
 """The first one gives the round-trip time."""
-LONG_ENOUGH_S, LONG_ENOUGH_ROUND_TRIPS = 0.25, 6
-"""A burst must take both. A few round trips pass in slow start on any new connection, whatever its bandwidth."""
+LONG_ENOUGH_S = 0.25
+"""The least duration of a burst that is timed."""
+LONG_ENOUGH_ROUND_TRIPS = 6
+"""The same in round trips, a few of which pass in slow start on any new connection, whatever its bandwidth."""
 ROUNDS = 4
 """Successors that a member measures. Its other links are assumed to be like those."""
 ASSUMED_BYTES_PER_S = 2.5e6
@@ -29,24 +32,29 @@ class LinkMeter:
     """The links from this member to the others. A bandwidth that the world already knows is not measured."""
 
     def __init__(self, world: World) -> None:
-        self._world, self._measured = world, dict[Peer, Link]()
+        self._world = world
+        self._measured: dict[Peer, Link] = {}
 
     def unmeasured(self) -> list[Peer]:
         """The members whose links `measure` should time."""
         world = self._world
-        at, count = world.peers.index(world.me), len(world.peers)
-        successors = [world.peers[(at + k) % count] for k in range(1, min(count, 1 + ROUNDS))]
+        position = world.peers.index(world.me)
+        count = len(world.peers)
+        successors = [world.peers[(position + k) % count] for k in range(1, min(count, 1 + ROUNDS))]
         return [p for p in successors if p not in self._measured and math.isinf(world.link(p).bandwidth_bytes_per_s)]
 
     async def measure(self, wanted: Mapping[Peer, Collection[Peer]]) -> None:
         """A collective call; `wanted` is every member's result of `unmeasured`."""
         world = self._world
-        at, count = world.peers.index(world.me), len(world.peers)
+        position = world.peers.index(world.me)
+        count = len(world.peers)
         for k in range(1, min(count, 1 + ROUNDS)):
-            to, source = world.peers[(at + k) % count], world.peers[(at - k) % count]
+            to = world.peers[(position + k) % count]
+            source = world.peers[(position - k) % count]
             echo = world.spawn(self._echo(source), ACK) if world.me in wanted.get(source, ()) else None
             if to in wanted.get(world.me, ()):
-                self._measured[to] = link = await self._time(to)
+                link = await self._time(to)
+                self._measured[to] = link
                 world.event("link", to=to, latency_s=link.latency_s, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s)
             if echo is not None:
                 await echo
@@ -54,11 +62,11 @@ class LinkMeter:
     def links(self) -> dict[Peer, Link]:
         """To each other member."""
         world = self._world
-        usual = min((link.bandwidth_bytes_per_s for link in self._measured.values()), default=ASSUMED_BYTES_PER_S)
-        found = {peer: self._measured.get(peer) or world.link(peer) for peer in world.peers if peer != world.me}
+        slowest = min((link.bandwidth_bytes_per_s for link in self._measured.values()), default=ASSUMED_BYTES_PER_S)
+        known = {peer: self._measured.get(peer) or world.link(peer) for peer in world.peers if peer != world.me}
         return {
-            peer: Link(link.latency_s, usual) if math.isinf(link.bandwidth_bytes_per_s) else link
-            for peer, link in found.items()
+            peer: Link(link.latency_s, slowest) if math.isinf(link.bandwidth_bytes_per_s) else link
+            for peer, link in known.items()
         }
 
     async def _time(self, to: Peer) -> Link:

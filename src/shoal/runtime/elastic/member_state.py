@@ -27,7 +27,9 @@ NEW = ""
 """Lineage ID of a member that has not trained yet. All such members have the same model."""
 UNMEASURED_LINK = (0.1, 1e6)
 """Default (latency in s, bandwidth in B/s) for an unmeasured link."""
-FEW_STEPS, SMALL_SHARE, AWAKE_SHARE = 2, 0.1, 2 / 3
+FEW_STEPS = 2
+SMALL_SHARE = 0.1
+AWAKE_SHARE = 2 / 3
 """A lineage is abandoned if, since its split from the furthest one, it has done at most `FEW_STEPS`, has seen less than
 `SMALL_SHARE` of that one's samples, or has run for less than `AWAKE_SHARE` of its time. The two sides of a network
 partition run equally long, whatever their speeds."""
@@ -149,30 +151,33 @@ def plan_recovery(reports: Mapping[Peer, MemberState], sizes: Sequence[int], *, 
     if len(heads) == 1:
         (partition,) = partitions.values()
         head = next(iter(partition.values()))
-        behind = {p: one for p, one in reports.items() if one.trunk == head.trunk and one.line in head.lines}
+        behind = {
+            p: report for p, report in reports.items() if report.trunk == head.trunk and report.line in head.lines
+        }
         incomparable = (-1,) * len(sizes)  # counts of two synchronisations cannot be compared
         partition |= {
-            p: one if one.local == head.local else replace(one, met=incomparable) for p, one in behind.items()
+            p: report if report.local == head.local else replace(report, met=incomparable)
+            for p, report in behind.items()
         }
     stays = local and uses_local_steps(reports)
-    averaged = {one.line for one in reports.values() if one.line in heads and one.local and not stays}
-    left = {line: _progress(line, partition) for line, partition in partitions.items()}
-    weights = _merge_weights(partitions, {line: each.leases.seen for line, each in left.items()})
+    averaged = {report.line for report in reports.values() if report.line in heads and report.local and not stays}
+    progress = {line: _progress(line, partition) for line, partition in partitions.items()}
+    weights = _merge_weights(partitions, {line: each.leases.seen for line, each in progress.items()})
     leases = Leases()
-    for each in left.values():
+    for each in progress.values():
         leases |= each.leases
-    continuing = [one for partition in partitions.values() for one in partition.values()]
+    continuing = [report for partition in partitions.values() for report in partition.values()]
     return RecoveryPlan(
         transfers=tuple(_transfers(reports, partitions, weights, sizes, averaged)),
         leases=leases,
-        lines={name: start for one in continuing for name, start in one.lines.items()},
+        lines={name: start for report in continuing for name, start in report.lines.items()},
         durations=_durations(continuing),
         trunk=next(iter(partitions[heads[0]].values())).trunk if len(heads) == 1 else None,
-        alone={peer: learnt for line in heads if line not in averaged for peer, learnt in left[line].alone.items()},
-        kept={peer: step for each in left.values() for peer, step in each.kept.items() if peer not in reports},
-        again=max(one.again for one in continuing) + sum(each.again for each in left.values()),
-        twice=max(one.twice for one in continuing) + _count_duplicates(partitions | abandoned, heads),
-        late=tuple(peer for peer, one in sorted(reports.items()) if one.line == NEW),
+        alone={peer: learnt for line in heads if line not in averaged for peer, learnt in progress[line].alone.items()},
+        kept={peer: step for each in progress.values() for peer, step in each.kept.items() if peer not in reports},
+        again=max(report.again for report in continuing) + sum(each.again for each in progress.values()),
+        twice=max(report.twice for report in continuing) + _count_duplicates(partitions | abandoned, heads),
+        late=tuple(peer for peer, report in sorted(reports.items()) if report.line == NEW),
     )
 
 
@@ -190,14 +195,16 @@ def owed(partitions: Iterable[Iterable[bool]]) -> bool:
 def uses_local_steps(reports: Mapping[Peer, MemberState]) -> bool:
     """Whether all members with the newest state take local steps."""
     heads = heads_of(reports)
-    return bool(heads) and all(one.local for one in reports.values() if one.line in heads)
+    return bool(heads) and all(report.local for report in reports.values() if report.line in heads)
 
 
 def sides_of(reports: Mapping[Peer, MemberState]) -> dict[str, dict[Peer, MemberState]]:
     """Each present lineage that has no present descendant → its members."""
-    there = {one.line for one in reports.values()} - {NEW}
-    behind = {line for one in reports.values() for line in one.lines if line != one.line}
-    return {line: {p: one for p, one in reports.items() if one.line == line} for line in sorted(there - behind)}
+    present = {report.line for report in reports.values()} - {NEW}
+    behind = {line for report in reports.values() for line in report.lines if line != report.line}
+    return {
+        line: {p: report for p, report in reports.items() if report.line == line} for line in sorted(present - behind)
+    }
 
 
 def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
@@ -205,7 +212,7 @@ def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
     sides = sides_of(reports)
     if len(sides) < 2:
         return [*sides]
-    furthest = max(sides, key=lambda line: (max(one.done for one in sides[line].values()), len(sides[line])))
+    furthest = max(sides, key=lambda line: (max(report.done for report in sides[line].values()), len(sides[line])))
     return [line for line in sides if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
 
 
@@ -249,32 +256,34 @@ class _Progress:
 
 
 def _progress(line: str, partition: Mapping[Peer, MemberState]) -> _Progress:
-    here = {peer: one for peer, one in partition.items() if one.line == line}
-    one = next(iter(here.values()))
-    drawn, upto = one.drawn, max(one.done for one in partition.values())
+    members = {peer: report for peer, report in partition.items() if report.line == line}
+    head = next(iter(members.values()))
+    drawn = head.drawn
+    upto = max(report.done for report in partition.values())
     assert drawn is not None
-    first = {peer: step for one in here.values() for peer, step in one.first.items()}
+    first = {peer: step for report in members.values() for peer, step in report.first.items()}
     workers = {peer for _, shares in drawn.shares for peer in shares}
-    merged = {peer: max(one.merged.get(peer, 0) for one in partition.values()) for peer in workers}
-    last = merged | {peer: max(merged[peer], one.done) for peer, one in partition.items() if peer in workers}
-    rested = {peer: one.rested for peer, one in here.items()}
+    merged = {peer: max(report.merged.get(peer, 0) for report in partition.values()) for peer in workers}
+    last = merged | {peer: max(merged[peer], report.done) for peer, report in partition.items() if peer in workers}
+    rested = {peer: report.rested for peer, report in members.items()}
     steps = {peer: (first.get(peer, drawn.since), last[peer]) for peer in workers}
-    alone, kept = dict[Peer, SampleRanges](), dict[Peer, int]()
+    alone: dict[Peer, SampleRanges] = {}
+    kept: dict[Peer, int] = {}
     for peer in sorted(workers):
-        before = [each for each in one.alone.get(peer, ()) if each[0] >= merged[peer]]
+        before = [each for each in head.alone.get(peer, ()) if each[0] >= merged[peer]]
         if peer in partition:
             begun = max(steps[peer][0], merged[peer])
             alone[peer] = (*before, *_trained_on(drawn, peer, range(begun, last[peer]), rested.get(peer, ())))
         else:
             kept[peer] = min([step for step, _, _ in before], default=max(merged[peer], steps[peer][0]))
-    left = drawn.closed(upto, steps, rested)
-    left = left.returned(
-        (start, stop) for peer in kept for step, start, stop in one.alone.get(peer, ()) if step >= kept[peer]
+    leases = drawn.closed(upto, steps, rested)
+    leases = leases.returned(
+        (start, stop) for peer in kept for step, start, stop in head.alone.get(peer, ()) if step >= kept[peer]
     )
     size = sum(drawn.shares[0][1].values())
-    again = drawn.leases.seen + (upto - drawn.since) * size - left.seen
+    again = drawn.leases.seen + (upto - drawn.since) * size - leases.seen
     return _Progress(
-        leases=left, alone={peer: learnt for peer, learnt in alone.items() if learnt}, kept=kept, again=again
+        leases=leases, alone={peer: learnt for peer, learnt in alone.items() if learnt}, kept=kept, again=again
     )
 
 
@@ -292,29 +301,32 @@ def _count_duplicates(partitions: Mapping[str, Mapping[Peer, MemberState]], head
     Args:
         partitions: the `heads`, followed by the abandoned lineages, all of whose samples are trained on again.
     """
-    left = {line: _progress(line, partition) for line, partition in partitions.items()}
+    progress = {line: _progress(line, partition) for line, partition in partitions.items()}
     lines = {line: next(iter(partition.values())).lines for line, partition in partitions.items()}
     starts = {
         name: start
         for partition in partitions.values()
-        for one in partition.values()
-        for name, start in one.starts.items()
+        for report in partition.values()
+        for name, start in report.starts.items()
     }
     first, *others = partitions
-    merged, done, twice = [first], left[first].leases, 0
+    merged = [first]
+    done = progress[first].leases
+    twice = 0
     for line in others:
         relative = max(merged, key=lambda other: len(lines[other].keys() & lines[line].keys()))
         diverged = [
             (a, next(name for name in lines[a] if name not in lines[b]))
             for a, b in ((line, relative), (relative, line))
         ]
-        both = done & left[line].leases if line in heads else left[line].leases
+        both = done & progress[line].leases if line in heads else progress[line].leases
         if all(name in starts for _, name in diverged):
             shared = starts[diverged[0][1]] & starts[diverged[1][1]]
             twice += (both | shared).seen - shared.seen
         else:  # no remaining member saw the split, so use a lower bound
             twice += max(0, both.seen - min(lines[partition][name] for partition, name in diverged))
-        merged, done = [*merged, line], done | left[line].leases
+        merged.append(line)
+        done = done | progress[line].leases
     return twice
 
 
@@ -334,10 +346,10 @@ def _merge_weights(
 
 def _current(line: str, partition: Mapping[Peer, MemberState]) -> list[Peer]:
     """The members of `partition` that took part in lineage `line`, unlike those that return from an earlier one."""
-    drawn = next(one.drawn for one in partition.values() if one.line == line)
+    drawn = next(report.drawn for report in partition.values() if report.line == line)
     assert drawn is not None
     workers = {peer for _, shares in drawn.shares for peer in shares}
-    return [peer for peer, one in sorted(partition.items()) if one.line == line or peer in workers]
+    return [peer for peer, report in sorted(partition.items()) if report.line == line or peer in workers]
 
 
 def _transfers(
@@ -365,7 +377,7 @@ def _transfers(
 
     counting = [line for line, weight in weights.items() if weight]
     current = {line: _current(line, partitions[line]) for line in counting}
-    for to, one in sorted(reports.items()):
+    for to, report in sorted(reports.items()):
         for k, size in enumerate(sizes):
             furthest = {line: max(each.met[k] for each in partitions[line].values()) for line in counting}
             senders = dict[Peer, float]()
@@ -379,7 +391,7 @@ def _transfers(
                     holders = current[line]
                 senders[nearest(to, holders, size)] = weights[line]
             if [*senders] != [to]:
-                yield BucketMove(to=to, block=k, senders=senders, whole=one.line == NEW)
-        if one.line == NEW:
+                yield BucketMove(to=to, block=k, senders=senders, whole=report.line == NEW)
+        if report.line == NEW:
             most = max(counting, key=lambda line: weights[line])
             yield BucketMove(to=to, block=None, senders={nearest(to, sorted(partitions[most]), 0): 1.0}, whole=True)

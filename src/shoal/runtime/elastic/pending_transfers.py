@@ -46,7 +46,8 @@ class PendingTransfers:
 
 class _PatientWorld:
     def __init__(self, world: World, pending: PendingTransfers) -> None:
-        self._world, self._pending = world, pending
+        self._world = world
+        self._pending = pending
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._world, name)

@@ -31,7 +31,8 @@ SLOW = 0.5
 """The planner is also run without members below this fraction of the fastest device's speed."""
 MICROS_PER_STAGE = 4
 """Micro-batches per stage that a pipeline aims for; its devices then idle for less than a fifth of a step."""
-CPU_TOKENS, GPU_TOKENS = 256, 1024
+CPU_TOKENS = 256
+GPU_TOKENS = 1024
 """The smallest micro-batch that is chosen for speed. Below it, reading the weights takes much of a pass."""
 ANY = "*"
 """Stands for all parameters, where a stage runs an operator graph or the whole model."""
@@ -48,31 +49,39 @@ class Machine:
     @classmethod
     def of(cls, own: Cluster, me: Peer, links: Mapping[Peer, Link]) -> Machine:
         """The member `me` of the cluster `own`, which describes this machine or all machines of the run."""
-        device, host = own.device(me), own.host_of(me)
+        device = own.device(me)
+        host = own.host_of(me)
         host = replace(host, name=f"{own.peers[0]}.{host.name}", island=f"{own.peers[0]}.{host.island}.island")
         return cls(device=replace(device, host=host.name), host=host, links=links)
 
 
 def assumed(peers: Collection[Peer]) -> Cluster:
     """A default cluster for members whose devices are not described."""
-    found = local(len(peers))
-    return replace(found, devices=tuple(replace(d, name=p) for d, p in zip(found.devices, sorted(peers), strict=True)))
+    cluster = local(len(peers))
+    return replace(
+        cluster, devices=tuple(replace(d, name=p) for d, p in zip(cluster.devices, sorted(peers), strict=True))
+    )
 
 
 def cluster_of(machines: Mapping[Peer, Machine]) -> Cluster:
     """The members as a cluster. A host's uplink and downlink are no faster than its fastest link."""
-    rules, within = dict[tuple[str, str], Rule](), LOOPBACK
+    rules: dict[tuple[str, str], Rule] = {}
+    within = LOOPBACK
     for machine in machines.values():
         for peer, link in machine.links.items():
             if peer in machines:
                 rule = Rule(latency_s=link.latency_s, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s)
                 ends = machine.host.name, machines[peer].host.name
-                within = rule if ends[0] == ends[1] else within
-                rules |= {} if ends[0] == ends[1] else {ends: rule}
+                if ends[0] == ends[1]:
+                    within = rule
+                else:
+                    rules[ends] = rule
 
     def limited(host: Host) -> Host:
-        up, down = ([r.bandwidth_bytes_per_s for ends, r in rules.items() if ends[k] == host.name] for k in (0, 1))
-        up, down = (max(rates, default=LOOPBACK.bandwidth_bytes_per_s) for rates in (up, down))
+        outgoing = [rule.bandwidth_bytes_per_s for (source, _), rule in rules.items() if source == host.name]
+        incoming = [rule.bandwidth_bytes_per_s for (_, target), rule in rules.items() if target == host.name]
+        up = max(outgoing, default=LOOPBACK.bandwidth_bytes_per_s)
+        down = max(incoming, default=LOOPBACK.bandwidth_bytes_per_s)
         return replace(
             host, up_bytes_per_s=min(up, host.up_bytes_per_s), down_bytes_per_s=min(down, host.down_bytes_per_s)
         )
@@ -123,8 +132,11 @@ class PlanChoice:
 
 def parameters_of(plan: Plan, device: Peer) -> set[str]:
     """The parameters whose pretrained weights `device` needs."""
-    segments = plan.segments_of(device) if device in plan.peers else []
-    return {name for s in segments for name in ((ANY,) if s.span is None else s.span.parameters)}
+    names: set[str] = set()
+    if device in plan.peers:
+        for segment in plan.segments_of(device):
+            names.update((ANY,) if segment.span is None else segment.span.parameters)
+    return names
 
 
 def layers_of(plan: Plan, peer: Peer) -> str:
@@ -158,7 +170,8 @@ def planned(job: Job, cluster: Cluster) -> Plan:
 
 
 def _fitted(job: Job, cluster: Cluster, largest_micro: int) -> Plan:
-    batch, table = job.batch.model_copy(update={"micro": largest_micro}), job.plan.model_copy()
+    batch = job.batch.model_copy(update={"micro": largest_micro})
+    table = job.plan.model_copy()
     batch.model_fields_set.discard("micro")
     if not table.recompute:
         table.model_fields_set.discard("recompute")
@@ -184,7 +197,9 @@ class Chooser:
     """
 
     def __init__(self, job: Job, before_planning: Callable[[], None] = lambda: None) -> None:
-        self._job, self._before_planning, self._answers = job, before_planning, dict[str, Plan | UserError]()
+        self._job = job
+        self._before_planning = before_planning
+        self._answers: dict[str, Plan | UserError] = {}
 
     def choose(
         self,
@@ -209,7 +224,9 @@ class Chooser:
             return PlanChoice(plan=kept)
         fastest = max(device.flops for device in cluster.devices)
         fast = {peer: machine for peer, machine in machines.items() if machine.device.flops >= SLOW * fastest}
-        answers = [self._ask(each) for each in (cluster, *[cluster_of(fast)] * (len(fast) < len(machines)))]
+        answers = [self._plan_for(cluster)]
+        if len(fast) < len(machines):
+            answers.append(self._plan_for(cluster_of(fast)))
         fresh = [costs.assigned(Placement(plan, cluster)) for plan in answers if isinstance(plan, Plan)]
         if not fresh and (plan := self._for_equal_speeds(cluster)) is not None:
             fresh = [plan]
@@ -230,10 +247,10 @@ class Chooser:
         """A plan as if all members were as slow as the slowest, for planners that would overfill the faster ones."""
         slowest = min(device.flops for device in cluster.devices)
         devices = tuple(replace(device, flops=slowest) for device in cluster.devices)
-        answer = self._ask(replace(cluster, devices=devices))
+        answer = self._plan_for(replace(cluster, devices=devices))
         return answer if isinstance(answer, Plan) else None
 
-    def _ask(self, cluster: Cluster) -> Plan | UserError:
+    def _plan_for(self, cluster: Cluster) -> Plan | UserError:
         key = repr(cluster.devices)
         if key not in self._answers:
             self._answers = dict([*self._answers.items()][-3:])
@@ -247,11 +264,12 @@ class Chooser:
 
 def _lacking(error: Plan | UserError, cluster: Cluster) -> str:
     assert isinstance(error, UserError)
-    count, have = len(cluster.devices), sum(device.memory_bytes for device in cluster.devices)
-    members = f"{count} member{' has' if count == 1 else 's have'} {size(have)}"
+    count = len(cluster.devices)
+    memory_bytes = sum(device.memory_bytes for device in cluster.devices)
+    members = f"{count} member{' has' if count == 1 else 's have'} {size(memory_bytes)}"
     if not isinstance(error, planning.DoesNotFit):
         return f"{error.problem}; {members}"
-    return f"needs {size(max(sum(error.memory.values()), have + error.shortage.lacking))}, {members}"
+    return f"needs {size(max(sum(error.memory.values()), memory_bytes + error.shortage.lacking))}, {members}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,14 +299,15 @@ class _Costs:
 
     def continued(self, current: Placement) -> Plan | None:
         """The current plan, with spares in place of lost members; None if there are none that fit."""
-        plan, there = current.plan, {*self.cluster.peers}
-        if plan.flows and all(there & {*pool} for pool in pools(plan)):
+        plan = current.plan
+        present = {*self.cluster.peers}
+        if plan.flows and all(present & {*pool} for pool in pools(plan)):
             return self._refilled(plan)
-        lost = [peer for peer in plan.peers if peer not in there]
+        lost = [peer for peer in plan.peers if peer not in present]
         if not lost or not plan.pipelined:
             return None if lost else plan
         holder = {peer: peer for peer in plan.peers}
-        spares = sorted(there - {*plan.peers}, key=lambda peer: (-self.cluster.device(peer).flops, peer))
+        spares = sorted(present - {*plan.peers}, key=lambda peer: (-self.cluster.device(peer).flops, peer))
         for role in sorted(lost, key=lambda role: -_memory(plan, role)):
             if (spare := next((peer for peer in spares if self._fits(current, role, peer)), None)) is None:
                 return None
@@ -304,7 +323,8 @@ class _Costs:
     def _improved(self, placed: Placement, holder: dict[Peer, Peer], roles: Collection[Peer]) -> Plan:
         """Swap the holders of `roles`, with each other and with spares, while that shortens the run."""
         best = _reassigned(placed, holder, self.cluster)
-        cost, fixed = self.total_s(best), {peer for role, peer in holder.items() if role not in roles}
+        cost = self.total_s(best)
+        fixed = {peer for role, peer in holder.items() if role not in roles}
         for _ in roles:
             before = cost
             for a, b in combinations([peer for peer in self.cluster.peers if peer not in fixed], 2):
@@ -312,8 +332,10 @@ class _Costs:
                 fits = swapped != holder and all(self._fits(placed, role, swapped[role]) for role in roles)
                 if fits and self._keeps_teams(placed, swapped):
                     plan = _reassigned(placed, swapped, self.cluster)
-                    if (found := self.total_s(plan)) < cost:
-                        best, cost, holder = plan, found, swapped
+                    if (swapped_cost := self.total_s(plan)) < cost:
+                        best = plan
+                        cost = swapped_cost
+                        holder = swapped
             if cost == before:
                 break
         return best
@@ -329,10 +351,11 @@ class _Costs:
         return all(len(each) == 1 for each in hosts.values())
 
     def _fits(self, placed: Placement, role: Peer, peer: Peer) -> bool:
-        meant, device = placed.cluster.device(role), self.cluster.device(peer)
+        planned_device = placed.cluster.device(role)
+        device = self.cluster.device(peer)
         offloads = any(segment.memory != "resident" for segment in placed.plan.segments_of(role))
-        below = not offloads or device.below_bytes >= meant.below_bytes
-        return device.kind == meant.kind and _memory(placed.plan, role) <= device.memory_bytes and below
+        can_offload = not offloads or device.below_bytes >= planned_device.below_bytes
+        return device.kind == planned_device.kind and _memory(placed.plan, role) <= device.memory_bytes and can_offload
 
     def _refilled(self, plan: Plan) -> Plan:
         """Survivors keep their stages, and a newcomer that has the memory joins the busiest pool."""
@@ -344,12 +367,13 @@ class _Costs:
         )
         if able == plan.peers:
             return plan
-        found = reformed(plan, Members(0, able), holds)
-        like = {places: peer for peer, places in holds.items()}
+        refilled = reformed(plan, Members(0, able), holds)
+        holder_of = {places: peer for peer, places in holds.items()}
         loads = {
-            peer: plan.prediction.loads[peer if peer in holds else like[tuple(found.places_of(peer))]] for peer in able
+            peer: plan.prediction.loads[peer if peer in holds else holder_of[tuple(refilled.places_of(peer))]]
+            for peer in able
         }
-        return replace(found, prediction=replace(plan.prediction, loads=loads))
+        return replace(refilled, prediction=replace(plan.prediction, loads=loads))
 
 
 def _operators(plan: Plan, peer: Peer) -> list[tuple[str, ...]] | None:
@@ -372,14 +396,15 @@ def _bottleneck_s(plan: Plan, prediction: Prediction, cluster: Cluster) -> float
     """The time that the busiest device or link needs for a step."""
     links = [each for route in plan.routes for each in route.link_bytes(route.share).items()]
     dense = sum(nbytes for _, nbytes in links)
-    coded = min(1.0, sum(load.sent_bytes for load in prediction.loads.values()) / dense) if dense else 1.0
-    sending = [cluster.seconds(*ends, coded * nbytes) for ends, nbytes in links]
+    compression = min(1.0, sum(load.sent_bytes for load in prediction.loads.values()) / dense) if dense else 1.0
+    sending = [cluster.seconds(*ends, compression * nbytes) for ends, nbytes in links]
     return max([1e-12, *sending, *(load.compute_s for load in prediction.loads.values())])
 
 
 def _reassigned(placed: Placement, holder: Mapping[Peer, Peer], cluster: Cluster) -> Plan:
     """The same stages on other devices of `cluster`. The prediction is scaled by the change of the bottleneck."""
-    plan, before = placed.plan, placed.plan.prediction
+    plan = placed.plan
+    before = placed.plan.prediction
     if all(role == peer for role, peer in holder.items()):
         return plan
     assert before is not None

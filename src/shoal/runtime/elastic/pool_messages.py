@@ -68,10 +68,14 @@ def interrupted(reports: Mapping[Peer, Status], state: State | None) -> FlowPath
     """The paths of a step that the pools can complete, because all survivors are in it and still hold their work."""
     if state is None:
         return None
-    at = (state.version, state.step, False)
+    current = (state.version, state.step, False)
     live = {
-        peer for peer, one in reports.items() if any((held.version, held.step, held.saved) == at for held in one.held)
+        peer
+        for peer, report in reports.items()
+        if any((held.version, held.step, held.saved) == current for held in report.held)
     }
-    ways = next((one.ways for peer, one in reports.items() if peer in live and one.ways is not None), None)
-    survivors = {peer for pool in (ways.pools if ways else ()) for peer in pool} & reports.keys()
-    return ways if survivors <= live and state.version.is_whole(live) else None
+    paths = next((report.ways for peer, report in reports.items() if peer in live and report.ways is not None), None)
+    if paths is None:
+        return None
+    survivors = {peer for pool in paths.pools for peer in pool} & reports.keys()
+    return paths if survivors <= live and state.version.is_whole(live) else None

@@ -38,9 +38,11 @@ class Store:
     """The checkpoints that one member has on its disk."""
 
     def __init__(self, folder: RunFolder, me: Peer, job: Job) -> None:
-        self.root, self._published, self._job = folder.replicas(me), folder.checkpoints, job
+        self.root = folder.replicas(me)
+        self._published = folder.checkpoints
+        self._job = job
         self._spilled = self.root / "live" / "shard"
-        self._found: dict[tuple[str, int], tuple[Found, Held]] = {}
+        self._checkpoints: dict[tuple[str, int], tuple[Found, Held]] = {}
         self.confirmed = 0
         """The last step that is known to have been replicated."""
 
@@ -53,27 +55,30 @@ class Store:
         for folder in sorted(path for path in self.root.glob("*") if path.is_dir()):
             for step in checkpoint.committed(folder):
                 with suppress(checkpoint.DamagedError):
-                    self._add(found := checkpoint.find(folder, step))
-                    self.confirmed = max(self.confirmed, step * (found.path / CONFIRMED).exists())
-        known = max((step for _, step in self._found), default=-1)
-        for step in reversed(checkpoint.committed(self._published)) if resume else ():
-            with suppress(checkpoint.DamagedError):
-                if step > known:
-                    self._adopt(checkpoint.find(self._published, step))
-        for found, _ in self._found.values():
-            now = trained_by(self._job)
-            refuse_other_job(found.meta.get("trained_by", now), now, where=str(found.path))
+                    stored = checkpoint.find(folder, step)
+                    self._add(stored)
+                    if (stored.path / CONFIRMED).exists():
+                        self.confirmed = max(self.confirmed, step)
+        known = max((step for _, step in self._checkpoints), default=-1)
+        if resume:
+            for step in reversed(checkpoint.committed(self._published)):
+                with suppress(checkpoint.DamagedError):
+                    if step > known:
+                        self._adopt(checkpoint.find(self._published, step))
+        for stored, _ in self._checkpoints.values():
+            settings = trained_by(self._job)
+            refuse_other_job(stored.meta.get("trained_by", settings), settings, where=str(stored.path))
 
     def held(self) -> list[Held]:
-        return [held for _, held in self._found.values()]
+        return [held for _, held in self._checkpoints.values()]
 
     def metadata(self) -> list[Mapping[str, Any]]:
         """That of each checkpoint."""
-        return [found.meta for found, _ in self._found.values()]
+        return [stored.meta for stored, _ in self._checkpoints.values()]
 
     def find(self, version: Version, step: int) -> Found:
         """A checkpoint that is among those `held`."""
-        return self._found[version.name, step][0]
+        return self._checkpoints[version.name, step][0]
 
     def published(self, step: int) -> Path:
         """The user-facing path of a checkpoint that is complete on this disk."""
@@ -81,20 +86,21 @@ class Store:
 
     def shards(self, version: Version, step: int) -> dict[Peer, Shard]:
         """The local shards of this checkpoint. Their tensors are read lazily."""
-        found, held = self._found.get((version.name, step), (None, None))
-        if found is None or held is None:
+        stored, held = self._checkpoints.get((version.name, step), (None, None))
+        if stored is None or held is None:
             return {}
-        return {peer: lazy(found.path / found.shards[peer].file) for peer in held.shards}
+        return {peer: lazy(stored.path / stored.shards[peer].file) for peer in held.shards}
 
     def commit(self, version: Version, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path:
         """Commit a checkpoint whose local files are all written. Returns its user-facing path."""
         folder = self.root / version.name
         checkpoint.step_folder(folder, step).mkdir(parents=True, exist_ok=True)
         checkpoint.commit(folder, step, infos, {**meta, "version": asdict(version)})
-        found = checkpoint.find(folder, step)
-        if len(self._add(found).shards) < len(found.shards):
-            return found.path
-        _link(found, public := self.published(step))
+        stored = checkpoint.find(folder, step)
+        if len(self._add(stored).shards) < len(stored.shards):
+            return stored.path
+        public = self.published(step)
+        _link(stored, public)
         for older in checkpoint.committed(self._published)[: -self._job.run.keep]:
             checkpoint.withdraw(self._published, older)
         return public
@@ -105,17 +111,19 @@ class Store:
 
     def discard(self, version: Version, step: int) -> None:
         """Delete the files of a checkpoint that could not be stored."""
-        self._found.pop((version.name, step), None)
+        self._checkpoints.pop((version.name, step), None)
         shutil.rmtree(checkpoint.step_folder(self.root / version.name, step), ignore_errors=True)
 
     def confirm(self, version: Version, step: int) -> None:
         """This checkpoint has been replicated, so earlier ones are not needed."""
-        kept = self._found[version.name, step][0].path
+        kept = self._checkpoints[version.name, step][0].path
         (kept / CONFIRMED).touch()
         self.confirmed = max(self.confirmed, step)
-        self._found = {key: one for key, one in self._found.items() if key[1] > step or one[0].path == kept}
-        stay = {found.path for found, _ in self._found.values()}
-        for path in [path for path in self.root.glob("*/step-*") if path not in stay]:
+        self._checkpoints = {
+            key: entry for key, entry in self._checkpoints.items() if key[1] > step or entry[0].path == kept
+        }
+        remaining = {stored.path for stored, _ in self._checkpoints.values()}
+        for path in [path for path in self.root.glob("*/step-*") if path not in remaining]:
             shutil.rmtree(path, ignore_errors=True)
             with suppress(OSError):  # the version has other steps
                 path.parent.rmdir()
@@ -131,41 +139,42 @@ class Store:
     def drop_spilled(self) -> None:
         shutil.rmtree(self._spilled.parent, ignore_errors=True)
 
-    def _add(self, found: Found) -> Held:
-        version, whole = _version_of(found), list[Peer]()
-        for peer in sorted(found.shards):
+    def _add(self, stored: Found) -> Held:
+        version = _version_of(stored)
+        whole: list[Peer] = []
+        for peer in sorted(stored.shards):
             with suppress(checkpoint.DamagedError):  # or on other machines only
-                checkpoint.shard_file(found, peer)
+                checkpoint.shard_file(stored, peer)
                 whole.append(peer)
-        held = Held(version=version, step=found.step, shards=tuple(whole), saved=True)
-        self._found[version.name, found.step] = found, held
+        held = Held(version=version, step=stored.step, shards=tuple(whole), saved=True)
+        self._checkpoints[version.name, stored.step] = stored, held
         return held
 
-    def _adopt(self, found: Found) -> None:
-        folder = self.root / _version_of(found).name
-        _link(found, checkpoint.step_folder(folder, found.step))
-        self._add(checkpoint.find(folder, found.step))
+    def _adopt(self, stored: Found) -> None:
+        folder = self.root / _version_of(stored).name
+        _link(stored, checkpoint.step_folder(folder, stored.step))
+        self._add(checkpoint.find(folder, stored.step))
 
 
-def _version_of(found: Found) -> Version:
-    if "version" in found.meta:
-        return _VERSION.validate_python(found.meta["version"])
-    name = "".join(info.sha256[:4] for info in found.shards.values())[:32]  # of a run with fixed membership
-    return Version.of(name, dict.fromkeys(found.shards, ()), equal=False)
+def _version_of(stored: Found) -> Version:
+    if "version" in stored.meta:
+        return _VERSION.validate_python(stored.meta["version"])
+    name = "".join(info.sha256[:4] for info in stored.shards.values())[:32]  # of a run with fixed membership
+    return Version.of(name, dict.fromkeys(stored.shards, ()), equal=False)
 
 
-def _link(found: Found, to: Path) -> None:
-    """The files of `found` appear in the folder `to` all at once, unless a checkpoint is there already."""
+def _link(stored: Found, to: Path) -> None:
+    """The files of `stored` appear in the folder `to` all at once, unless a checkpoint is there already."""
     aside = to.with_name(f".{secrets.token_hex(4)}.part")
     aside.mkdir(parents=True)
     try:
-        for name in (checkpoint.MANIFEST, *(info.file for info in found.shards.values())):
+        for name in (checkpoint.MANIFEST, *(info.file for info in stored.shards.values())):
             try:
-                os.link(found.path / name, aside / name)
+                os.link(stored.path / name, aside / name)
             except FileNotFoundError:
                 continue
             except OSError:  # the file system has no hard links
-                shutil.copyfile(found.path / name, aside / name)
+                shutil.copyfile(stored.path / name, aside / name)
         if to.exists() and not (to / checkpoint.MANIFEST).exists():
             shutil.rmtree(to, ignore_errors=True)
         with suppress(OSError):  # another worker of this machine was first

@@ -37,7 +37,10 @@ class ReplicaTransfer:
     """
 
     def __init__(self, world: World, parts: Parts, reports: Mapping[Peer, MemberState], folder: Path | None) -> None:
-        self._world, self._parts, self._reports, self._folder = world, parts, reports, folder
+        self._world = world
+        self._parts = parts
+        self._reports = reports
+        self._folder = folder
         self._tag = Tag(STATE, world.members.since, (world.members.epoch,))
         self._spool = Spool(folder)
         self._received: list[tuple[BucketMove, Packed]] = []

@@ -36,7 +36,9 @@ from shoal.runtime.loop.resume_checks import manifest_meta
 from shoal.runtime.step.setup import Parts
 from shoal.utils.text import size
 
-HEADER, PIECE, STORED = "replica-header", "replica-piece", "replica-stored"
+HEADER = "replica-header"
+PIECE = "replica-piece"
+STORED = "replica-stored"
 PIECE_BYTES = 1 << 18
 """A training message waits for at most one piece: 0.1 s at 20 Mbit/s."""
 BACKGROUND = -1
@@ -63,12 +65,15 @@ def targets(
     Args:
         full: members that could not write last time. They are tried again, but do not count as holders.
     """
-    members, receivers = sorted(hosts), dict[Peer, list[Peer]]()
+    members = sorted(hosts)
+    receivers: dict[Peer, list[Peer]] = {}
     for writer in writers:
         at = members.index(writer)
         others = members[at + 1 :] + members[:at]
         receivers[writer] = []
-        for peer in others if everywhere else sorted(others, key=lambda peer: hosts[peer] == hosts[writer]):
+        if not everywhere:
+            others.sort(key=lambda peer: hosts[peer] == hosts[writer])
+        for peer in others:
             receivers[writer].append(peer)
             if not everywhere and len({writer, *receivers[writer]} - {*full}) >= COPIES:
                 break
@@ -130,41 +135,43 @@ class Replicator:
             return {"shards": [asdict(info)], "problem": cannot_write(self.world.me, error)}
         return {"shards": [asdict(info)]}
 
-    async def replicate(self, step: int, mine: Mapping[str, Any], *, stopped: bool = False) -> Path | str:
+    async def replicate(self, step: int, own_header: Mapping[str, Any], *, stopped: bool = False) -> Path | str:
         """Called by all members. Returns the checkpoint's folder, or why this member has none.
 
         Args:
-            mine: of a writer, the result of `write` and the manifest's ``"meta"``.
+            own_header: of a writer, the result of `write` and the manifest's ``"meta"``.
             stopped: training has stopped for it, as it has for the last checkpoint.
         """
         with self._reporting_waits() if stopped or step >= self.job.run.steps else nullcontext():
-            return await self._replicate(step, mine)
+            return await self._replicate(step, own_header)
 
-    async def _replicate(self, step: int, mine: Mapping[str, Any]) -> Path | str:
-        world, members = self.world, sorted(self.hosts)
+    async def _replicate(self, step: int, own_header: Mapping[str, Any]) -> Path | str:
+        world = self.world
+        members = sorted(self.hosts)
         self.attendance.add_members(members)
-        mine = {**mine, attendance.KEY: asdict(self.attendance)}
-        for peer in members if world.me in self.writers else ():
-            if peer != world.me:
-                await world.send(peer, self._tag(HEADER, step), to_payload(mine, counted=False))
-        headers = {peer: mine if peer == world.me else await self._header(peer, step) for peer in self.writers}
+        own_header = {**own_header, attendance.KEY: asdict(self.attendance)}
+        if world.me in self.writers:
+            for peer in members:
+                if peer != world.me:
+                    await world.send(peer, self._tag(HEADER, step), to_payload(own_header, counted=False))
+        headers = {peer: own_header if peer == world.me else await self._header(peer, step) for peer in self.writers}
         infos = {peer: _info(header, peer, step, source=peer) for peer, header in headers.items()}
         for header in headers.values():
             self.attendance.restore(header)
         full = self._full | {peer for peer, header in headers.items() if "problem" in header}
-        goes_to = targets(self.writers, self.hosts, everywhere=to_all(self.job, step), full=full)
-        receivers = goes_to.get(world.me, ())
+        destinations = targets(self.writers, self.hosts, everywhere=to_all(self.job, step), full=full)
+        receivers = destinations.get(world.me, ())
         sends = [world.spawn(self._send(infos[world.me], to, step, len(receivers)), PIECE) for to in receivers]
-        incoming = [(infos[peer], peer) for peer, to in goes_to.items() if world.me in to]
+        incoming = [(infos[peer], peer) for peer, to in destinations.items() if world.me in to]
         problem = await self._receive_all(incoming, step)
-        result = str(mine.get("problem", problem))
+        result = str(own_header.get("problem", problem))
         result = result or await self._commit(step, [*infos.values()], headers[self.writers[0]]["meta"])
         for send in sends:  # after the commit, which a slow receiver must not delay
             await send
         self._unwritten.pop(step, None)
         if isinstance(result, str):
             await world.run(partial(self.store.discard, self.version, step), DISK)
-        return await self._conclude(step, result, goes_to)
+        return await self._conclude(step, result, destinations)
 
     async def _commit(self, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path | str:
         if step >= self.job.run.steps:
@@ -178,13 +185,16 @@ class Replicator:
 
     async def hand_over(self, state: State, lacking: Sequence[Peer]) -> Path | str:
         """Copy the last checkpoint to the `lacking` members. All members call this; returns as `replicate`."""
-        world, step, first = self.world, state.step, min(state.holders)
+        world = self.world
+        step = state.step
+        first = min(state.holders)
         if world.me in state.holders:
             stored = self.store.find(self.version, step)
             header = {"shards": [asdict(info) for info in stored.shards.values()], "meta": stored.meta}
-            for peer in self.hosts if world.me == first else ():
-                if peer not in state.holders:
-                    await world.send(peer, self._tag(HEADER, step), to_payload(header, counted=False))
+            if world.me == first:
+                for peer in self.hosts:
+                    if peer not in state.holders:
+                        await world.send(peer, self._tag(HEADER, step), to_payload(header, counted=False))
         else:
             header = await self._header(first, step)
         infos = {shard: _info(header, shard, step, source=first) for shard in self.version.covers}
@@ -213,23 +223,24 @@ class Replicator:
 
     async def _exchange_results(self, step: int, result: Path | str) -> dict[Peer, _Stored]:
         """Learn which members have stored the checkpoint."""
-        world, mine = self.world, _Stored(result if isinstance(result, str) else "")
+        world = self.world
+        own_report = _Stored(result if isinstance(result, str) else "")
         members = among(world, tuple(sorted(self.hosts)))
         others = ", ".join(peer for peer in members.peers if peer != world.me)
         with self._waiting(f"waiting until the checkpoint is stored at {others}"):
-            reports = await all_gather(members, self._tag(STORED, step), mine, within=LONG_WAIT_S)
+            reports = await all_gather(members, self._tag(STORED, step), own_report, within=LONG_WAIT_S)
         self._full.clear()
         self._full.update(peer for peer, report in reports.items() if report.problem)
         if step >= self.job.run.steps:
             self.attendance.add_results(step, reports, self._full)
         return reports
 
-    async def _conclude(self, step: int, result: Path | str, goes_to: Mapping[Peer, Sequence[Peer]]) -> Path | str:
+    async def _conclude(self, step: int, result: Path | str, destinations: Mapping[Peer, Sequence[Peer]]) -> Path | str:
         """Confirm the checkpoint if its shards are on enough disks."""
         reports = await self._exchange_results(step, result)
         if isinstance(result, str):
             return result
-        copies = min(len({writer, *receivers} - self._full) for writer, receivers in goes_to.items())
+        copies = min(len({writer, *receivers} - self._full) for writer, receivers in destinations.items())
         if not copies:
             return reports[min(self._full)].problem
         if copies >= min(COPIES, len(reports) - len(self._full)):
@@ -269,7 +280,8 @@ class Replicator:
 
     async def _receive(self, info: ShardInfo, source: Peer, step: int) -> str:
         """Returns why the copy could not be written, or nothing. All pieces are taken in either case."""
-        world, problem = self.world, ""
+        world = self.world
+        problem = ""
         copy = checkpoint.Copy(self._path(step), info)
         for start in range(0, info.nbytes, PIECE_BYTES):
             with self._waiting(f"receiving the checkpoint from {source}: {size(start)} of {size(info.nbytes)}"):
@@ -344,7 +356,8 @@ class ReplicatingSaver(Saver):
     ) -> None:
         folder = replicator.store.root / replicator.version.name
         super().__init__(world, replicator.job, parts, folder, on_whole, on_problem)
-        self._replicator, self._on_begin = replicator, on_begin
+        self._replicator = replicator
+        self._on_begin = on_begin
 
     async def save(self, step: int, *, counted: bool = True) -> None:
         self._began = self._world.now()

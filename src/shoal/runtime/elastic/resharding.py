@@ -23,7 +23,8 @@ from shoal.runtime.step.setup import Parts
 from shoal.runtime.step.state_transfer import Move, Progress, no_install, no_source, transfer
 from shoal.utils import slices
 
-WANT, GIVE = "state-want", "state-give"
+WANT = "state-want"
+GIVE = "state-give"
 Shard = Mapping[str, weight_files.Source | int | float]
 """``"FIELD/NAME"`` → value, as in a checkpoint; tensors may still be in a file."""
 
@@ -87,11 +88,12 @@ class State:
 
 def states(holdings: Mapping[Peer, Iterable[Held]]) -> list[State]:
     """All states of which members have shards, the latest first; at one step, checkpoints before live states."""
-    found: dict[tuple[int, bool, str], tuple[Version, dict[Peer, tuple[Peer, ...]]]] = {}
+    by_key: dict[tuple[int, bool, str], tuple[Version, dict[Peer, tuple[Peer, ...]]]] = {}
     for peer in sorted(holdings):
         for held in holdings[peer]:
-            found.setdefault((held.step, held.saved, held.version.name), (held.version, {}))[1][peer] = held.shards
-    ordered = sorted(found.items(), key=lambda item: item[0], reverse=True)
+            _, holders = by_key.setdefault((held.step, held.saved, held.version.name), (held.version, {}))
+            holders[peer] = held.shards
+    ordered = sorted(by_key.items(), key=lambda item: item[0], reverse=True)
     return [State(version=v, step=step, saved=saved, holders=holders) for (step, saved, _), (v, holders) in ordered]
 
 
@@ -102,12 +104,12 @@ def newest(holdings: Mapping[Peer, Iterable[Held]]) -> State | None:
 
 def sources(state: State, nearest_first: Sequence[Peer]) -> dict[Peer, Peer]:
     """Shard → the member to ask for it, for just enough shards to make a complete state."""
-    found: dict[Peer, Peer] = {}
+    providers: dict[Peer, Peer] = {}
     for peer in nearest_first:
         for shard in state.holders.get(peer, ()):
-            if state.version.mask([shard]) & ~state.version.mask(found):
-                found[shard] = peer
-    return found
+            if state.version.mask([shard]) & ~state.version.mask(providers):
+                providers[shard] = peer
+    return providers
 
 
 def live(parts: Parts) -> Shard:
@@ -158,18 +160,18 @@ async def take(
     parts: Parts,
     state: State,
     source: Mapping[Peer, Peer],
-    mine: Mapping[Peer, Shard],
+    own_shards: Mapping[Peer, Shard],
     on_progress: Callable[[Progress], None],
 ) -> None:
     """Load the local buckets and buffers from `state`.
 
     Args:
         source: see `sources`.
-        mine: the shards of `state` that this worker has.
+        own_shards: the shards of `state` that this worker has.
     """
     assert parts.loaded is not None
-    here = [mine[shard] for shard, peer in source.items() if peer == world.me]
-    local = {name for shard in here for name in contents(shard)}
+    local_shards = [own_shards[shard] for shard, peer in source.items() if peer == world.me]
+    local = {name for shard in local_shards for name in contents(shard)}
     remote = {shard: peer for shard, peer in source.items() if peer != world.me}
     buckets: dict[tuple[str, ...], Block | None] = {
         tuple(map(slice_key, block.spec.slices)): block for block in parts.trainer.blocks
@@ -181,7 +183,7 @@ async def take(
     await _send_request(world, request)
 
     def install(move: Move, states: Mapping[Peer, bucket_state.State]) -> None:
-        pieces = [_read(_selected(shard, move.names)) for shard in here]
+        pieces = [_read(_selected(shard, move.names)) for shard in local_shards]
         for sender, received in states.items():
             pieces += [_piece(received, n) for n in range(len(request.shards_of(sender)))]
         _install(parts, buckets[move.names], move.names, pieces)
@@ -228,8 +230,8 @@ def _install(parts: Parts, block: Block | None, names: Sequence[str], pieces: Se
     """Without a `block`, `names` are buffers and frozen parameters; those that no shard has stay as they are."""
     assert parts.loaded is not None
     if block is None:
-        there = {slices.whole(name) for piece in pieces for name in contents(piece)}
-        values = merge.combined(pieces, [name for name in names if slices.whole(name) in there])
+        available = {slices.whole(name) for piece in pieces for name in contents(piece)}
+        values = merge.combined(pieces, [name for name in names if slices.whole(name) in available])
         bucket_state.take_buffers(parts.loaded.model, values)
         return
     fields: dict[str, dict[str, bucket_state.Value]] = {name: {} for name in names}

@@ -19,7 +19,9 @@ NOTICE_S = 48 * 3600.0
 
 class _Among:
     def __init__(self, world: World, peers: tuple[Peer, ...]) -> None:
-        self._world, self.peers, self.members = world, peers, replace(world.members, peers=peers)
+        self._world = world
+        self.peers = peers
+        self.members = replace(world.members, peers=peers)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._world, name)
@@ -51,12 +53,18 @@ class Notices:
     FORWARDED = ("step", "eval", "sample", "serving")
 
     def __init__(self, world: World, leader: Peer, spares: Sequence[Peer], *, idle: bool = False) -> None:
-        self._world, self._leader, self._members, self._idle = world, leader, world.members, idle
-        self._spares, self._count, self._sends = spares if world.me == leader else (), 0, list[Task[None]]()
+        self._world = world
+        self._leader = leader
+        self._members = world.members
+        self._idle = idle
+        self._spares = spares if world.me == leader else ()
+        self._count = 0
+        self._sends: list[Task[None]] = []
 
     def tell(self, **notice: Any) -> None:
         """Does nothing except at the leader."""
-        world, tag = self._world, self._next()
+        world = self._world
+        tag = self._next()
         self._sends = [task for task in self._sends if not task.done()]
         self._sends += [
             world.spawn(world.send(to, tag, to_payload(notice, counted=False)), NOTICE) for to in self._spares
@@ -70,15 +78,21 @@ class Notices:
 
     async def next(self, poll: Callable[[], None]) -> Notice:
         """After the `Notice.last` one the world has its next members. `poll` is called about every `POLL_S`."""
-        world, clock = self._world, self._members.since
+        world = self._world
+        clock = self._members.since
         if self._idle and world.me == self._leader:
-            while poll() or await world.regroup(clock := clock + 1) == self._members:
+            while True:
+                poll()
+                clock += 1
+                if await world.regroup(clock) != self._members:
+                    break
                 await world.sleep(POLL_S)
             await self.end(clock, None, over=False)
             return Notice(last=True)
         notice = await self._receive(poll)
         try:
-            kind, numbers = notice.get("kind"), [notice.get(key) for key in ("save", "step", "clock")]
+            kind = notice.get("kind")
+            numbers = [notice.get(key) for key in ("save", "step", "clock")]
             save, step, end = (None if number is None else int(number) for number in numbers)
             report = Report(kind=kind, fields=dict(notice["fields"])) if kind in self.FORWARDED else None
         except (LookupError, TypeError, ValueError) as error:
@@ -89,7 +103,8 @@ class Notices:
 
     async def _receive(self, poll: Callable[[], None]) -> dict[str, Any]:
         """The leader's next notice. Reports may be hours apart; the roster detects a leader that has failed."""
-        tag, deadline = self._next(), self._world.now() + NOTICE_S
+        tag = self._next()
+        deadline = self._world.now() + NOTICE_S
         while True:
             poll()
             try:

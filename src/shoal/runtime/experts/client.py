@@ -28,22 +28,26 @@ class Asking:
     """
 
     def __init__(self, world: World, host: Host, peers: Collection[Peer], *, grace_s: float, expiry_s: float) -> None:
-        self._world, self._host, self._peers = world, host, sorted(peers)
-        self._grace_s, self._expiry_s, self.turns = grace_s, expiry_s, host.turns
+        self._world = world
+        self._host = host
+        self._peers = sorted(peers)
+        self._grace_s = grace_s
+        self._expiry_s = expiry_s
+        self.turns = host.turns
         self._numbers = count()
         self._open: defaultdict[Peer, dict[int, float]] = defaultdict(dict)  # unanswered request → time sent
-        self._heard: dict[Peer, float] = {}
+        self._last_answer_at: dict[Peer, float] = {}
         self._tasks: list[Task[None]] = []
 
     def alive(self, m: int) -> set[Peer]:
         """The peers that may be queried in micro-batch `m`."""
-        there = sum(self._silent_s(peer) < self._expiry_s and 1 << n for n, peer in enumerate(self._peers))
-        there = self._world.decide(f"experts alive {m}", there)
-        return {peer for n, peer in enumerate(self._peers) if there >> n & 1}
+        mask = sum(self._silent_s(peer) < self._expiry_s and 1 << n for n, peer in enumerate(self._peers))
+        mask = self._world.decide(f"experts alive {m}", mask)
+        return {peer for n, peer in enumerate(self._peers) if mask >> n & 1}
 
     def _silent_s(self, peer: Peer) -> float:
         """How long `peer` has been silent while a request was outstanding."""
-        since = max(min(self._open[peer].values(), default=self._world.now()), self._heard.get(peer, 0.0))
+        since = max(min(self._open[peer].values(), default=self._world.now()), self._last_answer_at.get(peer, 0.0))
         return self._world.now() - since
 
     async def ask(
@@ -56,27 +60,29 @@ class Asking:
             enough: whether answers from these peers suffice to start the grace period.
             patient: wait for all live peers.
         """
-        answers, news = dict[Peer, Payload](), asyncio.Event()
+        answers: dict[Peer, Payload] = {}
+        wakeup = asyncio.Event()
         self._tasks = [task for task in self._tasks if not task.done()]
         for peer, ask in sorted(asks.items()):
-            self._spawn(self._one(m, peer, ask, answers, news))
+            self._spawn(self._query(m, peer, ask, answers, wakeup))
         until = self._world.now() + self._expiry_s
-        alarm = self._spawn(self._wake(self._expiry_s, news)) if asks.keys() - {self._world.me} else None
+        alarm = self._spawn(self._wake(self._expiry_s, wakeup)) if asks.keys() - {self._world.me} else None
         waits = patient
         while len(answers) < len(asks) and self._world.now() < until:
             if not waits and enough(answers):
-                waits, until = True, min(until, self._world.now() + self._grace_s)
-                self._spawn(self._wake(self._grace_s, news))
-            news.clear()
-            await news.wait()
+                waits = True
+                until = min(until, self._world.now() + self._grace_s)
+                self._spawn(self._wake(self._grace_s, wakeup))
+            wakeup.clear()
+            await wakeup.wait()
         if alarm is not None:
             alarm.cancel()
-        came = sum(1 << n for n, peer in enumerate(sorted(asks)) if peer in answers)
-        came = self._world.decide(f"experts in time {m}", came)
-        in_time = [peer for n, peer in enumerate(sorted(asks)) if came >> n & 1]
+        mask = sum(1 << n for n, peer in enumerate(sorted(asks)) if peer in answers)
+        mask = self._world.decide(f"experts in time {m}", mask)
+        in_time = [peer for n, peer in enumerate(sorted(asks)) if mask >> n & 1]
         while any(peer not in answers for peer in in_time):  # in a replay
-            news.clear()
-            await news.wait()
+            wakeup.clear()
+            await wakeup.wait()
         return {peer: answers[peer] for peer in in_time}
 
     def close(self) -> None:
@@ -84,27 +90,28 @@ class Asking:
         for task in self._tasks:
             task.cancel()
 
-    async def _one(self, m: int, peer: Peer, ask: Ask, answers: dict[Peer, Payload], news: asyncio.Event) -> None:
+    async def _query(self, m: int, peer: Peer, ask: Ask, answers: dict[Peer, Payload], wakeup: asyncio.Event) -> None:
         if peer == self._world.me:
             (answers[peer],) = await self._host.answer([ask], urgency=m)
         else:
             answers[peer] = await self._send(peer, ask)
-        news.set()
+        wakeup.set()
 
     async def _send(self, peer: Peer, ask: Ask) -> Payload:
-        number, world = next(self._numbers), self._world
+        number = next(self._numbers)
+        world = self._world
         self._open[peer][number] = world.now()
         await world.send(peer, ask.tag(number), ask.body)
         message = await patiently(lambda: world.recv(Tag(ANSWER, ask.t, (number,)), source=peer))
         if world.numeric:
             check(message, ask.tokens, 1)
         del self._open[peer][number]
-        self._heard[peer] = world.now()
+        self._last_answer_at[peer] = world.now()
         return message.body
 
-    async def _wake(self, seconds: float, news: asyncio.Event) -> None:
+    async def _wake(self, seconds: float, wakeup: asyncio.Event) -> None:
         await self._world.sleep(seconds)
-        news.set()
+        wakeup.set()
 
     def _spawn(self, coro: Coroutine[Any, Any, None]) -> Task[None]:
         task = self._world.spawn(coro, "ask experts")

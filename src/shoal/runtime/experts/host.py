@@ -24,12 +24,15 @@ from shoal.runtime.experts.passage import Asked
 from shoal.runtime.experts.placement import Name
 from shoal.utils.finite import finite
 
-ASK, ANSWER = "expert-ask", "expert-answer"
+ASK = "expert-ask"
+ANSWER = "expert-answer"
 MOST = 256
 """The maximum number of requests in one batch."""
-STILL, OTHERS = -2, -1
+STILL = -2
+OTHERS = -1
 """Priorities of saving the experts and of remote requests. Both go before local training, since they wait longer."""
-FORWARD_FLOPS, BACKWARD_FLOPS = 2.0, 6.0
+FORWARD_FLOPS = 2.0
+BACKWARD_FLOPS = 6.0
 """FLOPs per parameter and token. The backward pass includes the recomputed forward pass."""
 
 
@@ -95,8 +98,8 @@ class Expert:
             block.close()
         inputs = inputs.detach().requires_grad_()
         with torch.enable_grad():
-            made = self.module(inputs)
-        made.backward(gradients.to(made.dtype))
+            outputs = self.module(inputs)
+        outputs.backward(gradients.to(outputs.dtype))
         for block in self.blocks:
             block.seal(weight)
         norm = math.sqrt(sum(block.square_norm() for block in self.blocks))
@@ -127,8 +130,11 @@ class Host:
         clip: float | None,
         within: Callable[[], AbstractContextManager[object]],
     ) -> None:
-        self._world, self.experts = world, experts
-        self._rate, self._clip, self._within = rate, clip, within
+        self._world = world
+        self.experts = experts
+        self._rate = rate
+        self._clip = clip
+        self._within = within
         self.turns = PriorityScheduler(world)
         """Serialises all computations, including local training, since an expert's outputs depend on their order."""
 
@@ -172,44 +178,46 @@ class Host:
 
     def _compute(self, asks: Sequence[Ask]) -> list[Payload]:
         with self._within():
-            found: list[dict[int, Tensor]] = [{} for _ in asks]
+            results: list[dict[int, Tensor]] = [{} for _ in asks]
             for back in (False, True):
                 wanted: dict[Name, list[int]] = {}
                 for n, ask in enumerate(asks):
-                    for e, _ in ask.asked if ask.back == back else ():
-                        wanted.setdefault((ask.layer, e), []).append(n)
-                for name, those in sorted(wanted.items()):
-                    made = self._together(name, [asks[n] for n in those])
-                    for n, part in zip(those, made, strict=True):
-                        found[n][name[1]] = part
+                    if ask.back == back:
+                        for e, _ in ask.asked:
+                            wanted.setdefault((ask.layer, e), []).append(n)
+                for name, indices in sorted(wanted.items()):
+                    outputs = self._together(name, [asks[n] for n in indices])
+                    for n, part in zip(indices, outputs, strict=True):
+                        results[n][name[1]] = part
         return [
             dense(torch.cat([parts[e] for e, _ in ask.asked]).to(ask.body.tensors[0].dtype))
-            for ask, parts in zip(asks, found, strict=True)
+            for ask, parts in zip(asks, results, strict=True)
         ]
 
     def _together(self, name: Name, asks: Sequence[Ask]) -> Sequence[Tensor]:
         """Run the expert `name` on its rows of all `asks` in one batch, and split the result."""
-        expert, e = self.experts[name], name[1]
+        expert = self.experts[name]
+        e = name[1]
         inputs = torch.cat([_part(ask, e, 0) for ask in asks])
         if not asks[0].back:
-            made = expert.forward(inputs)
+            outputs = expert.forward(inputs)
         else:
             gradients = torch.cat([_part(ask, e, 1) for ask in asks])
             weight = sum(ask.weight or 0.0 for ask in asks)
             lr = self._rate(max(ask.t for ask in asks))
-            made = expert.backward(inputs, gradients, weight, lr, self._clip)
-        return made.split([dict(ask.asked)[e] for ask in asks])
+            outputs = expert.backward(inputs, gradients, weight, lr, self._clip)
+        return outputs.split([dict(ask.asked)[e] for ask in asks])
 
     def _read(self, message: Message) -> Ask:
         """Raises:
         BadMessage: the message is not a valid request for the local experts.
         """
         try:
-            _, layer, weight, asked = message.tag.part
+            _, layer, weight, counts = message.tag.part
             ask = Ask(
                 t=message.tag.step,
                 layer=int(str(layer)),
-                asked=tuple((int(e), int(count)) for e, count in asked),  # type: ignore[union-attr]
+                asked=tuple((int(e), int(count)) for e, count in counts),  # type: ignore[union-attr]
                 body=message.body,
                 weight=float.fromhex(str(weight)) if weight else None,
             )
@@ -228,7 +236,9 @@ def check(message: Message, rows: int, count: int) -> None:
     Raises:
         BadMessage: it does not.
     """
-    tensors, source, tag = message.body.tensors, message.source, message.tag
+    tensors = message.body.tensors
+    source = message.source
+    tag = message.tag
     fit = len(tensors) == count and all(t.ndim == 2 and t.is_floating_point() for t in tensors)
     if not fit or any(t.shape != (rows, tensors[0].shape[1]) for t in tensors):
         shown = ", ".join(f"{tuple(t.shape)} {t.dtype}" for t in tensors) or "nothing"

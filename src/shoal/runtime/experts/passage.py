@@ -54,19 +54,19 @@ class Question:
         """Whether every token has `least` answers, or all that it asked for."""
         if self.of is None:
             return len(heard) >= min(least, len(self.asked))
-        there = torch.tensor([*(peer in heard for peer in self.asked), False])  # the last one is -1
-        asked = (self.of >= 0).sum(1)
-        return bool((there[self.of].sum(1) >= asked.clamp(max=least)).all())
+        answered = torch.tensor([*(peer in heard for peer in self.asked), False])  # the last one is -1
+        requested = (self.of >= 0).sum(1)
+        return bool((answered[self.of].sum(1) >= requested.clamp(max=least)).all())
 
     def among(self, peers: Mapping[Peer, Tensor]) -> Question:
         """The backward requests for the `peers` that answered, given the gradients of their outputs."""
-        asked = {peer: asked for peer, asked in self.asked.items() if peer in peers}
-        places = {peer: n for n, peer in enumerate(asked)}
+        requests = {peer: counts for peer, counts in self.asked.items() if peer in peers}
+        places = {peer: n for n, peer in enumerate(requests)}
         assert self.of is not None
         return Question(
             layer=self.layer,
-            asked=asked,
-            bodies={peer: (self.bodies[peer][0], peers[peer]) for peer in asked},
+            asked=requests,
+            bodies={peer: (self.bodies[peer][0], peers[peer]) for peer in requests},
             of=torch.tensor([*(places.get(peer, -1) for peer in self.asked), -1])[self.of],
         )
 
@@ -102,24 +102,31 @@ class Passage:
         *,
         homes: Sequence[Sequence[Peer]],
     ) -> None:
-        self._model, self._loss, self._make_batch, self._homes = model, loss, batch, homes
+        self._model = model
+        self._loss = loss
+        self._make_batch = batch
+        self._homes = homes
         self._number = {id(layer): n for n, layer in enumerate(layers_of(model).values())}
         self._cuts: list[_Cut] = []
         self._total = torch.zeros(())
-        self.loss = self.weight = 0.0
-        """After the forward pass: the loss summed over targets, and the number of targets."""
+        self.loss = 0.0
+        """After the forward pass: the loss summed over targets."""
+        self.weight = 0.0
+        """After the forward pass: the number of targets."""
 
     def begin(self, alive: Collection[Peer]) -> Question | None:
         """Run forward to the first expert layer. Only experts on the peers in `alive` can be chosen."""
         self._batch = tuple(self._make_batch())
-        args, more = _StandIn(self._model).hear(self._loss, self._batch)
+        args, more = _StandIn(self._model).capture_arguments(self._loss, self._batch)
         self._walk = self._model.walk(*args, **more)  # type: ignore[operator]
         return self._ask(None, alive)
 
     def go_on(self, answers: Mapping[Peer, Tensor], alive: Collection[Peer]) -> Question | None:
         """Run forward to the next expert layer; None once the loss is computed."""
-        cut, learns = self._cuts[-1], torch.is_grad_enabled()
-        cut.behind = leaves = [t.detach().requires_grad_(t.requires_grad) for t in cut.before[1:]]
+        cut = self._cuts[-1]
+        learns = torch.is_grad_enabled()
+        leaves = [t.detach().requires_grad_(t.requires_grad) for t in cut.before[1:]]
+        cut.behind = leaves
         cut.answers = {peer: answer.detach().requires_grad_(learns) for peer, answer in answers.items()}
         parts: dict[int, Tensor] = {}
         for peer, answer in cut.answers.items():
@@ -133,10 +140,13 @@ class Passage:
             layer, h, *others = next(self._walk) if reply is None else self._walk.send(reply)
         except StopIteration as end:
             self._total, weight = self._loss(_StandIn(self._model, end.value), self._batch)
-            self.loss, self.weight = float(self._total.detach()), float(weight)
+            self.loss = float(self._total.detach())
+            self.weight = float(weight)
             return None
-        number, self._shape = self._number[id(layer)], h.shape
-        flat, homes = h.reshape(-1, layer.width), tuple(self._homes[number])
+        number = self._number[id(layer)]
+        self._shape = h.shape
+        flat = h.reshape(-1, layer.width)
+        homes = tuple(self._homes[number])
         chosen = layer.choose(flat, torch.tensor([home in alive for home in homes], device=flat.device))
         tokens: dict[Peer, list[tuple[int, Tensor]]] = {}
         for e, (which, _) in layer.share_out(chosen).items():
@@ -197,7 +207,8 @@ class _StandIn(nn.Module):
 
     def __init__(self, model: nn.Module, output: Any = None) -> None:
         super().__init__()
-        self.__dict__["behind"], self._output = model, output
+        self.__dict__["behind"] = model
+        self._output = output
         self._inputs: tuple[tuple[Any, ...], dict[str, Any]] | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -206,7 +217,7 @@ class _StandIn(nn.Module):
         except AttributeError:
             return getattr(self.__dict__["behind"], name)
 
-    def hear(self, loss: Loss, batch: tuple[Tensor, ...]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def capture_arguments(self, loss: Loss, batch: tuple[Tensor, ...]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """The arguments with which `loss` calls the model."""
         with suppress(_Called):
             loss(self, batch)

@@ -36,24 +36,31 @@ class ExpertPlacement:
     """Whether that state is a backup copy."""
 
 
-def homes(experts: Collection[Name], said: Mapping[Peer, Inventory]) -> dict[Name, ExpertPlacement]:
+def homes(experts: Collection[Name], inventories: Mapping[Peer, Inventory]) -> dict[Name, ExpertPlacement]:
     """Place all `experts` on the members that have reported."""
     lives: dict[Name, Peer] = {}
     copies: dict[Name, tuple[int, Peer]] = {}
-    for peer, one in sorted(said.items(), key=lambda each: each[1].done):  # after a partition, the side ahead wins
-        lives |= dict.fromkeys(one.lives, peer)
-        for name, step in one.copies:
+    # After a partition, the side that is ahead wins.
+    for peer, inventory in sorted(inventories.items(), key=lambda each: each[1].done):
+        lives |= dict.fromkeys(inventory.lives, peer)
+        for name, step in inventory.copies:
             copies[name] = max(copies.get(name, (-1, peer)), (step, peer))
-    held: dict[Peer, list[Name]] = {peer: [] for peer in sorted(said)}
+    held: dict[Peer, list[Name]] = {peer: [] for peer in sorted(inventories)}
     source: dict[Name, Peer | None] = {}
     for name in sorted(experts):
-        source[name] = lives[name] if name in lives else copies[name][1] if name in copies else None
+        if name in lives:
+            source[name] = lives[name]
+        elif name in copies:
+            source[name] = copies[name][1]
+        else:
+            source[name] = None
         held[source[name] or min(held, key=lambda peer: len(held[peer]))].append(name)
     while True:
-        most, least = max(held, key=lambda peer: len(held[peer])), min(held, key=lambda peer: len(held[peer]))
-        if len(held[most]) - len(held[least]) < 2:
+        fullest = max(held, key=lambda peer: len(held[peer]))
+        emptiest = min(held, key=lambda peer: len(held[peer]))
+        if len(held[fullest]) - len(held[emptiest]) < 2:
             break
-        held[least].append(held[most].pop())
+        held[emptiest].append(held[fullest].pop())
     return {
         name: ExpertPlacement(peer, source[name], copied=name not in lives)
         for peer, names in held.items()

@@ -14,9 +14,9 @@ from shoal.core.decisions import read, to_payload
 from shoal.core.world import Message, Payload, World
 
 
-def said(world: World, word: Mapping[str, Any]) -> Payload:
-    """Encode the JSON-compatible `word` as a payload."""
-    return to_payload(word, counted=False) if world.numeric else Payload((), 0, json.dumps(word))
+def said(world: World, fields: Mapping[str, Any]) -> Payload:
+    """Encode the JSON-compatible `fields` as a payload."""
+    return to_payload(fields, counted=False) if world.numeric else Payload((), 0, json.dumps(fields))
 
 
 def heard(message: Message) -> dict[str, Any]:

@@ -20,37 +20,37 @@ class Offers(NamedTuple):
 
 
 class Take(NamedTuple):
-    """Request Flow: continue the sender's flow `mine` through the receiver's `hop`."""
+    """Request Flow: continue the sender's flow `requester_hop` through the receiver's `hop`."""
 
-    mine: int
+    requester_hop: int
     hop: int
 
 
 class Taken(NamedTuple):
     """The reply to `Take`. `cost` is the downstream cost; None refuses."""
 
-    mine: int
+    requester_hop: int
     hop: int
     cost: float | None
 
 
-class Tell(NamedTuple):
-    """The sender's flow `mine` is linked with the receiver's `hop`, and has this `cost` on the sender's side.
+class LinkCost(NamedTuple):
+    """The flow `sender_hop` is linked with the receiver's `hop`, and has this `cost` on the sender's side.
 
     `turn` is the flow's version: how often its ends have changed.
     """
 
     hop: int
-    mine: int
+    sender_hop: int
     turn: int
     cost: float
 
 
 class Gone(NamedTuple):
-    """The sender's `mine` is not linked with `hop`, as the receiver claimed at version `turn`. None: it was dropped."""
+    """`sender_hop` is not linked with `hop`, as the receiver claimed at version `turn`. None: it was dropped."""
 
     hop: int
-    mine: int
+    sender_hop: int
     turn: int | None
 
 
@@ -145,12 +145,12 @@ class Do(NamedTuple):
     yes: bool
 
 
-Note = Offers | Take | Taken | Tell | Gone | Look | Seen | Prepare | Vote | Do
+Note = Offers | Take | Taken | LinkCost | Gone | Look | Seen | Prepare | Vote | Do
 KINDS: dict[str, type[Any]] = {
     "Offers": Offers,
     "Take": Take,
     "Taken": Taken,
-    "Tell": Tell,
+    "Tell": LinkCost,
     "Gone": Gone,
     "Look": Look,
     "Seen": Seen,

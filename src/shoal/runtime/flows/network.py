@@ -23,24 +23,30 @@ def way_cost(compute: Pair, latency: Pair, size: float, rate: Pair) -> float:
 
 def in_turn(flows: Sequence[Flow]) -> list[Flow]:
     """Order `flows` so that those that share a node are as far apart as possible."""
-    left, used, found = list(flows), Counter[Place](), list[Flow]()
-    while left:
-        places = [[(peer, stage) for stage, peer in enumerate(flow)] for flow in left]
-        first = min(range(len(left)), key=lambda n: (sorted((used[place] for place in places[n]), reverse=True), n))
+    remaining = list(flows)
+    used = Counter[Place]()
+    ordered: list[Flow] = []
+    while remaining:
+        places = [[(peer, stage) for stage, peer in enumerate(flow)] for flow in remaining]
+        first = min(
+            range(len(remaining)), key=lambda n: (sorted((used[place] for place in places[n]), reverse=True), n)
+        )
         used.update(places[first])
-        found.append(left.pop(first))
-    return found
+        ordered.append(remaining.pop(first))
+    return ordered
 
 
 def put_together(records: Records, last: int) -> list[Flow]:
     """The complete flows, sorted: both ends of every link agree, and the flow ends at the peer where it began."""
     known = {(place, number): (up, down) for place, hops in records.items() for number, up, down in hops}
-    found = []
+    flows = []
     for start, (_, down) in known.items():
-        way, here = [start[0]], start
-        while start[0][1] == 0 and down is not None and down in known and known[down][0] == here:
-            way.append(down[0])
-            here, down = down, known[down][1]
-        if len(way) == last + 1 and way[-1][0] == way[0][0]:
-            found.append(tuple(peer for peer, _ in way))
-    return sorted(found)
+        path = [start[0]]
+        current = start
+        while start[0][1] == 0 and down is not None and down in known and known[down][0] == current:
+            path.append(down[0])
+            current = down
+            down = known[down][1]
+        if len(path) == last + 1 and path[-1][0] == path[0][0]:
+            flows.append(tuple(peer for peer, _ in path))
+    return sorted(flows)

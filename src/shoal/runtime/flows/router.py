@@ -26,6 +26,7 @@ from shoal.runtime.flows.messages import (
     Edit,
     End,
     Gone,
+    LinkCost,
     Look,
     Note,
     Offers,
@@ -35,7 +36,6 @@ from shoal.runtime.flows.messages import (
     Seen,
     Take,
     Taken,
-    Tell,
     Vote,
 )
 
@@ -70,7 +70,10 @@ class Hop:
     def link(self, up: End | None, down: End | None) -> None:
         """Set new ends. The costs are updated when the neighbours report them."""
         self.head = self.head if up else 0.0
-        self.up, self.down, self.turn, self.news = up, down, self.turn + 1, True
+        self.up = up
+        self.down = down
+        self.turn += 1
+        self.news = True
 
 
 @dataclass(slots=True)
@@ -102,15 +105,20 @@ class Router:
     """
 
     def __init__(self, me: Place, *, last: int, capacity: int, around: Around, uniform: Callable[[], float]) -> None:
-        self.me, self._last, self.capacity, self.around, self._uniform = me, last, capacity, around, uniform
+        self.me = me
+        self._last = last
+        self.capacity = capacity
+        self.around = around
+        self._uniform = uniform
         self.hops: dict[int, Hop] = {}
         self.out: list[tuple[Place, Note]] = []
         self._offers: dict[Place, dict[int, tuple[Peer, float]]] = {}
-        self._told: tuple[tuple[int, Peer, float], ...] = ()
+        self._advertised: tuple[tuple[int, Peer, float], ...] = ()
         self._deals: dict[int, _Deal] = {}
         self._promised: dict[tuple[Place, int], Sequence[Edit]] = {}
-        self._later: list[tuple[Place, Note]] = []  # about flows that are locked
-        self._count, self._temperature = 0, 0.0
+        self._deferred: list[tuple[Place, Note]] = []  # about flows that are locked
+        self._count = 0
+        self._temperature = 0.0
         if me[1] == last:
             self.hops = {self._number(): Hop(me[0]) for _ in range(capacity)}
 
@@ -122,10 +130,10 @@ class Router:
             beside = sorted(self.around.beside)
             for number, hop in self.hops.items():
                 if self._uniform() < LOOKS and hop.lock is None and hop.up is not None and hop.down is not None:
-                    who = beside[int(self._uniform() * len(beside))]
-                    self.out.append((who, Look(number, hop.data, hop.up, hop.down)))
+                    neighbour = beside[int(self._uniform() * len(beside))]
+                    self.out.append((neighbour, Look(number, hop.data, hop.up, hop.down)))
         self._temperature = temperature or 0.0
-        self._tell()
+        self._advertise()
 
     def meet(self, place: Place, cost: float) -> None:
         """Add a neighbour whose edge has this cost."""
@@ -133,7 +141,7 @@ class Router:
             self.around.beside.add(place)
         elif place[1] < self.me[1]:
             self.around.before[place] = cost
-            self.out.append((place, Offers(self._told)))
+            self.out.append((place, Offers(self._advertised)))
         else:
             self.around.after[place] = cost
 
@@ -145,15 +153,15 @@ class Router:
         self._offers.pop(place, None)
         for number, deal in list(self._deals.items()):
             deal.good &= place not in deal.edits
-            self._answered(place, number, yes=False)
-        for who, number in [key for key in self._promised if key[0] == place]:
-            self._do(who, number, yes=False)
+            self._count_vote(place, number, yes=False)
+        for proposer, number in [key for key in self._promised if key[0] == place]:
+            self._do(proposer, number, yes=False)
         for number, hop in list(self.hops.items()):
             if hop.lock == place:
                 self._not_taken(number, hop)
             if place in (hop.up and hop.up[0], hop.down and hop.down[0]):
                 hop.link(*(None if end is None or end[0] == place else end for end in (hop.up, hop.down)))
-        self._again()
+        self._handle_deferred()
 
     def hear(self, source: Place, note: Note) -> None:
         match note:
@@ -163,11 +171,11 @@ class Router:
                 self._give(source, note)
             case Taken():
                 self._took(source, note)
-            case Tell() | Gone():
+            case LinkCost() | Gone():
                 hop = self.hops.get(note.hop)
                 if hop is not None and hop.lock is not None:
-                    self._later.append((source, note))
-                elif isinstance(note, Tell):
+                    self._deferred.append((source, note))
+                elif isinstance(note, LinkCost):
                     self._linked(source, note, hop)
                 elif hop is not None:
                     self._parted(source, note, hop)
@@ -176,9 +184,9 @@ class Router:
             case Seen():
                 self._choose(source, note)
             case Prepare():
-                self._promise(source, note)
+                self._vote(source, note)
             case Vote():
-                self._answered(source, note.deal, yes=note.yes)
+                self._count_vote(source, note.deal, yes=note.yes)
             case Do():
                 self._do(source, note.deal, yes=note.yes)
 
@@ -191,9 +199,9 @@ class Router:
         for number, hop in list(self.hops.items()):
             if hop.down is not None or hop.lock is not None:
                 continue
-            found = self._cheapest(hop.data) if hop.up is not None or self.me[1] == 0 else None
-            if found is not None:
-                self._ask_for(number, hop, *found)
+            offer = self._cheapest(hop.data) if hop.up is not None or self.me[1] == 0 else None
+            if offer is not None:
+                self._request_flow(number, hop, *offer)
             elif hop.up is None or hop.waited >= PATIENCE:
                 self._drop(number)
             else:
@@ -204,49 +212,53 @@ class Router:
         if self.me[1] == self._last:
             return
         while len(self.hops) < self.capacity:
-            found = self._cheapest(self.me[0] if self.me[1] == 0 else None)
-            if found is None:
+            offer = self._cheapest(self.me[0] if self.me[1] == 0 else None)
+            if offer is None:
                 return
-            data = self._offers[found[0]][found[1]][0]
+            data = self._offers[offer[0]][offer[1]][0]
             number = self._number()
-            hop = self.hops[number] = Hop(data)
-            self._ask_for(number, hop, *found)
+            hop = Hop(data)
+            self.hops[number] = hop
+            self._request_flow(number, hop, *offer)
 
     def _cheapest(self, data: Peer | None) -> tuple[Place, int] | None:
         """The node and number of the cheapest offer for the data node `data`; None means any data node."""
-        best, found = math.inf, None
+        best = math.inf
+        offer = None
         for place, offers in self._offers.items():
-            away = self.around.after.get(place, math.inf)
-            for number, (whose, cost) in offers.items():
-                if away + cost < best and data in (None, whose):
-                    best, found = away + cost, (place, number)
-        return found
+            edge_cost = self.around.after.get(place, math.inf)
+            for number, (data_node, cost) in offers.items():
+                if edge_cost + cost < best and data in (None, data_node):
+                    best = edge_cost + cost
+                    offer = (place, number)
+        return offer
 
-    def _ask_for(self, number: int, hop: Hop, place: Place, theirs: int) -> None:
-        del self._offers[place][theirs]
+    def _request_flow(self, number: int, hop: Hop, place: Place, offered_hop: int) -> None:
+        del self._offers[place][offered_hop]
         hop.lock = place
-        self.out.append((place, Take(number, theirs)))
+        self.out.append((place, Take(number, offered_hop)))
 
     def _give(self, source: Place, note: Take) -> None:
         hop = self.hops.get(note.hop)
         good = hop is not None and hop.up is None and hop.lock is None and (hop.down or self.me[1] == self._last)
         if hop is not None and good:
-            hop.link((source, note.mine), hop.down)
-            self.out.append((source, Taken(note.mine, note.hop, hop.tail)))
+            hop.link((source, note.requester_hop), hop.down)
+            self.out.append((source, Taken(note.requester_hop, note.hop, hop.tail)))
         else:
-            self.out.append((source, Taken(note.mine, note.hop, None)))
+            self.out.append((source, Taken(note.requester_hop, note.hop, None)))
 
     def _took(self, source: Place, note: Taken) -> None:
-        hop = self.hops.get(note.mine)
+        hop = self.hops.get(note.requester_hop)
         if hop is None or hop.lock != source:
             return
         if note.cost is None:
-            self._not_taken(note.mine, hop)
+            self._not_taken(note.requester_hop, hop)
         else:
             hop.link(hop.up, (source, note.hop))
-            hop.lock, hop.waited = None, 0
+            hop.lock = None
+            hop.waited = 0
             hop.tail = self.around.after.get(source, 0.0) + note.cost
-        self._again()
+        self._handle_deferred()
 
     def _not_taken(self, number: int, hop: Hop) -> None:
         hop.lock = None
@@ -255,41 +267,41 @@ class Router:
 
     # ---------------------------------------------------------------------------------------------------- links
 
-    def _tell(self) -> None:
+    def _advertise(self) -> None:
         """Report changed flows to both their ends, and open flows to the previous stage."""
         for number, hop in self.hops.items():
             if hop.news and hop.lock is None:
                 hop.news = False
                 for end, cost in ((hop.up, hop.tail), (hop.down, hop.head)):
                     if end is not None:
-                        self.out.append((end[0], Tell(end[1], number, hop.turn, cost)))
+                        self.out.append((end[0], LinkCost(end[1], number, hop.turn, cost)))
         is_open = tuple(
             (number, hop.data, hop.tail)
             for number, hop in self.hops.items()
             if hop.up is None and hop.lock is None and (hop.down is not None or self.me[1] == self._last)
         )
-        if self.me[1] > 0 and is_open != self._told:
-            self._told = is_open
+        if self.me[1] > 0 and is_open != self._advertised:
+            self._advertised = is_open
             self.out += [(place, Offers(is_open)) for place in sorted(self.around.before)]
 
-    def _linked(self, source: Place, note: Tell, hop: Hop | None) -> None:
-        if hop is not None and hop.down == (source, note.mine):
+    def _linked(self, source: Place, note: LinkCost, hop: Hop | None) -> None:
+        if hop is not None and hop.down == (source, note.sender_hop):
             tail = self.around.after.get(source, 0.0) + note.cost
             hop.news |= abs(tail - hop.tail) > TINY
             hop.tail = tail
-        elif hop is not None and hop.up == (source, note.mine):
+        elif hop is not None and hop.up == (source, note.sender_hop):
             head = self.around.before.get(source, 0.0) + note.cost
             hop.news |= abs(head - hop.head) > TINY
             hop.head = head
         else:
-            self.out.append((source, Gone(note.mine, note.hop, note.turn)))
+            self.out.append((source, Gone(note.sender_hop, note.hop, note.turn)))
 
     def _parted(self, source: Place, note: Gone, hop: Hop) -> None:
         if note.turn not in (None, hop.turn):
             return
-        if hop.up == (source, note.mine):
+        if hop.up == (source, note.sender_hop):
             hop.link(None, hop.down)
-        elif hop.down == (source, note.mine):
+        elif hop.down == (source, note.sender_hop):
             hop.link(hop.up, None)
 
     def _drop(self, number: int) -> None:
@@ -302,11 +314,11 @@ class Router:
 
     def _show(self, source: Place, note: Look) -> None:
         """Reply to `Look` with the alternatives that this node can offer."""
-        before, after = self._ways(note.up, note.down)
+        before, after = self._edge_costs(note.up, note.down)
         if math.isinf(before + after):
             return
         others = [
-            Other(number, hop.data, hop.up, hop.down, hop.head, hop.tail, *self._ways(hop.up, hop.down, number))
+            Other(number, hop.data, hop.up, hop.down, hop.head, hop.tail, *self._edge_costs(hop.up, hop.down, number))
             for number, hop in self.hops.items()
             if hop.lock is None and hop.up is not None and hop.down is not None
         ]
@@ -315,9 +327,10 @@ class Router:
         if is_room or others:
             self.out.append((source, Seen(note.hop, before, after, room, tuple(others[:SHOWN]))))
 
-    def _ways(self, up: End, down: End, number: int = 0) -> tuple[float, float]:
+    def _edge_costs(self, up: End, down: End, number: int = 0) -> tuple[float, float]:
         """The costs of the edges from `up` and to `down`, raised for each flow other than `number` that uses them."""
-        before, after = self.around.before.get(up[0], math.inf), self.around.after.get(down[0], math.inf)
+        before = self.around.before.get(up[0], math.inf)
+        after = self.around.after.get(down[0], math.inf)
         others = [hop for n, hop in self.hops.items() if n != number]
         crowds = (
             sum(hop.up is not None and hop.up[0] == up[0] for hop in others),
@@ -335,26 +348,32 @@ class Router:
         hop = self.hops.get(note.hop)
         if hop is None or hop.lock is not None or hop.up is None or hop.down is None:
             return
-        up, down = hop.up, hop.down
-        before, after = self._ways(up, down, note.hop)
+        up = hop.up
+        down = hop.down
+        before, after = self._edge_costs(up, down, note.hop)
         cost = hop.head + hop.tail
         options: list[tuple[float, Other | None, bool]] = []
         if note.room is not None:
             options.append((note.before + note.after - before - after, None, True))
         for other in note.others:
-            old, (to, on) = (cost, other.head + other.tail), self._ways(other.up, other.down)
+            old = cost, other.head + other.tail
+            other_before, other_after = self._edge_costs(other.up, other.down)
             if other.data == hop.data and other.down[0] != down[0]:
-                new = hop.head + on + other.tail - other.after, other.head + note.after + hop.tail - after
+                new = hop.head + other_after + other.tail - other.after, other.head + note.after + hop.tail - after
                 options.append((_worse(old, new), other, False))
             if other.up[0] != up[0] or other.data != hop.data:
-                new = cost - before - after + note.before + note.after, old[1] - other.before - other.after + to + on
+                new = (
+                    cost - before - after + note.before + note.after,
+                    old[1] - other.before - other.after + other_before + other_after,
+                )
                 options.append((_worse(old, new), other, True))
         if not options:
             return
         worse, other, whole = min(options, key=lambda option: option[0])
         if not (worse < -TINY or (worse > TINY and self._uniform() < math.exp(-worse / max(self._temperature, TINY)))):
             return
-        me, edits = (self.me, note.hop), Edits()
+        me = (self.me, note.hop)
+        edits = Edits()
         if other is None:
             assert note.room is not None
             edits.move(me, (source, note.room), hop.data, up, down)
@@ -365,22 +384,23 @@ class Router:
         self._propose(edits.at)
 
     def _propose(self, edits: Mapping[Place, Sequence[Edit]]) -> None:
-        number, others = self._number(), set(edits) - {self.me}
+        number = self._number()
+        others = set(edits) - {self.me}
         self._deals[number] = _Deal(edits, others)
         for edit in edits[self.me]:
             self.hops[edit.hop].lock = self.me
         self.out += [(place, Prepare(number, tuple(edits[place]))) for place in sorted(others)]
 
-    def _promise(self, source: Place, note: Prepare) -> None:
+    def _vote(self, source: Place, note: Prepare) -> None:
         """Vote on a transaction, and lock its flows if the vote is yes."""
-        good = all(self._can(edit) for edit in note.edits)
+        good = all(self._can_apply(edit) for edit in note.edits)
         if good:
             self._promised[source, note.deal] = note.edits
             for edit in note.edits:
                 self.hops.setdefault(edit.hop, Hop(edit.data)).lock = source
         self.out.append((source, Vote(note.deal, good)))
 
-    def _can(self, edit: Edit) -> bool:
+    def _can_apply(self, edit: Edit) -> bool:
         hop = self.hops.get(edit.hop)
         if edit.makes:
             idle = self._idle() if len(self.hops) >= self.capacity else None
@@ -391,7 +411,7 @@ class Router:
             return False
         return (edit.up is None or edit.up[0] == hop.up) and (edit.down is None or edit.down[0] == hop.down)
 
-    def _answered(self, source: Place, number: int, *, yes: bool) -> None:
+    def _count_vote(self, source: Place, number: int, *, yes: bool) -> None:
         deal = self._deals.get(number)
         if deal is None or source not in deal.waiting:
             return
@@ -410,24 +430,27 @@ class Router:
         """Commit or abort the local edits of a transaction. The neighbours report the new costs later."""
         for edit in edits:
             hop = self.hops[edit.hop]
-            hop.lock, hop.news = None, True
+            hop.lock = None
+            hop.news = True
             if (edit.makes and not yes) or (edit.drops and yes):
                 del self.hops[edit.hop]
             elif yes:
-                up, down = edit.up[1] if edit.up else hop.up, edit.down[1] if edit.down else hop.down
+                up = edit.up[1] if edit.up else hop.up
+                down = edit.down[1] if edit.down else hop.down
                 hop.data = edit.data
                 hop.link(
                     up if up and up[0] in self.around.before else None,
                     down if down and down[0] in self.around.after else None,
                 )
-        self._again()
+        self._handle_deferred()
 
     # ----------------------------------------------------------------------------------------------------- other
 
-    def _again(self) -> None:
+    def _handle_deferred(self) -> None:
         """Handle the messages that were deferred by a lock."""
-        later, self._later = self._later, []
-        for source, note in later:
+        deferred = self._deferred
+        self._deferred = []
+        for source, note in deferred:
             self.hear(source, note)
 
     def _number(self) -> int:

@@ -16,10 +16,10 @@ from shoal.runtime.launch.heap import reserve_less
 from shoal.runtime.launch.signals import FROM_SYSTEM
 from shoal.utils.devices import allow_cpu_fallback
 
-_asked: list[int] = []
+_stop_signals: list[int] = []
 if __name__ == "__main__":
     for number in FROM_SYSTEM:
-        signal.signal(number, lambda number, frame: _asked.append(number))
+        signal.signal(number, lambda number, frame: _stop_signals.append(number))
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher forwards Ctrl-C
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FROM_SYSTEM)
     reserve_less()  # a worker that was not forked does not inherit it
@@ -42,7 +42,7 @@ from shoal.runtime.worker import Outcome
 Say = Callable[[Message], None]
 
 
-def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
+def work(root: str, peer: str, options: Sequence[str], send: Say) -> Outcome:
     """Run the worker `peer` of the run in the folder `root`."""
     from shoal.runtime.launch.preparation.devices import torch_device
     from shoal.runtime.launch.preparation.prepare import read
@@ -66,8 +66,8 @@ def work(root: str, peer: str, options: Sequence[str], say: Say) -> Outcome:
         paced="--paced" in options,
         emulated="--played" in options,
         only_chat="--chat" in options,
-        tell=say,
-        should_stop=lambda: bool(_asked),
+        tell=send,
+        should_stop=lambda: bool(_stop_signals),
     )
 
 
@@ -78,16 +78,16 @@ def live(peer: str, program: Callable[[Say], Outcome]) -> NoReturn:
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     _die_with_the_launcher()
 
-    def say(message: Message) -> None:
+    def send(message: Message) -> None:
         pipe.write(encode(message))
 
     status = 0
     try:
-        say(program(say))
+        send(program(send))
     except Exception as error:
-        said = failure(peer, error)
-        say(said)
-        status = said.exit_status
+        failed = failure(peer, error)
+        send(failed)
+        status = failed.exit_status
         with suppress(OSError):  # the disk may be full
             traceback.print_exc()
     with suppress(OSError):
@@ -113,4 +113,4 @@ def _await_end_of_input() -> None:
 
 if __name__ == "__main__":
     _, folder, name, *chosen = sys.argv
-    live(name, lambda say: work(folder, name, chosen, say))
+    live(name, lambda send: work(folder, name, chosen, send))

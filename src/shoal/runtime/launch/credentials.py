@@ -171,10 +171,10 @@ class NetworkFolder:
         others = {seen.peer: seen for view in views for seen in view.others if seen.part != "guest" and seen.address}
         ordered = sorted(others.values(), key=lambda seen: (seen.part != "relay", seen.round_trip_s or 0.0, seen.peer))
         contacts[1:1] = [Contact(peer=seen.peer, address=seen.address) for seen in ordered]
-        told = dict[str, Contact]()
+        by_peer = dict[str, Contact]()
         for contact in (*contacts, *self.contacts()):  # a relay may not be connected yet
-            told.setdefault(contact.peer, contact)
-        return [*told.values()]
+            by_peer.setdefault(contact.peer, contact)
+        return [*by_peer.values()]
 
     def invite(self, expires: float) -> Invitation:
         """Create an invitation that is valid until `expires`, a Unix time on this machine's clock.
@@ -182,9 +182,9 @@ class NetworkFolder:
         Raises:
             UserError: no local worker is in the run, so no current address is known.
         """
-        made = self.charter.invite(expires=expires + self.clock_offset, contacts=self._hosts())
-        self._append("invitations", [f"{made.admits.name} {int(made.admits.expires - self.clock_offset)}"])
-        return made
+        invitation = self.charter.invite(expires=expires + self.clock_offset, contacts=self._hosts())
+        self._append("invitations", [f"{invitation.admits.name} {int(invitation.admits.expires - self.clock_offset)}"])
+        return invitation
 
     def renewed(self, invitation: Invitation) -> Invitation:
         """`invitation` with the current contacts. Raises as `invite`."""
@@ -213,9 +213,11 @@ class NetworkFolder:
         """Expelled members: the key-derived part of the name → the reason."""
         return {part: why for part, _, why in (line.partition(" ") for line in self._lines("expelled"))}
 
-    def expel(self, whom: Mapping[str, str]) -> None:
+    def expel(self, reasons: Mapping[str, str]) -> None:
         known = self.expelled()
-        self._append("expelled", [f"{part} {' '.join(why.split())}" for part, why in whom.items() if part not in known])
+        self._append(
+            "expelled", [f"{part} {' '.join(why.split())}" for part, why in reasons.items() if part not in known]
+        )
 
     # -------------------------------------------------------------------------------------------------- peer status
 
@@ -256,12 +258,12 @@ class NetworkFolder:
 
     def views(self) -> list[View]:
         """The current view of each local worker in the run."""
-        found = []
+        views = []
         for path in sorted(self._views.glob("[!.]*.json")):
             with suppress(OSError, ValueError):
                 raw = json.loads(path.read_bytes())
-                found.append(View(**raw | {"others": tuple(MemberView(**other) for other in raw["others"])}))
-        return [view for view in found if time.time() - view.at < STALE_S]
+                views.append(View(**raw | {"others": tuple(MemberView(**other) for other in raw["others"])}))
+        return [view for view in views if time.time() - view.at < STALE_S]
 
     def await_workers(self) -> None:
         """Wait until the local workers have reread `revoked` and `expelled`, for at most `APPLY_S`."""
@@ -273,17 +275,17 @@ class NetworkFolder:
     def note_spent(self, me: str, others: Mapping[str, Spent]) -> None:
         """Store the time breakdowns that the worker `me` has received."""
         (self.root / "spent").mkdir(exist_ok=True)
-        told = {peer: spent.told() for peer, spent in others.items()}
-        write_whole(self.root / "spent" / f"{me}.json", json.dumps(told))
+        encoded = {peer: spent.encode() for peer, spent in others.items()}
+        write_whole(self.root / "spent" / f"{me}.json", json.dumps(encoded))
 
     def spent(self) -> dict[str, Spent]:
         """The most recent time breakdown that any local worker has received from each peer."""
-        found: dict[str, Spent] = {}
+        breakdowns: dict[str, Spent] = {}
         for path in sorted((self.root / "spent").glob("[!.]*.json"), key=lambda path: path.stat().st_mtime_ns):
             with suppress(OSError, ValueError):
-                heard = {peer: Spent.heard(told) for peer, told in json.loads(path.read_bytes()).items()}
-                found |= {peer: spent for peer, spent in heard.items() if spent is not None}
-        return found
+                decoded = {peer: Spent.decode(value) for peer, value in json.loads(path.read_bytes()).items()}
+                breakdowns |= {peer: spent for peer, spent in decoded.items() if spent is not None}
+        return breakdowns
 
     def _lines(self, name: str) -> list[str]:
         with suppress(FileNotFoundError):
@@ -327,15 +329,16 @@ def noted(folder: Path) -> Iterator[None]:
 
 def going() -> list[ActiveRun]:
     """The elastic runs that this user's processes take part in, sorted by folder."""
-    found = []
+    runs = []
     for path in (state_folder() / "open").glob("[!.]*.json"):
         with suppress(OSError, ValueError, LookupError):
-            folder, process = Path(json.loads(path.read_bytes())["folder"]), int(path.stem)
+            folder = Path(json.loads(path.read_bytes())["folder"])
+            process = int(path.stem)
             if is_going_on(path) and is_going_on(folder):
-                found.append(ActiveRun(folder, process))
+                runs.append(ActiveRun(folder, process))
             else:  # it was killed
                 path.unlink()
-    return sorted(found, key=lambda run: run.folder)
+    return sorted(runs, key=lambda run: run.folder)
 
 
 def refuse_twice(run: bytes) -> None:

@@ -25,19 +25,19 @@ def checkpoint_bytes(job: Job, plan: Plan) -> int:
 
 
 class DiskWatch:
-    """Passes reports on to `tell`, and adds a warning each time that the free space in `folder` falls below
+    """Passes reports on to `on_report`, and adds a warning each time that the free space in `folder` falls below
     `needed_bytes`. A failed checkpoint is not reported in addition."""
 
-    def __init__(self, folder: Path, needed_bytes: int, tell: Callable[[Report], None]) -> None:
+    def __init__(self, folder: Path, needed_bytes: int, on_report: Callable[[Report], None]) -> None:
         self._folder = folder
         self._needed_bytes = needed_bytes
-        self._tell = tell
+        self._on_report = on_report
         self._looked_at = -math.inf
         self._warned = False
 
     def __call__(self, report: Report) -> None:
         if not (report.kind == "unsaved" and self._warned):
-            self._tell(report)
+            self._on_report(report)
         if report.kind in ("start", "step", "plan") and time.monotonic() >= self._looked_at + EVERY_S:
             self._looked_at = time.monotonic()
             self._look(report.fields["first_step" if report.kind == "start" else "step"])
@@ -53,5 +53,5 @@ class DiskWatch:
                 f"the disk of {self._folder} has {size(free_bytes)} free, and a checkpoint takes about"
                 f" {size(self._needed_bytes)}; training goes on, but free some disk space to keep the model here"
             )
-            self._tell(Report(kind="unsaved", fields={"step": step, "text": text}))
+            self._on_report(Report(kind="unsaved", fields={"step": step, "text": text}))
         self._warned = short

@@ -57,7 +57,8 @@ class ForkServer(AbstractContextManager["ForkServer"]):
     """The process that forks the workers. Closing it makes them children of this process."""
 
     def __init__(self, pid: int, connection: socket.socket) -> None:
-        self._pid, self._connection = pid, connection
+        self._pid = pid
+        self._connection = connection
 
     @classmethod
     def start(
@@ -120,16 +121,17 @@ class ForkServer(AbstractContextManager["ForkServer"]):
         """
         if not is_module(argv):
             return None
-        (theirs_in, stdin), (stdout, theirs_out) = os.pipe(), os.pipe()
+        child_stdin, stdin = os.pipe()
+        stdout, child_stdout = os.pipe()
         request = json.dumps([list(argv), dict(environment)]).encode()
         try:
-            socket.send_fds(self._connection, [request], [theirs_in, theirs_out, stderr])
+            socket.send_fds(self._connection, [request], [child_stdin, child_stdout, stderr])
             pid = self._connection.recv(64)
         except OSError:
             pid = b""
         finally:
-            os.close(theirs_in)
-            os.close(theirs_out)
+            os.close(child_stdin)
+            os.close(child_stdout)
         if not pid:
             os.close(stdin)
             os.close(stdout)

@@ -31,7 +31,8 @@ STACK_BYTES = 2 << 20
 POLL_S = 0.01
 _STATM = Path("/proc/self/statm")
 _ARENA_MAX = -8
-_MMAP_THRESHOLD, _MAPPED_BYTES = -3, 128 * 1024
+_MMAP_THRESHOLD = -3
+_MAPPED_BYTES = 128 * 1024
 
 
 @contextmanager

@@ -6,7 +6,9 @@ import ctypes
 import signal
 import sys
 
-_SET_PARENT_DEATH_SIGNAL, _SET_NAME, _SET_CHILD_SUBREAPER = 1, 15, 36
+_SET_PARENT_DEATH_SIGNAL = 1
+_SET_NAME = 15
+_SET_CHILD_SUBREAPER = 36
 
 
 def end_with_parent() -> None:

@@ -26,7 +26,8 @@ OF_A_STEP = frozenset({"step", "data"})
 LINE_BYTES = 160
 """Approximate size of a span in its file."""
 
-SIMULATED, UNKNOWN = ("virtual", "timing"), "unknown"
+SIMULATED = ("virtual", "timing")
+UNKNOWN = "unknown"
 
 
 class Tail:
@@ -37,18 +38,22 @@ class Tail:
     """
 
     def __init__(self, path: Path, *, most_bytes: int | None = None) -> None:
-        self._path, self._most = path, most_bytes
-        self._file, self._place = 0, 0
+        self._path = path
+        self._most = most_bytes
+        self._file = 0
+        self._place = 0
         self.whole = True
         """False if the beginning of the file was skipped."""
 
     def read(self) -> tuple[list[dict[str, Any]], bool]:
         """The objects on new lines, and whether the file has been replaced, which invalidates earlier results."""
         with suppress(FileNotFoundError), self._path.open("rb") as file:
-            size, number = file.seek(0, os.SEEK_END), os.fstat(file.fileno()).st_ino
+            size = file.seek(0, os.SEEK_END)
+            number = os.fstat(file.fileno()).st_ino
             replaced = number != self._file or size < self._place
             if replaced:
-                self._file, self._place = number, 0 if self._most is None else max(0, size - self._most)
+                self._file = number
+                self._place = 0 if self._most is None else max(0, size - self._most)
                 self.whole = self._place == 0
             elif size == self._place:
                 return [], False
@@ -107,8 +112,8 @@ class Logs:
     def summary(self) -> dict[str, Any]:
         """The contents of ``summary.json``; empty if it is missing or unreadable."""
         with suppress(OSError, ValueError):
-            if isinstance(found := json.loads(self.folder.summary.read_text(encoding="utf-8")), dict):
-                return found
+            if isinstance(summary := json.loads(self.folder.summary.read_text(encoding="utf-8")), dict):
+                return summary
         return {}
 
     def world(self) -> str:
@@ -138,7 +143,8 @@ class Logs:
 
     def _own_workers(self) -> tuple[Peer, ...]:
         """The workers that were started together, and other devices of the cluster that joined the newest session."""
-        first, folder = self.prepared.workers, self.folder
+        first = self.prepared.workers
+        folder = self.folder
         later = [peer for peer in self.prepared.cluster.peers if peer not in first and folder.events(peer).exists()]
         newest = last_session({peer: read_events(folder.events(peer)) for peer in (*first, *later)}) if later else {}
         return (*first, *(peer for peer in later if newest[peer]))
@@ -146,7 +152,7 @@ class Logs:
     def _select(self) -> None:
         """Select the newest session. Under `shoal host` and `join`, each worker has its own sessions."""
         if self.open:
-            self.events = {peer: last_session({peer: mine})[peer] for peer, mine in self._all.items()}
+            self.events = {peer: last_session({peer: events})[peer] for peer, events in self._all.items()}
         else:
             self.events = last_session(self._all)
 
@@ -154,15 +160,17 @@ class Logs:
         lines, replaced = self._event_files[peer].read()
         if replaced:
             self._all[peer] = []
-        found = (event for line in lines if (event := event_in(peer, line)))
-        new = [event for event in found if event.kind not in REPLAYED]
+        parsed = (event for line in lines if (event := event_in(peer, line)))
+        new = [event for event in parsed if event.kind not in REPLAYED]
         self._all[peer] += new
         return new
 
     def _more_spans(self, peer: Peer) -> None:
         lines, replaced = self._span_files[peer].read()
         if replaced:
-            self.spans[peer], self.dropped[peer], self.since[peer] = [], 0, -math.inf
+            self.spans[peer] = []
+            self.dropped[peer] = 0
+            self.since[peer] = -math.inf
         self.spans[peer] += (span for line in lines if (span := span_in(peer, line)))
         self.dropped[peer] += sum(map(dropped_in, lines))
         if replaced and self.spans[peer] and not self._span_files[peer].whole:

@@ -50,12 +50,15 @@ def span_file(path: Path, trace: Trace) -> Iterator[None]:
     done = threading.Event()
 
     def follow(file: LogFile) -> None:
-        kept, written, last = trace.spans, 0, False
+        kept = trace.spans
+        written = 0
+        last = False
         while not last:
             last = done.wait(FLUSH_SECONDS)
             if trace.spans is not kept:
                 file.close()
-                kept, written = trace.spans, 0
+                kept = trace.spans
+                written = 0
                 with suppress(OSError), writing(path) as aside:
                     file = LogFile(aside, "w", buffering=-1)
                     written = _append(file, kept, 0)

@@ -25,7 +25,9 @@ from shoal.runtime.launch.credentials import is_going_on
 from shoal.runtime.loop.chat import Reply
 from shoal.utils.files import locked, write_whole
 
-FOLDER, PROMPT, REPLIES = "chat", "prompt.json", "replies.jsonl"
+FOLDER = "chat"
+PROMPT = "prompt.json"
+REPLIES = "replies.jsonl"
 POLL_S = 0.02
 
 
@@ -136,14 +138,17 @@ def _unwritable(run: Path, error: OSError) -> UserError:
 
 def _lines(file: Path, within: float, alive: Callable[[], bool]) -> Iterator[bytes]:
     """The complete lines of a file that grows, until its writer has ended."""
-    done, until, running = 0, time.monotonic() + within, True
+    done = 0
+    until = time.monotonic() + within
+    running = True
     while running:
         running = alive()
         with suppress(FileNotFoundError), file.open("rb") as content:
             content.seek(done)
             for line in content.read().split(b"\n")[:-1]:
                 yield line
-                done, until = done + len(line) + 1, time.monotonic() + within
+                done += len(line) + 1
+                until = time.monotonic() + within
         if not file.parent.exists():
             raise NoAnswer(f"the run's workers cannot write their answer to {file.parent.parent}; is the disk full?")
         if time.monotonic() > until:

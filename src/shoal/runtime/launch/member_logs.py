@@ -31,10 +31,14 @@ class MemberLogs:
     """
 
     def __init__(self, folder: RunFolder, me: Peer, trace: Trace, *, local: Collection[Peer]) -> None:
-        self._folder, self._me, self._trace, self._local = folder, me, trace, local
+        self._folder = folder
+        self._me = me
+        self._trace = trace
+        self._local = local
 
     def pack(self) -> bytes:
-        spans, text = self._trace.spans[-MOST_LINES:], io.StringIO()
+        spans = self._trace.spans[-MOST_LINES:]
+        text = io.StringIO()
         since = spans[0].stop if len(spans) == MOST_LINES else 0.0
         events = last_session({self._me: read_events(self._folder.events(self._me))})[self._me]
         kept = [e for e in events if e.kind not in REPLAYED and (e.at >= since or e.kind not in OF_A_STEP)]

@@ -28,7 +28,8 @@ class PeakMemory:
     """
 
     def __init__(self, device: torch.device, *, every_s: float = EVERY_S) -> None:
-        self._device, self._every = device, every_s
+        self._device = device
+        self._every = every_s
         self._before = resident()
         self._due = time.monotonic() + every_s
         self._logged = (0, 0)

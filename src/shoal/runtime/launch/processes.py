@@ -199,19 +199,24 @@ class _Supervisor:
         self,
         signals: StopSignals,
         stop_grace: float,
-        tell: Callable[[Report], None],
+        on_report: Callable[[Report], None],
         *,
         open_run: bool = False,
         as_one: bool = False,
         tolerant: bool = False,
     ) -> None:
-        self._all_report, self._as_one, self._tolerant = open_run or tolerant, as_one, tolerant
-        self._signals, self._grace, self._tell = signals, stop_grace, tell
+        self._all_report = open_run or tolerant
+        self._as_one = as_one
+        self._tolerant = tolerant
+        self._signals = signals
+        self._grace = stop_grace
+        self._on_report = on_report
         self._children: list[_Child] = []
         self._selector = selectors.DefaultSelector()
         self._forwarded = False
         self._joining = open_run  # until a worker begins to train or becomes a spare
-        self._deadline = self._signalled_at = math.inf
+        self._deadline = math.inf
+        self._signalled_at = math.inf
 
     def add(self, child: _Child) -> None:
         assert child.process.stdout is not None
@@ -285,7 +290,7 @@ class _Supervisor:
                     other.kill_at = min(other.kill_at, time.monotonic() + self._grace)
             speaker = next((c for c in self._children if not c.ended and c.kill_at == math.inf), child)
             if not self._all_report or child is speaker:
-                self._tell(message)  # in an elastic run every worker reports
+                self._on_report(message)  # in an elastic run every worker reports
         elif isinstance(message, Outcome):
             child.outcome = message
             if all(other.outcome is not None or other.kill_at < math.inf for other in self._children):

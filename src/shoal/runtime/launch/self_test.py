@@ -18,7 +18,8 @@ from shoal.utils.gpu import autocast, is_gpu, is_out_of_memory
 
 TOLERANCES = {"float64": 1e-9, "float32": 5e-3, "float16": 1e-2, "bfloat16": 5e-2}
 """Precision → the largest relative error. That of float32 allows for TF32, which has the mantissa of float16."""
-TOKENS, WIDTH = 32, 64
+TOKENS = 32
+WIDTH = 64
 
 
 def _tokens(like: Tensor) -> Tensor:
@@ -60,17 +61,18 @@ def _compare(
     operator: Callable[..., Tensor], shapes: Sequence[tuple[int, ...]], device: torch.device, precision: str
 ) -> str:
     """What is wrong with `operator` on `device`; empty if nothing is."""
-    generator, dtype = torch.Generator().manual_seed(0), torch.float64 if precision == "float64" else torch.float32
+    generator = torch.Generator().manual_seed(0)
+    dtype = torch.float64 if precision == "float64" else torch.float32
     inputs = [torch.randn(shape, dtype=dtype, generator=generator) for shape in shapes]
     expected = _passes(operator, [x.double() for x in inputs], "float64")
     try:
-        found = _passes(operator, [x.to(device) for x in inputs], precision)
+        results = _passes(operator, [x.to(device) for x in inputs], precision)
     except RuntimeError as error:
         if is_out_of_memory(error):
             return "ran out of memory, which other programs hold"
         return f"raised {type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
-    for k, (got, wanted) in enumerate(zip(found, expected, strict=True)):
-        error = float(torch.linalg.vector_norm(got - wanted) / torch.linalg.vector_norm(wanted))
+    for k, (actual, reference) in enumerate(zip(results, expected, strict=True)):
+        error = float(torch.linalg.vector_norm(actual - reference) / torch.linalg.vector_norm(reference))
         if not error <= TOLERANCES[precision]:
             return f"has a relative error of {error:.2g} in the {'backward' if k else 'forward'} pass"
     return ""

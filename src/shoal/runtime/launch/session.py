@@ -43,7 +43,8 @@ from shoal.utils.trace import Event, Trace
 if TYPE_CHECKING:
     from shoal.runtime.launch.members.member import Member
 
-START_SECONDS, SECONDS_PER_WORKER = 60.0, 10.0
+START_SECONDS = 60.0
+SECONDS_PER_WORKER = 10.0
 """Rendezvous timeout. Many workers on few cores are slow to import torch; a supervising launcher still detects a
 failed start at once."""
 
@@ -72,7 +73,9 @@ def run_session(
         ShoalError: what the worker or its world raised.
         UserError: the GPU fails its self-test, or the members of an elastic run have rejected this machine.
     """
-    job, plan, mine = prepared.job, prepared.plan, prepared.cluster.device(peer)
+    job = prepared.job
+    plan = prepared.plan
+    own_device = prepared.cluster.device(peer)
     if only_chat:  # as a run that is stopped at once, so that it neither evaluates nor saves
         idle = {"steps": job.run.steps + 1, "on_failure": "stop", "serve": True}
         job = job.model_copy(update={"run": job.run.model_copy(update=idle)})
@@ -80,7 +83,8 @@ def run_session(
     session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
 
     self_test(device, job.run.precision)
-    pooled, cluster = (member is not None or job.run.on_failure == "continue") and is_pooled(job), prepared.cluster
+    pooled = (member is not None or job.run.on_failure == "continue") and is_pooled(job)
+    cluster = prepared.cluster
     if pooled and member is not None:
         cluster = with_speed(cluster, peer, device, job.run.threads or 1)
         cluster = less_overhead(cluster, pretrained=job.model.pretrained is not None, joined=prepared.joined)
@@ -90,8 +94,8 @@ def run_session(
         if device.type == "cpu" and not pooled and compresses_gradients(job):
             load_kernels(sum(piece.numel for block in plan.blocks for piece in block.slices))
 
-    def check_plan(theirs: Plan) -> None:
-        consent.check_plan(theirs, consent.named_in(job), job.base)  # what the job names was allowed on joining
+    def check_plan(proposed: Plan) -> None:
+        consent.check_plan(proposed, consent.named_in(job), job.base)  # what the job names was allowed on joining
 
     async def program(world: ProcessWorld) -> Outcome:
         if member is not None:
@@ -116,7 +120,7 @@ def run_session(
             serve=job.run.serve,
         )
 
-    offer = mine if member is None else less_launcher(prepared.cluster).device(peer)
+    offer = own_device if member is None else less_launcher(prepared.cluster).device(peer)
     budget = heap.within(offer.memory_bytes) if pooled and device.type == "cpu" else within_plan(plan, peer, device)
     logs = nullcontext(Trace()) if only_chat else logged(prepared, peer, session, device, member and member.doing)
     in_stages = pooled or (plan.pipelined and can_generate(plan.routes[0]))
@@ -135,7 +139,7 @@ def run_session(
                 trace=trace,
                 start_deadline=max(START_SECONDS, SECONDS_PER_WORKER * len(plan.peers)),
                 links=_predicted(prepared.cluster, peer),
-                seconds=(lambda work: mine.seconds(work.flops, work.touched_bytes)) if paced else None,
+                seconds=(lambda work: own_device.seconds(work.flops, work.touched_bytes)) if paced else None,
             )
         through.doing.trace = trace
         outcome = run_open(
@@ -193,23 +197,24 @@ def logged(
     """
     warnings.simplefilter("ignore", Notice)  # the planning process has already shown them
     folder = prepared.folder
-    log, held = EventLog(folder.events(peer), session=session), PeakMemory(device)
+    log = EventLog(folder.events(peer), session=session)
+    peak_memory = PeakMemory(device)
 
     def note(event: Event) -> None:
         log(event)
         if also is not None:
             also(event)
-        if news := held(event):
-            log(news)
+        if memory_event := peak_memory(event):
+            log(memory_event)
 
     trace = Trace(on_event=note)
     with closing(log), span_file(folder.spans(peer), trace):
         yield trace
-        if news := held.news():
-            log(news)
+        if memory_event := peak_memory.news():
+            log(memory_event)
 
 
 def _predicted(cluster: Cluster, peer: str) -> dict[str, Link]:
     """The links from `peer` according to the cluster file, used until they are measured."""
-    ways = {other: cluster.link(peer, other) for other in cluster.peers if other != peer}
-    return {other: Link(way.latency_s, way.bandwidth_bytes_per_s) for other, way in ways.items()}
+    links = {other: cluster.link(peer, other) for other in cluster.peers if other != peer}
+    return {other: Link(link.latency_s, link.bandwidth_bytes_per_s) for other, link in links.items()}

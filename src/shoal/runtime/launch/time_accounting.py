@@ -27,7 +27,8 @@ def spent(spans: Iterable[Span], window: Interval, steps: int) -> Spent:
     begin, end = window
     spans = [span for span in spans if span.stop > begin and span.start < end]
     computing = common(union((s.start, s.stop) for s in spans if s.lane in COMPUTING), [window])
-    waits, sent = defaultdict[Peer, list[Interval]](list), Counter[Peer]()
+    waits = defaultdict[Peer, list[Interval]](list)
+    sent = Counter[Peer]()
     for s in spans:
         if s.lane == "wait" and s.name not in BACKGROUND:
             waits[s.args.get("from", "")].append((s.start, s.stop))

@@ -27,16 +27,16 @@ class Spent:
     waiting_s: Mapping[str, float]
     sent_bytes: Mapping[str, float]
 
-    def told(self) -> list[Any]:
+    def encode(self) -> list[Any]:
         """Encode as a JSON value of bounded size."""
         most = [dict(Counter(each).most_common(MOST)) for each in (self.waiting_s, self.sent_bytes)]
         short = [{peer: float(f"{value:.3g}") for peer, value in each.items()} for each in most]
         return [self.steps, float(f"{self.step_s:.4g}"), float(f"{self.computing_s:.4g}"), *short]
 
     @classmethod
-    def heard(cls, said: object) -> Spent | None:
-        """Decode the result of `told`; None if it is malformed."""
-        match said:
+    def decode(cls, encoded: object) -> Spent | None:
+        """Decode the result of `encode`; None if it is malformed."""
+        match encoded:
             case [int(steps), float() | int() as step_s, float() | int() as computing_s, dict(waits), dict(sent)]:
                 values = [step_s, computing_s, *waits.values(), *sent.values()]
                 if len(values) <= 2 + 2 * MOST and all(

@@ -23,7 +23,9 @@ class ErrorDeduplicator:
     """
 
     def __init__(self, store: Store, terminal: str, *, leads: bool) -> None:
-        self._store, self._terminal, self._leads = store, terminal, leads
+        self._store = store
+        self._terminal = terminal
+        self._leads = leads
 
     def should_print(self, text: str, *, consequence: bool = False) -> bool:
         """Whether this process should print `text`, because no other process on its terminal does.

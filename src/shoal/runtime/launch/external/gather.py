@@ -19,20 +19,21 @@ from shoal.transport.engines import PrefixStore, Store, TCPStore
 
 START_SECONDS = 300.0
 """How long the processes of one run wait for one another to be started."""
-LEAVE_SECONDS, FIRST_LEAVES_SECONDS = 5.0, 30.0
-"""How long, on exit, the store's host waits for the other ranks, and they wait for rank 0, which writes the summary.
-Some may have died."""
+LEAVE_SECONDS = 5.0
+"""How long, on exit, the store's host waits for the other ranks. Some may have died."""
+FIRST_LEAVES_SECONDS = 30.0
+"""How long, on exit, the other ranks wait for rank 0, which writes the summary."""
 LAST_OUTPUT_SECONDS = 0.3
 """Time for rank 0 to print its last message after leaving."""
 _PAUSE = 0.02
 
 
 @contextmanager
-def gathered(here: RankInfo, mine: str = "") -> Iterator[tuple[Coordinator, Round]]:
+def gathered(here: RankInfo, message: str = "") -> Iterator[tuple[Coordinator, Round]]:
     """Meet all processes of this launch. While entered, one of them hosts the store if the launcher does not.
 
     Args:
-        mine: this process's message to rank 0.
+        message: this process's message to rank 0.
 
     Raises:
         UserError: the environment names no rendezvous address, or the store's port is in use.
@@ -41,7 +42,7 @@ def gathered(here: RankInfo, mine: str = "") -> Iterator[tuple[Coordinator, Roun
     where = from_environment()
     keeps = here.keeps_store and not where.kept
     with keep_store(where.host, where.port) if keeps else nullcontext():
-        joined = join(where, here.rank, here.size, mine=mine, deadline=START_SECONDS)
+        joined = join(where, here.rank, here.size, message=message, deadline=START_SECONDS)
         try:
             yield replace(where, kept=True, attempt=joined.token), joined
         finally:
@@ -72,7 +73,7 @@ def _wait(until: Callable[[], bool], seconds: float) -> None:
         time.sleep(_PAUSE)
 
 
-def join(where: Coordinator, number: int, size: int, *, mine: str = "", deadline: float, corner: str = "") -> Round:
+def join(where: Coordinator, number: int, size: int, *, message: str = "", deadline: float, corner: str = "") -> Round:
     """Join, as rank `number`, the rendezvous of `size` processes at `where` under the key prefix `corner`.
 
     Raises:
@@ -83,6 +84,6 @@ def join(where: Coordinator, number: int, size: int, *, mine: str = "", deadline
         wait = timedelta(seconds=deadline)
         known = TCPStore(where.host, where.port, is_master=False, wait_for_workers=False, timeout=wait)
         store = PrefixStore(f"shoal-start/{where.attempt}/{corner}", known)
-        return join_round(store, number, size, mine=mine, deadline=deadline)
+        return join_round(store, number, size, mine=message, deadline=deadline)
     except DistError as error:
         raise PeerLost("rank 0", 0, f"no store answered at {where} within {deadline:g} s") from error

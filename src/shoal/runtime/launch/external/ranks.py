@@ -72,5 +72,6 @@ def place(environment: Mapping[str, str] = os.environ) -> RankInfo | None:
         hint = f"ranks go from 0 to WORLD_SIZE - 1, which is {numbers['WORLD_SIZE'] - 1}"
         raise UserError("no such rank", key="RANK", value=numbers["RANK"], hint=hint)
     keeps = environment[KEEPER] == "True" if KEEPER in environment else None
-    rank, size = numbers["RANK"], numbers["WORLD_SIZE"]
+    rank = numbers["RANK"]
+    size = numbers["WORLD_SIZE"]
     return RankInfo(rank=rank, size=size, local=numbers[local], keeps=keeps, by_hand=local == "RANK")

@@ -40,7 +40,9 @@ PLAN_SECONDS = 1800.0
 """How long the other ranks wait for rank 0 to plan the run."""
 ANSWER_SECONDS = 30.0
 """How long rank 0 waits for each rank's protocol version or last run number."""
-_FOLDER, _RUN, _PROTOCOL = "folder", "run", "protocol"
+_FOLDER = "folder"
+_RUN = "run"
+_PROTOCOL = "protocol"
 
 Make = Callable[[Sequence[Slot], Callable[[Path], int]], Prepared]
 """Prepares the run for the given slots. The second argument returns the highest run number in a folder on any of their
@@ -118,11 +120,11 @@ def _prepare(
     store: Store, make: Callable[[Callable[[Path], int]], Prepared], errors: ErrorDeduplicator, size: int, home: Path
 ) -> Prepared:
     """Prepare the run and broadcast it, or the failure, so that the other ranks do not keep waiting."""
-    asked = False
+    folder_sent = False
 
     def used(folder: Path) -> int:
-        nonlocal asked
-        asked = True
+        nonlocal folder_sent
+        folder_sent = True
         store.set(_FOLDER, str(folder))
         answers = [f"{_FOLDER}/{rank}" for rank in range(1, size)]
         return max((int(heard(store, answer, ANSWER_SECONDS) or 0) for answer in answers), default=0)
@@ -131,22 +133,22 @@ def _prepare(
         check_protocols(store, size)
         prepared = make(used)
     except Exception as error:
-        if not asked:
+        if not folder_sent:
             store.set(_FOLDER, "")
         failed = failure("", error)
         store.set(_RUN, json.dumps({"failure": failed.text, "status": failed.exit_status}))
         errors.should_print(failed.text)
         raise
-    if not asked:
+    if not folder_sent:
         store.set(_FOLDER, "")
-    told = {
+    payload = {
         "folder": str(prepared.folder.root),
         "resume": prepared.resume,
         "numbers": prepared.numbers,
         "files": texts(prepared),
         "base": os.path.relpath(prepared.job.base, home),
     }
-    store.set(_RUN, json.dumps(told))
+    store.set(_RUN, json.dumps(payload))
     return prepared
 
 
@@ -157,9 +159,9 @@ def check_protocols(store: Store, size: int) -> None:
         UserError: names the first rank with another protocol.
     """
     for rank in range(1, size):
-        there = heard(store, f"{_PROTOCOL}/{rank}", ANSWER_SECONDS)
-        if there != str(PROTOCOL):
-            uses = f"uses protocol version {there}" if there else "names no protocol version, like Shoal 0.1.0"
+        protocol = heard(store, f"{_PROTOCOL}/{rank}", ANSWER_SECONDS)
+        if protocol != str(PROTOCOL):
+            uses = f"uses protocol version {protocol}" if protocol else "names no protocol version, like Shoal 0.1.0"
             raise UserError(f"rank {rank} {uses}; rank 0 uses {PROTOCOL}", hint="install one version of Shoal")
 
 
@@ -177,18 +179,18 @@ def _receive(store: Store, here: RankInfo, errors: ErrorDeduplicator, home: Path
         raise PeerLost("rank 0", 0, "ended before the run was prepared") from error
     if run is None:
         raise PeerLost("rank 0", 0, f"did not prepare the run within {PLAN_SECONDS:g} s")
-    told = json.loads(run)
-    if "failure" in told:
-        if errors.should_print(told["failure"]):
-            print(f"shoal: {told['failure']}", file=sys.stderr)  # noqa: T201
-        sys.exit(told["status"])
-    folder = RunFolder(Path(told["folder"])).make()
-    shared = folder.job.is_file() and folder.job.read_text(encoding="utf-8") == told["files"][0]
+    payload = json.loads(run)
+    if "failure" in payload:
+        if errors.should_print(payload["failure"]):
+            print(f"shoal: {payload['failure']}", file=sys.stderr)  # noqa: T201
+        sys.exit(payload["status"])
+    folder = RunFolder(Path(payload["folder"])).make()
+    shared = folder.job.is_file() and folder.job.read_text(encoding="utf-8") == payload["files"][0]
     if not shared:
-        write(folder, told["files"])
+        write(folder, payload["files"])
     prepared = read(folder)
-    job = prepared.job.model_copy(update={"folder": os.path.abspath(home / told["base"])})
-    prepared = replace(prepared, job=job, resume=told["resume"], numbers=tuple(told["numbers"]))
+    job = prepared.job.model_copy(update={"folder": os.path.abspath(home / payload["base"])})
+    prepared = replace(prepared, job=job, resume=payload["resume"], numbers=tuple(payload["numbers"]))
     if not shared:
         write(folder, texts(prepared))
     return prepared

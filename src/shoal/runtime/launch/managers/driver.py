@@ -27,6 +27,7 @@ from shoal.errors import PeerError, ShoalError, UserError
 from shoal.runtime.launch import kernel
 from shoal.runtime.launch.managers.protocol import START_SECONDS, Assignment, Channel, ManagerRequest
 from shoal.runtime.launch.signals import StopSignals
+from shoal.utils.text import plural
 
 if TYPE_CHECKING:
     from shoal.job import Job
@@ -102,17 +103,23 @@ class Driver:
     def __init__(
         self, request: ManagerRequest, submitter: Channel, signals: StopSignals, note: Callable[[str], None]
     ) -> None:
-        self._request, self._submitter, self._signals, self._note = request, submitter, signals, note
+        self._request = request
+        self._submitter = submitter
+        self._signals = signals
+        self._note = note
         self._inbox = queue.Queue[tuple[int, dict[str, Any]]](maxsize=1000)
         self._tasks: dict[int, Channel] = {}
         self._nodes: dict[int, str] = {}
-        self._token, self._stack = secrets.token_hex(16), ExitStack()
-        self._placed = self._finished = False
+        self._token = secrets.token_hex(16)
+        self._stack = ExitStack()
+        self._placed = False
+        self._finished = False
         _in_background(self._collect, _SUBMITTER, submitter)
 
     def place(self, arguments: Sequence[str], *, shared: Sequence[Path]) -> None:
         """Connect to the cluster, wait until every task runs on a node that sees `shared`, and start the ranks."""
-        name, workers = self._request.manager, self._request.workers
+        name = self._request.manager
+        workers = self._request.workers
         self._submitter.send(**asdict(self._request))
         session = self._expect(f"starting {name}", hint="is the cluster's address correct?")
         assignment = Assignment(
@@ -125,7 +132,7 @@ class Driver:
             shared=[str(path) for path in shared],
         )
         self._submitter.send(**asdict(assignment))
-        activity = f"waiting for {session['description']} to place {workers} worker{'s' * (workers != 1)}"
+        activity = f"waiting for {session['description']} to place {plural(workers, 'worker')}"
         self._note(activity)
         while len(self._nodes) < workers:
             task = self._expect(activity, hint="does the cluster have enough free cores and GPUs for all at once?")
@@ -141,12 +148,15 @@ class Driver:
     def supervise(self, job: Job) -> int:
         """Show the ranks' output until all have exited, and return the run's exit status."""
         statuses: dict[int, int] = {}
-        tolerant, deadline, stopping = job.run.on_failure == "continue", float("inf"), False
+        tolerant = job.run.on_failure == "continue"
+        deadline = float("inf")
+        stopping = False
         while (running := self._nodes.keys() - statuses.keys()) and time.monotonic() < deadline:
             if self._signals.insisted:
                 raise _Interrupted
             if self._signals.first is not None and not stopping:
-                stopping, deadline = True, time.monotonic() + job.run.stop_grace + FAILURE_SECONDS
+                stopping = True
+                deadline = time.monotonic() + job.run.stop_grace + FAILURE_SECONDS
                 _show("stderr", "stopping after this step; press Ctrl-C again to stop at once\n")
                 for rank in running:
                     self._tasks[rank].send(signal=signal.Signals(self._signals.first).name)
@@ -156,7 +166,8 @@ class Driver:
             if "text" in message:
                 _show(message["stream"], message["text"])
                 continue
-            statuses[rank] = status = message.get("status", -signal.SIGKILL)
+            status = message.get("status", -signal.SIGKILL)
+            statuses[rank] = status
             if status < 0 and not stopping:
                 how = f"was killed by signal {-status}" if message else "was lost"
                 _show("stderr", f"shoal: rank {rank} on {self._nodes[rank]} {how}\n")
@@ -188,7 +199,8 @@ class Driver:
 
     def _expect(self, activity: str, *, hint: str) -> dict[str, Any]:
         """The next message before the ranks start."""
-        began, notes = time.monotonic(), 0
+        began = time.monotonic()
+        notes = 0
         while (waited := time.monotonic() - began) < START_SECONDS:
             if self._signals.asked:
                 raise _Interrupted
@@ -246,7 +258,8 @@ def _show(stream: str, text: str) -> None:
 @contextmanager
 def _marker(runs: Path) -> Iterator[Path]:
     """A new file in `runs`, which only nodes that share the folder can see."""
-    marker, existed = runs.absolute() / f".launch-{secrets.token_hex(8)}", runs.exists()
+    marker = runs.absolute() / f".launch-{secrets.token_hex(8)}"
+    existed = runs.exists()
     try:
         runs.mkdir(parents=True, exist_ok=True)
         marker.touch()
@@ -265,19 +278,27 @@ def _marker(runs: Path) -> Iterator[Path]:
 @contextmanager
 def _submitter(log: Path) -> Iterator[Channel]:
     """Start the submitter. On exit, wait until it and everything that it has started have ended."""
-    ours, theirs = socket.socketpair()
+    driver_end, submitter_end = socket.socketpair()
     kernel.adopt_orphans()
-    with theirs, log.open("wb") as output:
+    with submitter_end, log.open("wb") as output:
         process = subprocess.Popen(
-            [sys.executable, "-u", "-P", "-m", f"{__package__}.submitter", str(theirs.fileno()), str(log.parent)],
+            [
+                sys.executable,
+                "-u",
+                "-P",
+                "-m",
+                f"{__package__}.submitter",
+                str(submitter_end.fileno()),
+                str(log.parent),
+            ],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
-            pass_fds=[theirs.fileno()],
+            pass_fds=[submitter_end.fileno()],
             start_new_session=True,
         )
     try:
-        with closing(Channel(ours)) as channel:
+        with closing(Channel(driver_end)) as channel:
             yield channel
         with suppress(subprocess.TimeoutExpired):  # after an error it may still be connecting, and would not notice
             process.wait(EXIT_SECONDS)

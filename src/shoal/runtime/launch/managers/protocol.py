@@ -80,7 +80,8 @@ class Channel:
     """JSON objects on a socket, one per line. Iteration ends when the other side closes it or becomes unreachable."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._connection, self._sending = connection, threading.Lock()
+        self._connection = connection
+        self._sending = threading.Lock()
         if connection.family != socket.AF_UNIX:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for option, value in _KEEPALIVE.items():

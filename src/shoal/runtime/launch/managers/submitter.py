@@ -41,8 +41,8 @@ def submit(driver: Channel, scratch: Path) -> None:
 def root_cause(text: str) -> str:
     """One line from an error message that may quote the tracebacks of several processes and languages."""
     text = _COLOUR.sub("", text)
-    found = [line for line in _EXCEPTION.findall(text) if not line.startswith(("Py4J", "ChildFailedError"))]
-    return " ".join((found[-1] if found else text).split())[:300]
+    exceptions = [line for line in _EXCEPTION.findall(text) if not line.startswith(("Py4J", "ChildFailedError"))]
+    return " ".join((exceptions[-1] if exceptions else text).split())[:300]
 
 
 def _run(session: Session, assignment: Assignment, driver: Channel) -> None:

@@ -35,7 +35,8 @@ def run_rank(assignment: Assignment, variables: Mapping[str, str] | None = None)
         ConnectionError: the driver cannot be reached.
     """
     environment = {"TORCH_CPP_LOG_LEVEL": "ERROR", **os.environ, **(variables or {})}  # it warns of nameless nodes
-    rank, node = int(environment["RANK"]), socket.gethostname()
+    rank = int(environment["RANK"])
+    node = socket.gethostname()
     environment |= {STARTED_ON: assignment.manager, KEEPER: str(rank == 0)}  # as under srun, they share one terminal
     environment |= {"PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
     try:

@@ -44,7 +44,10 @@ class Fetcher:
         kept: Path | None = None,
     ) -> None:
         self._kept = kept
-        self._copy, self._tensors, self._downloader, self._log = copy, tensors, downloader, log
+        self._copy = copy
+        self._tensors = tensors
+        self._downloader = downloader
+        self._log = log
         self._lock = asyncio.Lock()  # one download at a time
         self._to_prefetch: tuple[str, ...] = ()
         self._background: asyncio.Task[None] | None = None
@@ -84,9 +87,11 @@ class Fetcher:
             wanted = self._copy.missing(extents)
             if not wanted:
                 return
-            total, done = self._copy.bytes_of(wanted), 0
+            total = self._copy.bytes_of(wanted)
+            done = 0
             pieces.check_room(self._copy.folder, total)
-            members_before, hub_before = self._downloader.received_bytes, self.hub_bytes
+            members_before = self._downloader.received_bytes
+            hub_before = self.hub_bytes
 
             def arrived(nbytes: int) -> None:
                 nonlocal done
@@ -98,9 +103,12 @@ class Fetcher:
                 for name, numbers in wanted.items():
                     await self._from_members(name, numbers, arrived, background=background, patient=patient)
                     patient = patient and bool(self._downloader.sources)
-                why = await self._from_hub(wanted, arrived) if (wanted := self._copy.missing(extents)) else ""
+                why = ""
+                if wanted := self._copy.missing(extents):
+                    why = await self._from_hub(wanted, arrived)
             except OSError as error:
-                problem, hint = f"weights cannot be stored: {error.strerror}", "free some space, then join again"
+                problem = f"weights cannot be stored: {error.strerror}"
+                hint = "free some space, then join again"
                 raise UserError(problem, file=str(self._copy.folder), hint=hint) from error
             finally:
                 hub = self.hub_bytes - hub_before
@@ -134,7 +142,8 @@ class Fetcher:
             await asyncio.to_thread(writer.commit)
 
     async def _from_hub(self, wanted: Wanted, arrived: Callable[[int], None]) -> str:
-        loop, stop = asyncio.get_running_loop(), threading.Event()
+        loop = asyncio.get_running_loop()
+        stop = threading.Event()
 
         def count(nbytes: int) -> None:
             self.hub_bytes += nbytes
@@ -150,10 +159,12 @@ class Fetcher:
         """Download the requested parameters in order, as far as the disk's reserve allows."""
         with suppress(UserError, OSError):  # a full disk must not end the run
             while True:
-                room, extents = shutil.disk_usage(self._copy.folder).free - pieces.RESERVE_BYTES, list[Extent]()
+                room = shutil.disk_usage(self._copy.folder).free - pieces.RESERVE_BYTES
+                extents: list[Extent] = []
                 for name, numbers in self._copy.missing(self._extents(self._to_prefetch)).items():
                     for number in numbers:
-                        if (room := room - pieces.PIECE_BYTES) >= 0:
+                        room -= pieces.PIECE_BYTES
+                        if room >= 0:
                             extents.append((name, number * pieces.PIECE_BYTES, number * pieces.PIECE_BYTES + 1))
                 with suppress(WeightsUnavailable):
                     return await self.download(extents, lambda done, of: None, background=True)
@@ -163,11 +174,14 @@ class Fetcher:
         return [extent for name in parameters for extent in self._tensors.get(name, ())]
 
     def _unavailable(self, wanted: Wanted, extents: Sequence[Extent], why: str) -> ShoalError:
-        asked, lacking = {*extents}, {name: {*numbers} for name, numbers in wanted.items()}
+        requested = {*extents}
+        lacking = {name: {*numbers} for name, numbers in wanted.items()}
 
         def lacks(extent: Extent) -> bool:
-            return extent in asked and not lacking.get(extent[0], set()).isdisjoint(pieces.covering(*extent[1:]))
+            return extent in requested and not lacking.get(extent[0], set()).isdisjoint(pieces.covering(*extent[1:]))
 
-        names = [name for name, its in self._tensors.items() if any(map(lacks, its))] or [*wanted]
-        what = ", ".join(names[:SHOWN]) + f" and {len(names) - SHOWN} more" * (len(names) > SHOWN)
-        return WeightsUnavailable(f"no connected member has {size(self._copy.bytes_of(wanted))} of {what}, and {why}")
+        names = [name for name, ranges in self._tensors.items() if any(map(lacks, ranges))] or [*wanted]
+        listed = ", ".join(names[:SHOWN])
+        if len(names) > SHOWN:
+            listed += f" and {len(names) - SHOWN} more"
+        return WeightsUnavailable(f"no connected member has {size(self._copy.bytes_of(wanted))} of {listed}, and {why}")

@@ -65,16 +65,17 @@ def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
         return plan
     cluster = less_launcher(cluster, joined_launcher_bytes(pretrained=job.model.pretrained is not None))
     usable = heap.usable_bytes()
-    if usable < math.inf and loading.inspect_job(job, lambda found: is_miniature(found.model)):
+    if usable < math.inf and loading.inspect_job(job, lambda loaded: is_miniature(loaded.model)):
         usable -= TORCH_BYTES  # which the planner counts only for larger models
     cluster = within_limit(cluster, max(1.0, usable))
-    memory, segment = min(device.memory_bytes for device in cluster.devices), plan.routes[-1].segments[0]
+    memory = min(device.memory_bytes for device in cluster.devices)
+    segment = plan.routes[-1].segments[0]
     ample = plan.costs.memory_bytes and memory >= AMPLE[0] * plan.costs.memory_bytes + AMPLE[1]
     if ample and segment.memory == "resident":
         return plan
     free = {"batch": _unset(job.batch, "micro"), "plan": _unset(job.plan, "recompute")}
     try:
-        found = planning.fit(job.model_copy(update=free), cluster)
+        fit = planning.fit(job.model_copy(update=free), cluster)
     except (UserError, MemoryError) as error:
         if isinstance(error, DoesNotFit):
             need = f"{size(error.shortage.lacking)} more memory"
@@ -85,13 +86,18 @@ def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
         hint = "make more available and repeat `shoal join`, or ask the host to split the model with plan.name"
         hint = "make more available and repeat `shoal join`" if job.data.private else hint
         raise TooSmall(f"this run needs {need} than the {size(memory)} of a worker here", hint=hint) from error
-    own, micro = found.plan.routes[-1].segments[0], found.job.batch.micro
-    chosen = [f"micro-batches of {micro}"] * (micro != job.batch.micro)
-    chosen += ["activation checkpointing"] * (own.recompute and not segment.recompute)
-    chosen += ["offloading"] * (own.memory != "resident" and segment.memory == "resident")
+    own = fit.plan.routes[-1].segments[0]
+    micro = fit.job.batch.micro
+    chosen: list[str] = []
+    if micro != job.batch.micro:
+        chosen.append(f"micro-batches of {micro}")
+    if own.recompute and not segment.recompute:
+        chosen.append("activation checkpointing")
+    if own.memory != "resident" and segment.memory == "resident":
+        chosen.append("offloading")
     if chosen:
         warnings.warn(f"to fit into {size(memory)}, this machine uses {' and '.join(chosen)}", Notice, stacklevel=2)
-    costs = replace(plan.costs, memory_bytes=found.plan.costs.memory_bytes, smaller={})
+    costs = replace(plan.costs, memory_bytes=fit.plan.costs.memory_bytes, smaller={})
     return replace(plan.with_memory_settings(0 if micro == job.batch.micro else micro, own), costs=costs)
 
 

@@ -26,7 +26,7 @@ from shoal.runtime.launch.preparation import resuming
 from shoal.runtime.launch.preparation.prepare import Prepared, cannot_write, prepare, read, request
 from shoal.runtime.launch.preparation.private_data import workers_of
 from shoal.runtime.launch.preparation.resources import Resources
-from shoal.transport.peering.invitation import Invitation, RunCredentials
+from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 
 
 def begin(
@@ -61,11 +61,13 @@ def begin(
     charter = RunCredentials.new() if stored is None else stored.charter
     refuse_twice(charter.run)
     names = names_here(charter, label, workers_of(job, workers), before)
-    contacts = [register(relay, charter, label_of(names[0]), stored.now if stored else time.time)] if relay else []
+    contacts: list[Contact] = []
+    if relay:
+        contacts.append(register(relay, charter, label_of(names[0]), stored.now if stored else time.time))
     if before is not None and stored is not None:
         stored.know(contacts)
-        if back := _join_members(wanted, label=label, workers=workers, reach=reach, resources=resources):
-            return back
+        if rejoined := _join_members(wanted, label=label, workers=workers, reach=reach, resources=resources):
+            return rejoined
         fetch_base_model(job)
         resources = with_earlier_memory(resources, read(before).job, before)
     if job.cluster is not None:
@@ -96,7 +98,7 @@ def _join_members(
         settings["data.validation"] = job.data.validation and absolute(job.data.validation, job.base)
     if ("data", "min_members") in job.source.flags and job.data.private:
         settings["data.min_members"] = job.data.min_members
-    back = prepare_rejoin(
+    rejoined = prepare_rejoin(
         wanted.folder,
         label=label,
         workers=workers,
@@ -106,11 +108,11 @@ def _join_members(
         data=job.data.files if job.data.private else (),
         settings=settings,
     )
-    if back is None:
+    if rejoined is None:
         return None
     if not job.data.private and resuming.names_other_data(wanted):
         problem = "the run is in progress elsewhere, with other data"
         raise job.error("data.files", problem, hint="leave it out, or start a new run without --resume")
-    text = f"the run is in progress elsewhere: joining it, with its settings ({back.job.run.steps:,} steps)"
+    text = f"the run is in progress elsewhere: joining it, with its settings ({rejoined.job.run.steps:,} steps)"
     warnings.warn(text, Notice, stacklevel=3)
-    return back
+    return rejoined

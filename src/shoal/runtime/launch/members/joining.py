@@ -68,9 +68,10 @@ def names_here(
         workers: by default as many as in `before`, or else one per GPU, or one.
         before: the run folder, if this machine has been in the run.
     """
-    had = clusters.load(before.cluster).peers if before is not None and before.cluster.is_file() else ()
-    label = label or (label_of(had[0]) if had else this_machine())
-    machine, count = machine_secret(), workers or len(had) or len(gpus()) or 1
+    earlier_peers = clusters.load(before.cluster).peers if before is not None and before.cluster.is_file() else ()
+    label = label or (label_of(earlier_peers[0]) if earlier_peers else this_machine())
+    machine = machine_secret()
+    count = workers or len(earlier_peers) or len(gpus()) or 1
     return tuple(peer_name(label, public_key(worker_secret(machine, charter.run, n))) for n in range(count))
 
 
@@ -152,7 +153,7 @@ def prepare_rejoin(
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
     home: Path,
     allowed: Collection[str] = (),
-    progress: Progress = lambda done, of, what: None,
+    progress: Progress = lambda done, total, label: None,
     data: Sequence[str] = (),
     settings: Mapping[str, Any] | None = None,
     invitation: Invitation | None = None,
@@ -198,24 +199,24 @@ def prepare_rejoin(
             return await guest.take(modules, trusted, progress, fit=fit, data=own_files)
 
     try:
-        brought = asyncio.run(visit())
+        result = asyncio.run(visit())
     except UnreachableError:
         if invitation is not None:
             raise
         return None
     except OSError as error:
         raise cannot_write(error, folder.root) from error
-    if brought is None:
+    if result is None:
         resuming.note_changed_data(stored.job, folder)
         return _started(replace(_prepare_local(stored.job, stored.plan, folder, names, resources), resume=True), reach)
     if invitation is None or not data:
-        private_data.refuse_less_privacy(stored.job, brought.taken.job)
-    job = _with_settings(_updated(stored.job, brought.taken), settings)
+        private_data.refuse_less_privacy(stored.job, result.taken.job)
+    job = _with_settings(_updated(stored.job, result.taken), settings)
     try:
         refuse_to_resume(folder.checkpoints, job, if_finished=None)
     except UserError:  # the members have started the run over, with other settings
         return prepare_joined(
-            replace(brought, came_with=network.came_with),
+            replace(result, came_with=network.came_with),
             label=label_of(names[0]),
             workers=len(names),
             runs=folder.root.resolve().parents[1],
@@ -224,8 +225,8 @@ def prepare_rejoin(
             settings=settings,
         )
     resuming.note_changed_data(job, folder)
-    prepared = _prepare_local(job, brought.taken.plan, folder, names, resources)
-    return _started(replace(prepared, resume=True), reach, brought.taken)
+    prepared = _prepare_local(job, result.taken.plan, folder, names, resources)
+    return _started(replace(prepared, resume=True), reach, result.taken)
 
 
 def prepare_alone(
@@ -368,7 +369,8 @@ def with_earlier_memory(resources: Resources, job: Job, folder: RunFolder) -> Re
 
 def _prepare_local(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ...], resources: Resources) -> Prepared:
     resources = with_earlier_memory(resources, job, folder)
-    slots, cluster = on_this_machine(len(names)), resources.cluster(here(names))
+    slots = on_this_machine(len(names))
+    cluster = resources.cluster(here(names))
     cluster = offered(job, cluster, resources) if is_pooled(job) else cluster
     warn_of_unusable_gpus()
     check_precision(job, cluster, slots)

@@ -59,8 +59,11 @@ MOST_BYTES = {
 """Size limit for each downloaded artifact, disk space permitting. Others are limited to `SETTINGS_BYTES`."""
 SETTINGS_BYTES = 256e6
 T = TypeVar("T")
-_RUN_MANIFEST, _HELD, _WEIGHTS_MANIFEST = "luggage.json", "held.json", f"{published_files.PRETRAINED}/{MANIFEST}"
-_DOWNLOADED, _TOKENIZER = "downloaded", "tokenizer.json"
+_RUN_MANIFEST = "luggage.json"
+_HELD = "held.json"
+_WEIGHTS_MANIFEST = f"{published_files.PRETRAINED}/{MANIFEST}"
+_DOWNLOADED = "downloaded"
+_TOKENIZER = "tokenizer.json"
 _SERVED = "served"
 _WEIGHTS = (published_files.PRETRAINED, published_files.WEIGHTS)
 
@@ -96,12 +99,16 @@ class RunManifest(Versions):
 
 def pack(prepared: Prepared, folder: Path) -> None:
     """Write the manifest and the artifacts for joining machines to `folder`."""
-    job, corpus = prepared.job, loading.load_corpus(prepared.job)
-    held, changes, rows = {"job": folder / "job.toml", "plan": folder / "plan.json"}, dict[str, Any](), ""
+    job = prepared.job
+    corpus = loading.load_corpus(prepared.job)
+    held = {"job": folder / "job.toml", "plan": folder / "plan.json"}
+    changes: dict[str, Any] = {}
+    rows = ""
     if job.data.private:
         changes["data"] = private_data.public(job.data)
     elif isinstance(corpus, ImageCorpus | TextCorpus | SequenceCorpus):
-        held["tokens"], rows = corpus.rows.path, _rows(corpus.rows)
+        held["tokens"] = corpus.rows.path
+        rows = _rows(corpus.rows)
         name = "images.tokens" if isinstance(corpus, ImageCorpus) else "texts.tokens"
         changes["data"] = inputs.with_token_file(job, name).data
     if isinstance(corpus, ImageCorpus):
@@ -115,13 +122,14 @@ def pack(prepared: Prepared, folder: Path) -> None:
         write_whole(held["template"], read_template(str(job.data.template), job.base))
         changes["data"] = changes.get("data", job.data).model_copy(update={"template": held["template"].name})
     held |= published_files.weights_of(job, folder)
-    skeleton, tensors = list[Extent](), dict[str, list[Extent]]()
+    skeleton: list[Extent] = []
+    tensors: dict[str, list[Extent]] = {}
     if job.model.pretrained is not None:
         files = [held.pop(label) for label in [*held] if label.endswith(".safetensors")]
         held[_WEIGHTS_MANIFEST], skeleton, tensors = published_files.survey(job, files, folder)
         held[published_files.PRETRAINED] = files[0].parent
-    begun = {"pretrained": published_files.PRETRAINED, "weights": published_files.WEIGHTS}
-    named_here = {key: name for key, name in begun.items() if getattr(job.model, key) is not None}
+    initial_weights = {"pretrained": published_files.PRETRAINED, "weights": published_files.WEIGHTS}
+    named_here = {key: name for key, name in initial_weights.items() if getattr(job.model, key) is not None}
     changes["model"] = job.model.model_copy(update=named_here)
     if adapter := published_files.adapter_of(job, folder):
         held |= adapter
@@ -130,7 +138,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
     changes["plan"] = job.plan.model_copy(update={"profile": None})
     write_whole(held["job"], jobs.dump(job.model_copy(update={"folder": ".", "cluster": None, **changes})))
     write_whole(held["plan"], prepared.plan.to_json())
-    found = RunManifest(
+    manifest = RunManifest(
         protocol=shoal.PROTOCOL,
         shoal=shoal.__version__,
         torch=torch_release(),
@@ -140,7 +148,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
         skeleton=skeleton,
         tensors=tensors,
     )
-    keep(folder, found.model_dump_json(by_alias=True).encode(), held)
+    keep(folder, manifest.model_dump_json(by_alias=True).encode(), held)
 
 
 def keep(folder: Path, manifest: bytes, held: Mapping[str, Path], downloaded_bytes: int = 0) -> None:
@@ -213,13 +221,13 @@ def shelf(folder: Path) -> tuple[ArtifactStore, Artifact]:
     content = (folder / _RUN_MANIFEST).read_bytes()
     manifest = RunManifest.model_validate_json(content)
     held = _held(folder)
-    found = ArtifactStore(partial(_restore_weights, folder, held.get(published_files.PRETRAINED)))
+    store = ArtifactStore(partial(_restore_weights, folder, held.get(published_files.PRETRAINED)))
     for label in held.keys() & manifest.artifacts.keys():
-        found.put(held[label], manifest.artifacts[label])
+        store.put(held[label], manifest.artifacts[label])
     if (copy := _copy(held)) is not None:
         for name, artifact in copy.files.items():
-            found.put(copy.folder / name, artifact)
-    return found, found.put(content)
+            store.put(copy.folder / name, artifact)
+    return store, store.put(content)
 
 
 def _restore_weights(folder: Path, copy: Path | None) -> None:
@@ -268,7 +276,7 @@ async def take(
     *,
     allowed: Collection[str] = (),
     home: Path,
-    progress: Progress = lambda done, of, what: None,
+    progress: Progress = lambda done, total, label: None,
     fit: Callable[[Job, Plan], Plan] = lambda job, plan: plan,
     data: Sequence[str] = (),
     new_data: bool = False,
@@ -291,7 +299,8 @@ async def take(
     content = await downloader.fetch_bytes(catalogue, most=MOST_BYTES["manifest"])
     _check_versions(_validated(host, lambda: Versions.model_validate_json(content)))
     manifest = _validated(host, lambda: RunManifest.model_validate_json(content))
-    cache, held = tokens.cache_folder(), dict[str, Path]()
+    cache = tokens.cache_folder()
+    held: dict[str, Path] = {}
     cache.mkdir(parents=True, exist_ok=True)
 
     def place(label: str) -> Path:
@@ -310,7 +319,8 @@ async def take(
 
     async def get(label: str) -> Path:
         if not (path := held.get(label) or locate(label)).exists():
-            artifact, most = manifest.artifacts[label], MOST_BYTES.get(label, SETTINGS_BYTES)
+            artifact = manifest.artifacts[label]
+            most = MOST_BYTES.get(label, SETTINGS_BYTES)
             pieces.check_room(cache, min(artifact.size, most))
             path.parent.mkdir(exist_ok=True)
             await downloader.fetch(artifact, path, most=most, progress=lambda done, of: progress(done, of, label))
@@ -337,18 +347,26 @@ async def take(
     plan = _validated(host, lambda: Plan.from_json(written))
     consent.check_plan(plan, allowed, home)
 
-    pooled, fetcher, wanted, coming_bytes = is_pooled(job), None, list[Extent](), 0
+    pooled = is_pooled(job)
+    fetcher = None
+    wanted: list[Extent] = []
+    coming_bytes = 0
     if job.model.pretrained is not None:
         held[published_files.PRETRAINED] = await get_folder(published_files.PRETRAINED)
         copy = _validated(host, lambda: _checked_copy(held, manifest))
         await asyncio.to_thread(copy.link_cached)
         wanted = manifest.skeleton if pooled and job.model.factory == PRETRAINED else copy.everything
-        fetcher, coming_bytes = Fetcher(copy, {}, downloader), copy.bytes_of(copy.missing(wanted))
+        fetcher = Fetcher(copy, {}, downloader)
+        coming_bytes = copy.bytes_of(copy.missing(wanted))
         job = _changed(job, "model", pretrained=str(copy.folder))
     if job.model.adapt.initial is not None:
         job = job.model_copy(update={"model": _with_adapter(job.model, str(await get_folder(published_files.ADAPTER)))})
     shared = job.data.source in ("tokens", "images") and not job.data.private
-    large = ["tokens"] * shared + [published_files.WEIGHTS] * (job.model.weights is not None)
+    large: list[str] = []
+    if shared:
+        large.append("tokens")
+    if job.model.weights is not None:
+        large.append(published_files.WEIGHTS)
     pieces.check_room(
         cache, coming_bytes + sum(manifest.artifacts[label].size for label in large if not locate(label).exists())
     )
@@ -414,19 +432,19 @@ def _checked_copy(held: Mapping[str, Path], manifest: RunManifest) -> Copy:
     return copy
 
 
-def _check_versions(there: Versions) -> None:
-    if there.protocol != shoal.PROTOCOL:
+def _check_versions(remote: Versions) -> None:
+    if remote.protocol != shoal.PROTOCOL:
         problem = (
-            f"this run uses shoal {there.shoal} (protocol {there.protocol}),"
+            f"this run uses shoal {remote.shoal} (protocol {remote.protocol}),"
             f" and here is {shoal.__version__} (protocol {shoal.PROTOCOL})"
         )
-        hint = f"in the environment of shoal: pip install 'shoal=={there.shoal}'"
-        if there.protocol < shoal.PROTOCOL:
+        hint = f"in the environment of shoal: pip install 'shoal=={remote.shoal}'"
+        if remote.protocol < shoal.PROTOCOL:
             hint = f"ask the host to update Shoal and continue with --resume, or {hint}"
         raise UserError(problem, hint=hint)
-    if there.torch != torch_release():
-        hint = f"in the environment of shoal: pip install 'torch=={there.torch}.*'"
-        raise UserError(f"this run uses torch {there.torch}, but this machine has {torch_release()}", hint=hint)
+    if remote.torch != torch_release():
+        hint = f"in the environment of shoal: pip install 'torch=={remote.torch}.*'"
+        raise UserError(f"this run uses torch {remote.torch}, but this machine has {torch_release()}", hint=hint)
 
 
 def _check(job: Job, plan: Plan, manifest: RunManifest) -> None:
@@ -436,11 +454,13 @@ def _check(job: Job, plan: Plan, manifest: RunManifest) -> None:
         raise UserError("its data on this machine differ from the run's", key="data.source", hint=hint)
     if job.model.factory in consent.HARMLESS:
         return
-    here = loading.inspect_job(job, lambda found: {name: tuple(p.shape) for name, p in found.model.named_parameters()})
+    shapes = loading.inspect_job(
+        job, lambda loaded: {name: tuple(p.shape) for name, p in loaded.model.named_parameters()}
+    )
     for piece in (piece for spec in plan.blocks for piece in spec.slices):
-        if (shape := here.get(piece.name)) != piece.shape:
-            is_ = "is not in it" if shape is None else f"has shape {shape} in it"
-            problem = f"it builds a different model here: {piece.name!r}, trained in shape {piece.shape}, {is_}"
+        if (shape := shapes.get(piece.name)) != piece.shape:
+            difference = "is not in it" if shape is None else f"has shape {shape} in it"
+            problem = f"it builds a different model here: {piece.name!r}, trained in shape {piece.shape}, {difference}"
             hint = "ask for the newest version of the module"
             raise UserError(problem, key="model.factory", value=job.model.factory, hint=hint)
 
@@ -448,17 +468,17 @@ def _check(job: Job, plan: Plan, manifest: RunManifest) -> None:
 def _cached_tokens(cache: Path, rows: str) -> Path | None:
     """A cached token file with the same contents, if any."""
     for path in sorted(cache.glob("*.tokens")):
-        found = tokens.read(path)
-        if found is not None and _rows(found) == rows:
+        token_file = tokens.read(path)
+        if token_file is not None and _rows(token_file) == rows:
             return path
     return None
 
 
-def _rows(found: tokens.Tokens) -> str:
+def _rows(token_file: tokens.Tokens) -> str:
     """A task's settings count too: equal ids may have other label names."""
-    settings = found.about.get("settings")
+    settings = token_file.about.get("settings")
     more = f":{hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]}" if settings else ""
-    return f"{found.digest}:{len(found.train)}:{len(found.held_out)}{more}"
+    return f"{token_file.digest}:{len(token_file.train)}:{len(token_file.held_out)}{more}"
 
 
 def _validated(host: str, make: Callable[[], T]) -> T:

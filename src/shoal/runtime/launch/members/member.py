@@ -37,8 +37,10 @@ class Member:
     """
 
     def __init__(self, prepared: Prepared, peer: str) -> None:
-        self._network = network = NetworkFolder(prepared.folder.root)
-        self._peer, self._number = peer, prepared.workers.index(peer)
+        network = NetworkFolder(prepared.folder.root)
+        self._network = network
+        self._peer = peer
+        self._number = prepared.workers.index(peer)
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
         self.ledger = ledger_of(prepared.folder, peer)
@@ -52,13 +54,15 @@ class Member:
 
     def links(self) -> StatusLobby:
         """Called once, on the event loop."""
-        network, peer, charter = self._network, self._peer, self._network.charter
+        network = self._network
+        peer = self._peer
+        charter = self._network.charter
         secret = secret_of(peer, machine_secret(), charter.run)
         artifacts, catalogue = manifest.shelf(network.root)
         admission = AdmissionControl(
             peer, public_key(secret), charter=charter, catalogue=catalogue, came_with=network.came_with, now=network.now
         )
-        endpoint = Endpoint(peer, secret, admission, note=_say, **reachability.links(network.reach, self._number))
+        endpoint = Endpoint(peer, secret, admission, note=_log, **reachability.links(network.reach, self._number))
         self._lobby = StatusLobby(endpoint, admission, artifacts, network=network, doing=self.doing)
         return self._lobby
 
@@ -104,6 +108,6 @@ def _first(network: NetworkFolder, first: str) -> dict[str, str]:
     raise PeerLost(first, 0, f"has not begun the run within {FIRST_S:g} s")
 
 
-def _say(line: str) -> None:
+def _log(line: str) -> None:
     with suppress(OSError):  # the disk may be full
         print(line, file=sys.stderr, flush=True)  # noqa: T201 - the worker's log

@@ -10,7 +10,6 @@ import re
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 from shoal.core import loading
 from shoal.job import Job, published
@@ -21,7 +20,9 @@ from shoal.models.partial import MANIFEST, Extent, Manifest, Origin, manifest_in
 from shoal.utils import hub, pieces
 from shoal.utils.files import write_whole
 
-PRETRAINED, TOKENIZER, WEIGHTS = "pretrained", "tokenizer", "weights.safetensors"
+PRETRAINED = "pretrained"
+TOKENIZER = "tokenizer"
+WEIGHTS = "weights.safetensors"
 ADAPTER = "adapter"
 ADAPTER_WEIGHTS = f"{ADAPTER}/{hub.ADAPTER_WEIGHTS[0]}"
 _NAME = re.compile(r"\w[\w.-]*\.(?:json|safetensors|jinja|txt|model)")
@@ -37,28 +38,34 @@ def weights_of(job: Job, aside: Path) -> dict[str, Path]:
         return {WEIGHTS: file}
     if job.model.pretrained is None:
         return {}
-    folder, single = published.model_folder(job, weights=True), hub.WEIGHT_FILES[0]
+    folder = published.model_folder(job, weights=True)
+    single = hub.WEIGHT_FILES[0]
     if not (sources := hugging_face.sources_in(folder)):
         raise hugging_face.no_weights(folder)
-    names = [*hub.CONFIG_FILES, *(hub.TOKENIZER_FILES if job.model.factory == CLIP else ())]  # it encodes its prompts
-    settings, files = _there(PRETRAINED, folder, names), hub.weight_files(folder)
+    names = [*hub.CONFIG_FILES]
+    if job.model.factory == CLIP:  # it encodes its prompts
+        names += hub.TOKENIZER_FILES
+    settings = _existing(PRETRAINED, folder, names)
+    files = hub.weight_files(folder)
     if all(file.suffix == ".safetensors" for file in files):
         listed = [] if files == [folder / single] else [f"{single}.index.json"]
-        return settings | _there(PRETRAINED, folder, [*listed, *(file.name for file in files)])
+        return settings | _existing(PRETRAINED, folder, [*listed, *(file.name for file in files)])
     (aside / PRETRAINED).mkdir(exist_ok=True)
     weight_files.write(aside / PRETRAINED / single, sources, weight_files.read)
     for file in settings.values():
         shutil.copyfile(file, aside / PRETRAINED / file.name)
-    return _there(PRETRAINED, aside / PRETRAINED, [*names, single])
+    return _existing(PRETRAINED, aside / PRETRAINED, [*names, single])
 
 
 def adapter_of(job: Job, aside: Path) -> dict[str, Path]:
     """The files of the adapter that `job` continues, with its weights as safetensors in the folder `aside`."""
     if job.model.adapt.initial is None:
         return {}
-    folder, name = job.base / job.model.adapt.initial, hub.ADAPTER_WEIGHTS[0]
+    folder = job.base / job.model.adapt.initial
+    name = hub.ADAPTER_WEIGHTS[0]
     if not (weights := folder / name).is_file():
-        weight_files.write(weights := aside / name, adapter_files.sources(folder), weight_files.read)
+        weights = aside / name
+        weight_files.write(weights, adapter_files.sources(folder), weight_files.read)
     return {f"{ADAPTER}/{hub.ADAPTER_CONFIG}": folder / hub.ADAPTER_CONFIG, ADAPTER_WEIGHTS: weights}
 
 
@@ -68,16 +75,18 @@ def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Ext
     Returns:
         Their manifest file, the byte ranges read to build the skeleton, and those of each parameter.
     """
-    folder, tensors = files[0].parent, dict[str, list[Extent]]()
+    folder = files[0].parent
+    tensors: dict[str, list[Extent]] = {}
     headers = [(file.name, 0, min((s.offset for s in weight_files.index(file).values()), default=8)) for file in files]
     with weight_files.recording() as reads:
         if job.model.factory == FACTORY:
             data = job.data.model_copy(update={"tokenizer": published.tokenizer(job)})
-            here = job.model.model_copy(update={"pretrained": str(folder.absolute())})
-            model = loading.skeleton(job.model_copy(update={"model": here, "data": data})).model
+            local_model = job.model.model_copy(update={"pretrained": str(folder.absolute())})
+            model = loading.skeleton(job.model_copy(update={"model": local_model, "data": data})).model
             tensors = {name: weight_files.extents_of(p) for name, p in model.named_parameters(remove_duplicate=False)}
     if manifest_in(folder) is None:
-        named, source = published.origin(job), published.model_folder(job)
+        named = published.origin(job)
+        source = published.model_folder(job)
         manifest = Manifest(
             origin=named and Origin(name=named[0], commit=source.name, converted=folder != source),
             files={file.name: pieces.Artifact.of(file) for file in files},
@@ -85,14 +94,15 @@ def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Ext
             digests={name: digest for file in files for name, digest in trained.digests(file).items()},
             equal=reads.equal,
         )
-        write_whole((folder := aside) / MANIFEST, manifest.model_dump_json())
+        folder = aside
+        write_whole(folder / MANIFEST, manifest.model_dump_json())
     read = [extent for extent in reads.extents if extent[0] not in hub.ADAPTER_WEIGHTS]  # an adapter travels whole
-    return folder / MANIFEST, [*headers, *read], {name: its for name, its in tensors.items() if its}
+    return folder / MANIFEST, [*headers, *read], {name: extents for name, extents in tensors.items() if extents}
 
 
 def tokenizer_of(folder: Path) -> dict[str, Path]:
     """The tokenizer in `folder`, with its settings, and the configuration from which its class may follow."""
-    return _there(TOKENIZER, folder, (*hub.TOKENIZER_FILES, "config.json"))
+    return _existing(TOKENIZER, folder, (*hub.TOKENIZER_FILES, "config.json"))
 
 
 def name_of(label: str) -> str:
@@ -107,5 +117,5 @@ def name_of(label: str) -> str:
     return name
 
 
-def _there(place: str, folder: Path, names: Any) -> dict[str, Path]:
+def _existing(place: str, folder: Path, names: Sequence[str]) -> dict[str, Path]:
     return {f"{place}/{name}": folder / name for name in names if pieces.exists(folder / name)}

@@ -42,7 +42,8 @@ class Reach:
         """
         if self.address is not None and self.port is not None:
             _places(self.address, self.port)
-        before, chosen = _read(path), asdict(self)
+        before = _read(path)
+        chosen = asdict(self)
         if self.port in (None, before.get("port")):
             chosen |= {key: chosen[key] or before.get(key) for key in ("port", "address")}
         write_whole(path, json.dumps({**chosen, "usual": before.get("usual") or _free_port()}))
@@ -55,7 +56,8 @@ def links(path: Path, number: int) -> dict[str, Any]:
         UserError: the address cannot be resolved.
     """
     chosen = _read(path)
-    port, usual = chosen.get("port"), chosen.get("usual")
+    port = chosen.get("port")
+    usual = chosen.get("usual")
     if port is None and usual and _free_port(usual + number):
         port = usual
     return {
@@ -67,11 +69,11 @@ def links(path: Path, number: int) -> dict[str, Any]:
 
 def _places(address: str, port: int) -> tuple[str, ...]:
     try:
-        found = socket.getaddrinfo(address, port, type=socket.SOCK_DGRAM)
+        resolved = socket.getaddrinfo(address, port, type=socket.SOCK_DGRAM)
     except OSError as error:
         problem = f"it cannot be resolved ({error.strerror})"
         raise UserError(problem, key="--address", value=address, hint="write the IP address") from None
-    return tuple(dict.fromkeys(f"[{at[0]}]:{port}" if ":" in str(at[0]) else f"{at[0]}:{port}" for *_, at in found))
+    return tuple(dict.fromkeys(f"[{at[0]}]:{port}" if ":" in str(at[0]) else f"{at[0]}:{port}" for *_, at in resolved))
 
 
 def _read(path: Path) -> dict[str, Any]:

@@ -42,7 +42,7 @@ _LOOK_S = 0.2
 class _Forwarding:
     """The status that a relay reports."""
 
-    def told(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         return {"doing": "forwarding"}
 
 
@@ -65,7 +65,11 @@ def serve(
     """
     if invitation:
         refuse_twice(invitation.admits.run)
-    charter, contacts, offset = fetch_credentials(invitation, label) if invitation else (RunCredentials.new(), (), None)
+        charter, contacts, offset = fetch_credentials(invitation, label)
+    else:
+        charter = RunCredentials.new()
+        contacts = ()
+        offset = None
     folder = RunFolder(state_folder() / "relay" / (charter.run.hex() if invitation else "own")).make()
     with folder.claimed(), noted(folder.root), StopSignals(patience=1) as signals:
         network = NetworkFolder(folder.root).make(charter)
@@ -83,7 +87,9 @@ class RelayServer:
         self, network: NetworkFolder, label: str, *, limit: float | None = None, say: Callable[[str], None]
     ) -> None:
         secret = worker_secret(machine_secret(), network.charter.run)
-        self._network, self._folder, self._key = network, network.root.parent / "runs", public_key(secret)
+        self._network = network
+        self._folder = network.root.parent / "runs"
+        self._key = public_key(secret)
         self._me = peer_name(label, self._key)
         self._issuer = RunCredentials(hmac.digest(secret, b"shoal relay", "sha256"))
         self._main = self._admission(network)
@@ -105,11 +111,12 @@ class RelayServer:
                 with suppress(UserError):  # its registration was interrupted
                     self._add(NetworkFolder(path))
             await asyncio.sleep(_LOOK_S)
-            line, ways = self._issuer.invite(expires=time.time() + YEAR_S, contacts=()), None
+            line = self._issuer.invite(expires=time.time() + YEAR_S, contacts=())
+            announced = None
             while not over():
                 line = replace(line, contacts=(Contact(peer=self._me, address=home.address),))
-                if ways is None or line.ways_in() - ways:  # a router takes some seconds to open a port
-                    ways = line.ways_in() | (ways or set())
+                if announced is None or line.ways_in() - announced:  # a router takes some seconds to open a port
+                    announced = line.ways_in() | (announced or set())
                     ready(line, home.address.partition("@")[2])
                 await asyncio.sleep(_LOOK_S)
         finally:
@@ -132,7 +139,8 @@ class RelayServer:
             self._relay.remove(idle)
             shutil.rmtree(self._folder / idle.charter.run.hex(), ignore_errors=True)
         with suppress(OSError):  # a full disk: the host is notified that there is no space
-            (folder := self._folder / charter.run.hex()).mkdir(parents=True, exist_ok=True)
+            folder = self._folder / charter.run.hex()
+            folder.mkdir(parents=True, exist_ok=True)
             network = NetworkFolder(folder).make(charter)
             network.note_clock(None if now is None else now - time.time())
             self._add(network)
@@ -142,7 +150,7 @@ class RelayServer:
         lobby = Lobby(
             self._relay.add(admission), admission, ArtifactStore(), on_revoked=network.revoke, on_expelled=network.expel
         )
-        lobby.say(_Forwarding().told())
+        lobby.say(_Forwarding().to_dict())
         self._runs[admission] = lobby
         task = asyncio.get_running_loop().create_task(lobby.start())  # done before a handshake can end
         self._starting.add(task)

@@ -52,13 +52,17 @@ class WorkerStatus:
         self._spent_at = -math.inf
         self._step: int | None = None
         self._started = False
-        self._holds = self._idle = ""  # in a pooled run: its layers, or why it has none
+        self._holds = ""  # in a pooled run: its layers
+        self._idle = ""  # or why it has none
         self._done: list[tuple[float, float]] = []  # when steps ended, and how many tokens they had
 
     def __call__(self, event: Event) -> None:
         if event.kind in ("epoch", "waiting"):
             self._holds = event.fields.get("layers", "")
-            self._idle = "waiting" if event.kind == "waiting" else "" if self._holds else "spare"
+            if event.kind == "waiting":
+                self._idle = "waiting"
+            else:
+                self._idle = "" if self._holds else "spare"
         self._started = self._started or event.kind == "start"
         if event.kind == "step":
             self._step = event.fields["step"] + 1
@@ -66,19 +70,20 @@ class WorkerStatus:
             while event.at - self._done[0][0] > SPEED_S and len(self._done) > 2:
                 del self._done[0]
 
-    def told(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """The status as a JSON-serialisable dict."""
         holds = ({"holds": self._holds} if self._holds else {}) | self._machine | self.activity()
         if self._idle or self._step is None:
             return {"doing": self._idle or ("starting" if self._started else JOINING), **holds}
         doing = "training" if self._step < self._steps else "done"
-        (first, _), (last, _) = self._done[0], self._done[-1]
+        first, _ = self._done[0]
+        last, _ = self._done[-1]
         tokens = sum(weight for _, weight in self._done[1:])
         speed = {"tokens_per_s": round(tokens / (last - first), 1), **self._task} if last > first else {}
         if self.trace is not None and last >= self._spent_at + SPEED_S / 2 and last > first:
             self._spent_at = last
             self._spent = spent(_since(first, self.trace.spans), (first, last), len(self._done) - 1)
-        spends = {"spent": self._spent.told()} if self._spent is not None else {}
+        spends = {"spent": self._spent.encode()} if self._spent is not None else {}
         return {"doing": doing, "step": self._step, "steps": self._steps, **holds, **speed, **spends}
 
 
@@ -88,7 +93,7 @@ def _since(begin: float, spans: Sequence[Span]) -> Iterator[Span]:
 
 
 class StatusSource(Protocol):
-    def told(self) -> dict[str, Any]: ...
+    def to_dict(self) -> dict[str, Any]: ...
 
 
 class StatusLobby(Lobby):
@@ -108,7 +113,8 @@ class StatusLobby(Lobby):
         doing: StatusSource,
     ) -> None:
         super().__init__(links, admission, shelf, on_revoked=network.revoke, on_expelled=network.expel)
-        self._network, self._status = network, doing
+        self._network = network
+        self._status = doing
         self._writer: asyncio.Task[None] | None = None
         self._noted: dict[Peer, str] = {}
         self._others = dict[Peer, Spent]()
@@ -160,7 +166,7 @@ class StatusLobby(Lobby):
 
     def _write(self) -> None:
         """Apply the user's revocations and expulsions, broadcast this worker's status and write its view."""
-        doing = self._status.told()
+        doing = self._status.to_dict()
         if doing["doing"] == JOINING:
             doing["received_bytes"] = sum(self.heard(peer) for peer in self.here)
         self.revoke(self._network.revoked())
@@ -177,20 +183,22 @@ class StatusLobby(Lobby):
             if peer in self.addresses:
                 self.seek(peer, self.addresses[peer])
         others = (*(seen(self, peer) for peer in sorted(self.here)), *self.more_seen())
-        heard = {peer: new for peer, said in self.doing.items() if (new := Spent.heard(said.get("spent"))) is not None}
+        breakdowns = {
+            peer: new for peer, status in self.doing.items() if (new := Spent.decode(status.get("spent"))) is not None
+        }
         with suppress(OSError):  # a full disk must not end the run
-            if (there := self.whereabouts()) and there != self._noted:
-                self._network.know([Contact(peer=peer, address=address) for peer, address in there.items()])
-                self._noted = there
-            if not heard.items() <= self._others.items():
-                self._others |= heard
+            if (addresses := self.whereabouts()) and addresses != self._noted:
+                self._network.know([Contact(peer=peer, address=address) for peer, address in addresses.items()])
+                self._noted = addresses
+            if not breakdowns.items() <= self._others.items():
+                self._others |= breakdowns
                 self._network.note_spent(self.me, self._others)
             self._network.show(View(me=self.me, address=self.address, at=time.time(), doing=doing, others=others))
 
 
 def seen(lobby: Lobby, peer: Peer) -> MemberView:
     """The status of a connected peer."""
-    found = MemberView(
+    view = MemberView(
         peer=peer,
         part=lobby.part(peer),
         address=lobby.addresses.get(peer, ""),
@@ -198,12 +206,12 @@ def seen(lobby: Lobby, peer: Peer) -> MemberView:
         came_with=lobby.came_with(peer),
     )
     with suppress(PeerLost):
-        way = lobby.way(peer)
+        link = lobby.way(peer)
         return replace(
-            found,
-            round_trip_s=way.round_trip_s,
-            through=way.through,
-            sent_bytes_per_s=way.sent_bytes_per_s,
-            received_bytes_per_s=way.received_bytes_per_s,
+            view,
+            round_trip_s=link.round_trip_s,
+            through=link.through,
+            sent_bytes_per_s=link.sent_bytes_per_s,
+            received_bytes_per_s=link.received_bytes_per_s,
         )
-    return found
+    return view

@@ -68,10 +68,16 @@ class GuestConnection:
         patience: float | None = None,
         now: Callable[[], float] = time.time,
     ) -> None:
-        self._invitation, self._patience = invitation, MEET_S if patience is None else patience
+        self._invitation = invitation
+        self._patience = MEET_S if patience is None else patience
         self._to_relay = invitation is not None and charter is not None
         self._sought = contacts or (invitation.contacts if invitation else ())
-        self._key = "--relay" if self._to_relay else "INVITATION" if invitation else "RUN"
+        if self._to_relay:
+            self._key = "--relay"
+        elif invitation:
+            self._key = "INVITATION"
+        else:
+            self._key = "RUN"
         run = charter.run if charter else cast(Invitation, invitation).admits.run
         secret = worker_secret(machine_secret(), run)
         key = public_key(secret)
@@ -158,8 +164,8 @@ class GuestConnection:
         """Dial every peer that is introduced, until the condition holds."""
         while not until():
             self._lobby.seek_introduced()
-            if told := next(filter(None, map(self._links.told, self._lobby.addresses)), None):
-                raise UserError(told, key=self._key)
+            if refusal := next(filter(None, map(self._links.told, self._lobby.addresses)), None):
+                raise UserError(refusal, key=self._key)
             if self._to_relay and NOT_ADMITTED in map(self._links.trouble, self._lobby.addresses):
                 hint = "update Shoal there: before 0.2.0 a relay served only one run"
                 raise UserError("the relay does not accept this run", key=self._key, hint=hint)
@@ -169,16 +175,17 @@ class GuestConnection:
 
     def _unreachable(self) -> UnreachableError:
         """A firewall that drops packets looks like a machine that has left, so both are named."""
-        here, said = self._lobby.here, list[str]()
+        connected = self._lobby.here
+        failures: list[str] = []
         for peer, address in self._lobby.addresses.items():
-            if peer not in here:
+            if peer not in connected:
                 places = " or ".join(Address.read(address).places[:MOST_PLACES])
-                said.append(f"{peer}{places and f' at UDP {places}'}: {self._links.trouble(peer) or 'no answer'}")
+                failures.append(f"{peer}{places and f' at UDP {places}'}: {self._links.trouble(peer) or 'no answer'}")
         problem = f"{'the relay could not' if self._to_relay else 'no member could'} be reached"
-        problem += f" within {self._patience:g} s" + (f" ({'; '.join(said)})" if said else "")
+        problem += f" within {self._patience:g} s" + (f" ({'; '.join(failures)})" if failures else "")
         if self._to_relay:
             hint = "is `shoal relay` running there, and is that UDP port open in its firewall?"
-        elif relays := [peer for peer in sorted(here) if self._lobby.part(peer) == "relay"]:
+        elif relays := [peer for peer in sorted(connected) if self._lobby.part(peer) == "relay"]:
             hint = f"the relay {relays[0]} answers, but none of them is connected to it: ask whether the run is over"
         else:
             hint = (
@@ -190,11 +197,11 @@ class GuestConnection:
 
 def relays_of(contacts: Iterable[Contact]) -> tuple[str, ...]:
     """URLs of the iroh relays in these contacts' addresses; a dialling peer must use them too."""
-    found = dict[str, None]()
+    urls = dict[str, None]()
     for contact in contacts:
         with suppress(ValueError):  # an invalid address is reported when it is dialled
-            found |= dict.fromkeys(filter(None, [Address.read(contact.address).relay]))
-    return tuple(found)
+            urls |= dict.fromkeys(filter(None, [Address.read(contact.address).relay]))
+    return tuple(urls)
 
 
 def fetch_credentials(invitation: Invitation, label: str) -> tuple[RunCredentials, tuple[Contact, ...], float | None]:

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
 def cpu_has_bfloat16() -> bool:
     """Whether the CPU has bfloat16 matrix instructions. ``SHOAL_CPU_BFLOAT16`` = 0 or 1 overrides the detection."""
-    if (said := os.environ.get("SHOAL_CPU_BFLOAT16")) in ("0", "1"):
-        return said == "1"
+    if (override := os.environ.get("SHOAL_CPU_BFLOAT16")) in ("0", "1"):
+        return override == "1"
     try:
         return not {"avx512_bf16", "amx_bf16"}.isdisjoint(Path("/proc/cpuinfo").read_text().split())
     except OSError:
@@ -77,5 +77,6 @@ def _missing(device: Device, available: int) -> UserError:
     problem = f"device {device.name!r} is of kind {device.kind!r}, and this machine has {available} of those"
     hint = 'write kind = "cpu", or start the workers where the devices are'
     if gpu := next((gpu for gpu in listed_gpus() if gpu.problem and gpu.kind == device.kind), None):
-        problem, hint = f"{problem}, besides {gpu}: {gpu.problem}", gpu.fix
+        problem = f"{problem}, besides {gpu}: {gpu.problem}"
+        hint = gpu.fix
     return UserError(problem, key="device.kind", value=device.kind, hint=hint)

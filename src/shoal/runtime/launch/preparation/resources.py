@@ -17,7 +17,8 @@ from shoal.runtime.launch import heap
 
 LAUNCHER_BYTES = 110e6
 """The launcher's memory while its workers run, without the pages that it shares with them since the fork."""
-CPU_SIZE, GPU_SIZE = 512, 4096
+CPU_SIZE = 512
+GPU_SIZE = 4096
 """Side of the square matrices whose product is timed."""
 MEASURE_S = 0.5
 """For which the product is repeated. A shorter time could fall entirely into a burst of other work on the machine."""
@@ -90,7 +91,8 @@ def shrink_launcher() -> None:
 
 def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int) -> Cluster:
     """`cluster` with the FLOP/s of `peer`'s best matrix product, rounded so that equal machines are equal."""
-    size, seconds = CPU_SIZE if device.type == "cpu" else GPU_SIZE, math.inf
+    size = CPU_SIZE if device.type == "cpu" else GPU_SIZE
+    seconds = math.inf
     torch.set_num_threads(threads)
     matrix = torch.ones(size, size, device=device)
     float((matrix @ matrix)[0, 0])  # initialises the libraries

@@ -119,14 +119,14 @@ def _named(folder: RunFolder, overrides: Sequence[str], world: World) -> Request
     """The run in `folder` continues with its own data, unless the overrides name other data."""
     job = load_stored(folder.job, ["run.serve=false", *overrides])
     flags = [".".join(map(str, path)) for path in job.source.flags]
-    given = [key for key in LOCAL_KEYS if any(f"{key}.".startswith(f"{flag}.") for flag in flags)]
-    job = relocation.restored(job, folder, given=given)
-    if not {*given} & {*MODEL_KEYS}:
+    overridden = [key for key in LOCAL_KEYS if any(f"{key}.".startswith(f"{flag}.") for flag in flags)]
+    job = relocation.restored(job, folder, given=overridden)
+    if not {*overridden} & {*MODEL_KEYS}:
         relocation.check_base_model(job, folder)
-    if {*given} & {*DATA_KEYS} and inputs.stamp_of(job) is not None:
+    if {*overridden} & {*DATA_KEYS} and inputs.stamp_of(job) is not None:
         job = job.with_inputs(None)
     chosen = Request(job=job, folder=folder, stored=stored_job(folder), named=True)
-    if world == "open" and job.data.private and "data.files" not in given:
+    if world == "open" and job.data.private and "data.files" not in overridden:
         refuse_replaced_private_data(job, folder)
     if world == "open" and chosen.stored is not None and chosen.stored.data.private != job.data.private:
         raise job.error("data.private", "the members have joined with the other value", hint="start a new run")
@@ -241,7 +241,8 @@ def _other_key(candidate: Request, keys: Sequence[str], as_written: bool) -> str
     Args:
         as_written: equal relative paths name the same input, also in another project folder.
     """
-    job, stored = candidate.job, candidate.stored
+    job = candidate.job
+    stored = candidate.stored
     assert stored is not None
     for key in keys:
         before, now = (absolute(paths_of(each, key), each.base) for each in (stored, job))
@@ -265,7 +266,9 @@ def _is_replaceable(stored: Job, key: str, path: Path) -> bool:
 
 def _refuse_other_inputs(chosen: Request, *, as_written: bool) -> None:
     """Refuse another model or other data than the checkpoint's. A member may return with other private files."""
-    job, stored, folder = chosen.job, chosen.stored, chosen.folder
+    job = chosen.job
+    stored = chosen.stored
+    folder = chosen.folder
     if stored is None or folder is None or not checkpoint.committed(folder.checkpoints):
         return
     own_files = ("data.files", "data.validation") if job.data.private and job.data.split is None else ()
