@@ -16,7 +16,8 @@ from shoal.simulation.virtual.faults import Freeze
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
-GRACE, EXPIRY = 0.5, 3.0
+GRACE = 0.5
+EXPIRY = 3.0
 ME = "p0000"
 
 
@@ -26,11 +27,11 @@ def asking(world: World) -> Asking:
 
 
 async def answer_after(world: World, seconds: float) -> None:
-    """Answer everything so late."""
+    """Answer each request after `seconds`."""
     while True:
-        asked = await world.recv_any(ASK, within=1e3)
+        request = await world.recv_any(ASK, within=1e3)
         await world.sleep(seconds)
-        await world.send(asked.source, Tag(ANSWER, asked.tag.step, asked.tag.part[:1]), asked.body)
+        await world.send(request.source, Tag(ANSWER, request.tag.step, request.tag.part[:1]), request.body)
 
 
 def asks(peers: tuple[Peer, ...]) -> dict[Peer, Ask]:
@@ -46,7 +47,7 @@ def asks(peers: tuple[Peer, ...]) -> dict[Peer, Ask]:
         ({1: 9.0, 2: 9.0, 3: 9.0}, 1, set[int](), EXPIRY),
     ],
 )
-def test_nobody_is_waited_for_longer_than_the_grace(
+def test_stragglers_are_omitted_after_the_grace_period(
     delays: Mapping[int, float], least: int, expected: set[int], at: float
 ) -> None:
     async def program(world: World) -> tuple[set[int], float]:
@@ -55,21 +56,21 @@ def test_nobody_is_waited_for_longer_than_the_grace(
             await world.sleep(20.0)
             server.cancel()
             return set(), 0.0
-        mine = asking(world)
-        found = await mine.ask(0, asks(world.peers), lambda heard: len(heard) >= least)
+        client = asking(world)
+        answers = await client.ask(0, asks(world.peers), lambda answered: len(answered) >= least)
         when = world.now()
         await world.sleep(20.0 - when)
-        mine.close()
-        return {int(peer[1:]) for peer in found}, when
+        client.close()
+        return {int(peer[1:]) for peer in answers}, when
 
-    found, when = Simulation(flat(4, bandwidth=1e12)).run(program)[ME]
-    assert found == expected
+    answers, when = Simulation(flat(4, bandwidth=1e12)).run(program)[ME]
+    assert answers == expected
     assert when == pytest.approx(at, abs=1e-6)
 
 
 @pytest.mark.parametrize("away", some([EXPIRY * (1.5 + k / 10) for k in range(20)], 3))
-def test_who_is_silent_is_not_asked_until_it_speaks(away: float) -> None:
-    """It still answers what it was asked before, and so it is found again."""
+def test_a_silent_peer_is_not_queried_until_it_answers(away: float) -> None:
+    """Its answers to earlier requests revive it."""
 
     async def program(world: World) -> list[tuple[float, bool]]:
         if world.me != ME:
@@ -77,14 +78,15 @@ def test_who_is_silent_is_not_asked_until_it_speaks(away: float) -> None:
             await world.sleep(4 * EXPIRY)
             server.cancel()
             return []
-        mine, seen = asking(world), list[tuple[float, bool]]()
+        client = asking(world)
+        seen: list[tuple[float, bool]] = []
         while world.now() < 3 * EXPIRY:
-            alive = mine.alive(0)
+            alive = client.alive(0)
             seen.append((world.now(), "p0001" in alive))
-            await mine.ask(0, {p: a for p, a in asks(world.peers).items() if p in alive}, bool)
+            await client.ask(0, {p: a for p, a in asks(world.peers).items() if p in alive}, bool)
             await world.sleep(0.05)
         await world.sleep(EXPIRY)
-        mine.close()
+        client.close()
         return seen
 
     fault = Freeze("p0001", at=0.2, seconds=away)

@@ -26,21 +26,21 @@ def module() -> nn.Module:
     return nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 3)).double()
 
 
-def expert(made: nn.Module) -> Expert:
+def expert(net: nn.Module) -> Expert:
     """Trained by SGD."""
-    specs = plan_blocks(made, [], bucket_bytes=1 << 20, decay_of=lambda name, p: p.ndim > 1)
+    specs = plan_blocks(net, [], bucket_bytes=1 << 20, decay_of=lambda name, p: p.ndim > 1)
     owners = Owners(0, ("p0000",))
-    blocks = make_blocks(made, specs, owners, lambda flat, decay: torch.optim.SGD([flat], lr=9.0))
-    return Expert(numel=sum(p.numel() for p in made.parameters()), module=made, blocks=tuple(blocks))
+    blocks = make_blocks(net, specs, owners, lambda flat, decay: torch.optim.SGD([flat], lr=9.0))
+    return Expert(numel=sum(p.numel() for p in net.parameters()), module=net, blocks=tuple(blocks))
 
 
-def answered(made: nn.Module, batches: Sequence[Sequence[Ask]], clip: float | None = None) -> list[Tensor]:
-    """What the host says to each, `batches` one after another."""
+def answered(net: nn.Module, batches: Sequence[Sequence[Ask]], clip: float | None = None) -> list[Tensor]:
+    """The host's answer to each request, serving `batches` one after another."""
 
     async def program(world: World) -> list[Tensor]:
-        host = Host(world, {(0, 4): expert(made)}, rate=lambda t: RATE, clip=clip, within=nullcontext)
-        found = [await host.answer(asks, urgency=0) for asks in batches]
-        return [body.tensors[0] for bodies in found for body in bodies]
+        host = Host(world, {(0, 4): expert(net)}, rate=lambda t: RATE, clip=clip, within=nullcontext)
+        answers = [await host.answer(asks, urgency=0) for asks in batches]
+        return [body.tensors[0] for bodies in answers for body in bodies]
 
     return Simulation(flat(1)).run(program)["p0000"]
 
@@ -51,36 +51,38 @@ def ask(n: int, seed: int, weight: float | None = None) -> Ask:
     return Ask(t=0, layer=0, asked=((4, n),), body=dense(*tensors), weight=weight)
 
 
-def test_an_expert_learns_from_all_that_it_is_asked_at_once() -> None:
+def test_batched_backward_requests_make_one_optimizer_step() -> None:
     """It recomputes the forward pass, and steps with the mean gradient."""
-    made, reference = module(), module()
+    net = module()
+    reference = module()
     asks = [ask(5, 1, weight=0.5), ask(2, 2, weight=0.25)]
-    found = answered(made, [asks])
+    answers = answered(net, [asks])
     inputs = torch.cat([each.body.tensors[0] for each in asks]).requires_grad_()
     reference(inputs).backward(torch.cat([each.body.tensors[1] for each in asks]))
     assert inputs.grad is not None
-    torch.testing.assert_close(torch.cat(found), inputs.grad, rtol=1e-12, atol=1e-12)
-    for p, expected in zip(made.parameters(), reference.parameters(), strict=True):
+    torch.testing.assert_close(torch.cat(answers), inputs.grad, rtol=1e-12, atol=1e-12)
+    for p, expected in zip(net.parameters(), reference.parameters(), strict=True):
         assert expected.grad is not None
         torch.testing.assert_close(p.detach(), expected.detach() - RATE * expected.grad / 0.75, rtol=1e-12, atol=1e-12)
 
 
-def test_together_they_get_what_each_would_get() -> None:
+def test_batched_forward_requests_equal_separate_ones() -> None:
     asks = [ask(5, 1), ask(1, 2), ask(3, 3)]
     alone = [module()(each.body.tensors[0]) for each in asks]
-    for found, expected in zip(answered(module(), [asks]), alone, strict=True):
-        torch.testing.assert_close(found, expected.detach(), rtol=1e-12, atol=1e-12)
+    for answers, expected in zip(answered(module(), [asks]), alone, strict=True):
+        torch.testing.assert_close(answers, expected.detach(), rtol=1e-12, atol=1e-12)
 
 
-def test_long_gradients_are_clipped_and_endless_ones_forgotten() -> None:
-    made, before = module(), module()
-    endless = ask(2, 1, weight=1.0)
-    endless.body.tensors[1][0, 0] = 1e308
-    endless.body.tensors[1][1, 0] = 1e308
-    answered(made, [[endless]])
-    assert all(torch.equal(p, q) for p, q in zip(made.parameters(), before.parameters(), strict=True))
-    answered(made, [[ask(9, 2, weight=1e-3)]], clip=0.5)
-    moved = [(p - q).detach().flatten() for p, q in zip(made.parameters(), before.parameters(), strict=True)]
+def test_large_gradients_are_clipped_and_non_finite_ones_skipped() -> None:
+    net = module()
+    before = module()
+    overflowing = ask(2, 1, weight=1.0)
+    overflowing.body.tensors[1][0, 0] = 1e308
+    overflowing.body.tensors[1][1, 0] = 1e308
+    answered(net, [[overflowing]])
+    assert all(torch.equal(p, q) for p, q in zip(net.parameters(), before.parameters(), strict=True))
+    answered(net, [[ask(9, 2, weight=1e-3)]], clip=0.5)
+    moved = [(p - q).detach().flatten() for p, q in zip(net.parameters(), before.parameters(), strict=True)]
     assert float(torch.cat(moved).norm()) == pytest.approx(RATE * 0.5, rel=1e-5)
 
 
@@ -96,7 +98,9 @@ def test_long_gradients_are_clipped_and_endless_ones_forgotten() -> None:
         ((0, 0, "", ((4, 2),)), [torch.ones(2, 3) / 0], "not finite"),
     ],
 )
-def test_nonsense_is_refused(part: tuple[object, ...], tensors: list[Tensor], why: str) -> None:
+def test_a_malformed_request_is_refused_and_names_its_sender(
+    part: tuple[object, ...], tensors: list[Tensor], why: str
+) -> None:
     async def program(world: World) -> None:
         if world.me == "p0001":
             await world.send("p0000", Tag(ASK, 3, part), dense(*tensors))  # type: ignore[arg-type]

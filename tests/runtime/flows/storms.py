@@ -41,21 +41,22 @@ class Storm:
         relays = [tuple(f"relay-{stage}-{k}" for k in range(draw(2, 5))) for stage in range(draw(1, 4))]
         self.last = len(relays) + 1
         capacities = {peer: draw(1, 4) for peers in (data, *relays) for peer in peers}
-        stages = self.stages = (data, *relays, data)
+        stages = (data, *relays, data)
+        self.stages = stages
         self.capacity = {(peer, k): capacities[peer] for k, peers in enumerate(stages) for peer in peers}
         self.cost = {
             ((a, stage), (b, stage + 1)): self.random.uniform(0.1, 2.0)
-            for stage, (here, there) in enumerate(itertools.pairwise(stages))
-            for a, b in itertools.product(here, there)
+            for stage, (senders, receivers) in enumerate(itertools.pairwise(stages))
+            for a, b in itertools.product(senders, receivers)
         }
 
     def near(self, place: Place) -> list[Place]:
-        """Those that `place` knows and that live."""
+        """The live neighbours of `place`."""
         return [other for other in self.routers if other != place and abs(other[1] - place[1]) <= 1]
 
     def price(self, flow: Flow) -> float:
         places = [(peer, stage) for stage, peer in enumerate(flow)]
-        return sum(self.cost[way] for way in itertools.pairwise(places))
+        return sum(self.cost[edge] for edge in itertools.pairwise(places))
 
     def run(self) -> list[Flow]:
         places = list(self.capacity)
@@ -64,13 +65,13 @@ class Storm:
         for place in places:
             if place not in late:
                 self._begin(place)
-        # (when, tie, what happens, to whom, with what)
+        # (time, tie-breaker, kind of event, node, argument)
         agenda: list[tuple[float, int, str, Place, object]] = []
         count = itertools.count()
         arrivals: dict[tuple[Place, Place], float] = {}
 
-        def plan(when: float, what: str, place: Place, argument: object = None) -> None:
-            heapq.heappush(agenda, (when, next(count), what, place, argument))
+        def plan(when: float, kind: str, place: Place, argument: object = None) -> None:
+            heapq.heappush(agenda, (when, next(count), kind, place, argument))
 
         for place in late:
             plan(self.random.uniform(0, self.turns / 2), "come", place)
@@ -80,20 +81,20 @@ class Storm:
             for place in places:
                 plan(turn + self.random.random() / 2, "act", place, 0.92**turn if turn < 0.8 * self.turns else 0.0)
         while agenda:
-            now, _, what, place, argument = heapq.heappop(agenda)
+            now, _, kind, place, argument = heapq.heappop(agenda)
             router = self.routers.get(place)
-            if what == "come":
+            if kind == "come":
                 router = self._begin(place)
             elif router is None:
                 continue
-            elif what == "die":
+            elif kind == "die":
                 del self.routers[place]
                 for other in self.near(place):
                     plan(now + 1.0, "lose", other, place)
                 continue
-            elif what == "lose":
+            elif kind == "lose":
                 router.lose(argument)  # type: ignore[arg-type]
-            elif what == "act":
+            elif kind == "act":
                 router.act(argument)  # type: ignore[arg-type]
             else:
                 router.hear(*argument)  # type: ignore[misc]
@@ -146,13 +147,16 @@ def central(storm: Storm) -> Optimum:
             if other[1] == place[1] + 1:
                 graph.add_edge((place, "out"), (other, "in"), weight=round(storm.cost[place, other] * UNITS))
     flow = nx.max_flow_min_cost(graph, "source", "sink")
-    total, costs = nx.cost_of_flow(graph, flow), []
+    total = nx.cost_of_flow(graph, flow)
+    costs = []
     count = sum(flow["source"].values())
     for _ in range(count):
-        node, cost = "source", 0
+        node = "source"
+        cost = 0
         while node != "sink":
             onward = next(other for other, amount in flow[node].items() if amount)
             flow[node][onward] -= 1
-            node, cost = onward, cost + graph[node][onward]["weight"]
+            cost += graph[node][onward]["weight"]
+            node = onward
         costs.append(cost)
     return Optimum(count, total / UNITS, max(costs, default=0) / UNITS)

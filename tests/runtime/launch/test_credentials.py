@@ -24,7 +24,7 @@ def view(me: str = "me-aaaaaaaa", *others: MemberView, ago: float = 0.0) -> View
     return View(me=me, address=f"at {me}", at=time.time() - ago, doing={"step": 3}, others=others)
 
 
-def test_a_run_keeps_its_charter_for_its_user(folder: RunFolder) -> None:
+def test_credentials_persist_and_are_private_to_their_user(folder: RunFolder) -> None:
     network = NetworkFolder(folder.root).make(CHARTER)
     assert network.charter == CHARTER == NetworkFolder(folder.root).make(RunCredentials.new()).charter
     assert network.root.stat().st_mode & 0o777 == 0o700
@@ -33,12 +33,12 @@ def test_a_run_keeps_its_charter_for_its_user(folder: RunFolder) -> None:
         network.charter  # noqa: B018
 
 
-def test_a_closed_run_has_none(folder: RunFolder) -> None:
+def test_a_fixed_membership_run_has_no_credentials(folder: RunFolder) -> None:
     with pytest.raises(UserError, match="job-open/1: this is not an elastic run; `shoal host` starts an elastic run"):
         NetworkFolder(folder.root).charter  # noqa: B018
 
 
-def test_what_a_worker_sees_is_read_until_it_is_old(folder: RunFolder) -> None:
+def test_stale_and_hidden_views_are_ignored(folder: RunFolder) -> None:
     network = NetworkFolder(folder.root).make(CHARTER)
     seen = view("me-aaaaaaaa", MemberView(peer="you-bbbbbbbb", part="member", round_trip_s=0.02, doing={"step": 4}))
     network.show(seen)
@@ -48,7 +48,7 @@ def test_what_a_worker_sees_is_read_until_it_is_old(folder: RunFolder) -> None:
     assert network.views() == []
 
 
-def test_an_invitation_names_who_is_easily_reached(folder: RunFolder) -> None:
+def test_an_invitation_lists_relays_and_near_members_first(folder: RunFolder) -> None:
     network = NetworkFolder(folder.root).make(CHARTER)
     with pytest.raises(UserError, match="this machine is not in the run"):
         network.invite(0)
@@ -60,19 +60,19 @@ def test_an_invitation_names_who_is_easily_reached(folder: RunFolder) -> None:
         MemberView(peer="unknown", part="member"),
     ]
     network.show(view("me-aaaaaaaa", *others))
-    made = network.invite(expires=1_800_000_000.5)
-    assert [contact.peer for contact in made.contacts] == ["me-aaaaaaaa", "relay", "near", "far"]
-    assert CHARTER.wrote(made.admits)
-    assert network.invitations() == {made.admits.name: 1_800_000_000}
+    invitation = network.invite(expires=1_800_000_000.5)
+    assert [contact.peer for contact in invitation.contacts] == ["me-aaaaaaaa", "relay", "near", "far"]
+    assert CHARTER.wrote(invitation.admits)
+    assert network.invitations() == {invitation.admits.name: 1_800_000_000}
 
 
-def test_an_invitation_leads_to_those_who_have_come_since(folder: RunFolder) -> None:
+def test_a_renewed_invitation_lists_members_that_joined_since(folder: RunFolder) -> None:
     network = NetworkFolder(folder.root).make(CHARTER)
     network.show(view("me-aaaaaaaa"))
-    made = network.invite(expires=1_800_000_000)
+    invitation = network.invite(expires=1_800_000_000)
     network.show(view("me-aaaaaaaa", MemberView(peer="near", part="member", address="at near", round_trip_s=0.01)))
-    again = network.renewed(made)
-    assert ([contact.peer for contact in again.contacts], again.admits) == (["me-aaaaaaaa", "near"], made.admits)
+    again = network.renewed(invitation)
+    assert ([contact.peer for contact in again.contacts], again.admits) == (["me-aaaaaaaa", "near"], invitation.admits)
 
 
 def test_members_that_have_left_are_remembered_unless_expelled(folder: RunFolder) -> None:
@@ -93,7 +93,7 @@ def test_the_view_of_a_killed_worker_is_gone_when_the_next_one_starts(folder: Ru
     assert network.views() == []
 
 
-def test_what_is_revoked_is_noted_once(folder: RunFolder) -> None:
+def test_a_revocation_is_stored_once(folder: RunFolder) -> None:
     network = NetworkFolder(folder.root).make(CHARTER)
     assert network.revoked() == []
     network.revoke(["a", "b", "a"])
@@ -101,7 +101,7 @@ def test_what_is_revoked_is_noted_once(folder: RunFolder) -> None:
     assert network.revoked() == ["a", "b", "c"]
 
 
-def test_runs_that_go_on_are_found_from_anywhere(folder: RunFolder, tmp_path: Path) -> None:
+def test_active_runs_are_found_from_any_folder(folder: RunFolder, tmp_path: Path) -> None:
     other = RunFolder.fresh(tmp_path / "runs", "job-open")
     with pytest.raises(UserError, match="no such elastic run is active here; `shoal host JOB` starts one"):
         find(None)

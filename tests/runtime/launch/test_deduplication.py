@@ -14,7 +14,7 @@ Failed = tuple[str, str, bool]
 
 @pytest.mark.system
 @pytest.mark.parametrize(
-    ("failures", "heard"),
+    ("failures", "expected"),
     [
         ([("a", "no file", False)] * 3, [True, False, False]),
         ([("a", "x", False), ("a", "y", False), ("a", "lost the second one", True)], [True, True, False]),
@@ -22,8 +22,8 @@ Failed = tuple[str, str, bool]
         ([None, ("a", "x", False), ("a", "x", False)], [None, True, False]),  # the first one was killed
     ],
 )
-def test_what_several_processes_would_say_is_said_once(
-    failures: list[Failed | None], heard: list[bool | None], monkeypatch: pytest.MonkeyPatch
+def test_an_error_of_several_ranks_is_printed_once_per_terminal(
+    failures: list[Failed | None], expected: list[bool | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deduplication, "WAIT_SECONDS", 0.3)
     store = HashStore()
@@ -35,5 +35,5 @@ def test_what_several_processes_would_say_is_said_once(
         return ErrorDeduplicator(store, terminal, leads=number == 0).should_print(text, consequence=consequence)
 
     with ThreadPoolExecutor(3) as pool:
-        found = list(pool.map(fail, range(3), failures))
-    assert [found[0], *sorted(found[1:], reverse=True)] == heard
+        printed = list(pool.map(fail, range(3), failures))
+    assert [printed[0], *sorted(printed[1:], reverse=True)] == expected

@@ -35,7 +35,8 @@ def chosen(job: Job, alone: str | Exception, stored: Job | None = None) -> Job:
 
 def test_a_model_is_pooled_only_if_the_host_cannot_hold_it(file: Path) -> None:
     shortage: Any = None
-    too_large, located = DoesNotFit("too large", hint="", shortage=shortage, memory={}), UserError("too large")
+    too_large = DoesNotFit("too large", hint="", shortage=shortage, memory={})
+    located = UserError("too large")
     located.__cause__ = too_large
     assert chosen(jobs.load(file), "resident").plan.name == "data-parallel"
     for alone in ("offload", too_large, located):
@@ -46,7 +47,7 @@ def test_a_model_is_pooled_only_if_the_host_cannot_hold_it(file: Path) -> None:
 
 
 @pytest.mark.parametrize("setting", ["memory.name=offload", "plan.name=data-parallel"])
-def test_a_job_that_chooses_is_not_pooled(file: Path, setting: str) -> None:
+def test_a_job_with_explicit_settings_is_not_pooled(file: Path, setting: str) -> None:
     assert chosen(jobs.load(file, [setting]), "offload").plan.name == "data-parallel"
 
 

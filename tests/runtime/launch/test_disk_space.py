@@ -19,7 +19,8 @@ def test_checkpoint_size_includes_the_optimizer_state() -> None:
 
 
 def test_each_shortage_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    usage, reports = SimpleNamespace(free=0), list[Report]()
+    usage = SimpleNamespace(free=0)
+    reports: list[Report] = []
     monkeypatch.setattr(disk_space.shutil, "disk_usage", lambda folder: usage)
     monkeypatch.setattr(disk_space, "EVERY_S", 0.0)
     watch = disk_space.DiskWatch(tmp_path, 100, reports.append)

@@ -54,16 +54,16 @@ run = { steps = 1, eval_batches = 1 }
 @pytest.fixture(scope="module")
 def commits(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """Four layers of 3.5 MB in bfloat16; the tied embedding is stored under both names. And one with experts."""
-    made = {commit: tmp_path_factory.mktemp("commit") for commit in (FIRST, SECOND)}
+    folders = {commit: tmp_path_factory.mktemp("commit") for commit in (FIRST, SECOND)}
     model: Any = miniature("llama", 256, num_hidden_layers=4, hidden_size=256, intermediate_size=2048)
-    model.to(torch.bfloat16).save_pretrained(made[FIRST])
-    tensors = load_file(file := made[FIRST] / "model.safetensors")
+    model.to(torch.bfloat16).save_pretrained(folders[FIRST])
+    tensors = load_file(file := folders[FIRST] / "model.safetensors")
     save_file(tensors | {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()}, file, {"format": "pt"})
     experts: Any = miniature("mixtral", 256, intermediate_size=512)
-    experts.save_pretrained(made[SECOND], max_shard_size="1MB")
-    for folder in made.values():
+    experts.save_pretrained(folders[SECOND], max_shard_size="1MB")
+    for folder in folders.values():
         save_bytes(folder)
-    return made
+    return folders
 
 
 @dataclass
@@ -107,28 +107,31 @@ class Pool:
         self.patch.setattr(library.constants, "HF_HUB_OFFLINE", value)
 
     async def host(self, *overrides: str) -> Member:
-        self.prepared = made = self.prepare(*overrides)
-        manifest.pack(made, made.folder.root)
-        folder = str(published.model_folder(made.job))
-        job = made.job.model_copy(
+        prepared = self.prepare(*overrides)
+        self.prepared = prepared
+        manifest.pack(prepared, prepared.folder.root)
+        folder = str(published.model_folder(prepared.job))
+        job = prepared.job.model_copy(
             update={
-                "model": made.job.model.model_copy(update={"pretrained": folder}),
-                "data": made.job.data.model_copy(update={"tokenizer": folder}),
+                "model": prepared.job.model.model_copy(update={"pretrained": folder}),
+                "data": prepared.job.data.model_copy(update={"tokenizer": folder}),
             }
         )
         self.offline()
-        return self.seated(await self.run.peer("host"), job, made.folder.root)
+        return self.seated(await self.run.peer("host"), job, prepared.folder.root)
 
     async def join(self, name: str, catalogue: Artifact, **how: Any) -> Member:
         self.use(name)
-        lobby, folder = await self.run.peer(name), self.root / name / "run"
+        lobby = await self.run.peer(name)
+        folder = self.root / name / "run"
         folder.mkdir(parents=True)
         taken = await manifest.take(lobby.downloader, catalogue, "host", home=folder, **how)
         manifest.keep(folder, taken.manifest, taken.held)
         return self.seated(lobby, taken.job, folder)
 
     def seated(self, lobby: Lobby, job: Job, folder: Path) -> Member:
-        (shelf, catalogue), events = manifest.shelf(folder), list[dict[str, Any]]()
+        (shelf, catalogue) = manifest.shelf(folder)
+        events: list[dict[str, Any]] = []
         self.run.shelves[lobby.me]._held |= shelf._held
         weights = manifest.weights(
             folder, lobby.downloader, lambda kind, **fields: events.append({"kind": kind, **fields})
@@ -148,8 +151,10 @@ def pool(commits: dict[str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def assert_same_values(member: Member, host: Member, *layers: int) -> None:
-    mine, theirs, names = member.parameters(), host.parameters(), member.names(*layers)
-    assert names and all(torch.equal(placeholders.values(mine[n]), placeholders.values(theirs[n])) for n in names)
+    actual = member.parameters()
+    expected = host.parameters()
+    names = member.names(*layers)
+    assert names and all(torch.equal(placeholders.values(actual[n]), placeholders.values(expected[n])) for n in names)
 
 
 @pytest.mark.parametrize(
@@ -167,10 +172,10 @@ def test_a_partial_copy_has_its_share_and_the_same_digests(pool: Pool, overrides
         assert_same_values(joiner, host, 1)
         with pytest.raises(UserError, match=r"holds only a part of the model: bytes .* have not been downloaded"):
             assert_same_values(joiner, host, 0)
-        mine, theirs = (loading.skeleton(each.job) for each in (joiner, host))
+        actual, expected = (loading.skeleton(each.job) for each in (joiner, host))
         assert loading.checkpoint_digest(joiner.job) == loading.checkpoint_digest(host.job)
-        assert loading.describe(mine.model) == loading.describe(theirs.model)
-        assert mine.frozen == theirs.frozen
+        assert loading.describe(actual.model) == loading.describe(expected.model)
+        assert actual.frozen == expected.frozen
         await pool.run.close()
 
     asyncio.run(test())
@@ -180,7 +185,8 @@ def test_a_joiner_downloads_little_more_than_its_share_and_can_plan(pool: Pool) 
     async def test() -> None:
         host = await pool.host()
         joiner = await pool.join("joiner", host.catalogue)
-        joining, seen = joiner.lobby.downloader.received_bytes, list[tuple[int, int]]()
+        joining = joiner.lobby.downloader.received_bytes
+        seen: list[tuple[int, int]] = []
         await joiner.weights.fetch(joiner.names(1, 2), lambda done, of: seen.append((done, of)))
         share = sum(
             2 * p.numel() for n, p in joiner.parameters().items() if n in joiner.names(1, 2) and "lora" not in n
@@ -298,7 +304,9 @@ def test_a_prefetch_yields_to_a_fetch_and_keeps_the_reserve(pool: Pool) -> None:
     async def test() -> None:
         host = await pool.host()
         joiner = await pool.join("joiner", host.catalogue)
-        own, near, far = joiner.names(0), joiner.names(2), joiner.names(3)
+        own = joiner.names(0)
+        near = joiner.names(2)
+        far = joiner.names(3)
         with_free_bytes(pool.patch, pieces.RESERVE_BYTES + joiner.weights.missing_bytes(near) + 1e6)
         joiner.weights.prefetch(joiner.names(1))
         joiner.weights.prefetch([*near, *far])
@@ -319,23 +327,24 @@ def test_a_partial_copy_exports_its_adapter_and_completes_itself_to_merge(pool: 
         await pool.run.close()
         return joiner
 
-    joiner, made = asyncio.run(joined()), pool.prepared
+    joiner = asyncio.run(joined())
+    prepared = pool.prepared
     pool.use("host")
-    rehearse(made.job, made.cluster, made.plan, folder=made.folder).or_raise()
-    found = newest(made.folder.checkpoints, None)
-    export(made.job, found, tmp_path / "expected", layout="huggingface", merge_adapter=True)
+    rehearse(prepared.job, prepared.cluster, prepared.plan, folder=prepared.folder).or_raise()
+    checkpoint = newest(prepared.folder.checkpoints, None)
+    export(prepared.job, checkpoint, tmp_path / "expected", layout="huggingface", merge_adapter=True)
     pool.use("joiner")
-    export(joiner.job, found, tmp_path / "adapter", layout="huggingface")
+    export(joiner.job, checkpoint, tmp_path / "adapter", layout="huggingface")
     about = json.loads((tmp_path / "adapter" / "adapter_config.json").read_bytes())
     assert (about["base_model_name_or_path"], about["revision"]) == ("owner/model", FIRST)
     assert (tmp_path / "adapter" / "tokenizer.json").read_bytes() == (
         pool.hub.commits[FIRST] / "tokenizer.json"
     ).read_bytes()
     with pytest.raises(UserError, match=r"lacks 14\.\d MB of the base model's model\.safetensors \(HF_HUB_OFFLINE"):
-        export(joiner.job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+        export(joiner.job, checkpoint, tmp_path / "merged", layout="huggingface", merge_adapter=True)
     assert not (tmp_path / "merged").exists()
     pool.offline(False)
-    export(joiner.job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True)
+    export(joiner.job, checkpoint, tmp_path / "merged", layout="huggingface", merge_adapter=True)
     merged, expected = (load_file(tmp_path / name / "model.safetensors") for name in ("merged", "expected"))
     assert merged.keys() == expected.keys() and all(torch.equal(merged[name], expected[name]) for name in merged)
 
@@ -374,8 +383,10 @@ def test_a_small_disk_suffices_for_a_small_run_and_a_full_one_is_named(pool: Poo
     async def test() -> None:
         host = await pool.host("plan.name=data-parallel")
         with_free_bytes(pool.patch, 20e6)
-        said = r"joiner/cache/shoal: the disk has 20 MB free and needs 14\.\d MB .* reserve of 14\.\d MB; .*shoal join"
-        with pytest.raises(UserError, match=said):
+        message = (
+            r"joiner/cache/shoal: the disk has 20 MB free and needs 14\.\d MB .* reserve of 14\.\d MB; .*shoal join"
+        )
+        with pytest.raises(UserError, match=message):
             await pool.join("joiner", host.catalogue)
         assert not [*(pool.root / "joiner").rglob("*.safetensors*"), *(pool.root / "joiner").rglob("*.tokens")]
         with_free_bytes(pool.patch, 900 * 2**20)
@@ -404,7 +415,8 @@ def test_a_member_continues_after_its_cache_is_cleared_and_its_folder_holds_no_w
         host = await pool.host()
         joiner = await pool.join("joiner", host.catalogue)
         await joiner.fetch(1)
-        folder, network = RunFolder(pool.root / "joiner"), pool.root / "joiner" / "run"
+        folder = RunFolder(pool.root / "joiner")
+        network = pool.root / "joiner" / "run"
         relocation.store(joiner.job, folder, "open", skeleton=manifest.skeleton_in(manifest.stored_in(network)))
         assert sum(path.stat().st_size for path in folder.inputs.rglob("*")) < 2 * pieces.PIECE_BYTES
         joiner.job = relocation.restored(joiner.job, folder)

@@ -44,12 +44,12 @@ with server:
         argv = [sys.executable, "-m", "worker", ending]
         with open(ending, "wb") as log:
             found[ending] = server.fork(argv, environment={**os.environ, "PEER": ending}, stderr=log.fileno())
-said = {}
+output = {}
 for ending, process in found.items():
     first = process.stdout.readline()
     process.stdin.close()
-    said[ending] = [json.loads(first), json.loads(process.stdout.read()), process.wait()]
-print(json.dumps([os.getpid(), said]))
+    output[ending] = [json.loads(first), json.loads(process.stdout.read()), process.wait()]
+print(json.dumps([os.getpid(), output]))
 """
 
 
@@ -60,12 +60,12 @@ def test_a_forked_worker_is_like_a_program_of_its_own(tmp_path: Path) -> None:
     program = [sys.executable, "-c", LAUNCHER]
     done = subprocess.run(program, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    launcher, said = json.loads(done.stdout)
+    launcher, output = json.loads(done.stdout)
     endings = {"fine": 0, "three": 3, "text": 1, "killed": -9, "unknown": 1}
-    assert {ending: status for ending, (_, _, status) in said.items()} == endings
-    for ending, (first, _, _) in said.items():
+    assert {ending: status for ending, (_, _, status) in output.items()} == endings
+    for ending, (first, _, _) in output.items():
         assert first == [[ending], "__main__", ending, True, True, launcher, True]
-    assert len({descriptors for _, descriptors, _ in said.values()}) == 1, "a worker holds another one's pipes"
+    assert len({descriptors for _, descriptors, _ in output.values()}) == 1, "a worker holds another one's pipes"
     logs = {ending: (tmp_path / ending).read_text() for ending in endings}
     assert all(log.startswith("to the log\n") for log in logs.values())
     assert logs["text"].endswith("\na reason\n") and logs["unknown"].endswith("\nKeyError: 'unknown'\n")

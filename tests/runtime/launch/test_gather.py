@@ -12,9 +12,10 @@ from shoal.runtime.worlds.rendezvous import keep_store
 
 
 @pytest.mark.system
-def test_the_first_process_says_the_last_word(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_0_leaves_before_the_other_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     """torchrun ends all at the first failure, and the summary is the first process's."""
-    ended, order = threading.Barrier(3), list[int]()
+    ended = threading.Barrier(3)
+    order: list[int] = []
 
     def work(rank: int) -> str:
         with gathered(RankInfo(rank=rank, size=3, local=rank), f"I am {rank}") as (meeting, start):

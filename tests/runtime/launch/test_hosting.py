@@ -36,17 +36,17 @@ def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "job.toml"
 
 
-def test_a_job_that_names_no_mixing_gets_one_for_far_machines(job: Path) -> None:
-    made = begin(job, label="Host", workers=2, runs=job.parent / "runs")
-    assert made.job.mixing.name == "adaptive"
-    assert made.folder.root == job.parent / "runs" / "tiny-open" / "1"
-    assert [name.partition("-")[0] for name in made.workers] == ["host", "host"]
+def test_an_elastic_run_defaults_to_adaptive_synchronisation(job: Path) -> None:
+    prepared = begin(job, label="Host", workers=2, runs=job.parent / "runs")
+    assert prepared.job.mixing.name == "adaptive"
+    assert prepared.folder.root == job.parent / "runs" / "tiny-open" / "1"
+    assert [name.partition("-")[0] for name in prepared.workers] == ["host", "host"]
     named = begin(job, label="host", overrides=["mixing.name=diloco"], runs=job.parent / "runs")
     assert named.job.mixing.name == "diloco"
     assert len(named.workers) == 1
 
 
-def test_an_open_simulation_runs_what_the_host_would(job: Path) -> None:
+def test_an_elastic_simulation_has_the_hosts_defaults(job: Path) -> None:
     runs = job.parent / "runs"
     hosted = begin(job, label="host", runs=runs).job
     words = ["simulate", str(job), "--open", "--timing", "--steps", "2", "--runs", str(runs), "--json"]
@@ -65,13 +65,14 @@ def test_a_resumed_pool_keeps_its_memory_limit_unless_another_is_given(job: Path
 
 
 def test_a_resumed_run_keeps_the_synchronisation_that_it_had(job: Path) -> None:
-    runs, before = job.parent / "runs", ["mixing.name=decoupled-diloco"]
+    runs = job.parent / "runs"
+    before = ["mixing.name=decoupled-diloco"]
     first = begin(job, label="host", runs=runs, overrides=before)
     assert begin(job, label="host", runs=runs, resume=True).job.mixing == first.job.mixing
 
 
 @pytest.mark.system
-def test_a_run_that_goes_on_keeps_its_charter_and_its_names(job: Path) -> None:
+def test_a_resumed_run_keeps_its_credentials_and_peer_names(job: Path) -> None:
     first = begin(job, label="host", runs=job.parent / "runs")
     again = begin(job, label="host", runs=job.parent / "runs", resume=True)
     assert (again.folder, again.workers) == (first.folder, first.workers)
@@ -81,7 +82,7 @@ def test_a_run_that_goes_on_keeps_its_charter_and_its_names(job: Path) -> None:
 
 
 @pytest.mark.system
-def test_a_table_of_positions_is_not_taken_for_a_table_of_tokens(job: Path) -> None:
+def test_position_embeddings_are_not_mistaken_for_token_embeddings(job: Path) -> None:
     """GPT-2 with LoRA on packed records: its `wpe` has fewer rows than there are tokens."""
     transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
     config = transformers.GPT2Config(vocab_size=256, n_positions=32, n_embd=8, n_layer=1, n_head=1)
@@ -95,7 +96,7 @@ def test_a_table_of_positions_is_not_taken_for_a_table_of_tokens(job: Path) -> N
     assert len(begin(job, label="host", runs=job.parent / "runs").workers) == 1
 
 
-def test_a_cluster_file_is_not_used_and_this_is_said(job: Path) -> None:
+def test_a_cluster_file_is_ignored_with_a_notice(job: Path) -> None:
     with pytest.warns(Notice, match=r"far\.toml is not used"):
         begin(job, label="host", overrides=["cluster=far.toml"], runs=job.parent / "runs")
 
@@ -112,7 +113,7 @@ def test_a_cluster_file_is_not_used_and_this_is_said(job: Path) -> None:
         ),
     ],
 )
-def test_what_cannot_come_and_go_is_refused(job: Path, overrides: list[str], problem: str) -> None:
+def test_a_job_that_needs_fixed_membership_is_refused(job: Path, overrides: list[str], problem: str) -> None:
     with pytest.raises(UserError, match=problem):
         begin(job, label="host", overrides=overrides, runs=job.parent / "runs")
     assert not (job.parent / "runs").exists()

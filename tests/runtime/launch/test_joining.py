@@ -69,7 +69,9 @@ def _live(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @contextmanager
 def member(prepared: Prepared, notes: list[str]) -> Iterator[tuple[AdmissionControl, str]]:
     """The host's links, in a thread of their own: its door and its address."""
-    network, ready, over = NetworkFolder(prepared.folder.root), threading.Event(), threading.Event()
+    network = NetworkFolder(prepared.folder.root)
+    ready = threading.Event()
+    over = threading.Event()
     secret = secret_of(prepared.workers[0], machine_secret(), network.charter.run)
     things, catalogue = shelf(network.root)
     door = AdmissionControl(prepared.workers[0], public_key(secret), charter=network.charter, catalogue=catalogue)
@@ -100,12 +102,14 @@ def member(prepared: Prepared, notes: list[str]) -> Iterator[tuple[AdmissionCont
 def invitation(
     door: AdmissionControl, address: str, charter: RunCredentials | None = None, expires: float = 60.0
 ) -> Invitation:
-    made = charter or door.charter
-    assert made is not None
-    return made.invite(expires=time.time() + expires, contacts=[Contact(peer=door.me, address=address)])
+    credentials = charter or door.charter
+    assert credentials is not None
+    return credentials.invite(expires=time.time() + expires, contacts=[Contact(peer=door.me, address=address)])
 
 
-def test_a_friend_brings_the_run_home(hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_joiner_downloads_the_run_and_prepares_its_folder(
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     notes: list[str] = []
     with member(hosted, notes) as (door, address):
         _live(tmp_path / "guest", monkeypatch)
@@ -116,7 +120,7 @@ def test_a_friend_brings_the_run_home(hosted: Prepared, tmp_path: Path, monkeypa
             label="guest",
             home=tmp_path / "guest",
             allowed=(),
-            progress=lambda done, of, what: seen.add(what),
+            progress=lambda done, of, label: seen.add(label),
         )
     assert seen == {"job", "plan", "tokens"} and notes == []
     prepared = prepare_joined(brought, label="guest", workers=2, runs=tmp_path / "guest" / "runs", reach=Reach())
@@ -130,24 +134,24 @@ def test_a_friend_brings_the_run_home(hosted: Prepared, tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize(
-    ("charter", "expires", "said"),
+    ("charter", "expires", "message"),
     [
         (None, -7200.0, r"expired 2:00:\d\d ago"),
         (RunCredentials(bytes(32)), 60.0, "is to another run"),
     ],
 )
-def test_an_invitation_that_does_not_hold_is_refused_on_both_sides(
+def test_an_invalid_invitation_is_refused_and_both_sides_report_it(
     hosted: Prepared,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     charter: RunCredentials | None,
     expires: float,
-    said: str,
+    message: str,
 ) -> None:
     notes: list[str] = []
     with member(hosted, notes) as (door, address):
         _live(tmp_path / "guest", monkeypatch)
-        with pytest.raises(UserError, match=f"INVITATION: this invitation {said}; ask for another one"):
+        with pytest.raises(UserError, match=f"INVITATION: this invitation {message}; ask for another one"):
             asyncio.run(_visit(invitation(door, address, charter, expires)))
     assert len(notes) == 1 and "has an invitation that" in notes[0]
 
@@ -190,7 +194,7 @@ def test_a_machine_with_a_wrong_clock_returns_and_invites(
     assert network.invite(time.time() + 3600).admits.expires == pytest.approx(door._now() + 3600, abs=30)
 
 
-def test_a_machine_that_finds_nobody_goes_on_from_its_folder(
+def test_a_machine_that_reaches_no_member_continues_from_its_folder(
     hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With either command it keeps its names, the run's plan and its contacts, so that it can merge later."""
@@ -209,11 +213,12 @@ def test_a_machine_that_finds_nobody_goes_on_from_its_folder(
         assert NetworkFolder(alone.folder.root).contacts() == [Contact(peer=door.me, address=address)]
 
 
-def test_a_machine_that_returns_takes_the_settings_of_those_who_train(
+def test_a_returning_machine_adopts_the_members_settings(
     hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Here it is the first host, and it types `shoal host --resume`."""
-    home, host = tmp_path / "guest", tmp_path / "host"
+    home = tmp_path / "guest"
+    host = tmp_path / "host"
     with member(hosted, []) as (door, address):
         _live(home, monkeypatch)
         first = joined(door, address, home)
@@ -233,7 +238,8 @@ def test_a_machine_that_returns_takes_the_settings_of_those_who_train(
 def test_a_machine_that_returns_does_not_give_up_secure_aggregation(
     hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home, host = tmp_path / "guest", tmp_path / "host"
+    home = tmp_path / "guest"
+    host = tmp_path / "host"
 
     def private_run(secure: str, *, resume: bool) -> Prepared:
         _live(host, monkeypatch)
@@ -281,7 +287,8 @@ def test_a_site_that_would_drop_most_of_its_records_is_told_what_to_ask_for(
 def test_a_host_that_returns_to_a_private_run_in_progress_trains_on_the_file_that_it_names(
     hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home, host = tmp_path / "guest", tmp_path / "host"
+    home = tmp_path / "guest"
+    host = tmp_path / "host"
     first = _private_run(host)
     for path in (home / "b.jsonl", host / "clean.jsonl"):
         write_records(path, [{"question": f"{n}!", "answer": path.stem} for n in range(30)])
@@ -302,7 +309,9 @@ def test_a_host_that_returns_to_a_private_run_in_progress_trains_on_the_file_tha
 def test_a_returning_member_may_run_the_code_that_it_has_allowed(
     hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    home, host, name = tmp_path / "guest", tmp_path / "host", "own_loss_of_friends:loss"
+    home = tmp_path / "guest"
+    host = tmp_path / "host"
+    name = "own_loss_of_friends:loss"
     monkeypatch.setattr("sys.path", [*sys.path])
     for folder in (home, host):
         (folder / "own_loss_of_friends.py").write_text("from shoal.models.losses import next_token as loss")
@@ -336,7 +345,7 @@ def test_a_machine_is_in_a_run_only_once(hosted: Prepared, tmp_path: Path) -> No
                 again()
 
 
-def test_where_a_router_forwards_from_is_told_first() -> None:
+def test_the_public_endpoint_comes_first_in_an_address() -> None:
     async def address() -> str:
         secret = bytes(32)
         key = public_key(secret)

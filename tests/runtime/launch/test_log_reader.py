@@ -28,7 +28,8 @@ def test_every_line_is_read_once_and_a_torn_one_when_it_is_whole(tmp_path: Path)
 
 
 def test_a_file_that_was_replaced_or_begun_anew_is_read_from_its_beginning(tmp_path: Path) -> None:
-    path, other = tmp_path / "a.jsonl", tmp_path / "b.jsonl"
+    path = tmp_path / "a.jsonl"
+    other = tmp_path / "b.jsonl"
     tail = Tail(path)
     path.write_text('{"n":1}\n')
     tail.read()
@@ -56,7 +57,7 @@ def folder(tmp_path: Path) -> RunFolder:
     return prepare(tmp_path / "job.toml", workers=1, runs=tmp_path / "runs").folder
 
 
-def test_logs_forget_old_steps_but_not_what_else_has_happened(folder: RunFolder) -> None:
+def test_forget_drops_old_steps_and_keeps_other_events(folder: RunFolder) -> None:
     """A step a second, with one span."""
     peer = Logs(folder).peers[0]
 

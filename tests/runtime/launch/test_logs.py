@@ -8,7 +8,7 @@ from shoal.runtime.launch.logs import EventLog, last_session, read_events, read_
 from shoal.utils.trace import Event, Span, Trace
 
 
-def test_events_come_back_as_they_went_in(tmp_path: Path) -> None:
+def test_events_round_trip_through_the_log(tmp_path: Path) -> None:
     path = tmp_path / "a.jsonl"
     log = EventLog(path, session="s1")
     log(Event("a", "step", 1.5, {"step": 1, "loss": (2.5).hex()}))
@@ -36,8 +36,8 @@ def test_last_session_is_the_newest_of_all_peers(tmp_path: Path) -> None:
             log(Event(peer, "step", 0.0, {"step": session}))
             log.close()
     logs = {peer: read_events(tmp_path / f"{peer}.jsonl") for peer in "cab"}
-    found = last_session(logs)
-    assert {peer: [e.fields["step"] for e in events] for peer, events in found.items()} == {
+    newest = last_session(logs)
+    assert {peer: [e.fields["step"] for e in events] for peer, events in newest.items()} == {
         "a": ["s2"],
         "b": ["s2"],
         "c": [],
@@ -47,7 +47,8 @@ def test_last_session_is_the_newest_of_all_peers(tmp_path: Path) -> None:
 
 
 def test_span_file_holds_all_spans_and_counts_the_dropped(tmp_path: Path) -> None:
-    path, trace = tmp_path / "a.jsonl", Trace(span_limit=2)
+    path = tmp_path / "a.jsonl"
+    trace = Trace(span_limit=2)
     spans = [Span("a", "compute", f"forward {n}", float(n), n + 0.5, {"step": n} if n else {}) for n in range(3)]
     path.write_text("an older session\n")
     with span_file(path, trace):
@@ -59,7 +60,8 @@ def test_span_file_holds_all_spans_and_counts_the_dropped(tmp_path: Path) -> Non
 def test_span_file_is_thinned_out_with_its_trace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whenever its thread looks."""
     monkeypatch.setattr("shoal.runtime.launch.logs.FLUSH_SECONDS", 1e-4)
-    path, trace = tmp_path / "a.jsonl", Trace(span_limit=300)
+    path = tmp_path / "a.jsonl"
+    trace = Trace(span_limit=300)
     with span_file(path, trace):
         for step in range(2000):
             trace.span(Span("a", "compute", "forward", float(step), step + 0.5))

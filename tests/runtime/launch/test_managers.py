@@ -18,13 +18,13 @@ from shoal.errors import UserError
 from shoal.runtime.launch.external.ranks import RankInfo
 from shoal.runtime.launch.managers import ray, spark, task
 from shoal.runtime.launch.managers.driver import Driver, exit_status, launch
-from shoal.runtime.launch.managers.protocol import LOOPBACK, Assignment, Channel, Request
+from shoal.runtime.launch.managers.protocol import LOOPBACK, Assignment, Channel, ManagerRequest
 from shoal.runtime.launch.managers.submitter import root_cause
 from shoal.runtime.launch.signals import StopSignals
 
 
-def request_for(manager: str, address: str | None = None) -> Request:
-    return Request(manager=manager, address=address, workers=2, threads=1, gpus=False)
+def request_for(manager: str, address: str | None = None) -> ManagerRequest:
+    return ManagerRequest(manager=manager, address=address, workers=2, threads=1, gpus=False)
 
 
 @pytest.fixture
@@ -36,22 +36,25 @@ def job(tmp_path: Path) -> jobs.Job:
 @contextmanager
 def on_threads() -> Iterator[Driver]:
     """A driver whose manager runs the two tasks in threads."""
-    ours, theirs = map(Channel, socket.socketpair())
+    driver_end, manager_end = map(Channel, socket.socketpair())
 
     def manager() -> None:
-        theirs.receive()
-        theirs.send(host=LOOPBACK, description="threads")
-        assignment = Assignment(**theirs.receive())
+        manager_end.receive()
+        manager_end.send(host=LOOPBACK, description="threads")
+        assignment = Assignment(**manager_end.receive())
         ranks = [{"RANK": rank, "LOCAL_RANK": "0", "WORLD_SIZE": "2"} for rank in "01"]
         tasks = [threading.Thread(target=task.run_rank, args=(assignment, variables)) for variables in ranks]
         for each in tasks:
             each.start()
         for each in tasks:
             each.join()
-        theirs.close()
+        manager_end.close()
 
     threading.Thread(target=manager, daemon=True).start()
-    with closing(ours), closing(Driver(request_for("ray"), ours, StopSignals(), lambda text: None)) as driver:
+    with (
+        closing(driver_end),
+        closing(Driver(request_for("ray"), driver_end, StopSignals(), lambda text: None)) as driver,
+    ):
         yield driver
 
 
@@ -85,7 +88,9 @@ def test_a_missing_library_names_the_extra(job: jobs.Job, tmp_path: Path, monkey
 
 
 @pytest.mark.parametrize(("home", "problem"), [("", "Spark needs Java"), ("absent", "JAVA_HOME: this folder has no")])
-def test_spark_without_java(home: str, problem: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spark_without_java_is_refused(
+    home: str, problem: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("JAVA_HOME", home)
     monkeypatch.setitem(sys.modules, "pyspark", None)  # it must never start outside a network namespace
@@ -107,7 +112,7 @@ def test_ray_client_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         (Manager.spark, None, "processes", RankInfo(rank=0, size=2, local=0), "--on"),
     ],
 )
-def test_contradictory_options(on: Manager, address: str, world: str, here: RankInfo, key: str) -> None:
+def test_contradictory_options_are_refused(on: Manager, address: str, world: str, here: RankInfo, key: str) -> None:
     with pytest.raises(UserError, match=f"^{key}: "):
         check_options(on, address, world, here)
 

@@ -54,10 +54,10 @@ def prepared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., P
 
 
 def hand_over(
-    made: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any] | None = None, **how: Any
+    hosted: Prepared, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any] | None = None, **how: Any
 ) -> DownloadedRun:
-    """What another machine has then."""
-    pack(made, made.folder.root)
+    """The run as another machine downloads it."""
+    pack(hosted, hosted.folder.root)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "guest-cache"))
     home = tmp_path / "guest"
     home.mkdir(exist_ok=True)
@@ -65,11 +65,11 @@ def hand_over(
     async def meet() -> DownloadedRun:
         run = Run()
         host = await run.peer("host")
-        found, catalogue = shelf(made.folder.root)
+        store, catalogue = shelf(hosted.folder.root)
         if change is not None:
-            told = json.loads((made.folder.root / "luggage.json").read_text())
-            catalogue = found.put(json.dumps(told | change).encode())
-        run.shelves[host.me]._held |= found._held
+            manifest = json.loads((hosted.folder.root / "luggage.json").read_text())
+            catalogue = store.put(json.dumps(manifest | change).encode())
+        run.shelves[host.me]._held |= store._held
         guest = await run.peer("guest", "guest")
         try:
             return await take(guest.downloader, catalogue, host.me, home=home, **how)
@@ -82,16 +82,17 @@ def hand_over(
 def test_a_newcomer_has_the_same_job_data_and_plan(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made, seen = prepared(), list[Any]()
-    corpus = loading.load_corpus(made.job).digest()
-    taken = hand_over(made, tmp_path, monkeypatch, progress=lambda done, of, what: seen.append((what, done == of)))
-    assert taken.plan == made.plan
+    hosted = prepared()
+    seen: list[Any] = []
+    corpus = loading.load_corpus(hosted.job).digest()
+    taken = hand_over(hosted, tmp_path, monkeypatch, progress=lambda done, of, label: seen.append((label, done == of)))
+    assert taken.plan == hosted.plan
     assert loading.load_corpus(taken.job).digest() == corpus
-    same = {"folder": "", "data": made.job.data, "run": made.job.run.model_copy(update={"threads": None})}
-    assert taken.job.model_copy(update=same) == made.job.model_copy(update=same)
+    same = {"folder": "", "data": hosted.job.data, "run": hosted.job.run.model_copy(update={"threads": None})}
+    assert taken.job.model_copy(update=same) == hosted.job.model_copy(update=same)
     assert taken.job.run.threads is None
     assert taken.job.base == tmp_path / "guest"
-    assert [what for what, whole in seen if whole] == ["job", "plan", "tokens"]
+    assert [label for label, whole in seen if whole] == ["job", "plan", "tokens"]
     assert "host" not in taken.held["job"].read_text() and b"secret-name" not in taken.manifest
 
 
@@ -104,9 +105,9 @@ def test_validation_data_and_a_template_file_travel_without_their_names(
     for name, text in files.items():
         (tmp_path / "host" / f"secret-{name}").write_text(text)
     data = 'source="records", files=["secret-a.csv"], validation=["secret-b.csv"], template="secret-c.jinja"'
-    made = prepared(f"data={{{data}}}")
-    digest = loading.load_corpus(made.job).digest()
-    taken = hand_over(made, tmp_path, monkeypatch)
+    hosted = prepared(f"data={{{data}}}")
+    digest = loading.load_corpus(hosted.job).digest()
+    taken = hand_over(hosted, tmp_path, monkeypatch)
     shutil.rmtree(tmp_path / "host")
     corpus: Any = loading.load_corpus(taken.job)
     assert corpus.digest() == digest and template_of(taken.job).source == template
@@ -115,19 +116,19 @@ def test_validation_data_and_a_template_file_travel_without_their_names(
     assert not any(b"secret" in path.read_bytes() for path in taken.held.values())
 
 
-def test_a_tokenizer_travels_since_it_is_no_code(
+def test_a_joiner_receives_the_tokenizer_file(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     library = pytest.importorskip("tokenizers")
-    made = library.Tokenizer(library.models.WordLevel({"dog": 0, "fox": 1, "?": 2}, unk_token="?"))
-    made.pre_tokenizer = library.pre_tokenizers.Whitespace()
-    made.save(str(tmp_path / "host" / "my-words.json"))
+    tokenizer = library.Tokenizer(library.models.WordLevel({"dog": 0, "fox": 1, "?": 2}, unk_token="?"))
+    tokenizer.pre_tokenizer = library.pre_tokenizers.Whitespace()
+    tokenizer.save(str(tmp_path / "host" / "my-words.json"))
     run = prepared("data.tokenizer=my-words.json")
     corpus = loading.load_corpus(run.job).digest()
     taken = hand_over(run, tmp_path, monkeypatch)
-    found = loading.load_corpus(taken.job)
-    assert found.digest() == corpus
-    assert found.encode("dog fox cat") == [0, 1, 2]
+    received = loading.load_corpus(taken.job)
+    assert received.digest() == corpus
+    assert received.encode("dog fox cat") == [0, 1, 2]
 
 
 @pytest.mark.parametrize("saved", ["one file", "several", "by torch", "of a module"])
@@ -139,22 +140,23 @@ def test_trained_weights_travel_as_data(
     if saved == "of a module":
         net = GPT(vocab=256, sequence=16, layers=1, width=8, heads=1)
         torch.save(net.state_dict(), tmp_path / "host" / "net.pt")
-        made = prepared("model.weights=net.pt")
+        hosted = prepared("model.weights=net.pt")
     else:
         sizes = {"n_layer": 1, "n_embd": 8, "n_head": 1, "n_positions": 16, "vocab_size": 256}
-        net, folder = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes)), tmp_path / "host" / "net"
+        net = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes))
+        folder = tmp_path / "host" / "net"
         net.save_pretrained(folder, max_shard_size="2KB" if saved == "several" else "1GB")
         if saved == "by torch":
             (folder / "model.safetensors").unlink()
             torch.save(net.state_dict(), folder / "pytorch_model.bin")
         save_bytes(folder)
         adapt = "model.adapt={name='lora', rank=2, average='frozen-a'}"
-        made = prepared("model={pretrained='net'}", adapt, "data.tokenizer=net")
-    here = loading.load(made.job)
-    taken = hand_over(made, tmp_path, monkeypatch)
-    there = loading.load(taken.job)
-    assert loading.describe(there.model) == loading.describe(here.model)
-    assert there.corpus.digest() == here.corpus.digest()
+        hosted = prepared("model={pretrained='net'}", adapt, "data.tokenizer=net")
+    original = loading.load(hosted.job)
+    taken = hand_over(hosted, tmp_path, monkeypatch)
+    received = loading.load(taken.job)
+    assert loading.describe(received.model) == loading.describe(original.model)
+    assert received.corpus.digest() == original.corpus.digest()
     assert all(path.is_relative_to(tmp_path / "guest-cache") for path in taken.held.values())
     assert not [path for path in taken.held.values() if path.suffix in (".bin", ".pt")]
 
@@ -164,48 +166,50 @@ def test_a_continued_adapter_and_added_tokens_travel(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transformers, peft = (pytest.importorskip(name, reason="needs shoal[hf]") for name in ("transformers", "peft"))
-    sizes, host = {"n_layer": 1, "n_embd": 8, "n_head": 1, "n_positions": 16, "vocab_size": 256}, tmp_path / "host"
+    sizes = {"n_layer": 1, "n_embd": 8, "n_head": 1, "n_positions": 16, "vocab_size": 256}
+    host = tmp_path / "host"
     transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes)).save_pretrained(host / "net")
     save_bytes(host / "net")
     config = peft.LoraConfig(r=3, target_modules=["c_attn"], init_lora_weights=False, fan_in_fan_out=True)
     saved = peft.get_peft_model(transformers.GPT2LMHeadModel.from_pretrained(host / "net"), config)
     saved.save_pretrained(host / "adapter", safe_serialization=False)
-    made = prepared("model={pretrained='adapter', add_tokens=['fox', '</tool>']}")
-    here = loading.load(made.job)
-    taken = hand_over(made, tmp_path, monkeypatch)
+    hosted = prepared("model={pretrained='adapter', add_tokens=['fox', '</tool>']}")
+    original = loading.load(hosted.job)
+    taken = hand_over(hosted, tmp_path, monkeypatch)
     host.rename(tmp_path / "elsewhere")
-    there = loading.load(taken.job)
-    assert loading.describe(there.model) == loading.describe(here.model)
-    assert there.corpus.digest() == here.corpus.digest() and there.corpus.encode("fox") == [256]
-    trained = {name: p for name, p in there.model.named_parameters() if p.requires_grad}
+    received = loading.load(taken.job)
+    assert loading.describe(received.model) == loading.describe(original.model)
+    assert received.corpus.digest() == original.corpus.digest() and received.corpus.encode("fox") == [256]
+    trained = {name: p for name, p in received.model.named_parameters() if p.requires_grad}
     assert len(trained) == 3
     assert all(torch.equal(trained[name], p) for name, p in saved.named_parameters() if p.requires_grad)
 
 
 @pytest.mark.parametrize("name", ["../../x.json", "code.py", "a/b.json", ".json", "pytorch_model.bin"])
-def test_only_files_of_data_are_taken(name: str) -> None:
+def test_unsafe_artifact_names_are_refused(name: str) -> None:
     with pytest.raises(ValueError, match="a file called"):
         name_of(f"pretrained/{name}")
 
 
-def test_texts_that_are_here_do_not_travel(
+def test_cached_tokens_are_not_downloaded(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made, seen = prepared(), set[str]()
+    hosted = prepared()
+    seen: set[str] = set()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "guest-cache"))
-    loading.load_corpus(made.job)
-    (there,) = (tmp_path / "guest-cache" / "shoal").iterdir()
+    loading.load_corpus(hosted.job)
+    (cached,) = (tmp_path / "guest-cache" / "shoal").iterdir()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "host" / "cache"))
-    taken = hand_over(made, tmp_path, monkeypatch, progress=lambda done, of, what: seen.add(what))
+    taken = hand_over(hosted, tmp_path, monkeypatch, progress=lambda done, of, label: seen.add(label))
     assert seen == {"job", "plan"}
-    assert taken.held["tokens"] == there
+    assert taken.held["tokens"] == cached
 
 
-def test_another_version_with_the_same_protocol_is_taken(
+def test_another_version_with_the_same_protocol_is_accepted(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = prepared()
-    assert hand_over(made, tmp_path, monkeypatch, {"shoal": "9.9"}).plan == made.plan
+    hosted = prepared()
+    assert hand_over(hosted, tmp_path, monkeypatch, {"shoal": "9.9"}).plan == hosted.plan
 
 
 @pytest.mark.parametrize(
@@ -221,7 +225,7 @@ def test_another_version_with_the_same_protocol_is_taken(
         ),
     ],
 )
-def test_another_version_is_refused(
+def test_another_protocol_or_torch_release_is_refused(
     prepared: Callable[..., Prepared],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -242,29 +246,29 @@ def test_another_version_is_refused(
         {"parcels": {"job": {"size": 3, "pieces": "~"}}},
     ],
 )
-def test_luggage_that_makes_no_sense_names_who_gave_it(
+def test_an_invalid_manifest_names_its_sender(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: dict[str, Any]
 ) -> None:
     with pytest.raises(BadMessage, match="'host-7gjkuamh' at step 0: sent invalid data"):
         hand_over(prepared(), tmp_path, monkeypatch, change)
 
 
-def test_own_code_has_to_be_here_allowed_and_the_same(
+def test_user_code_must_be_present_allowed_and_build_the_same_model(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "host" / "own_net_for_luggage.py").write_text(OWN)
     monkeypatch.setattr(sys, "path", [*sys.path])
-    made = prepared("model.factory=own_net_for_luggage:Net", "model.args={}")
+    hosted = prepared("model.factory=own_net_for_luggage:Net", "model.args={}")
     sys.path.remove(str(tmp_path / "host"))  # the newcomer is another process, on another machine
     monkeypatch.delitem(sys.modules, "own_net_for_luggage")
     with pytest.raises(UserError, match=r"put own_net_for_luggage\.py into .*guest, and join again with --allow"):
-        hand_over(made, tmp_path, monkeypatch)
+        hand_over(hosted, tmp_path, monkeypatch)
     (tmp_path / "guest" / "own_net_for_luggage.py").write_text(OWN.replace("vocab, vocab", "vocab, 300"))
     with pytest.raises(UserError, match=r"model here: 'weight', trained in shape \(256, 256\), has shape \(256, 300\)"):
-        hand_over(made, tmp_path, monkeypatch, allowed=["own_net_for_luggage:Net"])
+        hand_over(hosted, tmp_path, monkeypatch, allowed=["own_net_for_luggage:Net"])
 
 
-def test_no_parcel_is_listed_with_hashes_of_another_size() -> None:
+def test_artifact_hashes_must_match_its_size() -> None:
     artifact = Artifact.of(b"abc").model_copy(update={"size": 10**9})
     with pytest.raises(ValueError, match="bytes of hashes"):
         artifact.hashes  # noqa: B018

@@ -29,11 +29,11 @@ def test_messages_survive_the_pipe(message: Report | Outcome | Failure) -> None:
 
 
 @pytest.mark.parametrize("line", [b"", b"hello", b"3", b"[]", b"{}", b'{"report": 3}', b'{"other": {}}', b"\xff\xfe"])
-def test_what_is_no_message_is_none(line: bytes) -> None:
+def test_a_malformed_message_decodes_to_none(line: bytes) -> None:
     assert decode(line) is None
 
 
-def test_failures_keep_what_decides_the_exit_status() -> None:
+def test_failures_keep_their_exit_status() -> None:
     lost = failure("a", PeerLost("b", 4, "connection closed"))
     assert (lost.exit_status, lost.lost, lost.step, lost.cause) == (3, "b", 4, False)
     user = failure("a", UserError("no such file", file="x.txt"))

@@ -18,7 +18,8 @@ from shoal.utils.devices import GpuInfo
 
 OLD = Slot(machine="a", local=0, processors=(0,))
 NEW = replace(OLD, machine="b", bfloat16=True)
-TURING, AMPERE = replace(NEW, gpus=(GpuInfo("t", 8e9),)), replace(OLD, gpus=(GpuInfo("a", 8e9, bfloat16=True),))
+TURING = replace(NEW, gpus=(GpuInfo("t", 8e9),))
+AMPERE = replace(OLD, gpus=(GpuInfo("a", 8e9, bfloat16=True),))
 PRETRAINED = {"model": {"pretrained": "folder"}}
 
 
@@ -51,12 +52,12 @@ def test_a_resumed_run_keeps_its_precision(tmp_path: Path, monkeypatch: pytest.M
         'model = { pretrained = "model", adapt.name = "lora" }\nrun.steps = 2\nbatch.size = 2\n'
         'data = { source = "files", files = ["text.txt"], sequence = 16, tokenizer = "bytes" }\n'
     )
-    asked: dict[str, Any] = {"workers": 1, "runs": tmp_path / "runs"}
+    options: dict[str, Any] = {"workers": 1, "runs": tmp_path / "runs"}
     monkeypatch.setenv("SHOAL_CPU_BFLOAT16", "1")
-    first = prepare(job, **asked)
+    first = prepare(job, **options)
     assert read(first.folder).job.run.precision == "bfloat16"
     ending = launch(first.folder, first.workers, threads=1, stop_grace=10.0)
     assert ending.outcomes and not ending.failures
     monkeypatch.setenv("SHOAL_CPU_BFLOAT16", "0")
-    assert prepare(job, **asked, resume=True, overrides=["run.steps=4"]).job.run.precision == "bfloat16"
-    assert prepare(job, **asked).job.run.precision == "float32"
+    assert prepare(job, **options, resume=True, overrides=["run.steps=4"]).job.run.precision == "bfloat16"
+    assert prepare(job, **options).job.run.precision == "float32"

@@ -33,7 +33,7 @@ def folder(tmp_path: Path) -> RunFolder:
 
 
 def test_outcomes_and_reports_come_back(folder: RunFolder, fake_worker: FakeWorker) -> None:
-    told: list[Report] = []
+    reports: list[Report] = []
     command = fake_worker("""
         print("noise before the protocol")
         if peer == "a":
@@ -41,29 +41,30 @@ def test_outcomes_and_reports_come_back(folder: RunFolder, fake_worker: FakeWork
             report("step", step=1, loss=2.5)
         outcome()
     """)
-    ending = launch(folder, PEERS, tell=told.append, command=command)
+    ending = launch(folder, PEERS, tell=reports.append, command=command)
     assert ending.exit_status == 0 and ending.failures == ()
     assert sorted(ending.outcomes) == list(PEERS) and ending.outcomes["b"].train_loss == 1.5
-    assert [r.kind for r in told] == ["start", "step"] and told[1].fields == {"step": 1, "loss": 2.5}
+    assert [r.kind for r in reports] == ["start", "step"] and reports[1].fields == {"step": 1, "loss": 2.5}
 
 
 def test_environment_names_a_loopback_store_and_the_threads(folder: RunFolder, fake_worker: FakeWorker) -> None:
-    told: list[Report] = []
+    reports: list[Report] = []
     names = ("MASTER_ADDR", "TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_RUN_ID", "OMP_NUM_THREADS")
     command = fake_worker(f"report('start', **{{k: os.environ[k] for k in {names}}}); outcome()")
     for _ in range(2):
-        launch(folder, ("a",), threads=3, tell=told.append, command=command)
-    first, second = (report.fields for report in told)
+        launch(folder, ("a",), threads=3, tell=reports.append, command=command)
+    first, second = (report.fields for report in reports)
     assert first["MASTER_ADDR"] == "127.0.0.1" and first["TORCHELASTIC_USE_AGENT_STORE"] == "True"
     assert first["OMP_NUM_THREADS"] == "3"
     assert first["TORCHELASTIC_RUN_ID"] != second["TORCHELASTIC_RUN_ID"]
 
 
-def test_in_an_open_run_the_others_go_on_when_one_fails(
+def test_workers_of_an_elastic_run_continue_when_one_fails(
     folder: RunFolder, fake_worker: FakeWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(processes, "FAILURE_GRACE", 0.0)
-    told, gate = list[Report](), folder.root / "gate"
+    reports: list[Report] = []
+    gate = folder.root / "gate"
     gate.touch()
     command = fake_worker(f"""
         if peer == "a":
@@ -74,19 +75,19 @@ def test_in_an_open_run_the_others_go_on_when_one_fails(
         outcome(step=7)
     """)
 
-    def tell(report: Report) -> None:
-        told.append(report)
+    def on_report(report: Report) -> None:
+        reports.append(report)
         threading.Timer(0.3, gate.unlink).start()
 
-    ending = launch(folder, ("a", "b"), tell=tell, command=command, open_run=True)
+    ending = launch(folder, ("a", "b"), tell=on_report, command=command, open_run=True)
     assert [failure.peer for failure in ending.failures] == ["a"]
     assert ending.outcomes["b"].step == 7
-    assert [report.fields["peer"] for report in told] == ["a"]
+    assert [report.fields["peer"] for report in reports] == ["a"]
 
 
 @pytest.mark.usefixtures("system")
 def test_killed_worker_is_the_cause_and_others_name_it(folder: RunFolder, fake_worker: FakeWorker) -> None:
-    """Case C9: exit status 3, the killed one first, the witnesses after it."""
+    """Exit status 3, the killed one first, the witnesses after it."""
     folder.events("b").write_text('{"at":0.1,"kind":"step","step":11,"loss":"0x1p0"}\n{"at":0.2,"kind":"st')
     command = fake_worker("""
         if peer == "b":
@@ -131,7 +132,7 @@ def test_own_error_outranks_its_consequences(folder: RunFolder, fake_worker: Fak
 def test_signal_lets_all_workers_stop_by_themselves(
     folder: RunFolder, fake_worker: FakeWorker, number: int, status: int
 ) -> None:
-    """Case C9: a signal to the launcher reaches every worker, which saves and exits."""
+    """A signal to the launcher reaches every worker, which saves and exits."""
     command = fake_worker("""
         report("start")
         wait(lambda: stop)
@@ -140,19 +141,19 @@ def test_signal_lets_all_workers_stop_by_themselves(
     before = signal.getsignal(number)
     ready: list[Report] = []
 
-    def tell(report: Report) -> None:
+    def on_report(report: Report) -> None:
         ready.append(report)
         if len(ready) == len(PEERS):
             os.kill(os.getpid(), number)
 
-    ending = launch(folder, PEERS, tell=tell, command=command)
+    ending = launch(folder, PEERS, tell=on_report, command=command)
     assert ending.exit_status == status and ending.failures == ()
     assert {o.step for o in ending.outcomes.values()} == {9}
     assert signal.getsignal(number) == before
 
 
 def test_signal_during_start_up_is_not_lost(folder: RunFolder, fake_worker: FakeWorker) -> None:
-    """Case C10: a worker that has no handler yet still stops in an orderly way."""
+    """A worker that has no handler yet still stops in an orderly way."""
     command = fake_worker("wait(lambda: stop); outcome(step=0, stopped=True)")
     first = command("a")
 
@@ -173,10 +174,10 @@ def test_second_signal_ends_the_wait(folder: RunFolder, fake_worker: FakeWorker)
         wait()
     """)
 
-    def tell(report: Report) -> None:
+    def on_report(report: Report) -> None:
         os.kill(os.getpid(), signal.SIGINT)
 
-    ending = launch(folder, ("a",), tell=tell, stop_grace=1e6, command=command)
+    ending = launch(folder, ("a",), tell=on_report, stop_grace=1e6, command=command)
     assert ending.exit_status == 130 and [f.code for f in ending.failures] == ["ended"]
 
 
@@ -192,7 +193,7 @@ def test_workers_that_ignore_the_signal_are_killed_after_the_grace(folder: RunFo
 
 
 def test_worker_stopped_on_its_own_signal_ends_with_143(folder: RunFolder, fake_worker: FakeWorker) -> None:
-    """Case C10: SIGTERM to one worker; all agree on a step and stop."""
+    """SIGTERM to one worker; all agree on a step and stop."""
     ending = launch(folder, PEERS, command=fake_worker("outcome(step=4, stopped=True)"))
     assert ending.exit_status == 143 and ending.signal is None
 
@@ -221,15 +222,17 @@ def test_any_signal_can_be_named(folder: RunFolder, fake_worker: FakeWorker) -> 
 def test_error_in_the_listener_leaves_no_process(
     folder: RunFolder, fake_worker: FakeWorker, lifeline: Lifeline
 ) -> None:
-    told: list[Report] = []
+    reports: list[Report] = []
 
-    def tell(report: Report) -> None:
-        told.append(report)
-        if len(told) == 2:
+    def on_report(report: Report) -> None:
+        reports.append(report)
+        if len(reports) == 2:
             raise OSError("disk full")
 
     with pytest.raises(OSError, match="disk full"):
-        launch(folder, ("a", "b"), tell=tell, command=fake_worker(f"hold({lifeline.path!r}); report('start'); wait()"))
+        launch(
+            folder, ("a", "b"), tell=on_report, command=fake_worker(f"hold({lifeline.path!r}); report('start'); wait()")
+        )
     lifeline.wait_until_dropped()
 
 
@@ -241,8 +244,8 @@ def system(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.usefixtures("system")
-def test_what_a_worker_started_ends_with_it(folder: RunFolder, fake_worker: FakeWorker, lifeline: Lifeline) -> None:
-    """Case C9: a data-loading process that a worker forgot does not outlive it."""
+def test_a_workers_child_processes_end_with_it(folder: RunFolder, fake_worker: FakeWorker, lifeline: Lifeline) -> None:
+    """A data-loading process that a worker forgot does not outlive it."""
     command = fake_worker(f"""
         import subprocess
         subprocess.Popen(["sleep", "1000"], stdout=hold({lifeline.path!r}))

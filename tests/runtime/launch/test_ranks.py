@@ -8,11 +8,11 @@ from shoal.runtime.worlds.rendezvous import from_environment
 from shoal.runtime.worlds.slurm import first_host, tasks_on
 
 
-def test_without_rank_nobody_else_was_started() -> None:
+def test_a_process_without_rank_and_world_size_is_not_a_rank() -> None:
     assert place({}) is None and place({"RANK": "0"}) is None
 
 
-def test_place_as_torchrun_and_slurm_say_it() -> None:
+def test_rank_is_read_from_torchrun_and_slurm_variables() -> None:
     assert place({"RANK": "5", "WORLD_SIZE": "8", "LOCAL_RANK": "1"}) == RankInfo(rank=5, size=8, local=1)
     assert place({"RANK": "5", "WORLD_SIZE": "8", "SLURM_LOCALID": "3"}) == RankInfo(rank=5, size=8, local=3)
     assert place({"RANK": "0", "WORLD_SIZE": "2"}) == RankInfo(rank=0, size=2, local=0)
@@ -35,7 +35,7 @@ STEP = {
 
 
 def test_a_task_of_srun_needs_no_torchrun() -> None:
-    """Case: srun alone. It is one of the step's tasks, which meet on the step's first node."""
+    """It is one of the step's tasks, which meet on the step's first node."""
     third = {**TASK, **STEP}
     assert place(third) == RankInfo(rank=3, size=4, local=1, keeps=False)
     meeting = from_environment(third)
@@ -66,11 +66,11 @@ def test_a_task_of_srun_needs_no_torchrun() -> None:
         ),
     ],
 )
-def test_a_run_goes_on_with_what_started_it(environment: dict[str, str], typed: str) -> None:
+def test_the_suggested_command_uses_the_original_launcher(environment: dict[str, str], typed: str) -> None:
     assert as_started("shoal train", place(environment), environment) == typed
 
 
-def test_what_slurm_says_without_a_step() -> None:
+def test_a_slurm_batch_script_or_single_task_is_not_a_rank() -> None:
     """A batch script is alone, however many tasks its job may have; so is a shell that srun has opened."""
     assert place({**TASK, "ENVIRONMENT": "BATCH"}) is None
     assert place({**TASK, **STEP, "SLURM_STEP_NUM_TASKS": "1"}) is None
@@ -80,7 +80,7 @@ def test_what_slurm_says_without_a_step() -> None:
 
 
 @pytest.mark.parametrize(("node", "tasks"), [("0", "2"), ("2", "2"), ("3", "1"), ("4", "12"), ("5", ""), ("", "")])
-def test_tasks_of_a_node(node: str, tasks: str) -> None:
+def test_slurm_task_counts_are_expanded_per_node(node: str, tasks: str) -> None:
     assert tasks_on("2(x3),1,12", node) == tasks
 
 
@@ -94,7 +94,7 @@ def test_tasks_of_a_node(node: str, tasks: str) -> None:
         ("", ""),
     ],
 )
-def test_the_first_of_slurms_nodes(nodes: str, first: str) -> None:
+def test_the_first_host_is_read_from_a_slurm_node_list(nodes: str, first: str) -> None:
     assert first_host(nodes) == first
 
 
@@ -106,6 +106,6 @@ def test_the_first_of_slurms_nodes(nodes: str, first: str) -> None:
         ({"RANK": "2", "WORLD_SIZE": "2"}, "RANK"),
     ],
 )
-def test_numbers_that_cannot_be_are_refused(environment: dict[str, str], key: str) -> None:
+def test_an_invalid_rank_or_world_size_is_refused(environment: dict[str, str], key: str) -> None:
     with pytest.raises(UserError, match=key):
         place(environment)

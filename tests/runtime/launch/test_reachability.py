@@ -22,7 +22,7 @@ def test_a_run_keeps_its_port_as_long_as_that_is_free(tmp_path: Path) -> None:
         assert links(path, 0)["listen"] == "0.0.0.0:0"
 
 
-def test_each_worker_has_a_port_and_a_place_outside(tmp_path: Path) -> None:
+def test_each_worker_has_its_own_port_and_public_endpoint(tmp_path: Path) -> None:
     path = tmp_path / "reach.json"
     Reach(port=4433, address="192.0.2.7").note(path)
     assert [links(path, n)["listen"] for n in (0, 1)] == ["0.0.0.0:4433", "0.0.0.0:4434"]
@@ -35,11 +35,11 @@ def test_each_worker_has_a_port_and_a_place_outside(tmp_path: Path) -> None:
     assert (links(path, 0)["listen"], links(path, 0)["outside"]) == ("0.0.0.0:5000", ())
 
 
-def test_an_address_needs_a_port_and_has_to_be_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_address_needs_a_port_and_must_resolve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UserError, match=r"--address: which of its ports .* got 'me.example'; add --port N"):
         Reach(address="me.example")
 
-    def unknown(*what: object, **more: object) -> None:
+    def unknown(*args: object, **kwargs: object) -> None:
         raise socket.gaierror(-2, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", unknown)

@@ -45,7 +45,8 @@ def _at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 @asynccontextmanager
 async def relay(folder: Path) -> AsyncIterator[Invitation]:
     """Yields the line that it prints."""
-    lines, over = asyncio.Queue[Invitation](), asyncio.Event()
+    lines = asyncio.Queue[Invitation]()
+    over = asyncio.Event()
     serving = RelayServer(NetworkFolder(folder).make(OWN), "hub", say=unheard)
     task = asyncio.create_task(serving.until(over.is_set, lambda line, where: lines.put_nowait(line)))
     try:
@@ -121,7 +122,8 @@ def test_an_invitation_opens_no_later_run_on_the_same_relay(tmp_path: Path) -> N
 def test_a_relay_keeps_each_runs_expulsions_apart_and_across_a_restart(tmp_path: Path) -> None:
     async def test() -> None:
         async with relay(tmp_path) as line:
-            first, second = await registered(line), await registered(line)
+            first = await registered(line)
+            second = await registered(line)
             async with member("one", first, line.contacts[0]) as one, member("two", second, line.contacts[0]) as two:
                 one.expel({key_part(two.me): "it cheats"})
                 await until(NetworkFolder(tmp_path / "runs" / first.run.hex()).expelled)
@@ -163,7 +165,8 @@ def test_a_full_relay_forgets_its_oldest_idle_run(tmp_path: Path, monkeypatch: p
 
     async def test() -> None:
         async with relay(tmp_path) as line:
-            busy, _ = await registered(line), await registered(line)
+            busy = await registered(line)
+            _ = await registered(line)
             async with member("one", busy, line.contacts[0]):
                 new = await registered(line)
             assert {path.name for path in (tmp_path / "runs").iterdir()} == {busy.run.hex(), new.run.hex()}

@@ -50,9 +50,10 @@ def test_cpu_workers_compute_on_the_cpu(mixed: Prepared) -> None:
     assert torch_device(mixed.cluster, "slow") == torch.device("cpu")
 
 
-def test_gpu_workers_get_one_each(mixed: Prepared, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_workers_get_one_gpu_each(mixed: Prepared, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(devices, "gpus", lambda: (GpuInfo("a", 8e9), GpuInfo("b", 8e9, index=1)))
-    first, second = torch.device("cuda", 0), torch.device("cuda", 1)
+    first = torch.device("cuda", 0)
+    second = torch.device("cuda", 1)
     assert [torch_device(mixed.cluster, f"fast-{n}") for n in (0, 1)] == [first, second]
     assert torch_device(mixed.cluster, "fast-1", number=0) == first  # the first of another machine
 
@@ -64,7 +65,7 @@ def test_a_worker_takes_its_gpu_among_those_that_it_sees(mixed: Prepared, monkey
     assert torch_device(mixed.cluster, "fast-1", played=True) == torch.device("cpu")  # in a lab, which has more hosts
 
 
-def test_missing_gpu_is_said(mixed: Prepared, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_gpu_is_reported(mixed: Prepared, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(devices, "gpus", tuple)
     with pytest.raises(UserError, match="'fast-0' is of kind 'cuda', and this machine has 0"):
         torch_device(mixed.cluster, "fast-0")

@@ -30,7 +30,7 @@ def test_a_schedulers_warning_is_noted(number: int) -> None:
     ("numbers", "insisted"),
     [("INT TERM", True), ("INT INT", True), ("USR1 TERM", False), ("USR1 USR1", False), ("USR2 TERM INT", True)],
 )
-def test_the_end_after_a_warning_leaves_time_to_save(numbers: str, insisted: bool) -> None:
+def test_termination_after_a_schedulers_warning_leaves_time_to_save(numbers: str, insisted: bool) -> None:
     with StopSignals() as signals:
         for name in numbers.split():
             os.kill(os.getpid(), signal.Signals[f"SIG{name}"])
@@ -38,7 +38,7 @@ def test_the_end_after_a_warning_leaves_time_to_save(numbers: str, insisted: boo
 
 
 def test_ignored_signals_stay_ignored() -> None:
-    """Case C9: a run under nohup outlives its terminal."""
+    """A run under nohup outlives its terminal."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         with StopSignals() as signals:
@@ -49,7 +49,7 @@ def test_ignored_signals_stay_ignored() -> None:
 
 
 @pytest.mark.parametrize("patience", [0, 1, 2])
-def test_impatience_interrupts_at_the_signal_after(patience: int) -> None:
+def test_the_signal_after_patience_runs_out_raises_keyboard_interrupt(patience: int) -> None:
     with StopSignals(patience=patience):
         for _ in range(patience):
             os.kill(os.getpid(), signal.SIGINT)

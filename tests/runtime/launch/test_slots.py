@@ -36,7 +36,7 @@ def test_workers_have_threads_for_their_share_of_the_processors(taken: list[Slot
     assert threads_each(taken) == threads
 
 
-def test_a_seat_sees_the_processors_that_it_may_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slot_respects_cpu_affinity_and_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.cpu_count", lambda: 64)
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: {5, 3}, raising=False)
     monkeypatch.setattr(cgroups, "grant", lambda: cgroups.Grant(processors=1.5))
@@ -46,12 +46,12 @@ def test_a_seat_sees_the_processors_that_it_may_use(monkeypatch: pytest.MonkeyPa
     assert cgroups.processors() == tuple(range(64))
 
 
-def test_a_seat_survives_the_way_to_another_process() -> None:
+def test_a_slot_round_trips_through_json() -> None:
     slot = Slot(machine="a", local=1, processors=(0, 2), quota=1.5, gpus=(GpuInfo("GPU-a", 8e9),))
     assert Slot.from_json(slot.to_json()) == slot
 
 
-def test_workers_on_gpus_and_processors_of_several_machines() -> None:
+def test_slots_of_several_machines_become_a_cluster_that_shares_gpu_memory() -> None:
     own = [Slot(machine="b", local=n, processors=(0,), gpus=(GpuInfo(f"GPU-b{n}", 24e9),)) for n in range(2)]
     common = slots(3, "c", gpus=(GpuInfo("GPU-c0", 8e9), GpuInfo("GPU-c1", 12e9)))
     cluster = cluster_for([*slots(1), *own, *common])
@@ -66,13 +66,13 @@ def test_workers_on_gpus_and_processors_of_several_machines() -> None:
     assert cluster.link("worker-0", "worker-1").bandwidth_bytes_per_s == 125e6
 
 
-def test_workers_take_gpus_in_turn_whoever_else_is_on_their_machine() -> None:
+def test_workers_are_numbered_per_machine_and_device_kind() -> None:
     started = [*slots(4), *slots(2, "b")]
     kinds = ["cpu", "cuda", "cpu", "cuda", "cuda", "cuda"]
     assert [slot.local for slot in numbered(started, kinds)] == [0, 0, 1, 1, 0, 1]
 
 
-def test_this_machine_has_a_worker_for_each_gpu_or_two(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_default_is_one_worker_per_gpu_or_two_on_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shoal.runtime.launch.preparation.slots.gpus", lambda: ())
     assert len(on_this_machine()) == DEFAULT_WORKERS == 2
     monkeypatch.setattr("shoal.runtime.launch.preparation.slots.gpus", lambda: (GpuInfo("a", 1e9),) * 3)

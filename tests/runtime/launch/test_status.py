@@ -17,26 +17,28 @@ def step(t: int, at: float, tokens: float = 64.0) -> Event:
     return Event("me", "step", at, {"step": t, "loss": "0x1p0", "weight": tokens})
 
 
-def test_what_a_worker_does_follows_from_its_events() -> None:
-    doing = WorkerStatus(steps=40)
-    assert doing.told() == {"doing": "joining"}
-    doing(Event("me", "start", 0.0, {"step": 7}))
-    assert doing.told() == {"doing": "starting"}  # what it receives from now on is no download
-    doing(step(7, 1.0))
-    assert doing.told() == {"doing": "training", "step": 8, "steps": 40}
+def test_status_follows_the_workers_events() -> None:
+    status = WorkerStatus(steps=40)
+    assert status.to_dict() == {"doing": "joining"}
+    status(Event("me", "start", 0.0, {"step": 7}))
+    assert status.to_dict() == {"doing": "starting"}  # what it receives from now on is no download
+    status(step(7, 1.0))
+    assert status.to_dict() == {"doing": "training", "step": 8, "steps": 40}
     for t in range(8, 39):
-        doing(step(t, t - 6.0))
-    assert doing.told() == {"doing": "training", "step": 39, "steps": 40, "tokens_per_s": 64.0}
-    doing(step(39, 90.0, tokens=0.0))
-    assert doing.told()["doing"] == "done"
+        status(step(t, t - 6.0))
+    assert status.to_dict() == {"doing": "training", "step": 39, "steps": 40, "tokens_per_s": 64.0}
+    status(step(39, 90.0, tokens=0.0))
+    assert status.to_dict()["doing"] == "done"
 
 
-def test_how_others_spend_their_time_is_kept_when_they_have_gone(tmp_path: Path) -> None:
+def test_time_breakdowns_of_peers_are_kept_after_they_leave(tmp_path: Path) -> None:
     async def test() -> None:
-        run, network = Run(), NetworkFolder(tmp_path).make(CHARTER)
-        one, odd = await run.peer("one"), await run.peer("odd")
-        told = Spent(steps=9, step_s=2.0, computing_s=1.0, waiting_s={"x": 0.5}, sent_bytes={"x": 7.0})
-        one.say({"doing": "training", "spent": told.told()})
+        run = Run()
+        network = NetworkFolder(tmp_path).make(CHARTER)
+        one = await run.peer("one")
+        odd = await run.peer("odd")
+        breakdown = Spent(steps=9, step_s=2.0, computing_s=1.0, waiting_s={"x": 0.5}, sent_bytes={"x": 7.0})
+        one.say({"doing": "training", "spent": breakdown.encode()})
         odd.say({"doing": "training", "spent": ["<b>"]})
         two = await run.peer("two", make=partial(StatusLobby, network=network, doing=WorkerStatus(9)))
         async with asyncio.timeout(20):
@@ -46,17 +48,19 @@ def test_how_others_spend_their_time_is_kept_when_they_have_gone(tmp_path: Path)
         run.cables.cut(one.me, two.me)
         await asyncio.sleep(0.05)
         two._write()
-        assert network.spent() == {one.me: told}
+        assert network.spent() == {one.me: breakdown}
         await run.close()
-        assert network.spent() == {one.me: told}
+        assert network.spent() == {one.me: breakdown}
 
     asyncio.run(test())
 
 
-def test_a_user_sees_all_who_are_connected_and_revokes_by_a_file(tmp_path: Path) -> None:
+def test_the_network_folder_lists_connected_peers_and_passes_on_revocations(tmp_path: Path) -> None:
     async def test() -> None:
-        run, network = Run(), NetworkFolder(tmp_path).make(CHARTER)
-        one, guest = await run.peer("one"), await run.peer("guest", "guest")
+        run = Run()
+        network = NetworkFolder(tmp_path).make(CHARTER)
+        one = await run.peer("one")
+        guest = await run.peer("guest", "guest")
         one.say({"doing": "training", "step": 3})
         network.revoke(["aaaaaaaa"])
         network.know([Contact(peer=one.me, address="there")])
@@ -75,9 +79,7 @@ def test_a_user_sees_all_who_are_connected_and_revokes_by_a_file(tmp_path: Path)
         assert one.doing[two.me]["doing"] == "joining"
         run.cables.cut(one.me, two.me)
         await asyncio.sleep(0.05)
-        assert [seen.peer for seen in network.views()[0].others] == [
-            guest.me
-        ]  # at once, not when the next second is over
+        assert [seen.peer for seen in network.views()[0].others] == [guest.me]  # written at once
         run.cables.heal(one.me, two.me)
         await asyncio.sleep(0.01)
 

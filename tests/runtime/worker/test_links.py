@@ -13,10 +13,14 @@ pytestmark = pytest.mark.system
 class NewConnection:
     """Acknowledges each burst after the time that slow start and the bandwidth need for it."""
 
-    device, members = "cpu", SimpleNamespace(epoch=0)
+    device = "cpu"
+    members = SimpleNamespace(epoch=0)
 
     def __init__(self, round_trip_s, bytes_per_s):
-        self.round_trip_s, self.bytes_per_s, self.window, self.time = round_trip_s, bytes_per_s, 12_000, 0.0
+        self.round_trip_s = round_trip_s
+        self.bytes_per_s = bytes_per_s
+        self.window = 12_000
+        self.time = 0.0
 
     def now(self):
         return self.time
@@ -24,7 +28,9 @@ class NewConnection:
     async def send(self, to, tag, body):
         left = body.nbytes
         while left > self.window and self.window < self.round_trip_s * self.bytes_per_s:
-            left, self.window, self.time = left - self.window, 2 * self.window, self.time + self.round_trip_s
+            left = left - self.window
+            self.window = 2 * self.window
+            self.time = self.time + self.round_trip_s
         self.time += left / self.bytes_per_s
 
     async def recv(self, tag, source, within):
