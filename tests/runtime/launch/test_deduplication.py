@@ -4,8 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from shoal.runtime.launch.external import deduplication
-from shoal.runtime.launch.external.deduplication import ErrorDeduplicator
+from shoal.runtime.launch.external import torchrun
+from shoal.runtime.launch.external.torchrun import ErrorDeduplicator
 from shoal.transport.engines import HashStore
 
 Failed = tuple[str, str, bool]
@@ -25,7 +25,7 @@ Failed = tuple[str, str, bool]
 def test_an_error_of_several_ranks_is_printed_once_per_terminal(
     failures: list[Failed | None], expected: list[bool | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deduplication, "WAIT_SECONDS", 0.3)
+    monkeypatch.setattr(torchrun, "ERROR_SECONDS", 0.3)
     store = HashStore()
 
     def fail(number: int, failed: Failed | None) -> bool | None:

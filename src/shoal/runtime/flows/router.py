@@ -20,10 +20,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from shoal.core.world import Peer
-from shoal.runtime.flows.deals import Edits
 from shoal.runtime.flows.messages import (
     Do,
     Edit,
+    Edits,
     End,
     Gone,
     LinkCost,

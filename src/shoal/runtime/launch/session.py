@@ -6,11 +6,14 @@ Used by workers of Shoal's own launcher (`shoal.runtime.launch.child`) and by th
 
 from __future__ import annotations
 
+import io
 import secrets
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+import zlib
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch
@@ -18,26 +21,26 @@ import torch
 from shoal.cluster import Cluster
 from shoal.compress._fused import load_kernels
 from shoal.core.plan import Plan
-from shoal.core.world import Link
+from shoal.core.world import Link, Peer
 from shoal.errors import Notice, UserError
 from shoal.planners._overhead import compresses_gradients
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.launch import heap
-from shoal.runtime.launch.disk_space import DiskWatch, checkpoint_bytes
-from shoal.runtime.launch.logs import EventLog, span_file
+from shoal.runtime.launch.log_reader import OF_A_STEP, REPLAYED
+from shoal.runtime.launch.logs import EventLog, event_line, last_session, read_events, span_file, write_spans
 from shoal.runtime.launch.mailbox import FolderMailbox
-from shoal.runtime.launch.member_logs import MemberLogs
-from shoal.runtime.launch.peak_memory import PeakMemory
+from shoal.runtime.launch.monitors import DiskWatch, PeakMemory, checkpoint_bytes
 from shoal.runtime.launch.preparation import consent
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead, with_speed
 from shoal.runtime.launch.self_test import self_test
 from shoal.runtime.loop.sampling import can_generate
-from shoal.runtime.worker import Outcome, Report, work
+from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds import fast_links
 from shoal.runtime.worlds.process import ProcessWorld, run_open, run_process
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings
+from shoal.utils.files import write_whole
 from shoal.utils.trace import Event, Trace
 
 if TYPE_CHECKING:
@@ -47,6 +50,11 @@ START_SECONDS = 60.0
 SECONDS_PER_WORKER = 10.0
 """Rendezvous timeout. Many workers on few cores are slow to import torch; a supervising launcher still detects a
 failed start at once."""
+MOST_LINES = 20_000
+"""Limit on the spans, and on the events, that a member shares: about 300 kB after compression."""
+MOST_BYTES = 32_000_000
+"""Limit on a received log after decompression."""
+_SEPARATOR = "\0"
 
 
 def run_session(
@@ -212,6 +220,43 @@ def logged(
         yield trace
         if memory_event := peak_memory.news():
             log(memory_event)
+
+
+class MemberLogs:
+    """Packs a member's recent events and spans for the other members, and stores theirs beside its own.
+
+    A `shoal.runtime.loop.log_exchange.SharedLogs`.
+
+    Args:
+        trace: of the worker `me`.
+        local: the workers that write their logs to `folder` themselves.
+    """
+
+    def __init__(self, folder: RunFolder, me: Peer, trace: Trace, *, local: Collection[Peer]) -> None:
+        self._folder = folder
+        self._me = me
+        self._trace = trace
+        self._local = local
+
+    def pack(self) -> bytes:
+        spans = self._trace.spans[-MOST_LINES:]
+        text = io.StringIO()
+        since = spans[0].stop if len(spans) == MOST_LINES else 0.0
+        events = last_session({self._me: read_events(self._folder.events(self._me))})[self._me]
+        kept = [e for e in events if e.kind not in REPLAYED and (e.at >= since or e.kind not in OF_A_STEP)]
+        text.writelines([*map(event_line, kept[-MOST_LINES:]), _SEPARATOR])
+        write_spans(text, spans)
+        return zlib.compress(text.getvalue().encode())
+
+    def store(self, peer: Peer, packed: bytes) -> None:
+        if peer in self._local or Path(peer).name != peer:
+            return
+        with suppress(zlib.error, ValueError, OSError):  # the run has finished, and its result is saved
+            stream = zlib.decompressobj()
+            events, spans = stream.decompress(packed, MOST_BYTES).decode().split(_SEPARATOR)
+            if stream.eof:
+                write_whole(self._folder.events(peer), events)
+                write_whole(self._folder.spans(peer), spans)
 
 
 def _predicted(cluster: Cluster, peer: str) -> dict[str, Link]:

@@ -21,7 +21,6 @@ from torch.distributed import DistError
 
 from shoal import PROTOCOL
 from shoal.errors import PeerLost, ShoalError, UserError
-from shoal.runtime.launch.external.deduplication import ErrorDeduplicator
 from shoal.runtime.launch.external.gather import gathered
 from shoal.runtime.launch.external.ranks import RankInfo
 from shoal.runtime.launch.messages import failure
@@ -40,6 +39,8 @@ PLAN_SECONDS = 1800.0
 """How long the other ranks wait for rank 0 to plan the run."""
 ANSWER_SECONDS = 30.0
 """How long rank 0 waits for each rank's protocol version or last run number."""
+ERROR_SECONDS = 3.0
+"""How long a failed process waits for rank 0's error message."""
 _FOLDER = "folder"
 _RUN = "run"
 _PROTOCOL = "protocol"
@@ -47,6 +48,43 @@ _PROTOCOL = "protocol"
 Make = Callable[[Sequence[Slot], Callable[[Path], int]], Prepared]
 """Prepares the run for the given slots. The second argument returns the highest run number in a folder on any of their
 machines."""
+
+
+class ErrorDeduplicator:
+    """Chooses one process to print an error when several processes share a terminal and fail in the same way.
+
+    Args:
+        store: a key space for this launch only.
+        terminal: equal for processes that write to one terminal.
+        leads: this is rank 0, which always prints: its summary gives the reason for its failure.
+    """
+
+    def __init__(self, store: Store, terminal: str, *, leads: bool) -> None:
+        self._store = store
+        self._terminal = terminal
+        self._leads = leads
+
+    def should_print(self, text: str, *, consequence: bool = False) -> bool:
+        """Whether this process should print `text`, because no other process on its terminal does.
+
+        Args:
+            consequence: the error follows from another process's failure, which rank 0 reports if it has also failed.
+        """
+        try:
+            if self._leads:
+                self._store.set("failed", json.dumps([self._terminal, text]))
+                return True
+            terminal, error = self._leader_error()
+            if terminal == self._terminal and (error == text or consequence):
+                return False
+            return self._store.add(f"said/{self._terminal}/{text}", 1) == 1
+        except DistError:  # the store is gone, and rank 0 with it
+            return True
+
+    def _leader_error(self) -> tuple[str, str]:
+        """Rank 0's terminal and error message, if it has failed."""
+        terminal, error = json.loads(heard(self._store, "failed", ERROR_SECONDS) or '["nobody\'s", ""]')
+        return terminal, error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

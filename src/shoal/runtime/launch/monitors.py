@@ -1,0 +1,115 @@
+"""Monitors of a worker's machine: the peak memory of its process, and the free space on its disk."""
+
+from __future__ import annotations
+
+import math
+import resource
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+from shoal.core.plan import Plan
+from shoal.job import Job
+from shoal.runtime.worker import Report
+from shoal.utils.gpu import peak_bytes
+from shoal.utils.text import size
+from shoal.utils.trace import Event
+
+MEMORY_EVERY_S = 10.0
+"""Interval between measurements of the peak memory."""
+MIN_GROWTH = 1.01
+"""Factor by which a peak must grow to be logged again."""
+DISK_EVERY_S = 1.0
+"""The least time between two looks at the disk."""
+
+
+class PeakMemory:
+    """Called with each event of a worker; returns a ``memory`` event when one is due.
+
+    Its fields: ``host``, the peak resident memory; ``before``, the resident memory before the model was built;
+    ``device``, the peak allocated on the GPU.
+    """
+
+    def __init__(self, device: torch.device, *, every_s: float = MEMORY_EVERY_S) -> None:
+        self._device = device
+        self._every = every_s
+        self._before = resident()
+        self._due = time.monotonic() + every_s
+        self._logged = (0, 0)
+        self._last = Event("", "", 0.0)
+
+    def __call__(self, event: Event) -> Event | None:
+        self._last = event
+        if event.kind != "step" or time.monotonic() < self._due:
+            return None
+        self._due = time.monotonic() + self._every
+        return self.news()
+
+    def news(self) -> Event | None:
+        """An event with the last event's time, if a peak has grown since it was last logged."""
+        host = resident(most=True)
+        device = peak_bytes(self._device)
+        if host <= MIN_GROWTH * self._logged[0] and device <= MIN_GROWTH * self._logged[1]:
+            return None
+        self._logged = host, device
+        fields = {"host": host, "before": self._before} | ({"device": device} if device else {})
+        return Event(self._last.peer, "memory", self._last.at, fields)
+
+
+def resident(*, most: bool = False) -> int:
+    """This process's resident bytes, or their peak if `most`; 0 if the system does not report them."""
+    if sys.platform == "darwin":  # it reports only the peak, in bytes
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    with suppress(OSError, ValueError, IndexError, StopIteration):
+        wanted = "VmHWM:" if most else "VmRSS:"
+        lines = Path("/proc/self/status").read_text(encoding="ascii", errors="replace").splitlines()
+        return next(int(line.split()[1]) * 1024 for line in lines if line.startswith(wanted))
+    return 0
+
+
+def checkpoint_bytes(job: Job, plan: Plan) -> int:
+    """About the size of the trained parameters and their optimizer state."""
+    elements = sum(piece.numel for spec in plan.blocks for piece in spec.slices)
+    vectors = getattr(job.options.get("optim"), "vectors", None) or 0
+    return elements * (1 + vectors) * (8 if job.run.precision == "float64" else 4)
+
+
+class DiskWatch:
+    """Passes reports on to `on_report`, and adds a warning each time that the free space in `folder` falls below
+    `needed_bytes`. A failed checkpoint is not reported in addition.
+
+    The warning comes long before a checkpoint fails, which may be the last one.
+    """
+
+    def __init__(self, folder: Path, needed_bytes: int, on_report: Callable[[Report], None]) -> None:
+        self._folder = folder
+        self._needed_bytes = needed_bytes
+        self._on_report = on_report
+        self._looked_at = -math.inf
+        self._warned = False
+
+    def __call__(self, report: Report) -> None:
+        if not (report.kind == "unsaved" and self._warned):
+            self._on_report(report)
+        if report.kind in ("start", "step", "plan") and time.monotonic() >= self._looked_at + DISK_EVERY_S:
+            self._looked_at = time.monotonic()
+            self._look(report.fields["first_step" if report.kind == "start" else "step"])
+
+    def _look(self, step: int) -> None:
+        try:
+            free_bytes = shutil.disk_usage(self._folder).free
+        except OSError:
+            return
+        short = free_bytes < self._needed_bytes
+        if short and not self._warned:
+            text = (
+                f"the disk of {self._folder} has {size(free_bytes)} free, and a checkpoint takes about"
+                f" {size(self._needed_bytes)}; training goes on, but free some disk space to keep the model here"
+            )
+            self._on_report(Report(kind="unsaved", fields={"step": step, "text": text}))
+        self._warned = short
