@@ -58,7 +58,8 @@ class _Links(Mapping[tuple[str, str], Link]):
     """Made when asked for: a thousand hosts have a million links."""
 
     def __init__(self, names: Sequence[str], way: Callable[[str, str], Link]) -> None:
-        self._names, self._way = names, way
+        self._names = names
+        self._way = way
 
     def __getitem__(self, pair: tuple[str, str]) -> Link:
         return self._way(*pair)

@@ -88,11 +88,11 @@ class Crowd:
             self.replace(member)
 
     def _member(self) -> _Member:
-        ours, theirs = self._context.Pipe()
-        process = self._context.Process(target=_serve, args=(theirs,), daemon=True)
+        parent_end, child_end = self._context.Pipe()
+        process = self._context.Process(target=_serve, args=(child_end,), daemon=True)
         process.start()
-        theirs.close()
-        return _Member(process, ours)
+        child_end.close()
+        return _Member(process, parent_end)
 
 
 class Launch:
@@ -101,12 +101,16 @@ class Launch:
     def __init__(
         self, crowd: Crowd, members: dict[Peer, _Member], program: Callable[..., Any], settings: dict[str, Any]
     ) -> None:
-        self._crowd, self._members, self._program, self._settings = crowd, members, program, settings
+        self._crowd = crowd
+        self._members = members
+        self._program = program
+        self._settings = settings
         self._store = keep_store()
 
     def __enter__(self) -> Launch:
         names = sorted(self._members)
-        absent, devices = self._settings.pop("absent", ()), self._settings.pop("devices", {})
+        absent = self._settings.pop("absent", ())
+        devices = self._settings.pop("devices", {})
         coordinator = self._store.__enter__()
         for peer, member in self._members.items():
             if peer not in absent:
@@ -129,13 +133,15 @@ class Launch:
         """Wait until every peer's program has told an event ``running``."""
         for peer, member in self._members.items():
             assert member.pipe.poll(PATIENCE), f"{peer!r} does not get going"
-            said = member.pipe.recv_bytes()
-            assert said == RUNNING, pickle.loads(said)
+            reply = member.pipe.recv_bytes()
+            assert reply == RUNNING, pickle.loads(reply)
 
     def wait(self, peers: Sequence[Peer] | None = None) -> dict[Peer, Ending]:
         """How `peers` (all by default) ended; one that died without a word has no entry."""
         endings: dict[Peer, Ending] = {}
-        for peer in peers if peers is not None else sorted(self._members):
+        if peers is None:
+            peers = sorted(self._members)
+        for peer in peers:
             member = self._members[peer]
             try:
                 if not member.pipe.poll(PATIENCE):
@@ -173,19 +179,19 @@ def left() -> Left:
 
 def _listening() -> set[str]:
     """Addresses on which this very process listens."""
-    mine = set()
+    descriptors = set()
     for link in Path("/proc/self/fd").iterdir():
         try:
-            mine.add(os.readlink(link))
+            descriptors.add(os.readlink(link))
         except OSError:
             continue
-    found = set()
+    listeners = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         for line in Path(table).read_text(encoding="ascii").splitlines()[1:]:
             fields = line.split()
-            if fields[3] == "0A" and f"socket:[{fields[9]}]" in mine:
-                found.add(fields[1])
-    return found
+            if fields[3] == "0A" and f"socket:[{fields[9]}]" in descriptors:
+                listeners.add(fields[1])
+    return listeners
 
 
 def _serve(pipe: Connection) -> None:
@@ -210,9 +216,13 @@ def _serve(pipe: Connection) -> None:
                 pipe.send_bytes(RUNNING)
 
         try:
-            value, error, text = run_process(program, trace=Trace(on_event=on_event), **settings), None, ""
+            value = run_process(program, trace=Trace(on_event=on_event), **settings)
+            error = None
+            text = ""
         except BaseException as raised:
-            value, error, text = None, raised, traceback.format_exc()
+            value = None
+            error = raised
+            text = traceback.format_exc()
         ending = Ending(value, error, text, tuple(events), before, left())
         try:
             pipe.send_bytes(pickle.dumps(ending))

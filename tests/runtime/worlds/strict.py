@@ -45,7 +45,10 @@ class Record:
 
 class StrictGroup:
     def __init__(self, group: Group, peers: tuple[Peer, ...], record: Record) -> None:
-        self._group, self._peers, self._record, self._me = group, peers, record, peers[group.rank()]
+        self._group = group
+        self._peers = peers
+        self._record = record
+        self._me = peers[group.rank()]
 
     def send(self, tensors: list[Tensor], rank: int, tag: int) -> Any:
         assert tag == 0, "NCCL has no tags"
@@ -69,7 +72,8 @@ class StrictGroup:
     def _issue(
         self, operation: str, group: tuple[Peer, ...], root: Peer, tensors: list[Tensor], call: Any, *more: Any
     ) -> Any:
-        record, (tensor,) = self._record, tensors
+        record = self._record
+        tensor = tensors
         record.thread = record.thread or threading.get_ident()
         assert record.thread == threading.get_ident(), "operations from two threads have no consistent order"
         assert not record.busy, "an operation was issued before the previous one had finished"
@@ -122,7 +126,8 @@ def check_across(records: Mapping[Peer, list[Issued]]) -> Counter[str]:
     order: TopologicalSorter[tuple[Issued, int]] = TopologicalSorter()
     participants: dict[tuple[Issued, int], set[Peer]] = {}
     for peer, issued in records.items():
-        seen, numbered = Counter[tuple[Peer, ...]](), []
+        seen = Counter[tuple[Peer, ...]]()
+        numbered = []
         for one in issued:
             seen[group := tuple(sorted(one.group))] += 1
             numbered.append((one, seen[group]))

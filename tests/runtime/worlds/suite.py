@@ -74,8 +74,8 @@ async def same_tag(world: World) -> list[float]:
 async def exchange(world: World) -> float:
     """Everybody sends a megabyte to everybody before receiving anything."""
     others = [peer for peer in world.peers if peer != world.me]
-    mine = torch.full((262_144,), float(place(world)))
-    sends = [world.spawn(world.send(peer, Tag("x"), dense(mine)), "send") for peer in others]
+    outgoing = torch.full((262_144,), float(place(world)))
+    sends = [world.spawn(world.send(peer, Tag("x"), dense(outgoing)), "send") for peer in others]
     total = 0.0
     for peer in others:
         total += (await world.recv(Tag("x"), source=peer)).body.tensors[0].mean().item()
@@ -171,12 +171,12 @@ async def returns_early(world: World) -> tuple[float, str, int]:
         await world.send(world.peers[0], Tag("x", 4), number(5))
         return 0.0, "", 0
     await world.sleep(0.05)
-    got = await take(world, Tag("x", 4), 1)
+    received = await take(world, Tag("x", 4), 1)
     try:
         await world.recv(Tag("x", 9), source=world.peers[1], within=LONG)
     except PeerLost as lost:
-        return got.item(), lost.peer, lost.step
-    return got.item(), "nothing", 0
+        return received.item(), lost.peer, lost.step
+    return received.item(), "nothing", 0
 
 
 async def any_of_none(world: World) -> str:
@@ -390,14 +390,14 @@ async def kinds_of_tensors(world: World) -> dict[str, Tensor]:
         await world.send(world.peers[1], Tag("all"), Payload(tuple(SENT.values()), 100, "a codec"))
         await world.send(world.peers[1], Tag("none"), Payload((), 0))
         return {}
-    got = {name: await take(world, Tag("x", n), 0) for n, name in enumerate(SENT)}
+    received = {name: await take(world, Tag("x", n), 0) for n, name in enumerate(SENT)}
     together = (await world.recv(Tag("all"), source=world.peers[0])).body
     assert together.codec == "a codec"
     assert together.nbytes == 100
-    for alone, with_others in zip(got.values(), together.tensors, strict=True):
+    for alone, with_others in zip(received.values(), together.tensors, strict=True):
         assert torch.equal(torch.nan_to_num(alone), torch.nan_to_num(with_others))
     assert (await world.recv(Tag("none"), source=world.peers[0])).body.tensors == ()
-    return got
+    return received
 
 
 async def snapshot(world: World) -> Tensor:
@@ -409,8 +409,8 @@ async def snapshot(world: World) -> Tensor:
         await world.send(world.peers[1], Tag("zeroed"), number(0))
         return x
     await take(world, Tag("zeroed"), 0)
-    got = await take(world, Tag("x"), 0)
-    return got.add_(1)
+    received = await take(world, Tag("x"), 0)
+    return received.add_(1)
 
 
 async def bad_shape(world: World) -> tuple[str, int]:
@@ -467,17 +467,17 @@ class WorldSuite:
 
     def results(self, program: Program, n: int, *, keep_going: bool = False) -> list[Any]:
         """Results in the order of the peers."""
-        got = self.launch(program, n, keep_going=keep_going)
-        return [got[peer] for peer in sorted(got)]
+        by_peer = self.launch(program, n, keep_going=keep_going)
+        return [by_peer[peer] for peer in sorted(by_peer)]
 
     def names(self, n: int) -> list[Peer]:
         return sorted(self.launch(about, n))
 
-    def test_it_says_who_is_there(self) -> None:
-        got = self.launch(about, 2)
-        for peer, (me, peers, numeric, slept, linked) in got.items():
+    def test_a_world_reports_its_peers_clock_and_links(self) -> None:
+        results = self.launch(about, 2)
+        for peer, (me, peers, numeric, slept, linked) in results.items():
             assert me == peer
-            assert peers == tuple(sorted(got))
+            assert peers == tuple(sorted(results))
             assert numeric and slept and linked
 
     def test_tags_can_be_taken_in_any_order(self) -> None:
@@ -486,25 +486,25 @@ class WorldSuite:
     def test_messages_of_one_tag_keep_their_order(self) -> None:
         assert self.results(same_tag, 2)[1] == list(range(20))
 
-    def test_everybody_may_send_before_receiving(self) -> None:
+    def test_all_peers_may_send_before_receiving(self) -> None:
         """No order of sends and receives can deadlock."""
         assert self.results(exchange, 4) == [6, 5, 4, 3]
 
-    def test_first_come_first_served_serves_everybody_once(self) -> None:
-        got = self.launch(first_come, 4)
-        names = sorted(got)
-        assert sorted(got[names[0]]) == names[1:]
+    def test_first_come_first_served_serves_each_peer_once(self) -> None:
+        results = self.launch(first_come, 4)
+        names = sorted(results)
+        assert sorted(results[names[0]]) == names[1:]
 
-    def test_recv_any_takes_what_matches(self) -> None:
+    def test_recv_any_takes_only_matching_messages(self) -> None:
         assert self.results(matching, 2)[1] == [3, 2, 1, 2]
 
     def test_arrived_messages_can_be_seen_and_dropped(self) -> None:
         assert self.results(look_and_discard, 2)[1] == ([0, 1, 2, 3, 4], 3, [3, 4])
 
     def test_a_deadline_names_peer_and_step(self) -> None:
-        got = self.launch(partial(too_late, kind="recv"), 2)
-        first, second = sorted(got)
-        assert got[first] == ("Late", second, 7)
+        results = self.launch(partial(too_late, kind="recv"), 2)
+        first, second = sorted(results)
+        assert results[first] == ("Late", second, 7)
 
     def test_recv_any_has_a_deadline(self) -> None:
         assert self.results(partial(too_late, kind="recv_any"), 2)[0][0] == "Late"
@@ -512,27 +512,27 @@ class WorldSuite:
     def test_a_late_message_is_not_lost(self) -> None:
         assert self.results(late_then_there, 2)[0] == 3
 
-    def test_a_cancelled_take_eats_nothing(self) -> None:
+    def test_a_cancelled_receive_consumes_no_message(self) -> None:
         assert self.results(cancelled_take, 2)[0] == 3
 
     def test_a_peer_that_returned_is_lost_after_its_last_message(self) -> None:
-        got = self.launch(returns_early, 2)
-        first, second = sorted(got)
-        assert got[first] == (5.0, second, 9)
+        results = self.launch(returns_early, 2)
+        first, second = sorted(results)
+        assert results[first] == (5.0, second, 9)
 
-    def test_recv_any_ends_when_nobody_is_left(self) -> None:
-        got = self.launch(any_of_none, 3)
-        first, *others = sorted(got)
-        assert got[first] in others
+    def test_recv_any_fails_when_no_sender_is_left(self) -> None:
+        results = self.launch(any_of_none, 3)
+        first, *others = sorted(results)
+        assert results[first] in others
 
     def test_a_failed_peer_is_named_with_its_error(self) -> None:
-        got = self.launch(fails, 3, keep_going=True)
-        first, second, third = sorted(got)
-        assert isinstance(got[second], KeyError)
+        results = self.launch(fails, 3, keep_going=True)
+        first, second, third = sorted(results)
+        assert isinstance(results[second], KeyError)
         for peer in (first, third):
-            assert got[peer][0] == second
-            assert "a planned mistake" in got[peer][1]
-            assert "step 3" in got[peer][1]
+            assert results[peer][0] == second
+            assert "a planned mistake" in results[peer][1]
+            assert "step 3" in results[peer][1]
 
     def test_the_first_failure_is_raised(self) -> None:
         with pytest.raises(KeyError, match="a planned mistake"):
@@ -551,7 +551,7 @@ class WorldSuite:
         assert first == [("block", n) for n in range(6)]
         assert second == [3.0 * n for n in range(6)]
 
-    def test_a_computation_has_others_beside_it(self) -> None:
+    def test_a_computation_can_run_others_on_another_lane(self) -> None:
         assert self.results(beside, 1) == [[0, 1, 2, "result"]]
 
     def test_a_computation_raises_where_it_is_awaited(self) -> None:
@@ -573,39 +573,39 @@ class WorldSuite:
     def test_a_sum_has_the_bits_of_the_ring(self, n: int) -> None:
         sizes = [0, 1, 2, 3, 5, 7, 64, 101]
         expected = [ring_sum([part(r, numel, torch.float32) for r in range(n)]) for numel in sizes]
-        for got in self.results(partial(sums, sizes=sizes, dtype=torch.float32), n):
-            for x, y in zip(got, expected, strict=True):
+        for totals in self.results(partial(sums, sizes=sizes, dtype=torch.float32), n):
+            for x, y in zip(totals, expected, strict=True):
                 assert torch.equal(x, y)
 
     @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16, torch.int64])
-    def test_a_sum_of_every_dtype(self, dtype: torch.dtype) -> None:
+    def test_every_dtype_is_summed(self, dtype: torch.dtype) -> None:
         expected = ring_sum([part(r, 17, dtype) for r in range(3)])
-        for (got,) in self.results(partial(sums, sizes=[17], dtype=dtype), 3):
-            assert torch.equal(got, expected)
+        for (total,) in self.results(partial(sums, sizes=[17], dtype=dtype), 3):
+            assert torch.equal(total, expected)
 
-    def test_a_sum_of_a_strided_tensor(self) -> None:
+    def test_a_strided_tensor_is_summed(self) -> None:
         expected = ring_sum([part(r, 12, torch.float32) for r in range(3)]).reshape(3, 4)
-        for got in self.results(strided_sum, 3):
-            assert torch.equal(got[:, ::2], expected)
-            assert not got[:, 1::2].any()
+        for total in self.results(strided_sum, 3):
+            assert torch.equal(total[:, ::2], expected)
+            assert not total[:, 1::2].any()
 
-    def test_groups_sum_apart(self) -> None:
+    def test_groups_sum_independently(self) -> None:
         expected = [ring_sum([part(r, 9, torch.float64) for r in group]) for group in ((0, 1), (2, 3, 4))]
-        for r, got in enumerate(self.results(group_sums, 5)):
-            assert torch.equal(got, expected[r >= 2])
+        for r, totals in enumerate(self.results(group_sums, 5)):
+            assert torch.equal(totals, expected[r >= 2])
 
-    def test_an_unequal_part_is_refused_by_name(self) -> None:
-        got = self.launch(unequal_sum, 2)
-        first, second = sorted(got)
-        assert got[first] == second
+    def test_a_sum_of_unequal_tensors_is_refused_and_names_the_peer(self) -> None:
+        results = self.launch(unequal_sum, 2)
+        first, second = sorted(results)
+        assert results[first] == second
 
-    def test_tensors_of_every_kind_cross(self) -> None:
-        got = self.results(kinds_of_tensors, 2)[1]
+    def test_tensors_of_every_kind_arrive_unchanged(self) -> None:
+        received = self.results(kinds_of_tensors, 2)[1]
         for name, sent in SENT.items():
-            assert got[name].dtype == sent.dtype, name
-            assert got[name].shape == sent.shape, name
-            assert not got[name].requires_grad
-            assert torch.equal(got[name].nan_to_num(7.0), sent.detach().nan_to_num(7.0)), name
+            assert received[name].dtype == sent.dtype, name
+            assert received[name].shape == sent.shape, name
+            assert not received[name].requires_grad
+            assert torch.equal(received[name].nan_to_num(7.0), sent.detach().nan_to_num(7.0)), name
 
     def test_a_sent_tensor_may_be_written_when_send_returns(self) -> None:
         zeros, twos = self.results(snapshot, 2)
@@ -614,12 +614,12 @@ class WorldSuite:
 
     def test_a_wrong_shape_names_the_sender(self) -> None:
         """Another model on one peer is noticed at the first message."""
-        got = self.launch(bad_shape, 2)
-        first, second = sorted(got)
-        assert got[second] == (first, 6)
+        results = self.launch(bad_shape, 2)
+        first, second = sorted(results)
+        assert results[second] == (first, 6)
 
-    def test_bytes_are_counted_as_payloads_say(self) -> None:
+    def test_byte_counts_follow_the_declared_payload_size(self) -> None:
         assert self.results(counters, 2) == [(100 + 32, 10 + 32), (10 + 32, 100 + 32)]
 
-    def test_nonsense_addresses_are_refused(self) -> None:
+    def test_a_send_to_an_invalid_peer_is_refused(self) -> None:
         assert self.results(refused, 2) == [["refused", "refused"]] * 2

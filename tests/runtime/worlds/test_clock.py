@@ -97,7 +97,7 @@ def test_an_earlier_time_is_never_shuffled_behind_a_later_one() -> None:
     assert run(body, 5) == [n / 7 for n in range(100)]
 
 
-def test_the_past_is_now() -> None:
+def test_an_event_scheduled_in_the_past_runs_at_the_current_time() -> None:
     async def body(loop: VirtualLoop) -> float:
         await asyncio.sleep(5.0)
         woken = loop.create_future()
@@ -123,7 +123,7 @@ def test_cancelled_timers_do_not_happen_and_do_not_pile_up() -> None:
     assert run(body) == [1000 * n for n in range(10)]
 
 
-def test_wait_for_works() -> None:
+def test_wait_for_times_out_in_virtual_time() -> None:
     async def body(loop: VirtualLoop) -> float:
         with pytest.raises(asyncio.TimeoutError):
             await asyncio.wait_for(loop.create_future(), 7.0)
@@ -132,7 +132,7 @@ def test_wait_for_works() -> None:
     assert run(body) == 7.0
 
 
-def test_nothing_to_come_is_a_deadlock() -> None:
+def test_waiting_without_pending_events_is_a_deadlock() -> None:
     async def body(loop: VirtualLoop) -> None:
         await asyncio.sleep(1.0)
         await loop.create_future()
@@ -164,7 +164,8 @@ def test_idle_timers_do_not_hide_a_deadlock_but_expire_while_others_are_busy() -
 def test_a_source_of_events_comes_before_the_agenda() -> None:
     class Source:
         def __init__(self, seen: list[str]) -> None:
-            self.times, self.seen = [1.0, 2.5], seen
+            self.times = [1.0, 2.5]
+            self.seen = seen
 
         def next_time(self) -> float:
             return self.times[0] if self.times else math.inf

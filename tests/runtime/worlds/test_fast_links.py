@@ -23,7 +23,8 @@ defaults.within_host = {{ latency = "5 us", bandwidth = "{within_host}" }}
 defaults.within_island = {{ latency = "{latency}", bandwidth = "{bandwidth}" }}
 device = [{{ name = "g", count = 4, per_host = 2, kind = "{kind}", speed = "10 TFLOP/s", memory = "24 GiB" }}]
 """
-ALL, BY_HOST = [("g-0", "g-1", "g-2", "g-3")], [("g-0", "g-1"), ("g-2", "g-3")]
+ALL = [("g-0", "g-1", "g-2", "g-3")]
+BY_HOST = [("g-0", "g-1"), ("g-2", "g-3")]
 
 
 def two_hosts(**changed: str) -> Cluster:
@@ -37,12 +38,14 @@ def job_with(**run: Any) -> Job:
 
 def facts_of(job: Job, cluster: Cluster, *, emulated: bool = False) -> dict[str, Facts]:
     """What the workers publish if each host of `cluster` is a machine with a GPU for each."""
-    found = {}
+    facts_by_peer = {}
     for device in cluster.devices:
-        found[device.name] = Facts(machine=device.host, gpu=device.name, nccl=True)
+        facts_by_peer[device.name] = Facts(machine=device.host, gpu=device.name, nccl=True)
         if (site := site_of(job, cluster, device.name, emulated=emulated)) is not None:
-            found[device.name] = replace(found[device.name], site=site.name, backend="nccl", trusted=site.trusted)
-    return found
+            facts_by_peer[device.name] = replace(
+                facts_by_peer[device.name], site=site.name, backend="nccl", trusted=site.trusted
+            )
+    return facts_by_peer
 
 
 @pytest.mark.parametrize(
@@ -112,7 +115,9 @@ def test_within_a_host_nccl_listens_on_loopback_whatever_the_user_has_set() -> N
 
 
 def test_an_nccl_group_connects_at_once_and_does_not_kill_its_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    name, seen, group = "TORCH_NCCL_ASYNC_ERROR_HANDLING", list[str](), Mock()
+    name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+    seen = list[str]()
+    group = Mock()
     monkeypatch.setenv(name, "1")  # as torchrun does
     nccl = Mock(side_effect=lambda *_: seen.append(os.environ[name]) or group)
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", nccl, raising=False)

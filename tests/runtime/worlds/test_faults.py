@@ -43,18 +43,18 @@ async def steps(world: World) -> list[int]:
 
 def test_the_others_notice_a_crash_within_the_detection_time_and_name_peer_and_step() -> None:
     simulation = Simulation(flat(3, latency=1e-3), faults=[Crash("p0001", at=5.05)])
-    got: dict[str, Any] = simulation.run(steps, return_exceptions=True)
+    results: dict[str, Any] = simulation.run(steps, return_exceptions=True)
     for peer in ("p0000", "p0002"):
-        assert isinstance(got[peer], PeerLost)
-        assert (got[peer].peer, got[peer].step) == ("p0001", 49)
-    assert isinstance(got["p0001"], PeerLost)
-    assert "planned" in str(got["p0001"])
+        assert isinstance(results[peer], PeerLost)
+        assert (results[peer].peer, results[peer].step) == ("p0001", 49)
+    assert isinstance(results["p0001"], PeerLost)
+    assert "planned" in str(results["p0001"])
     assert simulation.now == pytest.approx(5.05 + DETECTION_S)
 
 
 def test_a_crash_can_be_planned_for_a_step() -> None:
-    got: dict[str, Any] = Simulation(flat(3), faults=[Crash("p0002", step=7)]).run(steps, return_exceptions=True)
-    assert (got["p0000"].peer, got["p0000"].step) == ("p0002", 7)
+    results: dict[str, Any] = Simulation(flat(3), faults=[Crash("p0002", step=7)]).run(steps, return_exceptions=True)
+    assert (results["p0000"].peer, results["p0000"].step) == ("p0002", 7)
 
 
 def test_a_planned_crash_is_no_failure_of_the_run() -> None:
@@ -70,11 +70,11 @@ def test_a_planned_crash_is_no_failure_of_the_run() -> None:
             await world.sleep(100.0)
         return await program(world)
 
-    got = Simulation(flat(3), faults=[Crash("p0001", at=2.0)]).run(survive)
-    assert got == {"p0000": "its connection closed", "p0002": "its connection closed"}
+    results = Simulation(flat(3), faults=[Crash("p0001", at=2.0)]).run(survive)
+    assert results == {"p0000": "its connection closed", "p0002": "its connection closed"}
 
 
-def test_a_survivor_that_does_not_expect_it_fails_the_run() -> None:
+def test_an_unhandled_peer_crash_fails_the_run() -> None:
     with pytest.raises(PeerLost, match="'p0001'") as caught:
         Simulation(flat(2), faults=[Crash("p0001", at=5.0)]).run(steps)
     assert "p0000" in caught.value.__notes__[0]
@@ -90,10 +90,10 @@ def test_a_crash_before_or_during_a_sum_is_noticed(expand: bool, at: float) -> N
         return x[0].item()
 
     simulation = Simulation(flat(3), faults=[Crash("p0001", at=at)], expand_collectives=expand)
-    got: dict[str, Any] = simulation.run(program, return_exceptions=True)
+    results: dict[str, Any] = simulation.run(program, return_exceptions=True)
     for peer in ("p0000", "p0002"):
-        assert isinstance(got[peer], PeerLost)
-        assert got[peer].step == 4
+        assert isinstance(results[peer], PeerLost)
+        assert results[peer].step == 4
 
 
 @pytest.mark.parametrize("expand", [False, True])
@@ -108,14 +108,14 @@ def test_a_sum_that_a_peer_joined_and_then_died_in_is_never_finished(expand: boo
         return x[0].item()
 
     simulation = Simulation(flat(3), faults=[Crash("p0001", at=1.0)], expand_collectives=expand)
-    got: dict[str, Any] = simulation.run(program, return_exceptions=True)
+    results: dict[str, Any] = simulation.run(program, return_exceptions=True)
     for peer in ("p0000", "p0002"):
-        assert isinstance(got[peer], PeerLost)
-        assert got[peer].step == 4
-        assert "p0001" in str(got[peer])  # as the one that is lost, or as why the one before me on the ring failed
+        assert isinstance(results[peer], PeerLost)
+        assert results[peer].step == 4
+        assert "p0001" in str(results[peer])  # as the one that is lost, or as why the one before me on the ring failed
 
 
-def test_what_had_left_a_crashed_peer_arrives_and_what_had_not_does_not() -> None:
+def test_only_fully_sent_messages_of_a_crashed_peer_arrive() -> None:
     async def program(world: World) -> list[str]:
         first, second = world.peers
         if world.me == second:
@@ -131,8 +131,8 @@ def test_what_had_left_a_crashed_peer_arrives_and_what_had_not_does_not() -> Non
                 out.append("lost")
         return out
 
-    got = Simulation(flat(2, latency=0.01), faults=[Crash("p0001", at=0.005)]).run(program)
-    assert got["p0000"] == ["left", "lost"]
+    results = Simulation(flat(2, latency=0.01), faults=[Crash("p0001", at=0.005)]).run(program)
+    assert results["p0000"] == ["left", "lost"]
 
 
 def test_a_send_to_a_crashed_peer_fails_and_frees_the_link() -> None:
@@ -161,8 +161,8 @@ def test_a_send_to_a_crashed_peer_fails_and_frees_the_link() -> None:
             return (await world.recv(Tag("y"), source=world.peers[0])).body.nbytes
         return await program(world)
 
-    got = Simulation(cluster, faults=[Crash("p0001", at=1.0)]).run(patient)
-    assert got["p0000"] == ("p0001", 2, pytest.approx(1.0 + DETECTION_S), pytest.approx(1.0))
+    results = Simulation(cluster, faults=[Crash("p0001", at=1.0)]).run(patient)
+    assert results["p0000"] == ("p0001", 2, pytest.approx(1.0 + DETECTION_S), pytest.approx(1.0))
 
 
 def test_a_crashed_peer_does_nothing_more_not_even_in_its_clean_up() -> None:
@@ -187,23 +187,23 @@ def test_a_short_freeze_only_takes_time() -> None:
     whole = Simulation(flat(2))
     whole.run(steps)
     frozen = Simulation(flat(2), faults=[Freeze("p0001", at=3.03, seconds=4.0)])
-    got = frozen.run(steps)
-    assert got["p0000"] == list(range(100))
+    results = frozen.run(steps)
+    assert results["p0000"] == list(range(100))
     assert frozen.now == pytest.approx(whole.now + 4.0, abs=1e-3)
 
 
 def test_a_silent_peer_is_given_up_at_the_peer_deadline() -> None:
     simulation = Simulation(flat(3), faults=[Freeze("p0002", at=3.03, seconds=60.0)], peer_deadline=15.0)
-    got: dict[str, Any] = simulation.run(steps, return_exceptions=True)
+    results: dict[str, Any] = simulation.run(steps, return_exceptions=True)
     for peer in ("p0000", "p0001"):
-        assert (got[peer].peer, got[peer].step) == ("p0002", 30)
-        assert got[peer].why == "silent for 15 s"
-        assert got[peer].__notes__ == [f"in worker {peer!r} at 18.030000 s"]
-    assert got["p0002"].peer in ("p0000", "p0001")
+        assert (results[peer].peer, results[peer].step) == ("p0002", 30)
+        assert results[peer].why == "silent for 15 s"
+        assert results[peer].__notes__ == [f"in worker {peer!r} at 18.030000 s"]
+    assert results["p0002"].peer in ("p0000", "p0001")
     assert simulation.now >= 63.03
 
 
-def test_sleep_postpones_what_happens_and_stretches_what_takes_time() -> None:
+def test_a_freeze_postpones_events_and_stretches_durations() -> None:
     sleep = Sleep([Freeze("a", 10.0, 5.0), Freeze("a", 1.0, 2.0)])
     assert [sleep.awake(t) for t in (0.0, 1.0, 2.9, 3.0, 12.0, 15.0)] == [0.0, 3.0, 3.0, 3.0, 15.0, 15.0]
     assert sleep.after(0.0, 1.0) == 1.0
@@ -246,26 +246,26 @@ def test_a_crash_needs_a_time_or_a_step() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_crash_at_any_moment_leaves_nobody_waiting(seed: int) -> None:
+def test_a_crash_at_any_moment_leaves_no_peer_waiting(seed: int) -> None:
     """Every survivor ends with the lost peer's name, whatever it was doing, under hostile scheduling."""
     at = 0.37 * seed
     faults = [Crash("p0001", at=at), Delay(0.3, seed)]
     simulation = Simulation(flat(4, latency=1e-3), faults=faults, fuzz=True, network_seed=seed)
-    got: dict[str, Any] = simulation.run(steps, return_exceptions=True)
-    assert all(isinstance(outcome, PeerLost) for outcome in got.values())
+    results: dict[str, Any] = simulation.run(steps, return_exceptions=True)
+    assert all(isinstance(outcome, PeerLost) for outcome in results.values())
     assert simulation.now < at + 1.0
 
 
 @pytest.mark.parametrize("expand", [False, True])
 @pytest.mark.parametrize("how", [Partition((("p0001",),), at=3.03, seconds=60.0), Crash("p0001", at=3.03, silent=True)])
-def test_what_cannot_be_reached_is_given_up_at_the_deadline(how: Partition | Crash, expand: bool) -> None:
+def test_an_unreachable_peer_is_given_up_at_the_deadline(how: Partition | Crash, expand: bool) -> None:
     """On both sides, where there are two. 15 s after it was heard last."""
     simulation = Simulation(flat(3), faults=[how], expand_collectives=expand)
-    got: dict[str, Any] = simulation.run(steps, return_exceptions=True)
+    results: dict[str, Any] = simulation.run(steps, return_exceptions=True)
     for peer in ("p0000", "p0002"):
-        assert (got[peer].peer, got[peer].why) == ("p0001", "silent for 15 s")
-        assert got[peer].__notes__ == [f"in worker {peer!r} at 18.030000 s"]
-    assert got["p0001"].peer == ("p0000" if isinstance(how, Partition) else "p0001")
+        assert (results[peer].peer, results[peer].why) == ("p0001", "silent for 15 s")
+        assert results[peer].__notes__ == [f"in worker {peer!r} at 18.030000 s"]
+    assert results["p0001"].peer == ("p0000" if isinstance(how, Partition) else "p0001")
 
 
 @pytest.mark.parametrize("expand", [False, True])
@@ -288,7 +288,7 @@ def test_a_short_cut_only_takes_time(expand: bool) -> None:
     assert late.now == pytest.approx(whole.now + 10.05 - interrupted, abs=0.01)
 
 
-def test_a_strained_link_has_its_own_figures_for_a_while() -> None:
+def test_a_strain_changes_a_links_latency_bandwidth_or_loss_temporarily() -> None:
     async def program(world: World) -> list[float]:
         if place(world) == 1:
             return [(await world.recv(Tag("x", t), source=world.peers[0])).tag.step + world.now() for t in range(4)]
@@ -302,9 +302,9 @@ def test_a_strained_link_has_its_own_figures_for_a_while() -> None:
         Strain(links=there, at=9.0, seconds=5.0, bandwidth=5e5, latency=0.5),
         Strain(links=there, at=19.0, seconds=9.0, loss=0.015),
     ]
-    got = Simulation(flat(2, latency=0.05), faults=strains).run(program)["p0001"]
+    times = Simulation(flat(2, latency=0.05), faults=strains).run(program)["p0001"]
     lossy = 10**6 / (10 * 1460 / 0.1)  # sqrt(1.5 / 0.015) segments in a round trip
-    assert got == pytest.approx([1.05, 11 + 2.5, 22 + lossy + 0.05, 33 + 1.05])
+    assert times == pytest.approx([1.05, 11 + 2.5, 22 + lossy + 0.05, 33 + 1.05])
 
 
 def test_a_full_disk_takes_no_checkpoint() -> None:
@@ -318,6 +318,6 @@ def test_a_full_disk_takes_no_checkpoint() -> None:
             await world.sleep(1.0)
         return out
 
-    got = Simulation(flat(2), faults=[FullDisk("p0001", at=0.5, seconds=2.0)]).run(program)
+    results = Simulation(flat(2), faults=[FullDisk("p0001", at=0.5, seconds=2.0)]).run(program)
     full = "[Errno 28] No space left on device"
-    assert got == {"p0000": ["saved"] * 4, "p0001": ["saved", full, full, "saved"]}
+    assert results == {"p0000": ["saved"] * 4, "p0001": ["saved", full, full, "saved"]}

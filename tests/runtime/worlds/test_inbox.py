@@ -48,22 +48,23 @@ def test_takes_agree_with_a_plain_list(arrivals: list[tuple[str, str, int]], cho
             if not left:
                 continue
             wanted = left[choice % len(left)]
-            kind, step = wanted.tag.kind, wanted.tag.step
+            kind = wanted.tag.kind
+            step = wanted.tag.step
             if choice < 2:
-                got = await inbox.take(wanted.tag, wanted.source)
+                taken = await inbox.take(wanted.tag, wanted.source)
                 expected = next(m for m in left if (m.source, m.tag) == (wanted.source, wanted.tag))
             elif choice == 2:
-                got = await inbox.take_any(kind)
+                taken = await inbox.take_any(kind)
                 expected = next(m for m in left if m.tag.kind == kind)
             elif choice == 3:
-                got = await inbox.take_any(kind, lambda m, step=step: m.tag.step == step)
+                taken = await inbox.take_any(kind, lambda m, step=step: m.tag.step == step)
                 expected = next(m for m in left if (m.tag.kind, m.tag.step) == (kind, step))
             else:
                 old = [m for m in left if m.tag.kind == kind and m.tag.step < step]
                 assert inbox.discard(kind, step) == len(old)
                 left = [m for m in left if m not in old]
                 continue
-            assert got is expected
+            assert taken is expected
             left.remove(expected)
             assert len(inbox) == len(left)
             assert inbox.look("x") == [m for m in left if m.tag.kind == "x"]
@@ -95,7 +96,7 @@ def test_waiting_takes_are_served_in_order() -> None:
     run(body)
 
 
-def test_deadlines_of_their_own_and_by_default() -> None:
+def test_a_take_times_out_at_its_own_or_the_default_deadline() -> None:
     async def body(loop: VirtualLoop, inbox: Inbox) -> None:
         with pytest.raises(Late, match=r"peer 'a' at step 4: no message 'x' of step 4 from 'a' within 2 s"):
             await inbox.take(Tag("x", 4), "a", 2.0)

@@ -15,7 +15,9 @@ from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part, 
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
-STEP_S, STEPS, SILENCE_S = 0.1, 60, 0.6
+STEP_S = 0.1
+STEPS = 60
+SILENCE_S = 0.6
 Seen = list[tuple[int, Members, int]]
 
 
@@ -53,16 +55,18 @@ async def counting(world: World, steps: int = STEPS, every: int = 1) -> Seen:
 
 async def neighbour(world: World, step: int) -> None:
     """Nobody hears of other members than its own."""
-    peers, mine = world.peers, world.members.epoch
+    peers = world.peers
+    own_epoch = world.members.epoch
     at = peers.index(world.me)
     if len(peers) > 1:
-        await world.send(peers[at - 1], Tag("epoch", step), dense(torch.tensor([mine])))
+        await world.send(peers[at - 1], Tag("epoch", step), dense(torch.tensor([own_epoch])))
         message = await world.recv(Tag("epoch", step), source=peers[(at + 1) % len(peers)])
-        assert int(message.one(torch.tensor([mine]))) == mine
+        assert int(message.one(torch.tensor([own_epoch]))) == own_epoch
 
 
 def run(n: int, *faults: Fault, first: int | None = None, seed: int = 0, every: int = 1) -> dict[Peer, Seen]:
-    cluster, program = flat(n, latency=1e-3), partial(counting, every=every)
+    cluster = flat(n, latency=1e-3)
+    program = partial(counting, every=every)
     simulation = Simulation(
         cluster, faults=faults, open=True, network_seed=seed, peer_deadline=SILENCE_S, wait_deadline=20.0
     )
@@ -76,13 +80,13 @@ def run(n: int, *faults: Fault, first: int | None = None, seed: int = 0, every: 
 A, B, C, D, E = (f"p{n:04d}" for n in range(5))
 
 
-def test_nobody_comes_or_goes() -> None:
+def test_membership_is_stable_without_faults() -> None:
     for seen in run(3).values():
         assert [(t, count) for t, _, count in seen] == [(t, 3) for t in range(STEPS)]
         assert len({members for _, members, _ in seen}) == 1
 
 
-def test_one_comes() -> None:
+def test_a_newcomer_joins_without_pausing_the_run() -> None:
     seen = run(3, Arrive(C, 1.0), first=2)
     assert [t for t, _, _ in seen[A]] == list(range(STEPS))  # nobody stops for it
     since = seen[C][0][0]
@@ -91,7 +95,7 @@ def test_one_comes() -> None:
     assert [count for _, _, count in seen[A]] == [2] * since + [3] * (STEPS - since)
 
 
-def test_one_leaves() -> None:
+def test_the_run_continues_after_a_member_leaves() -> None:
     seen = run(3, Part(A, 1.0))
     until = len(seen[A])
     assert 10 <= until <= 13
@@ -100,7 +104,7 @@ def test_one_leaves() -> None:
 
 
 @pytest.mark.parametrize("peer", [A, C])
-def test_one_dies(peer: Peer) -> None:
+def test_survivors_of_a_crash_agree_and_finish_every_step(peer: Peer) -> None:
     seen = run(3, Crash(peer, at=1.05))
     (one, two) = seen.values()
     assert one == two
@@ -108,10 +112,11 @@ def test_one_dies(peer: Peer) -> None:
     assert [count for _, _, count in one] == [3] * 10 + [2] * (STEPS - 10)
 
 
-def test_who_comes_when_the_run_ends_is_told_so() -> None:
+def test_a_newcomer_learns_that_the_run_has_finished() -> None:
     """It freezes before it is let in, and wakes up alone."""
-    cluster, came = flat(2, latency=1e-3), 0.95 * STEP_S * STEPS
-    faults = Arrive(B, came), Freeze(B, came + 0.055, 0.5)
+    cluster = flat(2, latency=1e-3)
+    arrival_s = 0.95 * STEP_S * STEPS
+    faults = Arrive(B, arrival_s), Freeze(B, arrival_s + 0.055, 0.5)
     results = Simulation(cluster, faults=faults, open=True).run(counting, peers=[A], return_exceptions=True)
     assert "has finished, and nobody else is in the run" in str(results[B])
 
@@ -171,7 +176,8 @@ def storm(seed: int) -> tuple[int, list[Fault], int]:
         elif kind == "again":
             faults += [Crash(peer, at=when), Arrive(peer, random.uniform(when, QUIET_S))]
     if n > 2 and random.random() < 0.5:
-        group, when = tuple(random.sample(peers, random.randint(1, n - 1))), random.uniform(0.0, QUIET_S)
+        group = tuple(random.sample(peers, random.randint(1, n - 1)))
+        when = random.uniform(0.0, QUIET_S)
         faults.append(Partition((group,), when, random.uniform(0.0, QUIET_S - when)))
     return n, faults, first
 
@@ -182,7 +188,7 @@ HARD = 1553, 1915, 2271, 4260, 5359, 5374, 6088, 6419
 
 @pytest.mark.system
 @pytest.mark.parametrize("seed", sorted({*some(range(10_000), 30), *HARD}))
-def test_storms(seed: int) -> None:
+def test_members_agree_under_random_fault_schedules(seed: int) -> None:
     """All who do a step as the same members agree on its sum. In the end all who are there are the members."""
     n, faults, first = storm(seed)
     results = run(n, *faults, first=first, seed=seed, every=5)

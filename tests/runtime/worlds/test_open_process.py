@@ -27,7 +27,8 @@ class Company:
     """Peers of one process that come and go."""
 
     def __init__(self) -> None:
-        self.cables, self.tasks = Cables(), dict[Peer, asyncio.Task[Any]]()
+        self.cables = Cables()
+        self.tasks = dict[Peer, asyncio.Task[Any]]()
 
     def begin(self, peer: Peer, *known: Peer) -> None:
         async def program(world: Any) -> Any:
@@ -55,7 +56,7 @@ class Slow(MemoryLinks):
         await super().send(peer, frame, priority=priority)
 
 
-def test_nobody_waits_for_what_is_leaving_when_a_member_dies() -> None:
+def test_recovery_from_a_failure_does_not_wait_for_sends_in_flight() -> None:
     async def program(world: World) -> float:
         step = (await world.regroup(0)).since
         while len(world.peers) < 3:
@@ -140,7 +141,7 @@ async def story(*, dies: bool) -> dict[Peer, Any]:
 
 
 @pytest.mark.parametrize("dies", [True, False])
-def test_members_come_and_go(dies: bool) -> None:
+def test_the_run_continues_as_members_join_and_leave(dies: bool) -> None:
     results = asyncio.run(story(dies=dies))
     check(results)
     last = {seen[-1][1] for seen in results.values()}

@@ -31,7 +31,8 @@ def lanes(pacer: Pacer, spans: list[tuple[str, float, float]]) -> Lanes:
 
 def test_computations_take_their_devices_time_and_never_less() -> None:
     async def main() -> None:
-        pacer, spans = Pacer(by_flops), []
+        pacer = Pacer(by_flops)
+        spans = []
         lane = lanes(pacer, spans)
         began = monotonic()
         for n in range(4):
@@ -44,7 +45,7 @@ def test_computations_take_their_devices_time_and_never_less() -> None:
     asyncio.run(main())
 
 
-def test_what_took_too_long_is_counted_and_paid_back() -> None:
+def test_an_overrun_is_counted_and_shortens_later_computations() -> None:
     """A computation of 10 ms that took 60: the next ones are as much shorter, so that the sum is right again."""
     pacer = Pacer(by_flops)
     start = monotonic()
@@ -60,7 +61,9 @@ def test_what_took_too_long_is_counted_and_paid_back() -> None:
 
 def test_marks_come_at_their_share_of_the_interval_in_order() -> None:
     async def main() -> None:
-        pacer, spans, reached = Pacer(by_flops), [], list[tuple[Hashable, float]]()
+        pacer = Pacer(by_flops)
+        spans = []
+        reached = list[tuple[Hashable, float]]()
         lane = lanes(pacer, spans)
 
         def work(mark: Callable[[Hashable], None]) -> None:
@@ -80,9 +83,10 @@ def test_marks_come_at_their_share_of_the_interval_in_order() -> None:
     asyncio.run(main())
 
 
-def test_the_worlds_end_waits_for_no_device() -> None:
+def test_closing_the_lanes_ends_a_paced_wait() -> None:
     async def main() -> None:
-        pacer, spans = Pacer(by_flops), []
+        pacer = Pacer(by_flops)
+        spans = []
         lane = lanes(pacer, spans)
         running = asyncio.ensure_future(lane.run(lambda: None, Work("for ever", flops=1000.0)))
         await asyncio.sleep(0.02)

@@ -32,7 +32,8 @@ class Office:
         }
 
     def send(self, a: int, b: int, megabytes: float, step: int = 0) -> Transfer:
-        source, target = self.at[f"p{a:04d}"], self.at[f"p{b:04d}"]
+        source = self.at[f"p{a:04d}"]
+        target = self.at[f"p{b:04d}"]
         message = Message(source.peer, Tag("x", step), only_bytes(int(megabytes * 1e6)))
         transfer = Transfer(source, target, message, (), self.loop.create_future())
         self.post.send(transfer)
@@ -51,10 +52,11 @@ class Office:
         return [message.tag.step for message in self.at[f"p{peer:04d}"].inbox.look("x")]
 
 
-def test_what_crosses_a_partition_waits_and_goes_on_where_it_was() -> None:
+def test_a_transfer_pauses_during_a_partition_and_then_resumes() -> None:
     office = Office(latency=0.25)
     sent = office.send(0, 2, 3.0)  # three seconds, of which one has passed
-    inside, outside = office.send(0, 1, 5.0, 1), office.send(2, 3, 5.0, 2)
+    inside = office.send(0, 1, 5.0, 1)
+    outside = office.send(2, 3, 5.0, 2)
     left = office.send(1, 3, 0.9, 3)  # has left, and has not arrived
     office.until(1.0)
     office.post.divide(CUT)
@@ -77,10 +79,11 @@ def test_what_crosses_a_partition_waits_and_goes_on_where_it_was() -> None:
     assert office.steps(2) == [0]
 
 
-def test_what_a_partition_keeps_back_is_lost_with_its_connection() -> None:
+def test_messages_held_by_a_partition_are_lost_with_their_connection() -> None:
     office = Office()
     office.post.divide(CUT)
-    there, back = office.send(0, 2, 1.0), office.send(2, 0, 1.0)
+    there = office.send(0, 2, 1.0)
+    back = office.send(2, 0, 1.0)
     other = office.send(1, 2, 1.0, 7)
     office.until(5.0)
     assert set(office.post.disconnect(office.at["p0000"], office.at["p0002"])) == {there, back}

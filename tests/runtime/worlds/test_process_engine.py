@@ -38,12 +38,12 @@ def part(peer: str, n: int, dtype: torch.dtype = torch.float64) -> Tensor:
 def test_the_device_decides_between_gloo_and_nccl(
     monkeypatch: pytest.MonkeyPatch, device: str, shared: bool, engine: str
 ) -> None:
-    made: list[tuple[str, int, int]] = []
+    created: list[tuple[str, int, int]] = []
     for name in ("gloo", "nccl"):
         monkeypatch.setattr(
             process_engine,
             f"{name}_group",
-            lambda store, *, rank, size, name=name, **_: made.append((name, rank, size)) or Mock(),
+            lambda store, *, rank, size, name=name, **_: created.append((name, rank, size)) or Mock(),
         )
 
     async def connect() -> None:
@@ -53,7 +53,7 @@ def test_the_device_decides_between_gloo_and_nccl(
         both.close(1.0)
 
     asyncio.run(connect())
-    assert made == [(engine, 1, 2)]
+    assert created == [(engine, 1, 2)]
 
 
 async def many_sums(world: World, *, salt: int) -> dict[tuple[int, int], Tensor]:
@@ -63,7 +63,8 @@ async def many_sums(world: World, *, salt: int) -> dict[tuple[int, int], Tensor]
     xs: dict[tuple[int, int], Tensor] = {}
     tasks = []
     for g, n in (calls[place] for place in order):
-        x = xs[g, n] = part(world.me, n)
+        x = part(world.me, n)
+        xs[g, n] = x
         tasks.append(world.spawn(world.collective("sum", x, GROUPS[g], Tag("sum", n // 2, (g, n))), "sum"))
         if derive(salt, world.me, g, n) % 3 == 0:
             await world.sleep(0.002)  # some are told to go before the next is begun
@@ -77,9 +78,9 @@ def test_sums_are_right_in_whatever_order_tasks_come_to_them(crowd: Crowd, salt:
     endings = crowd.run(partial(many_sums, salt=salt), NAMES, collective="engine", seed=salt)
     for peer, ending in endings.items():
         assert ending.error is None, ending.trace
-        for (g, n), got in ending.value.items():
+        for (g, n), total in ending.value.items():
             assert peer in GROUPS[g]
-            assert torch.equal(got, torch.stack([part(other, n) for other in GROUPS[g]]).sum(0))
+            assert torch.equal(total, torch.stack([part(other, n) for other in GROUPS[g]]).sum(0))
     nothing_is_left(endings)
 
 
@@ -96,14 +97,16 @@ def test_every_dtype_is_summed(crowd: Crowd, dtype: torch.dtype) -> None:
     assert isinstance(expected, Tensor)
     for ending in crowd.run(partial(one_sum, dtype=dtype), NAMES, collective="engine").values():
         assert ending.error is None, ending.trace
-        got, sent = ending.value
-        assert torch.equal(got, expected.to(dtype))
-        assert sent == 2 * got.numel() * got.element_size() * 2 // 3
+        totals, sent = ending.value
+        assert torch.equal(totals, expected.to(dtype))
+        assert sent == 2 * totals.numel() * totals.element_size() * 2 // 3
 
 
 async def odd_shapes(world: World) -> list[Tensor]:
     """Nothing at all, every second element of a vector, and a group of one."""
-    nothing, strided, alone = torch.zeros(0), torch.zeros(10), torch.ones(2)
+    nothing = torch.zeros(0)
+    strided = torch.zeros(10)
+    alone = torch.ones(2)
     await world.collective("sum", nothing, world.peers, Tag("nothing"))
     await world.collective("sum", strided[::2].fill_(1.0), world.peers, Tag("strided"))
     await world.collective("sum", alone, [world.me], Tag("alone"))
@@ -165,13 +168,13 @@ async def steps_with_an_order(world: World, *, salt: int) -> list[tuple[int, int
 
 
 @pytest.mark.parametrize("salt", [1, 2, 3])
-def test_sums_of_every_step_are_right_whichever_is_ready_first(crowd: Crowd, salt: int) -> None:
+def test_recurring_sums_are_right_whichever_is_ready_first(crowd: Crowd, salt: int) -> None:
     endings = crowd.run(partial(steps_with_an_order, salt=salt), NAMES, collective="engine", seed=salt)
     for ending in endings.values():
         assert ending.error is None, ending.trace
-        for g, n, t, got in ending.value:
+        for g, n, t, total in ending.value:
             parts = [part(peer, n + t)[: 10 + 7 * n] for peer in GROUPS[g]]
-            assert torch.equal(got, torch.stack(parts).sum(0))
+            assert torch.equal(total, torch.stack(parts).sum(0))
     nothing_is_left(endings)
 
 
@@ -185,7 +188,7 @@ async def another_size(world: World) -> str:
     return ""
 
 
-def test_a_sum_of_every_step_keeps_its_size(crowd: Crowd) -> None:
+def test_a_recurring_sum_refuses_another_size(crowd: Crowd) -> None:
     for ending in crowd.run(another_size, NAMES[:2], collective="engine").values():
         assert ending.value == "the sum 'sum' ('block',) of step 1 has 5 elements of float32, and had 4 of float32"
 
@@ -205,7 +208,7 @@ async def sum_that_nobody_joins(world: World) -> tuple[str, int]:
     return late
 
 
-def test_a_sum_of_every_step_that_others_do_not_come_to_ends_with_their_names(crowd: Crowd) -> None:
+def test_a_recurring_sum_times_out_and_names_the_other_peers(crowd: Crowd) -> None:
     endings = crowd.run(sum_that_nobody_joins, NAMES, collective="engine", wait_deadline=3.0)
     assert endings["a"].value == ("b, c", 1), endings["a"].trace
 
@@ -260,7 +263,7 @@ async def endless_sums(world: World, *, order: Sequence[Key]) -> None:
 
 @pytest.mark.parametrize("order", [(), ((),)])
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_peer_lost_inside_the_engine_ends_it(crowd: Crowd, number: int, order: Sequence[Key]) -> None:
+def test_a_peer_lost_inside_the_engine_is_named_by_the_others(crowd: Crowd, number: int, order: Sequence[Key]) -> None:
     with crowd.begin(partial(endless_sums, order=order), NAMES, collective="engine", peer_deadline=2.0) as launch:
         launch.until_running()
         launch.signal("c", number)

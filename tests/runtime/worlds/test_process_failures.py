@@ -69,7 +69,8 @@ async def busy(world: World, *, seconds: float) -> float:
 
 
 def matmuls(world: World, seconds: float) -> torch.Tensor:
-    x, until = torch.ones(200, 200), world.now() + seconds
+    x = torch.ones(200, 200)
+    until = world.now() + seconds
     while world.now() < until:
         x = (x @ x).clamp_(-1, 1)
     return x.mean()
@@ -187,7 +188,7 @@ def test_a_peer_that_computes_for_long_is_not_silent(crowd: Crowd) -> None:
     assert endings["a"].value is not None
 
 
-def test_a_failure_is_told_to_all_with_its_step(crowd: Crowd) -> None:
+def test_a_failure_is_reported_to_all_peers_with_its_step(crowd: Crowd) -> None:
     endings = crowd.run(partial(fail_at_step, step=3), NAMES)
     assert isinstance(endings["b"].error, ZeroDivisionError)
     for peer in ("a", "c"):
@@ -200,21 +201,21 @@ def test_a_failure_is_told_to_all_with_its_step(crowd: Crowd) -> None:
     nothing_is_left(endings)
 
 
-def test_a_cancelled_program_leaves_nothing(crowd: Crowd) -> None:
+def test_a_cancelled_program_leaks_no_resources(crowd: Crowd) -> None:
     endings = crowd.run(cancelled, NAMES)
     assert isinstance(endings["b"].error, asyncio.CancelledError)
     assert "was interrupted" in lost(endings["a"]).why
     nothing_is_left(endings)
 
 
-def test_a_finished_run_leaves_nothing(crowd: Crowd) -> None:
+def test_a_finished_run_leaks_no_resources(crowd: Crowd) -> None:
     endings = crowd.run(exchange_big, NAMES)
     assert [endings[peer].value for peer in NAMES] == [6.0, 4.0, 2.0]
     nothing_is_left(endings)
 
 
 @pytest.mark.slow
-def test_a_hundred_runs_leave_nothing(crowd: Crowd) -> None:
+def test_a_hundred_runs_leak_no_resources(crowd: Crowd) -> None:
     """The number of open files is constant."""
     for _ in range(100):
         nothing_is_left(crowd.run(partial(exchange_big, rounds=1), NAMES))

@@ -52,7 +52,8 @@ class Network:
 def test_all_participants_issue_an_operation_in_one_order_or_none_does(seed: int) -> None:
     """Peers leave, the leader among them, while the others are still announcing."""
     network = Network(seed)
-    random, calls = network.random, []
+    random = network.random
+    calls = []
     for n in range(20):
         operation = random.choice(("all-reduce", "send", "broadcast", "reduce"))
         group = tuple(sorted(random.sample(PEERS, 2 if operation == "send" else random.randint(2, 4))))

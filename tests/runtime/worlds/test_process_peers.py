@@ -19,7 +19,8 @@ class Mute:
 
 
 def test_a_peer_that_reconnects_gets_a_whole_deadline_again() -> None:
-    loop, gone = VirtualLoop(), list[float]()
+    loop = VirtualLoop()
+    gone = list[float]()
 
     async def watch() -> None:
         peers = Peers("a", lambda: "ab", Mute(), deadline=10.0, on_gone=lambda *_: gone.append(loop.time()))

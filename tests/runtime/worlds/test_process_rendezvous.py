@@ -62,12 +62,12 @@ def listener(host: str = "127.0.0.1") -> Any:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "::1"])
-def test_all_find_one_another_wherever_the_store_is(host: str) -> None:
+def test_peers_meet_wherever_the_store_is(host: str) -> None:
     """An IPv4 address, a name, an IPv6 address."""
     with keep_store(host) as where:
-        found = gather(where, ["a", "b", "c"])
-    assert len({meeting.hello.run for meeting in found}) == 1
-    for meeting in found:
+        meetings = gather(where, ["a", "b", "c"])
+    assert len({meeting.hello.run for meeting in meetings}) == 1
+    for meeting in meetings:
         assert addresses.is_loopback(meeting.host)
         assert meeting.peers == ("a", "b", "c")
 
@@ -85,14 +85,14 @@ def test_a_store_for_this_machine_alone_cannot_be_reached_from_others() -> None:
     ("host", "alone"),
     [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("192.0.2.1", None), ("0.0.0.0", None), ("no-such.invalid", None)],
 )
-def test_addresses_that_mean_this_machine_alone(host: str, alone: str | None) -> None:
+def test_loopback_hosts_are_recognised(host: str, alone: str | None) -> None:
     assert addresses.loopback(host) == alone
 
 
-def test_the_first_peer_keeps_the_store_if_nobody_else_does() -> None:
+def test_the_first_peer_hosts_the_store_if_no_launcher_does() -> None:
     where = Coordinator(host="127.0.0.1", port=free_port())
-    found = gather(where, ["a", "b"])
-    assert {meeting.hello.peer for meeting in found} == {"a", "b"}
+    meetings = gather(where, ["a", "b"])
+    assert {meeting.hello.peer for meeting in meetings} == {"a", "b"}
 
 
 def test_a_peer_offers_the_address_of_its_route_to_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,10 +176,10 @@ def test_listening_ports_lie_in_the_range(monkeypatch: pytest.MonkeyPatch) -> No
 
     async def test() -> None:
         with keep_store() as where:
-            found = await asyncio.gather(*(meet(where, me=me, peers=["a", "b", "c"]) for me in "abc"))
-        sockets = [meeting.listen() for meeting in found]
+            meetings = await asyncio.gather(*(meet(where, me=me, peers=["a", "b", "c"]) for me in "abc"))
+        sockets = [meeting.listen() for meeting in meetings]
         ports = {sock.getsockname()[1] for sock in sockets}
-        for sock, meeting in zip(sockets, found, strict=True):
+        for sock, meeting in zip(sockets, meetings, strict=True):
             sock.close()
             meeting.close()
         assert len(ports) == 3
@@ -188,12 +188,12 @@ def test_listening_ports_lie_in_the_range(monkeypatch: pytest.MonkeyPatch) -> No
     run(test())
 
 
-def test_too_small_a_range_says_how_many_ports_are_needed() -> None:
+def test_too_small_a_port_range_is_refused_with_the_number_needed() -> None:
     with pytest.raises(UserError, match=r"SHOAL_PORT_RANGE: 2 ports are too few.*3 ports are needed on this machine"):
         addresses.listen("127.0.0.1", range(40000, 40002), needed=3)
 
 
-def test_a_range_that_is_taken_says_so() -> None:
+def test_a_port_range_without_a_free_port_is_refused() -> None:
     with listener() as port, pytest.raises(UserError, match="SHOAL_PORT_RANGE: every port of it is taken"):
         addresses.listen("127.0.0.1", range(port, port + 1), needed=1)
 
@@ -233,15 +233,15 @@ def test_a_taken_port_names_port_and_owner() -> None:
         assert "process " in text and "(" in text
 
 
-def test_strangers_at_the_stores_port_keep_nobody_from_meeting() -> None:
+def test_stray_connections_to_the_store_do_not_disturb_the_rendezvous() -> None:
     """A browser, a TLS client, noise, and a port scanner that says nothing."""
     texts = [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"\x16\x03\x01\x02\x00\x01\x00", b"\xff" * 300, b"\0" * 300, b""]
     with keep_store() as where, ExitStack() as strangers:
         for text in texts:
             sock = strangers.enter_context(socket.create_connection((where.host, where.port), timeout=5.0))
             sock.sendall(text)
-        found = gather(where, ["a", "b", "c"])
-    assert {meeting.hello.peer for meeting in found} == {"a", "b", "c"}
+        meetings = gather(where, ["a", "b", "c"])
+    assert {meeting.hello.peer for meeting in meetings} == {"a", "b", "c"}
 
 
 # ---------------------------------------------------------------------------------------------------------- names
@@ -250,7 +250,8 @@ def test_strangers_at_the_stores_port_keep_nobody_from_meeting() -> None:
 def test_missing_peers_are_named() -> None:
 
     async def test() -> None:
-        store, names = HashStore(), ["a", "b", "c", "d"]
+        store = HashStore()
+        names = ["a", "b", "c", "d"]
         come = [Rendezvous(store, me=me, peers=names, host="127.0.0.1", where="here", deadline=0.5) for me in "ac"]
         for outcome in await asyncio.gather(*(meeting.join() for meeting in come), return_exceptions=True):
             assert isinstance(outcome, PeerLost)
@@ -268,7 +269,7 @@ def test_a_missing_keeper_of_the_store_is_named() -> None:
     assert "127.0.0.1" in outcome.why and "refused" in outcome.why
 
 
-def test_a_name_that_nobody_knows_is_told() -> None:
+def test_an_unresolvable_store_host_is_named() -> None:
     where = Coordinator(host="no-such-host.invalid", port=29500, kept=True)
     (outcome,) = gather(where, ["a", "b"], come=["a"], deadline=0.3)
     assert isinstance(outcome, UserError)
@@ -279,14 +280,15 @@ def test_a_second_process_of_one_name_is_refused_and_the_first_goes_on() -> None
     """The message says which process holds the name."""
 
     async def test() -> None:
-        store, names = HashStore(), ["a", "b"]
-        found = [Rendezvous(store, me=me, peers=names, host="127.0.0.1") for me in names]
-        await asyncio.gather(*(meeting.join() for meeting in found))
+        store = HashStore()
+        names = ["a", "b"]
+        meetings = [Rendezvous(store, me=me, peers=names, host="127.0.0.1") for me in names]
+        await asyncio.gather(*(meeting.join() for meeting in meetings))
         with pytest.raises(UserError, match=rf"process {os.getpid()} on .* already is peer 'a' of the run"):
             await Rendezvous(store, me="a", peers=names, host="127.0.0.1").join()
-        told = await asyncio.gather(*(meeting.exchange("topic", meeting.hello.peer) for meeting in found))
-        assert told == [{"a": "a", "b": "b"}] * 2
-        for meeting in found:
+        values = await asyncio.gather(*(meeting.exchange("topic", meeting.hello.peer) for meeting in meetings))
+        assert values == [{"a": "a", "b": "b"}] * 2
+        for meeting in meetings:
             meeting.close()
 
     run(test())
@@ -297,12 +299,12 @@ def test_a_process_of_another_run_is_refused() -> None:
 
     async def test() -> None:
         with keep_store() as where:
-            found = await asyncio.gather(*(meet(where, me=me, peers=["a", "b"]) for me in "ab"))
+            meetings = await asyncio.gather(*(meet(where, me=me, peers=["a", "b"]) for me in "ab"))
             with pytest.raises(UserError, match="is one of a, b"):
                 await meet(where, me="c", peers=["a", "b", "c"])
-            told = await asyncio.gather(*(meeting.exchange("topic", meeting.hello.peer * 2) for meeting in found))
-            assert told == [{"a": "aa", "b": "bb"}] * 2
-            for meeting in found:
+            values = await asyncio.gather(*(meeting.exchange("topic", meeting.hello.peer * 2) for meeting in meetings))
+            assert values == [{"a": "aa", "b": "bb"}] * 2
+            for meeting in meetings:
                 meeting.close()
 
     run(test())
@@ -311,7 +313,7 @@ def test_a_process_of_another_run_is_refused() -> None:
 def test_two_runs_may_use_one_store() -> None:
     with keep_store() as where:
         runs = [gather(Coordinator(host=where.host, port=where.port, kept=True, attempt=str(n)), "ab") for n in (0, 1)]
-    assert len({meeting.hello.run for found in runs for meeting in found}) == 2
+    assert len({meeting.hello.run for meetings in runs for meeting in meetings}) == 2
 
 
 def test_peers_with_different_plans_refuse_each_other() -> None:
@@ -346,7 +348,7 @@ def test_the_environment_of_torchrun_is_understood() -> None:
     assert not from_environment({"MASTER_ADDR": "a", "MASTER_PORT": "1"}).kept
 
 
-def test_the_environment_survives_the_way_to_a_child() -> None:
+def test_a_coordinator_round_trips_through_the_environment() -> None:
     with keep_store() as where:
         assert from_environment(where.environment()) == where
 

@@ -31,9 +31,9 @@ async def crossing(world: World) -> list[float]:
     bodies = [only_bytes(n) if n % 3 == 2 else dense(torch.full((ELEMENTS, 2), float(n)).T) for n in range(9)]
     for task in [world.spawn(world.send(to, Tag("x"), body), "send") for body in bodies for to in others]:
         await task
-    got = [(await world.recv(Tag("x"), source=source)).body for source in others for _ in bodies]
+    received = [(await world.recv(Tag("x"), source=source)).body for source in others for _ in bodies]
     assert all(address.startswith("0100007F:") for address in left().listening)  # 127.0.0.1
-    return [float(body.tensors[0].mean()) if body.tensors else body.nbytes for body in got]
+    return [float(body.tensors[0].mean()) if body.tensors else body.nbytes for body in received]
 
 
 def test_crossing_sends_arrive_in_order(crowd: Crowd) -> None:
@@ -71,7 +71,8 @@ async def outlive_the_leader(world: World) -> float:
     if world.me == "a":
         await world.send("b", Tag("last"), dense(torch.full((ELEMENTS,), 0.5)))
         return 0.0
-    other, total = "c" if world.me == "b" else "b", 0.0
+    other = "c" if world.me == "b" else "b"
+    total = 0.0
     for t in range(30):
         await world.send(other, Tag("x", t), dense(torch.ones(3)))
         total += float((await world.recv(Tag("x", t), source=other)).body.tensors[0][0])

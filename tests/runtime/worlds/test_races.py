@@ -15,19 +15,20 @@ from shoal.errors import Race
 from shoal.simulation.virtual.faults import Jitter
 from shoal.simulation.virtual.simulation import Simulation
 
-COMPUTE, UPDATE = Work("compute", flops=1e7), Work("update", flops=1e6, lane="update")
+COMPUTE = Work("compute", flops=1e7)
+UPDATE = Work("update", flops=1e6, lane="update")
 SEEDS = range(25)
 
 
 async def exchange(world: World, x: Tensor, t: int, *, wait: bool) -> Tensor:
-    """Sends `x` to the other peer and returns the mean of mine and the other's."""
+    """Sends `x` to the other peer and returns the mean of both peers' tensors."""
     other = world.peers[world.me == world.peers[0]]
-    mine = await world.run(x.clone, Work("copy", lane="serve"))
+    own = await world.run(x.clone, Work("copy", lane="serve"))
     send = world.spawn(world.send(other, Tag("mix", t), dense(x)), "mix")
-    got = (await world.recv(Tag("mix", t), source=other)).one(x)
+    received = (await world.recv(Tag("mix", t), source=other)).one(x)
     if wait:
         await send
-    return await world.run(lambda: (mine + got) / 2, Work("mean", lane="serve"))
+    return await world.run(lambda: (own + received) / 2, Work("mean", lane="serve"))
 
 
 async def right(world: World) -> list[float]:
@@ -88,7 +89,7 @@ def rehearse(program: Callable[[World], Coroutine[Any, Any, list[float]]], seed:
     return simulation.run(program)["p0000"]
 
 
-def found(program: Callable[[World], Coroutine[Any, Any, list[float]]]) -> int:
+def count_races(program: Callable[[World], Coroutine[Any, Any, list[float]]]) -> int:
     """In how many of the seeds the world reports a race."""
     count = 0
     for seed in SEEDS:
@@ -99,11 +100,11 @@ def found(program: Callable[[World], Coroutine[Any, Any, list[float]]]) -> int:
     return count
 
 
-def test_a_correct_protocol_is_never_accused_and_its_results_are_always_the_same() -> None:
+def test_a_correct_protocol_reports_no_race_and_is_deterministic() -> None:
     assert len({tuple(rehearse(right, seed)) for seed in SEEDS}) == 1
 
 
-def test_a_send_that_is_not_awaited_is_found() -> None:
+def test_a_send_that_is_not_awaited_is_a_race() -> None:
     """The receiver has its copy one latency after the last byte left, so only asymmetry makes this race show."""
     cluster = flat(2, link=lambda a, b: (1e-4, 1e6 if a == 0 else 3e5))
     for seed in SEEDS:
@@ -111,15 +112,15 @@ def test_a_send_that_is_not_awaited_is_found() -> None:
             Simulation(cluster, network_seed=seed, fuzz=True).run(send_not_awaited)
 
 
-def test_a_mix_that_starts_before_the_update_is_found() -> None:
-    assert found(mix_before_update) >= 0.9 * len(SEEDS)
+def test_a_mix_that_starts_before_the_update_is_a_race() -> None:
+    assert count_races(mix_before_update) >= 0.9 * len(SEEDS)
 
 
 def test_unordered_reads_and_writes_show_as_different_results() -> None:
     assert len({tuple(rehearse(reads_while_computing, seed, n=1)) for seed in SEEDS}) > 1
 
 
-def test_a_race_that_nobody_awaits_fails_its_worker() -> None:
+def test_a_race_in_an_unawaited_task_fails_its_worker() -> None:
     async def program(world: World) -> None:
         if world.me == world.peers[1]:
             await world.recv(Tag("x"), source=world.peers[0])
@@ -133,7 +134,7 @@ def test_a_race_that_nobody_awaits_fails_its_worker() -> None:
         Simulation(flat(2)).run(program)
 
 
-def test_writing_to_a_view_of_what_is_lent_is_found() -> None:
+def test_writing_to_a_view_of_a_tensor_in_flight_is_a_race() -> None:
     async def program(world: World) -> None:
         if world.me == world.peers[1]:
             await world.recv(Tag("x"), source=world.peers[0])

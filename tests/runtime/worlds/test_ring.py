@@ -29,7 +29,8 @@ def parts(n: int, numel: int, dtype: torch.dtype = torch.float32) -> list[Tensor
 
 def one_by_one(tensors: Sequence[Tensor]) -> Tensor:
     """The definition, element by element: the sum starts at the peer whose chunk it is in and goes round the ring."""
-    n, numel = len(tensors), tensors[0].numel()
+    n = len(tensors)
+    numel = tensors[0].numel()
     size = math.ceil(numel / n)
     out = tensors[0].clone()
     for e in range(numel):
@@ -83,8 +84,8 @@ def both(cluster: Cluster, tensors: Sequence[Tensor], late: Sequence[float] = ()
     """The same sum in one go and as messages."""
     out = []
     for expand in (False, True):
-        got = Simulation(cluster, expand_collectives=expand).run(lambda world: summing(world, tensors, late))
-        out.append([got[peer] for peer in sorted(got)])
+        results = Simulation(cluster, expand_collectives=expand).run(lambda world: summing(world, tensors, late))
+        out.append([results[peer] for peer in sorted(results)])
     return out[0], out[1]
 
 
@@ -99,7 +100,7 @@ def assert_same(one_go: list[Any], messages: list[Any], tensors: Sequence[Tensor
 
 @pytest.mark.parametrize("latency", [0.0, 1e-5, 0.3])
 @pytest.mark.parametrize("n", [2, 3, 4, 7])
-def test_in_one_go_takes_what_the_messages_take_on_equal_links(n: int, latency: float) -> None:
+def test_modelled_all_reduce_takes_as_long_as_its_messages_on_equal_links(n: int, latency: float) -> None:
     for numel in (1, n, 5 * n + 3, 1000):
         tensors = parts(n, numel)
         assert_same(*both(flat(n, latency=latency), tensors), tensors)
@@ -108,9 +109,12 @@ def test_in_one_go_takes_what_the_messages_take_on_equal_links(n: int, latency: 
 @pytest.mark.system
 @settings(max_examples=40)
 @given(st.integers(2, 7), st.integers(1, 60), st.integers(0, 10**6))
-def test_in_one_go_takes_what_the_messages_take_on_unequal_links_and_joins(n: int, numel: int, seed: int) -> None:
+def test_modelled_all_reduce_takes_as_long_as_its_messages_with_unequal_links_and_starts(
+    n: int, numel: int, seed: int
+) -> None:
     draw = np.random.default_rng(seed)
-    latency, bandwidth = draw.choice([0.0, 1e-4, 1e-2], (n, n)), draw.choice([1e3, 3e3, 1e5, 1e6, math.inf], (n, n))
+    latency = draw.choice([0.0, 1e-4, 1e-2], (n, n))
+    bandwidth = draw.choice([1e3, 3e3, 1e5, 1e6, math.inf], (n, n))
     late = draw.choice([0.0, 0.01, 0.1], n).tolist()
     cluster = flat(
         n,
@@ -130,7 +134,11 @@ def test_each_peer_sends_twice_the_vector_less_two_chunks() -> None:
 
 def test_the_time_on_equal_links_is_the_textbook_formula() -> None:
     """2(n-1) (chunk/bandwidth + latency), plus adding n-1 chunks and writing the result."""
-    n, chunk, latency, bandwidth, memory = 5, 1000.0, 0.01, 1e6, 1e9
+    n = 5
+    chunk = 1000.0
+    latency = 0.01
+    bandwidth = 1e6
+    memory = 1e9
     ring = Ring(rate=np.full(n, bandwidth), latency=np.full(n, latency), touch=np.full(n, 1 / memory))
     times, _ = ring_times(ring, np.full(n, chunk), np.zeros(n))
     expected = 2 * (n - 1) * (chunk / bandwidth + latency) + (3 * (n - 1) + 2 * n) * chunk / memory
@@ -146,7 +154,8 @@ def test_two_peers_wait_for_one_latency() -> None:
 
 
 def test_timing_mode_takes_the_same_time_without_values() -> None:
-    cluster, tensors = flat(3, latency=0.01), parts(3, 100)
+    cluster = flat(3, latency=0.01)
+    tensors = parts(3, 100)
     numeric, _ = both(cluster, tensors)
 
     async def program(world: World) -> float:
@@ -183,8 +192,8 @@ def test_other_traffic_slows_a_sum_about_as_much_as_its_messages(n: int, latency
     times = {}
     for expand in (False, True):
         cluster = flat(n, latency=latency, memory_bandwidth=math.inf)
-        got = Simulation(cluster, numeric=False, expand_collectives=expand).run(with_traffic)
-        times[expand] = max(got.values())
+        results = Simulation(cluster, numeric=False, expand_collectives=expand).run(with_traffic)
+        times[expand] = max(results.values())
     alone = 4.0 + latency if n == 2 else 2 * (n - 1) * (4.0 / n + latency)
     assert times[True] >= alone
     assert times[False] == pytest.approx(times[True], rel=0.25)
@@ -205,8 +214,8 @@ def test_sums_at_the_same_time_share_the_links(n: int, latency: float) -> None:
     times = {}
     for expand in (False, True):
         cluster = flat(n, latency=latency, memory_bandwidth=math.inf)
-        got = Simulation(cluster, numeric=False, expand_collectives=expand).run(program)
-        times[expand] = max(got.values())
+        results = Simulation(cluster, numeric=False, expand_collectives=expand).run(program)
+        times[expand] = max(results.values())
     assert times[False] == pytest.approx(times[True], rel=0.02)
 
 
@@ -219,13 +228,14 @@ def test_a_sum_slows_other_traffic() -> None:
         await task
         return at
 
-    got = Simulation(flat(2), numeric=False).run(program)
-    assert max(got.values()) == pytest.approx(2.0)
+    results = Simulation(flat(2), numeric=False).run(program)
+    assert max(results.values()) == pytest.approx(2.0)
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_neither_delays_nor_jitter_change_the_bits(seed: int) -> None:
-    n, tensors = 5, parts(5, 23)
+    n = 5
+    tensors = parts(5, 23)
 
     async def program(world: World) -> list[Tensor]:
         xs = [tensors[world.peers.index(world.me)].clone() for _ in range(4)]
@@ -252,31 +262,31 @@ def test_neither_delays_nor_jitter_change_the_bits(seed: int) -> None:
 
 
 @pytest.mark.slow
-def test_thousands_of_hostile_schedules_leave_the_bits_alone() -> None:
+def test_sum_is_bit_identical_under_thousands_of_random_schedules() -> None:
     tensors = parts(4, 11)
     expected = ring_sum(tensors)
     for seed in range(1500):
         simulation = Simulation(
             flat(4), network_seed=seed, fuzz=True, expand_collectives=True, faults=[Delay(1.0, seed)]
         )
-        got = simulation.run(lambda world: summing(world, tensors))
-        assert all(torch.equal(x, expected) for x, *_ in got.values())
+        results = simulation.run(lambda world: summing(world, tensors))
+        assert all(torch.equal(x, expected) for x, *_ in results.values())
 
 
 @pytest.mark.system
-def test_hundreds_of_hostile_schedules_leave_the_bits_alone() -> None:
+def test_sum_is_bit_identical_under_hundreds_of_random_schedules() -> None:
     tensors = parts(3, 7)
     expected = ring_sum(tensors)
     for seed in range(200):
         simulation = Simulation(
             flat(3), network_seed=seed, fuzz=True, expand_collectives=True, faults=[Delay(1.0, seed)]
         )
-        got = simulation.run(lambda world: summing(world, tensors))
-        assert all(torch.equal(x, expected) for x, *_ in got.values())
+        results = simulation.run(lambda world: summing(world, tensors))
+        assert all(torch.equal(x, expected) for x, *_ in results.values())
 
 
 @pytest.mark.parametrize("expand", [False, True])
-def test_a_ring_needs_distinct_peers_with_me_among_them(expand: bool) -> None:
+def test_a_ring_needs_distinct_peers_that_include_the_caller(expand: bool) -> None:
     async def program(world: World) -> None:
         other = world.peers[world.me == world.peers[0]]
         for peers in ([world.me, world.me], [other], [world.me, other, world.me]):
@@ -300,7 +310,7 @@ def test_writing_during_a_sum_is_a_race() -> None:
         Simulation(flat(2, latency=0.1)).run(program)
 
 
-def test_a_message_that_is_no_tensor_of_mine_is_refused() -> None:
+def test_a_chunk_of_another_dtype_is_refused_and_names_its_sender() -> None:
     """A peer that sends a chunk of another dtype is named."""
     from shoal.errors import BadMessage
 
@@ -312,5 +322,5 @@ def test_a_message_that_is_no_tensor_of_mine_is_refused() -> None:
             await world.collective("sum", torch.ones(4), world.peers, Tag("sum", 2))
         return caught.value.peer
 
-    got = Simulation(flat(2), expand_collectives=True).run(program, return_exceptions=True)
-    assert got["p0000"] == "p0001"
+    results = Simulation(flat(2), expand_collectives=True).run(program, return_exceptions=True)
+    assert results["p0000"] == "p0001"

@@ -12,13 +12,14 @@ from shoal.runtime.worlds.membership.ballot import first_members
 from shoal.runtime.worlds.membership.roster import Roster
 
 
-def test_a_newcomer_that_is_dropped_right_after_its_admission_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_newcomer_dropped_right_after_its_admission_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
     """A repeated note from before its admission makes it look restarted. It sorts first, so it ignores the
     question that follows, and would wait for the other forever."""
     monkeypatch.setattr("shoal.runtime.worlds.membership.roster.GUEST_S", 0.05)
 
     async def test() -> None:
-        loop, notes = asyncio.get_running_loop(), list[tuple[str, str, str]]()
+        loop = asyncio.get_running_loop()
+        notes = list[tuple[str, str, str]]()
 
         def roster(me: str, *members: str) -> Roster:
             send = partial(lambda me, to, text: notes.append((me, to, text)), me)
@@ -28,7 +29,8 @@ def test_a_newcomer_that_is_dropped_right_after_its_admission_is_told(monkeypatc
         both = {"a": roster("a"), "b": roster("b", "b")}
         both["a"].met("b")
         both["b"].met("a")
-        repeated, stopping = False, list[asyncio.Task[object]]()
+        repeated = False
+        stopping = list[asyncio.Task[object]]()
         for _ in range(60):
             await asyncio.sleep(0.005)
             stopping += [loop.create_task(each.stop(0)) for each in both.values() if each.interrupted]
@@ -51,13 +53,16 @@ def test_a_member_that_has_given_up_an_attempt_gets_a_new_one(missed: str) -> No
     """Also after a failed wait for the coordinator, or for a peer that is no longer a member."""
 
     async def test() -> None:
-        loop, notes, first = asyncio.get_running_loop(), list[tuple[str, str, str]](), first_members("ab")
+        loop = asyncio.get_running_loop()
+        notes = list[tuple[str, str, str]]()
+        first = first_members("ab")
 
         def roster(me: str) -> Roster:
             send = partial(lambda me, to, text: notes.append((me, to, text)), me)
             return Roster(loop, me, first, send=send, on_broken=lambda *_: None, patience=60, welcome=60)
 
-        both, stopping = {me: roster(me) for me in "ab"}, dict[str, asyncio.Task[object]]()
+        both = {me: roster(me) for me in "ab"}
+        stopping = dict[str, asyncio.Task[object]]()
         both["a"].here.add("b")
         both["b"].here.add("a")
         for each in both.values():

@@ -11,9 +11,10 @@ from shoal.runtime.worlds.rounds import join_round
 from shoal.transport.engines import HashStore
 
 
-def test_every_start_has_a_token_and_a_corner_of_its_own() -> None:
+def test_each_round_has_its_own_token_and_store_prefix() -> None:
     """Whatever the variables of the launcher say: only the number of processes is told."""
-    store, tokens = HashStore(), set[str]()
+    store = HashStore()
+    tokens = set[str]()
     with ThreadPoolExecutor(4) as pool:
         for size in (4, 4, 2, 3):
             joining = [
@@ -31,7 +32,7 @@ def test_every_start_has_a_token_and_a_corner_of_its_own() -> None:
 
 
 @pytest.mark.system
-def test_who_does_not_come_is_named() -> None:
+def test_missing_ranks_are_named() -> None:
     store = HashStore()
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(join_round, store, 0, 4, deadline=0.3)

@@ -153,7 +153,7 @@ def test_slower_devices_and_links_never_make_it_faster() -> None:
     assert max(Simulation(slow_link).run(program).values()) == 3.0
 
 
-def test_a_large_clock_loses_nothing() -> None:
+def test_a_run_finishes_when_delays_are_below_the_clocks_resolution() -> None:
     async def program(world: World) -> list[float]:
         await world.sleep(1e9)
         other = world.peers[1 - place(world)]
@@ -211,17 +211,19 @@ def test_a_straggler_is_slower_by_its_factor() -> None:
 
 async def mixing(world: World) -> torch.Tensor:
     """Five steps of ring gossip and a sum, each computation drawing from the default generator."""
-    n, me = len(world.peers), place(world)
+    n = len(world.peers)
+    me = place(world)
     x = torch.randn(50, generator=world.rng("init"))
-    left, right = world.peers[me - 1], world.peers[(me + 1) % n]
+    left = world.peers[me - 1]
+    right = world.peers[(me + 1) % n]
     for t in range(5):
         sends = [world.spawn(world.send(peer, Tag("mix", t), dense(x)), "mix") for peer in (left, right)]
-        got = [(await world.recv(Tag("mix", t), source=peer)).one(x) for peer in (left, right)]
+        received = [(await world.recv(Tag("mix", t), source=peer)).one(x) for peer in (left, right)]
         for send in sends:
             await send
 
-        def step(got: list[torch.Tensor] = got) -> None:
-            x.add_(got[0]).add_(got[1]).div_(3).add_(torch.randn(50), alpha=0.1)
+        def step(received: list[torch.Tensor] = received) -> None:
+            x.add_(received[0]).add_(received[1]).div_(3).add_(torch.randn(50), alpha=0.1)
 
         await world.run(step, Work("update", flops=1e7, lane="update", seed=("noise", me, t)))
         await world.collective("sum", x, world.peers, Tag("sum", t))
@@ -253,8 +255,8 @@ def test_neither_network_nor_jitter_nor_points_of_execution_change_the_bits() ->
             faults=[Delay(1.0, seed)],
             expand_collectives=seed % 3 == 0,
         )
-        got = simulation.run(mixing)
-        assert all(torch.equal(got[peer], plain[peer]) for peer in plain)
+        results = simulation.run(mixing)
+        assert all(torch.equal(results[peer], plain[peer]) for peer in plain)
 
 
 def test_another_job_seed_gives_other_numbers() -> None:
@@ -263,7 +265,7 @@ def test_another_job_seed_gives_other_numbers() -> None:
     )
 
 
-def test_nothing_outside_is_changed() -> None:
+def test_a_simulation_restores_thread_count_and_random_state() -> None:
     torch.set_num_threads(2)
     state = torch.get_rng_state()
 
@@ -315,7 +317,7 @@ def test_the_device_has_no_values_in_timing_mode() -> None:
 # ------------------------------------------------------------------------------------------------------ deadlocks
 
 
-def test_a_deadlock_is_reported_at_once_with_who_waits_for_what() -> None:
+def test_a_deadlock_is_reported_at_once_with_each_peers_wait() -> None:
     async def program(world: World) -> None:
         await world.sleep(3.0)
         if place(world) == 0:
@@ -341,7 +343,7 @@ def test_a_deadlock_is_reported_at_once_with_who_waits_for_what() -> None:
     assert simulation.now == 3.0
 
 
-def test_a_deadline_of_its_own_saves_from_deadlock() -> None:
+def test_a_receive_with_its_own_deadline_times_out_instead_of_deadlocking() -> None:
     async def program(world: World) -> float:
         with pytest.raises(Late):
             await world.recv(Tag("x"), source=world.peers[1 - place(world)], within=5.0)
@@ -424,7 +426,7 @@ def test_decisions_are_replayed() -> None:
     assert Simulation(flat(2), arrivals=takes).run(program) == {"p0000": [0, 1, 2, 7], "p0001": [10, 20, 3, 7]}
 
 
-def test_takes_survive_a_file() -> None:
+def test_recorded_receives_survive_a_json_round_trip() -> None:
     recorded = Simulation(flat(3), faults=[Delay(2.0, 1)])
     recorded.run(first_come_first_served)
     events = [event for trace in recorded.traces.values() for event in trace.events]
@@ -450,7 +452,7 @@ def test_only_the_named_peers_take_part() -> None:
         Simulation(flat(4)).run(program, peers=["p0009"])
 
 
-def test_links_are_what_the_cluster_says() -> None:
+def test_link_reports_the_clusters_latency_and_bottleneck_bandwidth() -> None:
     async def program(world: World) -> tuple[float, float]:
         link = world.link(world.peers[1 - place(world)])
         return link.latency_s, link.bandwidth_bytes_per_s
@@ -475,7 +477,8 @@ def test_nothing_of_a_finished_step_stays_in_memory(expand: bool) -> None:
     """After hundreds of exchanges, some of them given up, only the last ones' tensors are alive."""
 
     async def program(world: World) -> int:
-        other, seen = world.peers[1 - place(world)], []
+        other = world.peers[1 - place(world)]
+        seen = []
         for t in range(300):
             send = world.spawn(world.send(other, Tag("x", t), dense(torch.ones(2))), "x")
             seen.append(weakref.ref((await world.recv(Tag("x", t), source=other)).body.tensors[0]))
@@ -515,7 +518,8 @@ def test_a_program_that_cancels_itself_is_a_failure() -> None:
 
 def test_a_simulation_can_be_run_again() -> None:
     simulation = Simulation(flat(3))
-    first, again = simulation.run(mixing), simulation.run(mixing)
+    first = simulation.run(mixing)
+    again = simulation.run(mixing)
     assert all(torch.equal(first[peer], again[peer]) for peer in first)
 
 

@@ -56,7 +56,7 @@ def test_equal_seeds_give_equal_runs() -> None:
     assert spans(3) != spans(4)
 
 
-def test_one_who_comes_back_goes_on_in_the_same_trace() -> None:
+def test_a_rejoining_peer_continues_its_trace() -> None:
     simulation = Simulation(flat(2), faults=[Leave(B, 3), Join(B, 7)])
     simulation.run(counting)
     steps = [span.args["step"] for span in simulation.traces[B].spans if span.lane == "send" and span.name == "sum"]
@@ -64,15 +64,15 @@ def test_one_who_comes_back_goes_on_in_the_same_trace() -> None:
 
 
 @given(st.lists(st.sets(st.sampled_from("abcd"), min_size=1), min_size=1, max_size=8))
-def test_epochs_are_what_changes_from_step_to_step(there: list[set[str]]) -> None:
+def test_epochs_reproduce_the_planned_members_of_each_step(there: list[set[str]]) -> None:
     """From who is there in each step to the plan of changes, and back."""
     planned: list[Fault] = []
     for t, (before, now) in enumerate(pairwise(there), start=1):
         planned += [Leave(peer, t) for peer in before - now] + [Join(peer, t) for peer in now - before]
-    found = epochs(there[0], reversed(planned))
-    assert [members.epoch for members in found] == list(range(len(found)))
+    memberships = epochs(there[0], reversed(planned))
+    assert [members.epoch for members in memberships] == list(range(len(memberships)))
     for t, peers in enumerate(there):
-        latest = [members for members in found if members.since <= t][-1]
+        latest = [members for members in memberships if members.since <= t][-1]
         assert latest.peers == tuple(sorted(peers))
 
 
@@ -86,7 +86,7 @@ def test_epochs_are_what_changes_from_step_to_step(there: list[set[str]]) -> Non
         ([Leave(A, 1), Leave(B, 2), Leave(C, 2)], "nobody takes part from step 2"),
     ],
 )
-def test_a_plan_that_makes_no_sense_is_refused(planned: list[Fault], why: str) -> None:
+def test_an_inconsistent_plan_of_changes_is_refused(planned: list[Fault], why: str) -> None:
     with pytest.raises(ValueError, match=why):
         Simulation(flat(3), faults=planned).run(counting)
 
