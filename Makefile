@@ -16,7 +16,7 @@ endif
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help train finetune adapt test test-system test-all versions gpu quick all lint style types format docs bench setup clean
+.PHONY: help train finetune adapt test test-system test-all slowest versions gpu quick all lint style types format docs bench setup clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
@@ -55,16 +55,20 @@ finetune: $(READY) ## fine-tune a published model in two stages; downloads 270 M
 adapt: $(READY) ## adapt a small pretrained GPT to other text, on three heterogeneous workers
 	@$(BIN)/python examples/adapt/adapt.py $(ARGS)
 
+DURATIONS := build/durations
+# $(call tier,NAME,MARKER EXPRESSION,WORKERS): run tests and record their durations. xunit1 names each test's file.
+tier = $(BIN)/python -m pytest -n $(3) -m $(2) --junitxml=$(DURATIONS)/$(1).xml -o junit_family=xunit1 $(ARGS)
+
 # $(call timed,COMMAND,BUDGET IN SECONDS): report a tier's time. Only a failure of the command fails it.
 timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
 	echo "make $@ took $$took s; its budget on two cores is $(2) s"; \
-	[ $$took -le $(2) ] || echo "Over budget: ARGS=--durations=20 lists the slowest tests"; exit $$status
+	[ $$took -le $(2) ] || echo "Over budget: make slowest lists the slowest tests"; exit $$status
 
 test: $(READY) ## lint, types, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,280)
 
 test-system: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) ## whole runs, real processes and networks, published models; CI runs it after make test
-	@$(call timed,$(BIN)/python -m pytest -n auto -m 'system and not quick and not slow and not gpu' $(ARGS),3300)
+	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu',auto),3300)
 
 test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
@@ -72,10 +76,13 @@ test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow
 # Offline and with an empty model cache, so that a test which needs a published model fails on every machine.
 quick: $(READY)
 	@HF_HUB_OFFLINE=1 HF_HUB_CACHE=$(abspath $(VENV))/no-models \
-		$(BIN)/python -m pytest -n auto -m '(quick or not system) and not slow and not gpu' $(ARGS)
+		$(call tier,quick,'(quick or not system) and not slow and not gpu',auto)
 
 all: $(READY)
-	@$(BIN)/python -m pytest -n auto -m 'not gpu' $(ARGS)
+	@$(call tier,all,'not gpu',auto)
+
+slowest: $(READY) ## the slowest files and tests in the last run of each tier
+	@$(BIN)/python tests/slowest.py $(DURATIONS) $(ARGS)
 
 versions: $(READY) ## the smoke tests on the oldest and newest supported torch and Python; downloads 4 GB
 	@$(BIN)/python tests/versions.py $(ARGS)
@@ -114,4 +121,4 @@ bench: $(READY) ## run the benchmarks; DATA=records.jsonl adds those of publishe
 	@for script in $(if $(DATA),$(ON_RECORDS)); do echo "== $$script"; $(BIN)/python $$script "$(DATA)" || exit 1; done
 
 clean: ## delete the virtual environment and caches
-	rm -rf $(VENV) .llama .pytest_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .llama $(DURATIONS) .pytest_cache .ruff_cache .hypothesis .import_linter_cache

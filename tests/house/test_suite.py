@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+import slowest
 import tiers
 from offline import unavailable
 
@@ -85,3 +86,22 @@ def test_only_files_without_quick_tests_are_not_imported(tmp_path: Path, text: s
     file = tmp_path / "test_a.py"
     file.write_text(text)
     assert tiers.has_no_quick_test(file) == skipped
+
+
+def test_slowest_adds_up_cases_and_lists_the_slowest_first(tmp_path: Path) -> None:
+    report = tmp_path / "quick.xml"
+    report.write_text("""<testsuites><testsuite>
+        <testcase file="test_a.py" name="test_short" time="0.5"/>
+        <testcase file="test_a.py" name="test_long@group" time="3"/>
+        <testcase file="test_b.py" name="test_many[1]" time="2"/>
+        <testcase file="test_b.py" name="test_many[2]" time="2"/>
+    </testsuite></testsuites>""")
+    assert [line.split() for line in slowest.table(report, count=2)] == [
+        ["quick:", "7.5", "s", "in", "4", "cases"],
+        ["seconds", "cases", "file"],
+        ["4.0", "2", "test_b.py"],
+        ["3.5", "2", "test_a.py"],
+        ["seconds", "cases", "test"],
+        ["4.0", "2", "test_b.py::test_many"],
+        ["3.0", "1", "test_a.py::test_long"],
+    ]
