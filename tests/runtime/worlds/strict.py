@@ -73,7 +73,7 @@ class StrictGroup:
         self, operation: str, group: tuple[Peer, ...], root: Peer, tensors: list[Tensor], call: Any, *more: Any
     ) -> Any:
         record = self._record
-        tensor = tensors
+        (tensor,) = tensors
         record.thread = record.thread or threading.get_ident()
         assert record.thread == threading.get_ident(), "operations from two threads have no consistent order"
         assert not record.busy, "an operation was issued before the previous one had finished"
