@@ -173,7 +173,7 @@ def _answerer(
     from shoal.runtime.export.export import newest
     from shoal.runtime.launch import answering, mailbox
     from shoal.runtime.loop.chat import OPERATOR_GRAPH
-    from shoal.runtime.loop.sampling import can_generate
+    from shoal.runtime.step.generation import can_generate
 
     plan, root, problem = prepared.plan, prepared.folder.root, "the run is not active"
     able = can_generate(plan.routes[0])

@@ -18,6 +18,10 @@ def complete_topology(incomplete: str) -> list[str]:
     return [name for name in names("topology") if name.startswith(incomplete)]
 
 
+def complete_task(incomplete: str) -> list[str]:
+    return [name for name in _strategies("model.task") if name.startswith(incomplete)]
+
+
 def complete_toml(incomplete: str) -> list[str]:
     """TOML files, and folders that may contain them."""
     return _paths(incomplete, lambda path: path.is_dir() or path.suffix == ".toml")
@@ -59,6 +63,7 @@ def _strategies(key: str) -> list[str]:
     from shoal.utils.registry import names
 
     seam = {
+        "model.task": "tasks",
         "mixing.name": "mixing",
         "mixing.topology": "topology",
         "optimizer.name": "optim",

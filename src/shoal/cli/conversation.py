@@ -1,4 +1,4 @@
-"""What ``shoal chat`` prints for a prompt: a streamed answer, or a classifier's labels."""
+"""What ``shoal chat`` prints for a prompt: a streamed answer, or predictions such as a classifier's labels."""
 
 from __future__ import annotations
 
@@ -11,32 +11,25 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any
 
 import typer
 
 from shoal.cli.waiting import waiting
 from shoal.core import loading, prompts
 from shoal.core.prompts import Prompting
-from shoal.core.tasks import task_of
+from shoal.core.tasks import load_task
 from shoal.data.tokenizer import Tokenizer
 from shoal.data.turns import ASSISTANT, SYSTEM, USER, Turn
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
-from shoal.models import hugging_face
 from shoal.models.decoding import Prompt
 from shoal.runtime.launch.answering import Answerer, LocalModel
 from shoal.runtime.loop.chat import Reply, longest_context
+from shoal.tasks import Task
+from shoal.utils.imports import explained
 
-SHOWN_LABELS = 5
 _HELD_TOKENS = 32
 """How many tokens may wait for the rest of a character."""
-_PIPELINES = {
-    "classification": "text-classification",
-    "image-classification": "image-classification",
-    "masked-lm": "fill-mask",
-}
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 """What could move a terminal's cursor, change its state or reorder its text. Tabs and line ends cannot."""
 _CUT_OFF = {
@@ -78,15 +71,16 @@ def partner(
     Raises:
         UserError: the model takes no text, or an option does not apply to it.
     """
-    task, pretrained = task_of(job), job.model.pretrained is not None
-    if "base" in settings.models and (task in _PIPELINES or not (pretrained or job.model.weights)):
+    task = load_task(job)
+    pretrained = job.model.pretrained is not None
+    if "base" in settings.models and (not task.generates or not (pretrained or job.model.weights)):
         problem = "it needs a run that began with a pretrained text generator"
         raise UserError(problem, key="--compare" if "trained" in settings.models else "--base", hint="leave it out")
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # the run has shown them
-        if task in _PIPELINES and pretrained:
-            return _Classifier(job, local(), settings)
-        if job.data.source not in published.TEXT_SOURCES or task in _PIPELINES:
+        if task.predicts:
+            return _Predicting(task, local(), settings)
+        if job.data.source not in published.TEXT_SOURCES or not task.generates:
             problem = f"Shoal cannot turn a prompt into this model's input, which comes from {job.data.source}"
             raise UserError(problem, key="data.source", hint="use the model from `shoal export` in your own code")
         prompting = prompts.prompting(job, loading.outline(job))
@@ -224,59 +218,24 @@ class _Text:
         return self._tokenizer.decode(self._tokens)[self._start :]
 
 
-class _Classifier(Partner):
-    """Prints the likeliest labels of a text or an image file, or the likeliest words for each mask."""
+class _Predicting(Partner):
+    """A model that writes no text. Its task turns each input into predictions, such as the likeliest labels."""
 
-    def __init__(self, job: Job, local: LocalModel, settings: Settings) -> None:
-        import transformers
-
-        self._task, self._step, self._as_json, self._limit = (
-            task_of(job),
-            local.step,
-            settings.as_json,
-            job.data.sequence,
-        )
-        if self._task == "image-classification":
-            inputs: dict[str, Any] = {"image_processor": str(published.model_folder(job))}
-        else:
-            inputs = {"tokenizer": prompts.tokenizer_of(job).transformers}  # type: ignore[attr-defined]
-        model: Any = local.model
-        model = model.get_base_model() if hasattr(model, "peft_config") else model  # it contains the adapters
-        with hugging_face.quiet():
-            make: Any = transformers.pipeline
-            self._pipeline = make(_PIPELINES[self._task], model=model, device=local.device, **inputs)
+    def __init__(self, task: Task, local: LocalModel, settings: Settings) -> None:
+        self._task_name = task.name
+        self._step = local.step
+        self._as_json = settings.as_json
+        self._predict = task.predictor(local.model, local.device)
 
     def respond(self, text: str) -> bool:
         try:
-            found = self._scores(text)
+            with explained(self._task_name, key="model.task"):
+                predictions = self._predict(text)
         except KeyboardInterrupt:
             return False
-        for scores in found if isinstance(found[0], list) else [found]:
-            labels = [{"label": one.get("label", one.get("token_str")), "score": one["score"]} for one in scores]
-            lines = [f"{one['score']:6.1%}  {harmless(' '.join(str(one['label']).split()))}" for one in labels]
-            typer.echo(json.dumps({"step": self._step, "labels": labels}) if self._as_json else "\n".join(lines))
+        for prediction in predictions:
+            if self._as_json:
+                typer.echo(json.dumps({"step": self._step, **prediction.fields}))
+            else:
+                typer.echo(harmless(prediction.text))
         return True
-
-    def _scores(self, text: str) -> list[Any]:
-        pipeline, text = self._pipeline, text.encode(errors="replace").decode()
-        if self._task == "image-classification":
-            return pipeline(_image(text), top_k=SHOWN_LABELS)
-        cut = {"truncation": True, "max_length": self._limit}
-        if self._task == "classification":
-            first, tab, second = text.partition("\t")
-            return pipeline({"text": first, "text_pair": second} if tab else text, top_k=SHOWN_LABELS, **cut)
-        if pipeline.tokenizer.mask_token_id not in pipeline.tokenizer(text, **cut)["input_ids"]:
-            hint = f"put {pipeline.tokenizer.mask_token} into its first {self._limit:,} tokens"
-            raise UserError("the model fills in masks, and the text has none", key="PROMPT", hint=hint)
-        return pipeline(text, top_k=SHOWN_LABELS, tokenizer_kwargs=cut)
-
-
-def _image(name: str) -> Any:
-    from shoal.data.tasks.images import decode_image
-
-    try:
-        return decode_image(Path(name.strip()).expanduser().read_bytes())
-    except (OSError, ValueError) as error:
-        why = getattr(error, "strerror", None) or error
-        problem, hint = f"the model classifies images, and this is none ({why})", "name an image file"
-        raise UserError(problem, key="PROMPT", value=name[:200], hint=hint) from error

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from shoal.cli import joining, training
+from shoal.cli.completion import complete_task
 from shoal.cli.options import Overrides, read
 from shoal.cli.waiting import starting, waiting
 from shoal.errors import UserError
@@ -41,7 +42,12 @@ def finetune(
         list[str] | None, typer.Option("--validation", help="Data to evaluate on (default: 5 % of DATA); repeatable.")
     ] = None,
     task: Annotated[
-        str | None, typer.Option("--task", help="What to learn; see model.task (default: from the model and the data).")
+        str | None,
+        typer.Option(
+            "--task",
+            help="What to learn; see `shoal list tasks` (default: from the model and the data).",
+            autocompletion=complete_task,
+        ),
     ] = None,
     epochs: Annotated[float | None, typer.Option("--epochs", help="Passes over the data (default: 1 to 3).")] = None,
     steps: training.Steps = None,

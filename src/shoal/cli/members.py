@@ -9,7 +9,8 @@ from typing import Any
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import MemberView, View
 from shoal.transport.peering.invitation import Invitation
-from shoal.utils.text import SAMPLE_NAMES, aligned, count, plural, size
+from shoal.utils import registry
+from shoal.utils.text import aligned, count, plural, size
 
 
 def machines_of(said: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
@@ -88,7 +89,8 @@ def _state(workers: Sequence[MemberView], pipeline_speed: float) -> tuple[str, s
     speed = sum(speeds)
     if not speed and first.doing.get("holds"):
         speed = pipeline_speed
-    unit = SAMPLE_NAMES.get(str(first.doing.get("task")), "token")
+    task = str(first.doing.get("task"))
+    unit = "target" if ":" in task else registry.constant("tasks", task, "sample_name") or "token"
     return name, doing, f"{count(speed)} {unit}s/s" if speeds else ""
 
 

@@ -162,8 +162,7 @@ def export(
     import torch
 
     from shoal.analysis.report.measured import run_folder
-    from shoal.core.tasks import task_of
-    from shoal.models.heads import CLASSIFIERS
+    from shoal.core.tasks import load_task
     from shoal.runtime.elastic.elastic_pipeline import is_pooled
     from shoal.runtime.export.export import ADAPTER, FILE, LAYOUTS, newest
     from shoal.runtime.export.export import export as write
@@ -186,7 +185,7 @@ def export(
         check_gguf()
         layout = "huggingface"
     if merge is None:  # transformers cannot load a classifier's adapter, whose base model has another head
-        merge = model.adapt.name != "none" and layout != "plain" and (gguf or task_of(prepared.job) in CLASSIFIERS)
+        merge = model.adapt.name != "none" and layout != "plain" and (gguf or load_task(prepared.job).classifies)
     layout = layout or ("plain" if model.pretrained is None and model.adapt.name == "none" else "huggingface")
     found, kind = newest(folder.checkpoints, step), None if dtype is None else getattr(torch, dtype)
     with waiting("writing the model", silent=as_json):

@@ -20,7 +20,7 @@ def with_steps(job: Job) -> Job:
         return job
     flags = job.source.flags
     if ("run", "steps") in flags and ("run", "epochs") not in flags:
-        return job.model_copy(update={"run": job.run.model_copy(update={"epochs": None})})
+        return job.with_values({"run.epochs": None})
     train = load_corpus(job).train
     if getattr(train, "in_order", False):
         hint = "write run.steps instead"
@@ -30,4 +30,4 @@ def with_steps(job: Job) -> Job:
         problem = "members with private data have different amounts of it, but all take the same steps"
         hint = f"write run.steps; {steps:,} steps draw that many times the samples of your own data"
         raise UserError(problem, key="run.epochs", value=job.run.epochs, hint=hint)
-    return job.model_copy(update={"run": job.run.model_copy(update={"steps": steps})})
+    return job.with_values({"run.steps": steps})

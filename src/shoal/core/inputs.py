@@ -26,7 +26,6 @@ from shoal.data.splits import find_files
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.job.paths import with_values
 from shoal.models import partial
 
 RECORD, TOKENS, PRETRAINED = "inputs.json", "data.tokens", "pretrained"
@@ -170,7 +169,7 @@ def with_token_file(job: Job, path: str) -> Job:
     values: dict[str, Any] = {"data.files": [path], "data.validation": None}
     if job.data.source != "images":
         values |= {"data.source": "tokens", "data.encoding": None, "data.fields": None}
-    return with_values(job, values)
+    return job.with_values(values)
 
 
 def with_available_data(job: Job) -> Job:

@@ -16,21 +16,24 @@ import torch
 from torch import Tensor, nn
 
 from shoal import data, memory, models
-from shoal.core import inputs, tasks
+from shoal.core import inputs
 from shoal.core.costs import Loss
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
+from shoal.core.tasks import load_task
 from shoal.data.packing import Packed
 from shoal.data.tokenizer import file_of, has_tokenizer, load_tokenizer
 from shoal.data.tokens import cache_folder
 from shoal.errors import Notice, ShoalError, UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
+from shoal.job.paths import value_of
 from shoal.models import hugging_face, lean, local, lora, vocabulary, weight_files
 from shoal.models.compact import compact
 from shoal.models.losses import IGNORE, masked_token
 from shoal.models.partial import if_partial
 from shoal.models.trained import digests
+from shoal.tasks import Task
 from shoal.utils import added_tokens, cgroups, hub, placeholders, registry
 from shoal.utils.gpu import AUTOCAST
 from shoal.utils.imports import call, explained, resolve
@@ -48,7 +51,7 @@ DTYPES = {"float32": torch.float32, "bfloat16": torch.float32, "float16": torch.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadedJob:
-    """A job's model, loss and dataset.
+    """A job's model, loss, dataset and task.
 
     Args:
         frozen: file name → digest of the base weights under an adapter.
@@ -58,6 +61,7 @@ class LoadedJob:
     model: nn.Module
     loss: Loss
     corpus: data.Corpus
+    task: Task
     frozen: Mapping[str, str] = field(default_factory=dict)
     most_flops: float = math.inf
 
@@ -180,12 +184,13 @@ def _has_weights(job: Job) -> bool:
 
 
 def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[object] | None = None) -> LoadedJob:
-    job = tasks.with_task(job)
-    loss = tasks.loss_of(job)
+    task = load_task(job)
+    job = task.job
+    loss = task.loss()
     context: dict[str, Any] = {
         "vocab": corpus.vocab,
         "sequence": job.data.sequence,
-        **tasks.head_arguments(job, corpus),
+        **task.factory_arguments(corpus),
     }
     args, begun = dict(job.model.args), job.base / job.model.weights if job.model.weights else None
     if job.model.pretrained is not None:
@@ -216,7 +221,7 @@ def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[ob
         raise UserError(problem, key="model.loss", hint=hint)
     frozen = digests(begun) if begun and job.model.adapt.name != "none" else {}
     loss = local.LocalLoss(loss) if job.model.local.wanted else loss
-    return LoadedJob(model=model, loss=loss, corpus=corpus, frozen=frozen)
+    return LoadedJob(model=model, loss=loss, corpus=corpus, task=task, frozen=frozen)
 
 
 def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> nn.Module:
@@ -228,7 +233,7 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
         settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets", "routers"})
         settings |= {"tokens": _new_tokens(job, corpus, model), "initial": adapt.initial and job.base / adapt.initial}
         model = lora.adapt(
-            model, **settings, freeze_a=adapt.average == "frozen-a", whole=tasks.before_adapting(job, model)
+            model, **settings, freeze_a=adapt.average == "frozen-a", whole=load_task(job).before_adapting(model)
         )
         plain_float = not _has_placeholders(job) or job.run.precision == "float64" or _may_slice(job)
         if adapt.frozen != "float32" and not (adapt.frozen == "published" and plain_float):
@@ -276,7 +281,7 @@ def _make_heads(job: Job, corpus: data.Corpus, model: nn.Module) -> None:
         return made
 
     after = asked.after or local.ends(module_layers(model), asked.parts)
-    local.attach(model, tasks.loss_of(job), fake_tensors.like(corpus.train.batch([0]), model), after, head)
+    local.attach(model, load_task(job).loss(), fake_tensors.like(corpus.train.batch([0]), model), after, head)
 
 
 def _check_tokens(job: Job, corpus: data.Corpus) -> None:
@@ -343,6 +348,8 @@ def _preference(job: Job) -> Preference:
     """Published models are planned by modules, which is quick, unless the planner looks inside layers."""
     if job.plan.execution != "auto":
         return "only modules" if job.plan.execution == "modules" else "only operators"
+    if load_task(job).makes_batches:  # an operator graph cannot generate
+        return "only modules"
     known = job.plan.name in registry.names("planners")
     if not known or getattr(registry.load("planners", job.plan.name), "cuts_inside_layers", False):
         return "operators"
@@ -383,10 +390,13 @@ def load_corpus(job: Job) -> data.Corpus:
     """
     if (corpus := _shared.get(id(job))) is not None:
         return corpus
-    available = inputs.with_available_data(job)
-    settings: dict[str, Any] = {**dict(available.data), "tokenizer": published.tokenizer(job)}
-    with explained(job.data.source, key="data.source"):
-        corpus = tasks.corpus_of(available) or data.load(**settings, base=job.base)
+    task = load_task(inputs.with_available_data(job))
+    has_own_source = ":" in job.data.source
+    if job.data.labels is not None and (has_own_source or not task.classifies):
+        raise UserError("only a classifier of records or images has classes", key="data.labels", hint="leave it out")
+    culprit = "model.task" if ":" in task.name and not has_own_source else "data.source"
+    with explained(value_of(task.job, culprit), key=culprit):
+        corpus = task.corpus()
     if len(corpus.train) == 0:
         raise UserError("no training samples", key="data", hint="give more data or a shorter data.sequence")
     if id(job) in _shared and not any(getattr(part, "in_order", False) for part in (corpus.train, corpus.held_out)):

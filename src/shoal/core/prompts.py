@@ -9,15 +9,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from shoal.core.inputs import has_prompts
-from shoal.core.tasks import task_of
+from shoal.core.tasks import load_task
 from shoal.data import Corpus
 from shoal.data.chat import Template, load_template
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.data.turns import ASSISTANT, USER, Conversation, Turn
 from shoal.job import Job, published
 
-GENERATIVE = ("causal-lm", "dpo", "seq2seq", "custom")
-"""The tasks whose models may write text."""
 _ANSWER = "8093716"
 _TRIAL = Conversation([Turn(role=USER, content="a"), Turn(role=ASSISTANT, content=_ANSWER)])
 
@@ -63,9 +61,11 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
     Raises:
         UserError: its tokenizer or template cannot be read.
     """
-    tokenizer, task, template = tokenizer_of(job), task_of(job), None
-    if task in GENERATIVE and task != "seq2seq":
-        chats = job.data.template is not None or task == "dpo" or has_prompts(corpus) or tokenizer.templates
+    tokenizer = tokenizer_of(job)
+    task = load_task(job)
+    template = None
+    if task.generates and not task.translates:
+        chats = job.data.template is not None or task.always_chats or has_prompts(corpus) or tokenizer.templates
         template = load_template(job.data.template, tokenizer, job.base) if chats else None
     config = published.configuration(job)
     config |= config.get("text_config") or {}
@@ -76,7 +76,7 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
     return Prompting(
         tokenizer=tokenizer,
         template=template,
-        translates=task == "seq2seq",
+        translates=task.translates,
         ends=tuple(dict.fromkeys(end for end in ends if isinstance(end, int) and 0 <= end < tokenizer.vocab)),
         context=next((length for length in lengths if isinstance(length, int) and length > 0), unlimited),
     )

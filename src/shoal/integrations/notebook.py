@@ -21,7 +21,6 @@ from typing import Any
 
 from shoal.analysis.report.summary import Summary
 from shoal.errors import ShoalError, UserError
-from shoal.job.model import Task
 from shoal.runtime.launch.preparation import finetuning
 from shoal.runtime.launch.preparation.prepare import last_ended
 from shoal.utils import toml
@@ -82,7 +81,7 @@ def finetune(
     data: Data,
     *,
     validation: Data | None = None,
-    task: Task | None = None,
+    task: str | None = None,
     epochs: float | None = None,
     steps: int | None = None,
     settings: Mapping[str, Any] | None = None,

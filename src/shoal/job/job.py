@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from pydantic import BaseModel, Field, PrivateAttr, ValidationError, model_validator
 
@@ -34,6 +34,8 @@ from shoal.utils import registry, schema, toml
 from shoal.utils.files import Source, check
 from shoal.utils.toml import KeyPath
 from shoal.utils.units import FILE, WrongValueError
+
+T = TypeVar("T", bound=BaseModel)
 
 
 class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
@@ -145,6 +147,10 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         """For the job of a run, the folder in which that run keeps its inputs; see `shoal.core.inputs`."""
         return self._inputs
 
+    def with_values(self, values: Mapping[str, Any]) -> Self:
+        """A copy with new values for dotted keys, such as ``{"run.steps": 20}``. They are not validated."""
+        return with_values(self, values)
+
     def with_inputs(self, inputs: Path | None) -> Self:
         copied = self.model_copy()
         copied._inputs = inputs
@@ -203,6 +209,15 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         straggler = self.simulate.straggler
         if straggler is not None and straggler not in peers:
             raise self.error("simulate.straggler", "no such device", hint=schema.nearest(straggler, list(peers)))
+
+
+def with_values(table: T, values: Mapping[str, Any]) -> T:
+    """As `Job.with_values`, also for one of a job's tables."""
+    for key, value in values.items():
+        name, _, inner_key = key.partition(".")
+        replacement = with_values(getattr(table, name), {inner_key: value}) if inner_key else value
+        table = table.model_copy(update={name: replacement})
+    return table
 
 
 def load(path: str | Path, overrides: Sequence[str] = ()) -> Job:

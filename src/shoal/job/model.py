@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+import re
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from shoal.job.tables import ATTRIBUTE, Table
-from shoal.utils import limits
+from shoal.utils import limits, registry, schema
 from shoal.utils.units import WrongValueError
 
 GPT = "shoal.models.gpt:GPT"
 PRETRAINED = "shoal.models.hugging_face:pretrained"
 """The default factory when ``model.pretrained`` is set."""
-CLIP, CLIP_LOSS = "shoal.models.clip:classifier", "shoal.models.clip:loss"
+CLIP = "shoal.models.clip:classifier"
+CLIP_LOSS = "shoal.models.clip:loss"
 NEXT_TOKEN = "shoal.models.losses:next_token"
 """The default of ``model.loss``, which stands for the task's own loss."""
+MASKED_TOKEN = "shoal.models.losses:masked_token"
+TASK_KEYS = ("dpo_beta",)
+"""The keys of ``[model]`` that only some tasks read."""
 
-Task = Literal["causal-lm", "dpo", "classification", "image-classification", "masked-lm", "seq2seq", "custom"]
+_TASKS = ("auto", *registry.names("tasks"))
+if TYPE_CHECKING:
+    TaskName = str
+else:
+    TaskName = Literal[_TASKS] | Annotated[str, Field(pattern=ATTRIBUTE)]
 
 
 class Adapt(Table):
@@ -131,13 +140,10 @@ class Model(Table):
         description="Branch, tag or commit of a model on the Hub (default: main). A run records the commit and uses it"
         " for resuming and exporting.",
     )
-    task: Literal["auto", Task] = Field(
+    task: TaskName = Field(
         default="auto",
-        description='What the model learns; its class, its head and the loss follow. "causal-lm" continues text and'
-        ' answers prompts, "dpo" learns from chosen and rejected answers, "classification" labels texts,'
-        ' "image-classification" labels images, "masked-lm" fills in masked tokens, and "seq2seq" answers with an'
-        ' encoder-decoder. "custom" uses the saved class and model.loss as they are. "auto" chooses by the saved class'
-        " and the data.",
+        description="What the model learns; its class, its head and the loss follow. One of `shoal list tasks`, or your"
+        ' own as package.module:class. "auto" chooses by the saved class and the data.',
     )
     weights: str | None = Field(
         default=None,
@@ -175,6 +181,13 @@ class Model(Table):
     )
     adapt: Adapt = Field(default_factory=Adapt)
     local: Local = Field(default_factory=Local)
+
+    @field_validator("task", mode="before")
+    @classmethod
+    def _task_exists(cls, name: Any) -> Any:
+        if name in _TASKS or (isinstance(name, str) and re.fullmatch(ATTRIBUTE, name)):
+            return name
+        raise WrongValueError("no such choice", schema.nearest(name, _TASKS))
 
     @model_validator(mode="before")
     @classmethod

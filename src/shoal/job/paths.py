@@ -6,9 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import reduce
 from pathlib import Path
-from typing import Any, TypeVar
-
-from pydantic import BaseModel
+from typing import Any
 
 from shoal.job.job import Job
 
@@ -26,8 +24,6 @@ DATA_KEYS = (
 LOCAL_KEYS = (*MODEL_KEYS, *DATA_KEYS)
 PATH_KEYS = (*MODEL_KEYS, "data.files", "data.validation", "data.tokenizer", "data.template")
 _NOT_PATHS = {"data.tokenizer": ("bytes",), "data.template": ("plain", "none")}
-
-T = TypeVar("T", bound=BaseModel)
 
 
 def value_of(job: Job, key: str) -> Any:
@@ -48,12 +44,7 @@ def absolute(paths: Sequence[str], base: Path) -> list[str]:
     return [os.path.abspath(os.path.join(base, os.path.expanduser(path))) for path in paths]
 
 
-def with_values(table: T, values: Mapping[str, Any]) -> T:
-    """A job or one of its tables with new values for dotted keys. They are not validated."""
-    for key, value in values.items():
-        name, _, rest = key.partition(".")
-        table = table.model_copy(update={name: with_values(getattr(table, name), {rest: value}) if rest else value})
-    return table
+with_values = Job.with_values
 
 
 def without_local_keys(tables: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

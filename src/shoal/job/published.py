@@ -91,5 +91,4 @@ def pinned(job: Job, *, weights: bool) -> Job:
         job = from_source(continuing(job.source, adapter, job.base)).model_copy(update={"folder": job.folder})
         if origin(job) is None:
             return job
-    model = job.model.model_copy(update={"revision": model_folder(job, weights=weights).name})
-    return job.model_copy(update={"model": model})
+    return job.with_values({"model.revision": model_folder(job, weights=weights).name})

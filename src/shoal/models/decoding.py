@@ -131,16 +131,21 @@ class Decoder:
 @contextmanager
 def answering(model: nn.Module, prompt: Prompt) -> Iterator[None]:
     """Put `model` into the state in which it answers `prompt`, and restore it afterwards."""
-    # peft's own switch would also make every adapter trainable again, including frozen factors.
-    adapted: list[Any] = [m for m in model.modules() if prompt.base and vars(m).get("_disable_adapters") is False]
-    for module in adapted:
-        module._disable_adapters = True
+    with adapter_off(model) if prompt.base else nullcontext(), evaluating(model):
+        yield
+
+
+@contextmanager
+def adapter_off(model: nn.Module) -> Iterator[None]:
+    """As peft's ``disable_adapter``, which on exit would also unfreeze the factors that Shoal keeps frozen."""
+    layers: list[Any] = [module for module in model.modules() if vars(module).get("_disable_adapters") is False]
+    for layer in layers:
+        layer._disable_adapters = True
     try:
-        with evaluating(model):
-            yield
+        yield
     finally:
-        for module in adapted:
-            module._disable_adapters = False
+        for layer in layers:
+            layer._disable_adapters = False
 
 
 def _decoder_start(*configs: Any) -> int:

@@ -1,4 +1,4 @@
-"""The class and the head that a task gives a pretrained Hugging Face model."""
+"""The class and the head that a task gives a pretrained Hugging Face model. Heads are named after their usual task."""
 
 from __future__ import annotations
 
@@ -16,12 +16,16 @@ from shoal.utils import placeholders
 
 T = TypeVar("T")
 
-CLASSIFIERS = ("classification", "image-classification")
+TEXT_CLASSIFIER = "classification"
+IMAGE_CLASSIFIER = "image-classification"
+MASKED_LM = "masked-lm"
+SEQ2SEQ = "seq2seq"
+CLASSIFIERS = (TEXT_CLASSIFIER, IMAGE_CLASSIFIER)
 _AUTO_CLASSES = {
-    "classification": "AutoModelForSequenceClassification",
-    "image-classification": "AutoModelForImageClassification",
-    "masked-lm": "AutoModelForMaskedLM",
-    "seq2seq": "AutoModelForSeq2SeqLM",
+    TEXT_CLASSIFIER: "AutoModelForSequenceClassification",
+    IMAGE_CLASSIFIER: "AutoModelForImageClassification",
+    MASKED_LM: "AutoModelForMaskedLM",
+    SEQ2SEQ: "AutoModelForSeq2SeqLM",
 }
 _IN_A_LAYER = re.compile(r"\.\d+\.")
 

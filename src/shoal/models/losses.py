@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from abc import ABC, abstractmethod
+from typing import Any, ClassVar
 
 import torch
 import torch.nn.functional as F
@@ -15,6 +16,27 @@ from shoal.models.lean.head import Logits, deferring
 _MASKED_PERCENT = 15
 IGNORE = -100
 """A target with this value is not counted: padding, prompts, missing labels."""
+
+
+class ReferenceLoss(ABC):
+    """A loss that runs the model twice: for a reference without gradients, and then against it. Pipeline stages run
+    the two passes one after the other. Each calls the model once."""
+
+    __slots__ = ()
+    name: ClassVar[str] = "a loss with a reference"
+    """For messages."""
+
+    def __call__(self, model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Any]:
+        return self.against(model, batch, self.reference(model, batch))
+
+    @abstractmethod
+    def reference(self, model: nn.Module, batch: tuple[Tensor, ...]) -> Tensor: ...
+
+    @abstractmethod
+    def against(
+        self, model: nn.Module, batch: tuple[Tensor, ...], reference: Tensor | float = 0.0
+    ) -> tuple[Tensor, Any]:
+        """The summed loss and the number of targets, given the result of `reference`."""
 
 
 def next_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:

@@ -27,6 +27,7 @@ from pydantic import BaseModel, ConfigDict
 from shoal.errors import Replaced, UserError
 
 SEAMS: dict[str, str] = {
+    "tasks": "what the model learns: its data, head, loss and metrics",
     "mixing": "the synchronisation algorithm that keeps model replicas in agreement",
     "topology": "which workers average with each other, and with what weights",
     "optim": "the local optimizer",
@@ -83,6 +84,20 @@ def names(seam: str) -> list[str]:
 def entries(seam: str) -> list[Entry]:
     """Every strategy at `seam` with the first line of its docstring, without importing any of them."""
     return [Entry(seam=seam, name=name, summary=_summary(path)) for name, path in _files(seam).items()]
+
+
+def constant(seam: str, name: str, attribute: str) -> Any:
+    """The constant that the file of strategy `name` assigns to `attribute`, without importing it; None if there is no
+    such file or assignment."""
+    if (path := _files(seam).get(name)) is None:
+        return None
+    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        match node:
+            case ast.Assign(targets=[ast.Name(id=target)], value=ast.Constant(value=value)) if target == attribute:
+                return value
+            case _:
+                pass
+    return None
 
 
 def current(seam: str, name: str) -> str:

@@ -8,9 +8,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-SAMPLE_NAMES = {"classification": "text", "image-classification": "image", "dpo": "pair"}
-"""Task → what its loss and its throughput count, where that is not tokens."""
-
 
 def count(number: float) -> str:
     """``12_345`` → ``"12.3k"``; below a thousand the number itself."""

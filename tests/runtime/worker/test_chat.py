@@ -20,9 +20,9 @@ from shoal.job import Job
 from shoal.models.decoding import Decoder, Prompt
 from shoal.runtime.elastic import placement
 from shoal.runtime.export.export import export, newest
-from shoal.runtime.loop import sampling
 from shoal.runtime.loop.chat import Reply
 from shoal.runtime.loop.epoch_loop import Training
+from shoal.runtime.step import generation
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.faults import Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
@@ -114,7 +114,7 @@ def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
     job_file: Path, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job, folder, decoders = lively(job_file, tmp_path, kind, LORA), RunFolder(tmp_path / "run").make(), []
-    monkeypatch.setattr(sampling, "Decoder", lambda *args: decoders.append(Decoder(*args)) or decoders[-1])
+    monkeypatch.setattr(generation, "Decoder", lambda *args: decoders.append(Decoder(*args)) or decoders[-1])
     simulation = serve(job, folder, 3, user := User([PROMPT, replace(PROMPT, base=True)]))
     model = exported(job, folder)
     trained = generated(model)

@@ -20,8 +20,9 @@ from rich.table import Table
 from rich.text import Text
 
 from shoal.analysis.report.members import Results, result_lines
+from shoal.core.tasks import described_task
 from shoal.runtime.worker import Report
-from shoal.utils.text import SAMPLE_NAMES, baselines, clock, count, nats, plural, size, to_json
+from shoal.utils.text import baselines, clock, count, nats, plural, size, to_json
 from shoal.utils.units import show_seconds
 
 UNPRINTED = ("sample", "done", "members", "refused", "privacy")
@@ -263,7 +264,7 @@ class Live(Plain):
         figures.add_row("loss", Text(nats(p.loss), style="bold"), "held-out", nats(p.held_out), p.reference)
         if p.accuracy is not None or p.held_out_accuracy is not None:
             shares = ["–" if share is None else f"{share:.1%}" for share in (p.accuracy, p.held_out_accuracy)]
-            figures.add_row(accuracy_name(p.task), Text(shares[0], style="bold"), "held-out", shares[1])
+            figures.add_row(described_task(p.task).accuracy_name, Text(shares[0], style="bold"), "held-out", shares[1])
         figures.add_row("speed", _speed(p), "sent", size(p.sent_bytes), f"received {size(p.received_bytes)}")
         if p.privacy:
             figures.add_row("privacy", epsilon_text(p.privacy))
@@ -280,23 +281,19 @@ def display(progress: Progress, *, as_json: bool = False, console: Console | Non
     return Live(progress, console) if console.is_terminal else Plain(progress, console)
 
 
-def accuracy_name(task: str) -> str:
-    return "reward accuracy" if task == "dpo" else "accuracy"
-
-
 def epsilon_text(privacy: Mapping[str, Any]) -> str:
     """The largest ε of any member, from a report on the privacy budget."""
     return f"ε {privacy['epsilon']:.3g} of {privacy['limit']:g}"
 
 
 def _accuracy(share: float | None, task: str) -> str:
-    return "" if share is None else f"  {accuracy_name(task)} {share:.1%}"
+    return "" if share is None else f"  {described_task(task).accuracy_name} {share:.1%}"
 
 
 def _speed(p: Progress) -> str:
     """The throughput, or the step time where no tokens are counted (timing mode)."""
     if p.tokens_per_s:
-        return f"{count(p.tokens_per_s)} {SAMPLE_NAMES.get(p.task, 'labelled token')}s/s"
+        return f"{count(p.tokens_per_s)} {described_task(p.task).sample_name or 'labelled token'}s/s"
     return f"{show_seconds(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
 
 
@@ -306,7 +303,9 @@ def _line(report: Report, p: Progress) -> str:
     match report.kind:
         case "start":
             where = f", from step {p.first_step}" if p.first_step else ""
-            name, task = SAMPLE_NAMES.get(p.task), f" (task: {p.task})" * (p.task not in ("", "causal-lm", "custom"))
+            described = described_task(p.task)
+            name = described.sample_name
+            task = f" (task: {p.task})" if described.announced else ""
             each = plural(p.samples_per_step, name) if name else plural(p.tokens_per_step, "input token")
             steps = f"{plural(p.steps, 'step')} of {each}"
             parameters = plural(p.parameters, "trainable parameter")

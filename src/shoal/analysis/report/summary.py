@@ -15,11 +15,12 @@ from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, export
 from shoal.analysis.report.progress import Progress, epsilon_text
+from shoal.core.tasks import described_task
 from shoal.data.accounting import Accounting
 from shoal.runtime.launch.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.utils.files import write_whole
-from shoal.utils.text import SAMPLE_NAMES, baselines, clock, count, plural, printable, size, to_json
+from shoal.utils.text import baselines, clock, count, plural, printable, size, to_json
 
 World = Literal["processes", "lab", "virtual", "timing", "open", "joined"]
 PACE_DEBT_LIMIT = 0.02
@@ -45,7 +46,7 @@ class Summary:
         rounds, member_rounds: of an elastic run with private data, the rounds over all its sessions, and how many of
             them had each member's update.
         missing: the members of a finished elastic run that are not known to have its model.
-        task: for classifiers and DPO, losses are per sample, and there are accuracies from 0 to 1.
+        task: says what a loss is counted per, and what the accuracies (from 0 to 1) mean.
     """
 
     name: str
@@ -127,16 +128,15 @@ class Summary:
     def _learned(self) -> list[tuple[str, str]]:
         losses = [("held-out", self.held_out_loss), ("training", self.train_loss)]
         text = ", ".join(f"{name} {value:.4f}" for name, value in losses if value is not None)
-        texts = [f"{text} nats per {SAMPLE_NAMES.get(self.task, 'token')}"] if text else []
+        task = described_task(self.task)
+        texts = [f"{text} {task.loss_unit} per {task.sample_name or 'token'}"] if text else []
         if self.held_out_before is not None and self.step:
             after = "" if self.held_out_loss is None else f", {self.held_out_loss:.4f} after"
             texts.append(f"held-out {self.held_out_before:.4f} before training{after}")
         rows = [("" if n else "loss", text) for n, text in enumerate(filter(None, [*texts, self.verdict]))]
         shares = [("held-out", self.held_out_accuracy), ("training", self.train_accuracy)]
         if text := ", ".join(f"{name} {share:.1%}" for name, share in shares if share is not None):
-            rows += [
-                ("accuracy", text + " of pairs have the higher reward for the chosen answer" * (self.task == "dpo"))
-            ]
+            rows.append(("accuracy", f"{text} {task.accuracy_meaning}".rstrip()))
         rows += [("" if n else "members", line) for n, line in enumerate(result_lines(self.held_out_members))]
         rows += [("" if n else "rounds", line) for n, line in enumerate(round_lines(self.member_rounds, self.rounds))]
         counts = {"drawn again after a failure": self.again, "trained twice during a network partition": self.twice}
@@ -170,7 +170,7 @@ class Summary:
 
     def _speed(self) -> list[tuple[str, str]]:
         moved = f"{size(self.sent_bytes)} sent, {size(self.received_bytes)} received"
-        name = SAMPLE_NAMES.get(self.task)
+        name = described_task(self.task).sample_name
         rate = self.samples_per_s if name else self.tokens_per_s
         speed = "" if rate is None else f"{count(rate)} {name or 'input token'}s/s including start-up, "
         return [("speed", f"{speed}{moved}"), *self._pace()]

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import warnings
 from contextlib import suppress
-from typing import Any
 
-from shoal.core.checks.trials import LANGUAGE_TASKS, Execution
+from shoal.core.checks.trials import Execution
 from shoal.core.checks.verdicts import Verdicts
-from shoal.core.tasks import task_of
+from shoal.core.tasks import load_task
 from shoal.errors import Notice
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN, PRETRAINED
@@ -32,17 +31,21 @@ def with_checked_model(job: Job, *, stored: Job | None = None) -> Job:
     Raises:
         UserError: the model can see the tokens that it is to predict, or cannot be loaded.
     """
-    if not _is_checked(job) or (task_of(job) == "custom" and not _is_packed(job)):
+    if not _is_checked(job):
         return job
-    verdicts, may_pad = Verdicts(job), stored is None or not stored.data.pack
+    task = load_task(job)
+    if not (task.checked or _is_packed(job)):
+        return job
+    verdicts = Verdicts(job)
+    may_pad = stored is None or not stored.data.pack
     try:
-        if task_of(job) in ("causal-lm", "dpo") and job.model.loss == NEXT_TOKEN:
+        if task.causal and job.model.loss == NEXT_TOKEN:
             _refuse_unless_causal(job, verdicts)
         if _is_packed(job) and (cause := verdicts.failure("packing")):
             action = "each record is padded instead (data.pack = false)" if may_pad else "start a fresh run to pad them"
             _notify(f"this architecture does not keep packed records apart: in a miniature, {cause}; {action}")
-            job = _with(job, "data", pack=False) if may_pad else job
-        return job if task_of(job) == "custom" else _with_checked_kernels(job, verdicts)
+            job = job.with_values({"data.pack": False}) if may_pad else job
+        return _with_checked_kernels(job, verdicts) if task.checked else job
     except NoMiniature as error:
         return _with_safe_settings(job, str(error), may_pad=may_pad)
 
@@ -55,7 +58,7 @@ def without_unreachable_losses(job: Job) -> Job:
     if getattr(registry.load("planners", job.plan.name), "whole", False):
         return job
     _notify(f"the routers' balancing loss is left out, because it needs all layers on one device; to keep it, {_WHOLE}")
-    return _with(job, "model", args={**job.model.args, "output_router_logits": False})
+    return job.with_values({"model.args": {**job.model.args, "output_router_logits": False}})
 
 
 def with_checked_execution(job: Job, planned: Execution) -> Job:
@@ -64,9 +67,10 @@ def with_checked_execution(job: Job, planned: Execution) -> Job:
     Raises:
         UserError: neither mode reproduces the whole model, or the job insists on one that does not.
     """
-    if not _is_checked(job) or task_of(job) == "custom" or job.plan.layers is not None or job.model.local.wanted:
+    if not _is_checked(job) or not load_task(job).checked or job.plan.layers is not None or job.model.local.wanted:
         return job
-    verdicts, other = Verdicts(job), _OTHER[planned]
+    verdicts = Verdicts(job)
+    other = _OTHER[planned]
     try:
         cause = verdicts.failure("stages", planned, **_operators(job))
     except NoMiniature as error:
@@ -74,7 +78,8 @@ def with_checked_execution(job: Job, planned: Execution) -> Job:
         return job
     if not cause:
         return job
-    problem, works = f"stages of this architecture differ from the whole model: in a miniature, {cause}", False
+    problem = f"stages of this architecture differ from the whole model: in a miniature, {cause}"
+    works = False
     with suppress(NoMiniature):
         works = not verdicts.failure("stages", other, **_operators(job))
     if not works:
@@ -82,7 +87,7 @@ def with_checked_execution(job: Job, planned: Execution) -> Job:
     if job.plan.execution != "auto":
         raise job.error("plan.execution", problem, hint=f'write "{other}"')
     _notify(f'{problem}; using plan.execution = "{other}", which equals it')
-    return _with(job, "plan", execution=other)
+    return job.with_values({"plan.execution": other})
 
 
 def _is_checked(job: Job) -> bool:
@@ -91,12 +96,14 @@ def _is_checked(job: Job) -> bool:
 
 
 def _is_packed(job: Job) -> bool:
-    return job.data.pack and job.data.source in ("records", "tokens") and task_of(job) in LANGUAGE_TASKS
+    return job.data.pack and job.data.source in ("records", "tokens") and load_task(job).continues_text
 
 
 def _operators(job: Job) -> dict[str, bool]:
     """The arguments with which a trial computes as the job does."""
-    adapt, dtype = job.model.adapt, (config := published.configuration(job)).get("dtype", config.get("torch_dtype"))
+    adapt = job.model.adapt
+    config = published.configuration(job)
+    dtype = config.get("dtype", config.get("torch_dtype"))
     halves = adapt.name == "lora" and adapt.frozen == "published" and dtype in ("bfloat16", "float16")
     fused = job.model.pretrained is not None and job.model.kernels == "lean"
     return {"fused": fused, "narrow": halves, "packed": _is_packed(job)}
@@ -114,34 +121,32 @@ def _refuse_unless_causal(job: Job, verdicts: Verdicts) -> None:
 
 
 def _with_checked_kernels(job: Job, verdicts: Verdicts) -> Job:
-    asked = _operators(job)
-    if not (asked["fused"] or asked["narrow"]) or not (cause := verdicts.failure("kernels", **asked)):
+    operators = _operators(job)
+    if not (operators["fused"] or operators["narrow"]) or not (cause := verdicts.failure("kernels", **operators)):
         return job
-    plain, wide = _with(job, "model", kernels="plain") if asked["fused"] else job, {"frozen": "float32"}
-    adapt = job.model.adapt.model_copy(update=wide) if asked["narrow"] else job.model.adapt
+    plain = {"model.kernels": "plain"} if operators["fused"] else {}
+    wide = {"model.adapt.frozen": "float32"} if operators["narrow"] else {}
     candidates = {
-        'model.kernels = "plain"': plain,
-        'model.adapt.frozen = "float32"': _with(job, "model", adapt=adapt),
+        'model.kernels = "plain"': job.with_values(plain),
+        'model.adapt.frozen = "float32"': job.with_values(wide),
     }
     working = (name for name, each in candidates.items() if not verdicts.failure("kernels", **_operators(each)))
     chosen = next(working, " and ".join(candidates))
     _notify(f"Shoal's operators do not suit this architecture: in a miniature, {cause}; using {chosen}")
-    return candidates.get(chosen) or _with(plain, "model", adapt=adapt)
+    return candidates.get(chosen) or job.with_values(plain | wide)
 
 
 def _with_safe_settings(job: Job, cause: str, *, may_pad: bool) -> Job:
     changes = list[str]()
     if _is_packed(job) and may_pad:
-        job, changes = _with(job, "data", pack=False), ["data.pack = false"]
+        job = job.with_values({"data.pack": False})
+        changes.append("data.pack = false")
     if _operators(job)["fused"]:
-        job, changes = _with(job, "model", kernels="plain"), [*changes, 'model.kernels = "plain"']
+        job = job.with_values({"model.kernels": "plain"})
+        changes.append('model.kernels = "plain"')
     using = f"; using {' and '.join(changes)}" if changes else ""
     _notify(f"this architecture was not checked, because no miniature of it could be built ({cause}){using}")
     return job
-
-
-def _with(job: Job, table: str, **values: Any) -> Job:
-    return job.model_copy(update={table: getattr(job, table).model_copy(update=values)})
 
 
 def _notify(text: str) -> None:

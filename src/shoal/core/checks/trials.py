@@ -13,7 +13,7 @@ from shoal import models
 from shoal.core import loading
 from shoal.core.graph.loss import Loss
 from shoal.core.graph.modules.eager import Runner
-from shoal.core.tasks import task_of
+from shoal.core.tasks import load_task
 from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.models import hugging_face, lean, lora, miniature
@@ -32,7 +32,6 @@ TOLERANCE = 1e-3
 _MARGIN, _MOST_ROUNDING = 10, 0.05
 LENGTHS = (19, 21)
 """Of the two records in the trial window: longer than `miniature.WINDOW`, and enough for attention by segments."""
-LANGUAGE_TASKS = ("causal-lm", "custom")
 
 
 class Trials:
@@ -173,7 +172,7 @@ class Trials:
 
 def _architecture(job: Job) -> tuple[Any, Loss, tuple[Tensor, ...] | None]:
     """The job's model without memory, and its loss; and unless it is a language model, a batch with small token ids."""
-    if task_of(job) in LANGUAGE_TASKS:
+    if load_task(job).continues_text:
         folder = {} if job.model.pretrained is None else {"folder": published.model_folder(job)}
         args, context = {**job.model.args, **folder}, {"sequence": job.data.sequence}
         return (

@@ -24,7 +24,7 @@ from shoal.models.miniature import NoMiniature, describe
 from shoal.utils.cache import cache_folder
 from shoal.utils.files import write_whole
 
-_TESTED = ("core/checks", "core/graph", "models")
+_TESTED = ("core/checks", "core/graph", "models", "tasks")
 """The packages that a trial runs. Their source identifies them, because it can change within a version."""
 
 

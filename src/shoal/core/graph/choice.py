@@ -20,6 +20,7 @@ from shoal.core.graph.modules.deep import traced_quickly
 from shoal.core.graph.modules.module_graph import ModuleGraph, module_graph
 from shoal.core.graph.operators.capture import Captured, capture
 from shoal.errors import Notice, UserError
+from shoal.models.losses import ReferenceLoss
 
 Graph = Captured | ModuleGraph
 Preference = Literal["modules", "any", "operators", "only modules", "only operators"]
@@ -49,12 +50,11 @@ def graph_of(
     Raises:
         UserError: no graph reproduces the model; names the cause.
     """
-    if hasattr(loss, "reference"):
+    if isinstance(loss, ReferenceLoss):
         if in_a_row is not None or prefer == "only operators":
             key = "plan.execution" if in_a_row is None else "plan.layers"
-            raise UserError("DPO runs the model's own modules in each stage", key=key, hint="leave it out")
-        against = loss.against  # type: ignore[attr-defined]
-        trace = partial(boundaries.trace, model, against, batch, autocast=autocast, most_flops=most_flops)
+            raise UserError(f"{loss.name} runs the model's own modules in each stage", key=key, hint="leave it out")
+        trace = partial(boundaries.trace, model, loss.against, batch, autocast=autocast, most_flops=most_flops)
         return module_graph(_with_reference(traced_quickly(model, trace)), model)
     like = fake_tensors.like(batch, model)
     if in_a_row is not None or hasattr(loss, "apart"):
@@ -94,13 +94,13 @@ def _with_reference(traced: boundaries.Traced) -> boundaries.Traced:
 def _check_fidelity(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], *, lenient: bool) -> None:
     """Refuse a model that export would change. If `lenient` (the job asks for the operator graph), a difference only in
     evaluation is just a notice."""
-    found: Deviation | None = None
+    difference: Deviation | None = None
     with suppress(RuntimeError):  # it branches on fake values; the capture will report where
-        found = deviation(model, loss, batch)
-    if found is None:
+        difference = deviation(model, loss, batch)
+    if difference is None:
         return
-    problem = f"the model {found.cause}, which an operator graph would not reproduce"
-    if lenient and not found.training:
+    problem = f"the model {difference.cause}, which an operator graph would not reproduce"
+    if lenient and not difference.training:
         warnings.warn(f"held-out losses are those of training mode: {problem}", Notice, stacklevel=2)
     elif lenient:
         raise UserError(problem, key="plan.execution", value="graph", hint='write "auto"')

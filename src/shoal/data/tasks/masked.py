@@ -33,6 +33,7 @@ class Masked(Layout):
     """One row: the window before masking. See `shoal.models.losses.masked_lm`."""
 
     rows = 1
+    needs_records = False
 
     def batch(self, samples: Sequence[Rows], widths: Sequence[int]) -> tuple[Tensor, ...]:
         (inputs, targets), (width,) = zip(*(self._masked(ids) for (ids,) in samples), strict=True), widths

@@ -23,9 +23,11 @@ Tokenised = tuple[list[int], list[int], list[int]]
 
 
 class Preferred(Layout):
-    """Rows: the prompt, the prompt with the chosen answer, and with the rejected one. See `shoal.models.dpo`."""
+    """Rows: the prompt, the prompt with the chosen answer, and with the rejected one. See `shoal.tasks.dpo`."""
 
-    rows, counts_tokens = 3, False
+    rows = 3
+    counts_tokens = False
+    has_template = True
 
     def batch(self, samples: Sequence[Rows], widths: Sequence[int]) -> tuple[Tensor, ...]:
         both = [(ids, len(prompt)) for prompt, *conversations in samples for ids in conversations]

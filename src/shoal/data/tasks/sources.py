@@ -61,14 +61,20 @@ def load_sequences(
     if source == "tokens":
         return _received(base / files[0], task, load)
     _check(task, source, tokenizer, sequence, fields, template)
-    records, words = source == "records", load()
+    records = source == "records"
+    words = load()
     if source == "stdlib":
         splits = Splits(train=stdlib.sources())
     else:
         splits = find_splits(files, validation, base, held_out=held_out, records=records)
-    renderer = load_template(template, words, base) if task == "dpo" else None
-    settings = {"task": task, "vocab": words.vocab, "pad": 0} | ({} if task == "dpo" else _special_tokens(words))
-    limit = sequence if task == "dpo" else min(sequence, words.transformers.model_max_length)  # type: ignore[attr-defined]
+    settings = {"task": task, "vocab": words.vocab, "pad": 0}
+    if layout.has_template:
+        renderer = load_template(template, words, base)
+        limit = sequence
+    else:
+        renderer = None
+        settings |= _special_tokens(words)
+        limit = min(sequence, words.transformers.model_max_length)  # type: ignore[attr-defined]
 
     def write(path: Path) -> None:
         accounting = splits.accounting("record" if records else "window")
@@ -126,16 +132,17 @@ def _is_uncut(rows: tokens.Tokens, limit: int) -> bool:
 def _check(
     task: str, source: str, tokenizer: str, sequence: int, fields: Sequence[str] | None, template: str | None
 ) -> None:
-    if source != "records" and task != "masked-lm":
+    layout = TEXT_TASKS[task][1]
+    if source != "records" and layout.needs_records:
         hint = 'write source = "records" for a table or JSON Lines, or name another model.task'
         raise UserError(f'the task "{task}" needs records', key="data.source", value=source, hint=hint)
     if fields is not None and source != "records":
         raise UserError("applies only to records", key="data.fields", value=fields, hint='write source = "records"')
-    if template is not None and task != "dpo":
+    if template is not None and not layout.has_template:
         raise UserError(
             f'the task "{task}" has no chat template', key="data.template", value=template, hint="leave it out"
         )
-    if tokenizer == "bytes" and task != "dpo":
+    if tokenizer == "bytes" and not layout.has_template:
         hint = "name the model's tokenizer, or leave it out to use that of model.pretrained"
         raise UserError(f'the task "{task}" needs special tokens', key="data.tokenizer", value=tokenizer, hint=hint)
     if sequence < SHORTEST:

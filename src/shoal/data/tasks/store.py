@@ -61,6 +61,9 @@ class Layout(ABC):
     rows: ClassVar[int]
     counts_tokens: ClassVar[bool] = True
     """Whether the task's loss counts tokens rather than samples."""
+    has_template: ClassVar[bool] = False
+    """Whether a chat template frames the text, instead of the tokenizer's special tokens."""
+    needs_records: ClassVar[bool] = True
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self.settings = settings

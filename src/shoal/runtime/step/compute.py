@@ -18,6 +18,14 @@ from shoal.job import Job
 from shoal.utils.gpu import autocast
 
 
+class MadeBatch(list[int]):
+    """The samples of a micro-batch, with the tensors that the task has made for them."""
+
+    def __init__(self, samples: Sequence[int], tensors: Sequence[Tensor]) -> None:
+        super().__init__(samples)
+        self.tensors = tensors
+
+
 def micro_batches(samples: Sequence[int], micro: int) -> list[Sequence[int]]:
     """`samples` cut into micro-batches of `micro`; the last may be shorter."""
     return [samples[k : k + micro] for k in range(0, len(samples), micro)]
@@ -33,7 +41,12 @@ def fetch(
     """
     source = loaded.corpus.train if train else loaded.corpus.held_out
     dtype = DTYPES[job.run.precision]
-    batch = getattr(source, "tight_batch", source.batch)(samples) if tight else source.batch(samples)
+    if isinstance(samples, MadeBatch):
+        batch = samples.tensors
+    elif tight:
+        batch = getattr(source, "tight_batch", source.batch)(samples)
+    else:
+        batch = source.batch(samples)
     return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in batch)
 
 

@@ -19,6 +19,7 @@ from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
 from shoal.errors import BadMessage
+from shoal.models.losses import ReferenceLoss
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.stage import Inputs, Kept, Stage
 
@@ -39,11 +40,16 @@ class ModuleStage(Stage):
     ) -> None:
         super().__init__(plan, route, place, blocks, model=loaded.model, device=device, offload=offload)
         assert self.segment.span is not None
-        self._span, self._runner = self.segment.span, eager.Runner(self.segment.span)
-        self._own, self._loss = loaded.model, loaded.loss
-        self.loss, self.weight, self.reads_batch = "loss", "weight", True
+        self._span = self.segment.span
+        self._runner = eager.Runner(self._span)
+        self._own = loaded.model
+        self._loss = loaded.loss
+        self.loss = "loss"
+        self.weight = "weight"
+        self.reads_batch = True
         if self.last:
-            self.losses, self.targets = (self.loss,), self.weight
+            self.losses = (self.loss,)
+            self.targets = self.weight
         self.recomputes = self.segment.recompute and not self._span.by_block
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
@@ -59,11 +65,16 @@ class ModuleStage(Stage):
     ) -> dict[str, Tensor]:
         """This stage's part of `compute`, which calls `model` once: its outputs, or the result at the last stage."""
         with self._present("evaluate", model), torch.no_grad():
-            made = self._pass(values, self.takes[: len(self._span.takes)], inputs, model, compute)
-        return made if self.last else self._given(made * (2 if hasattr(self._loss, "reference") else 1))
+            outputs = self._pass(values, self.takes[: len(self._span.takes)], inputs, model, compute)
+        if self.last:
+            return outputs
+        if isinstance(self._loss, ReferenceLoss):  # the plan has edges for both passes
+            outputs = [*outputs, *outputs]
+        return self._given(outputs)
 
     def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
-        model, by_block = self._own, self.segment.recompute and self._span.by_block
+        model = self._own
+        by_block = self.segment.recompute and self._span.by_block
         contexts: list[AbstractContextManager[object]] = [
             own_statistics(model) if again else nullcontext(),
             recomputing(model) if by_block else nullcontext(),
@@ -75,15 +86,17 @@ class ModuleStage(Stage):
     def _loss_pass(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
         """A loss with a reference runs the model twice. The reference's activations follow the others in the edges."""
         loss: Any = self._loss
-        batch, count, reference = tuple(inputs.batch), len(self._span.takes), []
-        if hasattr(loss, "reference"):
+        batch = tuple(inputs.batch)
+        count = len(self._span.takes)
+        reference = []
+        if isinstance(loss, ReferenceLoss):
             reference = self._pass(values, self.takes[count:], inputs, model, partial(loss.reference, model, batch))
             loss = partial(loss.against, reference=reference) if self.last else loss.against
         compute = partial(total_and_weight, loss, model, batch, gradient=False)
-        made = self._pass(values, self.takes[:count], inputs, model, compute)
+        outputs = self._pass(values, self.takes[:count], inputs, model, compute)
         if not self.last:
-            return self._given([*made, *reference])
-        return {self.loss: made[0].reshape(()), self.weight: weight_tensor(made[1])}
+            return self._given([*outputs, *reference])
+        return {self.loss: outputs[0].reshape(()), self.weight: weight_tensor(outputs[1])}
 
     def _given(self, activations: Sequence[Tensor]) -> dict[str, Tensor]:
         return {edge.value: value for edge, value in zip(self.gives, activations, strict=True)}

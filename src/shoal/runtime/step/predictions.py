@@ -30,8 +30,11 @@ class Predictions:
 
     def take(self) -> list[float]:
         """[correct, all] since the last call, to be summed over workers; empty without an accuracy."""
-        counts, self._counts = self._counts, []
-        return [total(correct for correct, _ in counts), total(count for _, count in counts)] if self._wanted else []
+        if not self._wanted:
+            return []
+        counts = self._counts
+        self._counts = []
+        return [total(correct for correct, _ in counts), total(count for _, count in counts)]
 
 
 def accuracy_field(sums: Sequence[float]) -> dict[str, float]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from shoal.analysis.report.page.content import Told
 from shoal.analysis.report.page.thinning import Curve, kept
-from shoal.utils.text import SAMPLE_NAMES
+from shoal.core.tasks import described_task
 
 MOST_MARKS = 100
 Points = Mapping[int, float]
@@ -22,8 +22,9 @@ def loss_chart(told: Told) -> dict[str, Any] | None:
     logged = {step + 1: told.steps.loss(step) for step in told.steps.with_loss}
     first = min(logged, default=math.inf)
     earlier = {done: loss for done, loss in told.reported.training.items() if done < first}
-    unit = SAMPLE_NAMES.get(told.prepared.job.model.task, "token")
-    return _chart(told, {"training": earlier | logged, "held-out": told.held_out}, f"nats per {unit}")
+    task = described_task(told.prepared.job.model.task, told.prepared.job.base)
+    unit = f"{task.loss_unit} per {task.sample_name or 'token'}"
+    return _chart(told, {"training": earlier | logged, "held-out": told.held_out}, unit)
 
 
 def accuracy_chart(told: Told) -> dict[str, Any] | None:

@@ -24,9 +24,9 @@ from shoal.analysis.report.page.lanes import draw_lanes
 from shoal.analysis.report.page.membership import membership_table
 from shoal.analysis.report.placement import plan_headline, plan_table, replica_table, replicas_headline
 from shoal.analysis.report.planning import codec_lines
-from shoal.analysis.report.progress import accuracy_name
 from shoal.analysis.report.summary import data_rows
 from shoal.analysis.report.tables import cause_table
+from shoal.core.tasks import described_task
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import write_whole
 from shoal.utils.text import Table
@@ -128,7 +128,8 @@ def _loss(told: Told) -> Element:
 def _accuracy(told: Told) -> Element | None:
     if not (told.reported.training_accuracy or told.reported.held_out_accuracy):
         return None
-    return _part(accuracy_name(told.prepared.job.model.task).capitalize(), _chart("accuracy"))
+    task = described_task(told.prepared.job.model.task, told.prepared.job.base)
+    return _part(task.accuracy_name.capitalize(), _chart("accuracy"))
 
 
 def _data(told: Told) -> Element | None:

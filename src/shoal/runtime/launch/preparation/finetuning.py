@@ -14,7 +14,7 @@ from typing import Any
 from shoal.core import loading
 from shoal.core.checks import with_checked_model
 from shoal.core.epochs import with_steps
-from shoal.core.tasks import task_of
+from shoal.core.tasks import load_task
 from shoal.data import Corpus, formats
 from shoal.data.accounting import TRAINING, accounting_of
 from shoal.data.splits import find_files
@@ -23,6 +23,7 @@ from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.job import from_source
 from shoal.runtime.launch.preparation.slots import Slot
+from shoal.tasks import Task
 from shoal.utils import toml
 from shoal.utils.files import Source
 from shoal.utils.text import count, plural, size
@@ -32,10 +33,7 @@ LONGEST = 2048
 TEXT_SEQUENCE = 512
 """The sequence length for plain text, which has no length of its own."""
 SMALL_MODEL = 150e6
-"""A text classifier or masked language model with fewer parameters trains all of them, as is usual for such models.
-Image models get adapters, which also keep the statistics of batch norms: small batches would spoil them."""
-LORA_RATE, REFERENCE_WIDTH = 2e-4, 4096
-"""The usual peak learning rate of LoRA on a model of that width. Narrower models need more."""
+"""A model with fewer parameters trains all of them, if that is usual for its task."""
 WEIGHT_SHARE = 0.7
 """The share of the memory that frozen weights may take; the rest is for activations, adapters and the runtime."""
 EVALUATED = 128
@@ -45,16 +43,6 @@ EXPECTED_MEMBERS = 4
 on little data more steps reach a lower loss."""
 PRIVATE_STEPS = 20
 """The fewest steps with private data: the first ones pass while the members join."""
-
-_GENERATING = ("causal-lm", "dpo", "seq2seq")
-_TASKS = {
-    "causal-lm": "predict the answers, or all of a plain text",
-    "dpo": "prefer the chosen answer to the rejected one",
-    "classification": "predict the label of a text",
-    "image-classification": "predict the folder of an image",
-    "masked-lm": "fill in masked tokens",
-    "seq2seq": "generate the answer from the encoded question",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,10 +122,10 @@ def choose(
         draft.default("model.adapt.name", "lora", "its settings are given")
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # they are about trial values; the run repeats those that hold
-        task = task_of(draft.job())
-        draft.default("model.task", task, _TASKS.get(task, "use the loss that is named"))
+        task = load_task(draft.job())
+        draft.default("model.task", task.name, task.purpose)
         _choose_sequence(draft, task)
-        job = draft.job(model__adapt__name="lora") if task == "dpo" else draft.job()
+        job = draft.job(model__adapt__name="lora") if task.name == "dpo" else draft.job()
         checked = with_checked_model(job)
         loaded = loading.skeleton(checked, weights=False)
     if not checked.data.pack:
@@ -172,7 +160,7 @@ def _source_of(data: Sequence[str]) -> tuple[str, str]:
     return "files", f"{plural(len(files), 'file')} of plain text"
 
 
-def _choose_sequence(draft: _Draft, task: str) -> None:
+def _choose_sequence(draft: _Draft, task: Task) -> None:
     job = draft.job()
     if job.data.source == "images" or draft.has("data.sequence"):
         return
@@ -187,18 +175,17 @@ def _choose_sequence(draft: _Draft, task: str) -> None:
         draft.default("data.sequence", min(TEXT_SEQUENCE, longest), "tokens in a window of text")
         return
     needed, share = accounting.length(1.0), "every record"
-    if needed > max(1.5 * accounting.length(0.99), 256) and task == "causal-lm":  # the other tasks pad per batch
+    if needed > max(1.5 * accounting.length(0.99), 256) and task.defaults.truncates_outliers:
         needed, share = accounting.length(0.99), "99 % of the records"
     sequence = min(longest, 32 * math.ceil(needed / 32))
     reason = f"holds {share}" if needed <= longest else f"the longest record has {accounting.length(1.0):,} tokens"
     draft.default("data.sequence", sequence, reason)
 
 
-def _choose_adapter(draft: _Draft, task: str, parameters: int, *, pooled: bool, limit: float) -> None:
+def _choose_adapter(draft: _Draft, task: Task, parameters: int, *, pooled: bool, limit: float) -> None:
     amount = f"{count(parameters)} parameters"
     if draft.job().model.adapt.initial is None:
-        small_encoder = task in ("classification", "masked-lm") and parameters < SMALL_MODEL
-        if small_encoder and not pooled:
+        if task.defaults.small_models_whole and parameters < SMALL_MODEL and not pooled:
             draft.default("model.adapt.name", "none", f"all {amount} are trained")
         draft.default("model.adapt.name", "lora", f"the {amount} stay frozen")
         if draft.job().model.adapt.name == "lora":
@@ -217,26 +204,19 @@ def _choose_adapter(draft: _Draft, task: str, parameters: int, *, pooled: bool, 
         draft.default("model.adapt.frozen", "nf4", f"{size(weights)} of weights are too much for {size(sum(memories))}")
 
 
-def _choose_learning_rate(draft: _Draft, task: str, model: Any) -> None:
+def _choose_learning_rate(draft: _Draft, task: Task, model: Any) -> None:
     lora = draft.job().model.adapt.name == "lora"
     width = getattr(model.config.get_text_config(), "hidden_size", None)
-    if task == "image-classification" and not isinstance(width, int):
-        rate, reason = 1e-3 if lora else 3e-4, "for a convolutional network"
-    elif task not in _GENERATING:
-        rate, reason = (5e-4, "for adapters of an encoder") if lora else (5e-5, "for all weights of an encoder")
-    else:
-        width = width if isinstance(width, int) else REFERENCE_WIDTH
-        rate = LORA_RATE * (REFERENCE_WIDTH / width) ** 0.8 / (1 if lora else 10) / (10 if task == "dpo" else 1)
-        reason = f"for {'adapters' if lora else 'all weights'} at a width of {width:,}"
+    rate, reason = task.learning_rate(width if isinstance(width, int) else None, adapter=lora)
     draft.default("optimizer.lr", float(f"{rate:.0e}"), reason)
     draft.default("optimizer.clip", 1.0, "limits the effect of an unusual batch")
 
 
-def _choose_length(draft: _Draft, task: str, corpus: Corpus, *, least_batch: int) -> None:
+def _choose_length(draft: _Draft, task: Task, corpus: Corpus, *, least_batch: int) -> None:
     samples, accounting = len(corpus.train), accounting_of(corpus)
     counted = accounting is not None and accounting.unit == "record" and TRAINING in accounting.kept
     records = max(samples, accounting.kept[TRAINING].count) if accounting and counted else samples
-    per_step = (8 if records < 2_000 else 16) * (1 if task in _GENERATING else 2)
+    per_step = task.defaults.records_per_step * (1 if records < 2_000 else 2)
     batch = max(least_batch, per_step * samples // records, draft.source.value(("batch", "micro")) or 1)
     about = f"about {batch * records / samples:.0f} records" if records > samples else "samples"
     draft.default("batch.size", batch, f"{about} per step")
@@ -258,8 +238,8 @@ def _choose_length(draft: _Draft, task: str, corpus: Corpus, *, least_batch: int
         draft.default("run.eval_every", 0 if steps < 100 else math.ceil(steps / 4), "0 evaluates only at the end")
         batches = math.ceil(min(len(corpus.held_out), EVALUATED))  # enough even if micro-batches shrink to one sample
         draft.default("run.eval_batches", batches, "at most this many micro-batches of held-out data")
-    if task == "causal-lm":
-        draft.default("run.sample", 48, "tokens of a sample before and after training")
+    if task.defaults.sample_tokens:
+        draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
 
 
 def job_text(settings: Sequence[Setting]) -> str:

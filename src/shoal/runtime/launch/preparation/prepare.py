@@ -19,7 +19,7 @@ from shoal.core.checks import with_checked_execution, with_checked_model, withou
 from shoal.core.epochs import with_steps
 from shoal.core.plan import Plan
 from shoal.core.state.checkpoint import committed
-from shoal.core.tasks import with_task
+from shoal.core.tasks import load_task, with_task
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.paths import without_local_keys
@@ -36,6 +36,7 @@ from shoal.runtime.launch.preparation.resources import Resources, less_launcher
 from shoal.runtime.launch.preparation.resuming import Request, World
 from shoal.runtime.launch.preparation.slots import Slot, cluster_for, numbered, on_this_machine, sharers, threads_each
 from shoal.runtime.loop.resume_checks import refuse_to_resume
+from shoal.runtime.step.generation import can_generate
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worlds.fast_links import priced
 from shoal.utils import limits, registry
@@ -194,6 +195,7 @@ def prepare(
     job, plan = fitted.job, fitted.plan
     for note in fitted.notes:
         warnings.warn(note, Notice, stacklevel=2)
+    _check_generation(job, plan)
     if slots and len(slots) != len(plan.peers):
         raise UserError(
             f"the plan uses {len(plan.peers)} of {len(slots)} devices",
@@ -250,6 +252,18 @@ def _execution(plan: Plan) -> Literal["modules", "graph"]:
     """How the stages of `plan` run."""
     segments = [segment for route in plan.routes for segment in route.segments]
     return "graph" if any(segment.ops and segment.span is None for segment in segments) else "modules"
+
+
+def _check_generation(job: Job, plan: Plan) -> None:
+    """Refuse a plan whose workers could not generate for a task that makes its batches from the model."""
+    if not load_task(job).makes_batches:
+        return
+    problem = "the task makes its batches with the model, and the stages of this plan cannot generate"
+    if plan.flows or plan.shared or plan.experts:
+        raise job.error("plan.name", problem, hint='write "data-parallel" or "op-fence"')
+    if not all(can_generate(route) for route in plan.routes):
+        key = "plan.execution" if job.plan.layers is None else "plan.layers"
+        raise job.error(key, problem, hint="leave it out")
 
 
 def _check_survivable(job: Job, *, hosted: bool) -> None:

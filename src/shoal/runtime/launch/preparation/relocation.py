@@ -23,7 +23,7 @@ from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
-from shoal.job.paths import PATH_KEYS, absolute, paths_of, value_of, with_values
+from shoal.job.paths import PATH_KEYS, absolute, paths_of, value_of
 from shoal.models import partial
 from shoal.runtime.launch.preparation import consent
 from shoal.runtime.worker import RunFolder
@@ -165,7 +165,7 @@ def restored(job: Job, folder: RunFolder, *, given: Collection[str] = ()) -> Job
     is_settled = "data.tokenizer" in (*values, *given) or job.data.source not in (*published.TEXT_SOURCES, "images")
     if not is_settled and job.model.pretrained and _is_missing(job, job.data.tokenizer):
         values["data.tokenizer"] = job.model.pretrained  # any other would have been copied
-    job = with_values(job, values).with_inputs(root)
+    job = job.with_values(values).with_inputs(root)
     inputs.restore_model(job)
     return job
 
@@ -217,7 +217,7 @@ def _at(job: Job, base: Path, keys: Sequence[str]) -> Job:
     for key in keys:
         if places := [place(path) for path in paths_of(job, key)]:
             values[key] = places if isinstance(value_of(job, key), list) else places[0]
-    return with_values(job, values)
+    return job.with_values(values)
 
 
 def _exists(pattern: str, base: Path) -> bool:

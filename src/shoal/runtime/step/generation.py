@@ -1,0 +1,164 @@
+"""Generates text on the workers: for a task's batches, for the sample that a run prints, and for ``shoal chat``.
+
+Each stage keeps the key-value cache of its own layers, so after the prompt only one token's activations travel per
+pass. The last stage draws the token and sends it to all peers.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor, nn
+
+from shoal.core.plan import Route
+from shoal.core.world import Peer, Tag, dense
+from shoal.errors import UserError
+from shoal.models.decoding import Decoder, Prompt, answering
+from shoal.runtime.step.compute import MadeBatch, precision
+from shoal.runtime.step.evaluate import forward
+from shoal.runtime.step.module_stage import ModuleStage
+from shoal.runtime.step.pipeline import Pipeline, Sending
+from shoal.runtime.step.stage import Inputs, Stage
+from shoal.utils.imports import explained
+
+SAMPLE = "sample"
+ROLLOUT = "rollout"
+_FAILED = -1
+"""Sent instead of a token."""
+
+
+@dataclass(slots=True)
+class Completion:
+    """The tokens so far, and why this worker's stage could not compute the next one."""
+
+    tokens: list[int] = field(default_factory=list[int])
+    problem: str = ""
+
+
+def can_generate(route: Route) -> bool:
+    """Whether `route` runs the model's own code. An operator graph is fixed to the shape of training batches."""
+    return route.segments[0].span is not None or not route.segments[0].ops
+
+
+async def with_batches(pipeline: Pipeline, step: int, micros: list[Sequence[int]]) -> list[Sequence[int]]:
+    """The micro-batches `micros` with the tensors that the task makes for them, unless it only reads its corpus.
+
+    All stages of the pipeline replica call it before the step's passes.
+
+    Raises:
+        UserError: the task's code fails or returns no batch, or the model cannot generate.
+    """
+    loaded = pipeline.loaded
+    if loaded is None or not loaded.task.makes_batches:
+        return micros
+    task = loaded.task
+    numbers = itertools.count()
+
+    async def complete(prompts: Sequence[Prompt]) -> list[list[int]]:
+        completions = []
+        for prompt in prompts:
+            tag = Tag(ROLLOUT, step, (next(numbers),))
+            route = pipeline.route
+            answer = await generate(pipeline, loaded.model, prompt, tag, route=route, peers=route.devices)
+            if answer.problem:
+                raise UserError(f"the model cannot generate: {answer.problem}", key="model.task", value=task.name)
+            completions.append(answer.tokens)
+        return completions
+
+    batches: list[Sequence[int]] = []
+    for samples in micros:
+        if not samples:
+            batches.append(samples)
+            continue
+        with explained(task.name, key="model.task"):
+            tensors: object = await task.make_batch(loaded.corpus, step, samples, complete)
+        if not isinstance(tensors, tuple) or not all(isinstance(tensor, Tensor) for tensor in tensors):
+            raise UserError("make_batch must return a tuple of tensors", key="model.task", value=task.name)
+        batches.append(MadeBatch(samples, tensors))
+    return batches
+
+
+async def generate(
+    pipeline: Pipeline,
+    model: nn.Module,
+    prompt: Prompt,
+    tag: Tag,
+    *,
+    route: Route,
+    peers: Sequence[Peer],
+    drawn: Callable[[Sequence[int]], Awaitable[bool]] | None = None,
+) -> Completion:
+    """Answer `prompt` on the stages of `route`. An error in the model ends the answer, not the run.
+
+    Args:
+        model: holds this worker's stages.
+        peers: all of them call this: the devices of `route`, and any others that wait for them.
+        drawn: the last stage calls it with the tokens so far; the answer goes on while it returns true.
+    """
+    world = pipeline.world
+    last = route.segments[-1].device
+    answer = Completion()
+    stages = _Stages(pipeline, model, prompt, answer) if world.me in route.devices else None
+    send = Sending(world, None)
+    lent: dict[str, Tensor] = {}
+    more = True
+    with answering(model, prompt):
+        while more:
+            here = Tag(tag.kind, tag.step, (*tag.part, len(answer.tokens)))
+            outputs = None
+            if stages is not None:
+                outputs = await forward(pipeline, here, model, send, stages.compute, samples=0, lent=lent)
+            if outputs:
+                token = int(outputs[SAMPLE])
+                tokens = [*answer.tokens, token]
+                more = token != _FAILED and (drawn is None or await drawn(tokens)) and not prompt.ending(tokens)
+                for peer in sorted({*peers} - {last}):
+                    send(peer, here, dense(torch.tensor([token, more])))
+            else:
+                token, more = (await world.recv(here, source=last)).one(torch.zeros(2, dtype=torch.int64)).tolist()
+            if token != _FAILED:
+                answer.tokens.append(token)
+    await send.done()
+    return answer
+
+
+class _Stages:
+    """This worker's part of one answer. A stage that fails sends empty activations, which later stages pass on."""
+
+    def __init__(self, pipeline: Pipeline, model: nn.Module, prompt: Prompt, answer: Completion) -> None:
+        self._pipeline = pipeline
+        self._model = model
+        self._prompt = prompt
+        self._answer = answer
+        self._decoders: dict[int, Decoder] = {}
+
+    def compute(self, stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """The stage's activations for the next token, or that token at the last stage."""
+        if not any(values[edge.value].shape == (0,) for edge in stage.takes):
+            try:
+                with precision(self._pipeline.job, self._pipeline.world.device):
+                    return self._compute(stage, values)
+            except Exception as error:  # the model's own code may raise anything
+                self._answer.problem = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
+        empty = {edge.value: torch.empty(0, dtype=getattr(torch, edge.dtype)) for edge in stage.gives}
+        return {SAMPLE: torch.tensor(_FAILED)} if stage.last else empty
+
+    def _compute(self, stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        pipeline = self._pipeline
+        model = self._model
+        span = stage.segment.span
+        if stage.place not in self._decoders:
+            layers = span.own if span is not None and len(pipeline.devices) > 1 else None
+            self._decoders[stage.place] = Decoder(model, self._prompt, pipeline.world.device, layers)
+
+        def token() -> dict[str, Tensor]:
+            return {SAMPLE: torch.tensor(self._decoders[stage.place].next_token(self._answer.tokens))}
+
+        if isinstance(stage, ModuleStage):
+            return stage.infer(values, Inputs(samples=1, batch=(), seed=lambda _: None, step=0), model, token)
+        with torch.no_grad(), nullcontext() if pipeline.offload is None else pipeline.offload.present(model, SAMPLE):
+            return token()

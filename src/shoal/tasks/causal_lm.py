@@ -1,0 +1,29 @@
+"""Causal language modelling: continue text, and answer prompts.
+
+The loss is the cross entropy of the next token. Of records with prompts, only the answers are learned.
+"""
+
+from __future__ import annotations
+
+from shoal.data import Corpus
+from shoal.errors import UserError
+from shoal.tasks import _corpora
+from shoal.tasks._base import Defaults
+from shoal.tasks._families import Generator
+
+
+class CausalLM(Generator):
+    purpose = "predict the answers, or all of a plain text"
+    defaults = Defaults(records_per_step=8, truncates_outliers=True, sample_tokens=48)
+    causal = True
+    announced = False
+
+    def corpus(self) -> Corpus:
+        if self.job.data.source == "images":
+            _corpora.refuse_unused_keys(self.job)
+            problem = "this task does not learn from images"
+            raise UserError(problem, key="model.task", value=self.name, hint="leave it out")
+        return super().corpus()
+
+
+strategy = CausalLM

@@ -1,0 +1,106 @@
+"""Direct preference optimisation (DPO): prefer the chosen answer of a prompt to the rejected one.
+
+The reward of an answer is ``model.dpo_beta`` · log(p / p_reference), and the loss is -log sigmoid(chosen reward -
+rejected reward). The reference is the model itself with its adapter switched off.
+
+Source: Rafailov et al., "Direct Preference Optimization", NeurIPS 2023.
+"""
+
+from __future__ import annotations
+
+import warnings
+from dataclasses import dataclass, replace
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from shoal.data import Corpus
+from shoal.errors import Notice, UserError
+from shoal.models import accuracy
+from shoal.models.build import Loss
+from shoal.models.decoding import adapter_off
+from shoal.models.lean.head import Logits, deferring
+from shoal.models.losses import ReferenceLoss, logits_of, of_tokens
+from shoal.tasks import _corpora
+from shoal.tasks._families import Generator
+
+
+class Dpo(Generator):
+    purpose = "prefer the chosen answer to the rejected one"
+    keys = ("dpo_beta",)
+    continues_text = False
+    causal = True
+    always_chats = True
+    sample_name = "pair"
+    accuracy_name = "reward accuracy"
+    accuracy_meaning = "of pairs have the higher reward for the chosen answer"
+
+    def corpus(self) -> Corpus:
+        if _corpora.has_own_source(self.job):
+            return super().corpus()
+        return _corpora.sequences(self.job, "dpo")
+
+    def default_loss(self) -> Loss:
+        model = self.job.model
+        if model.adapt.name == "none":
+            problem = "DPO needs an adapter, because its reference is the model with the adapter switched off"
+            hint = 'write model.adapt.name = "lora"; to learn only the chosen answers, write task = "causal-lm"'
+            hint += ' and data.fields = ["prompt", "chosen"]'
+            raise UserError(problem, key="model.task", value=self.name, hint=hint)
+        if model.local.wanted:
+            raise UserError("DPO cannot train with local losses", key="model.local", hint="leave it out")
+        if model.adapt.initial is not None:
+            problem = "the reference of DPO is the base model, without the adapter that this job continues"
+            hint = "to make the adapted model the reference, write it with `shoal export --merge` and start from that"
+            warnings.warn(f"{problem}; {hint}", Notice, stacklevel=3)
+        return PreferenceLoss(model.dpo_beta)
+
+    def before_adapting(self, model: nn.Module) -> list[str]:
+        for module in model.modules():
+            if isinstance(module, nn.Dropout):
+                module.p = 0.0  # otherwise the model would differ from its reference at random
+        return super().before_adapting(model)
+
+    def learning_rate(self, width: int | None, *, adapter: bool) -> tuple[float, str]:
+        rate, reason = super().learning_rate(width, adapter=adapter)
+        return rate / 10, reason
+
+
+@dataclass(frozen=True, slots=True)
+class PreferenceLoss(ReferenceLoss):
+    """The DPO loss, summed over pairs. Its accuracy is the share of pairs whose chosen answer has the higher reward.
+
+    A batch holds inputs and targets, both int64 [B, 2, T] and padded on the right: the chosen conversation, then the
+    rejected one.
+    """
+
+    beta: float
+    name = "DPO"
+    reports_accuracy = True
+
+    def reference(self, model: nn.Module, batch: tuple[Tensor, ...]) -> Tensor:
+        """The answers' log-probabilities [B, 2] without the adapter."""
+        with torch.no_grad(), adapter_off(model):
+            return _log_probabilities(model, batch)
+
+    def against(
+        self, model: nn.Module, batch: tuple[Tensor, ...], reference: Tensor | float = 0.0
+    ) -> tuple[Tensor, int]:
+        chosen, rejected = (_log_probabilities(model, batch) - reference).unbind(1)
+        accuracy.note(chosen > rejected)
+        return -F.logsigmoid(self.beta * (chosen - rejected)).sum(), len(chosen)
+
+
+def _log_probabilities(model: nn.Module, batch: tuple[Tensor, ...]) -> Tensor:
+    inputs, targets = (tensor.flatten(0, 1) for tensor in batch)
+    with deferring(model):
+        logits = logits_of(model(inputs))
+    if isinstance(logits, Logits) and not logits.is_computed:
+        rows = [replace(logits, hidden=hidden) for hidden in logits.hidden.unbind()]
+    else:
+        rows = logits.unbind()
+    return -torch.stack([of_tokens(row, wanted)[0] for row, wanted in zip(rows, targets, strict=True)]).view(-1, 2)
+
+
+strategy = Dpo

@@ -1,0 +1,27 @@
+"""Sequence to sequence: an encoder-decoder such as T5 generates the answer to a question."""
+
+from __future__ import annotations
+
+from shoal.data import Corpus
+from shoal.models import heads, losses
+from shoal.models.build import Loss
+from shoal.tasks import _corpora
+from shoal.tasks._families import Generator
+
+
+class Seq2Seq(Generator):
+    purpose = "generate the answer from the encoded question"
+    head = heads.SEQ2SEQ
+    continues_text = False
+    translates = True
+
+    def corpus(self) -> Corpus:
+        if _corpora.has_own_source(self.job):
+            return super().corpus()
+        return _corpora.sequences(self.job, "seq2seq")
+
+    def default_loss(self) -> Loss:
+        return losses.seq2seq
+
+
+strategy = Seq2Seq
