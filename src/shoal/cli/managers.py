@@ -66,7 +66,7 @@ def launch_on(
     from shoal import cluster as clusters
     from shoal import job as jobs
     from shoal.runtime.launch.managers.driver import launch
-    from shoal.runtime.launch.managers.protocol import Request
+    from shoal.runtime.launch.managers.protocol import ManagerRequest
     from shoal.runtime.launch.preparation.slots import DEFAULT_WORKERS
 
     with warnings.catch_warnings(action="ignore", category=Notice):  # rank 0 shows them
@@ -76,7 +76,7 @@ def launch_on(
     if devices and workers is not None:
         problem = f"the cluster {named} says how many workers there are"
         raise UserError(problem, key="--workers", value=workers, hint="leave it out")
-    request = Request(
+    request = ManagerRequest(
         manager=on.value,
         address=address,
         workers=len(devices) or workers or DEFAULT_WORKERS,

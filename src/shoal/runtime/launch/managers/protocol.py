@@ -37,9 +37,6 @@ class ManagerRequest:
     gpus: bool
 
 
-Request = ManagerRequest
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assignment:
     """What every task receives through the manager.
