@@ -9,7 +9,7 @@ from shoal.utils.registry import names
 
 
 def test_seams() -> None:
-    assert complete_seam("t") == ["topology", "transport"]
+    assert complete_seam("t") == ["tasks", "topology", "transport"]
 
 
 def test_keys_of_a_job_and_the_strategies_they_name() -> None:
