@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import os
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
 from functools import partial
@@ -37,6 +38,16 @@ CODECS = (
 )
 TWO_STAGES_EACH = ("interleaved", "ministages")
 """Schedules that are shown with two stages on each device."""
+BASE_STRATEGIES = {
+    "mixing": ("all-reduce", "diloco", "federated"),
+    "compress": ("int8", "top-k"),
+    "optim": ("adam",),
+}
+"""Kind → the strategies that describe an option for all others that have it with the same default and meaning."""
+MIN_SHARING_COMMANDS = 3
+"""An option that this many commands have with the same default and meaning is described once."""
+
+Row = tuple[str, ...]
 
 
 def markdown(text: str | None) -> str:
@@ -67,13 +78,15 @@ def type_name(annotation: Any, metadata: Sequence[object] = ()) -> str:
     return TYPES.get(annotation, "table")
 
 
-def keys(fields: Mapping[str, FieldInfo], title: str = "key") -> str:
-    def row(name: str, field: FieldInfo) -> list[str]:
+def key_rows(fields: Mapping[str, FieldInfo]) -> list[Row]:
+    def row(name: str, field: FieldInfo) -> Row:
         text = "" if field.default_factory is os.getcwd else schema.default(field)  # the same on every machine
-        default = "required" if field.is_required() else f"`{text}`" if text else "–"
-        return [f"`{name}`", type_name(field.annotation, field.metadata), default, markdown(field.description)]
+        default = f"`{text}`" if text else "–"
+        if field.is_required():
+            default = "required"
+        return f"`{name}`", type_name(field.annotation, field.metadata), default, markdown(field.description)
 
-    return table([title, "type", "default", "meaning"], [row(name, field) for name, field in fields.items()])
+    return [row(name, field) for name, field in fields.items()]
 
 
 def file_keys(model: type[BaseModel]) -> Iterator[str]:
@@ -81,19 +94,40 @@ def file_keys(model: type[BaseModel]) -> Iterator[str]:
         if each.keys:
             yield f"## `{each.header}`" if each.path else "## Top-level keys"
             yield markdown(each.model.__doc__) if each.path else ""
-            yield keys(each.keys)
+            yield table(["key", "type", "default", "meaning"], key_rows(each.keys))
 
 
-def strategies(kind: str, figure: Callable[[str], str] = lambda name: "") -> Iterator[str]:
-    entries = registry.entries(kind)
+def option_rows(kind: str, name: str) -> list[Row]:
+    options = registry.options_model(kind, name)
+    return key_rows(schema.fields(options)) if options else []
+
+
+def strategy_options(kind: str, name: str) -> Iterator[str]:
+    """A table of a strategy's own options, and links for those that a base strategy describes."""
+    rows = option_rows(kind, name)
+    references = []
+    for base in BASE_STRATEGIES.get(kind, ()):
+        if base == name:
+            break
+        base_rows = option_rows(kind, base)
+        shared = [row[0] for row in rows if row in base_rows]
+        if shared:
+            references.append(f"Options as in [`{base}`](#{base}): {', '.join(shared)}.")
+        rows = [row for row in rows if row not in base_rows]
+    if rows:
+        yield table(["option", "type", "default", "meaning"], rows)
+    yield "\n".join(references)
+
+
+def strategies(kind: str) -> Iterator[str]:
+    names = registry.names(kind)
     yield "## Overview"
-    yield table(["name", "summary"], [[f"[`{each.name}`](#{each.name})", markdown(each.summary)] for each in entries])
-    for entry in entries:
-        yield f"## `{entry.name}`"
-        yield markdown(registry.load(kind, entry.name).__doc__)
-        yield figure(entry.name)
-        options = registry.options_model(kind, entry.name)
-        yield keys(schema.fields(options), "option") if options and options.model_fields else ""
+    yield ", ".join(f"[`{name}`](#{name})" for name in names) + "."
+    yield f"`shoal list {kind}` prints a summary of each."
+    for name in names:
+        yield f"## `{name}`"
+        yield markdown(registry.load(kind, name).__doc__)
+        yield from strategy_options(kind, name)
 
 
 def listed_commands() -> dict[str, Any]:
@@ -119,46 +153,69 @@ def placeholder(annotation: Any) -> str:
     return {int: "N", float: "NUMBER", Path: "PATH"}.get(annotation, "TEXT")
 
 
-def parameter_row(parameter: Any, annotation: Any) -> list[str]:
+def parameter_row(parameter: Any, annotation: Any) -> Row:
     meaning = markdown(getattr(parameter, "help", None))
     if parameter.param_type_name == "argument":
-        name = (parameter.metavar or parameter.name).upper().strip("[]")
-        return [f"`{name}`", "required" if parameter.required else "–", meaning]
+        name = (parameter.metavar or parameter.name).upper().replace("[", "").replace("]", "")
+        return f"`{name}`" if parameter.required else f"`{name}` (optional)", meaning
     flags = ", ".join(f"`{flag}`" for flag in (*parameter.opts, *parameter.secondary_opts))
     default = getattr(parameter.default, "value", parameter.default)
     if parameter.is_flag:
         default = parameter.opts[0] if default else None
     else:
         flags += f" {parameter.metavar or placeholder(annotation)}"
-    return [flags, f"`{default}`" if isinstance(default, str | int | float | Path) else "–", meaning]
+    if isinstance(default, str | int | float | Path) and default != "" and "(default" not in meaning:
+        meaning += f" Default: `{default}`."
+    return flags, meaning
+
+
+def parameter_rows(command: Any) -> list[Row]:
+    annotations = get_type_hints(inspect.unwrap(command.callback))
+    return [parameter_row(parameter, annotations[parameter.name]) for parameter in command.params]
+
+
+def shared_options(rows: Iterable[Row]) -> dict[Row, str]:
+    """The rows that several commands have → their flag. Of one flag's meanings, only the most common is shared."""
+    shared: dict[Row, str] = {}
+    for row, count in Counter(rows).most_common():
+        flag = row[0].split()[0]
+        if flag.startswith("`--") and count >= MIN_SHARING_COMMANDS and flag not in shared.values():
+            shared[row] = flag
+    return shared
 
 
 def commands() -> Iterator[str]:
     listed = listed_commands()
+    rows = {words: parameter_rows(command) for words, command in listed.items()}
+    shared = shared_options(row for command_rows in rows.values() for row in command_rows)
+    header = ["argument", "meaning"]
+
+    def links(names: Sequence[str]) -> str:
+        members = [words for words in listed if words.split()[0] in names]
+        return ", ".join(f"[`{words}`](#shoal-{words.replace(' ', '-')})" for words in members)
+
     yield "## Overview"
-    yield table(
-        ["command", "purpose"],
-        [
-            [f"[`shoal {words}`](#shoal-{words.replace(' ', '-')})", markdown(command.get_short_help_str(1000))]
-            for words, command in listed.items()
-        ],
-    )
+    yield table(["group", "commands"], [[group, links(names)] for group, names in GROUPS.items()])
+    yield "## Shared options"
+    yield table(header, sorted(shared))
     for words, command in listed.items():
         yield f"## shoal {words}"
         yield markdown(command.help)
         yield "\n".join(f"    {line}" for line in re.findall(r"^  +(\S.*)$", command.epilog or "", re.MULTILINE))
-        annotations = get_type_hints(inspect.unwrap(command.callback))
-        rows = [parameter_row(parameter, annotations[parameter.name]) for parameter in command.params]
-        yield table(["argument", "default", "meaning"], rows) if rows else ""
+        own_rows = [row for row in rows[words] if row not in shared]
+        if own_rows:
+            yield table(header, own_rows)
+        flags = [shared[row] for row in rows[words] if row in shared]
+        if flags:
+            yield f"[Shared options](#shared-options): {', '.join(flags)}."
 
 
-def recipe_sections() -> Iterator[str]:
-    for recipe in map(recipes.load, recipes.names()):
-        yield f"## `{recipe.name}`"
-        yield recipe.summary.removesuffix(".") + "."
-        facts = {"Paper": recipe.paper, "The paper's claim": recipe.claim, "Benchmark": f"`{recipe.benchmark}`"}
-        facts["Settings"] = ", ".join(f"`{setting}`" for setting in recipe.overrides)
-        yield "\n".join(f"* {name}: {fact}" for name, fact in facts.items())
+def recipe_table() -> Iterator[str]:
+    def row(name: str) -> Row:
+        recipe = recipes.load(name)
+        return f"`{name}`", recipe.summary.removesuffix(".") + ".", recipe.claim
+
+    yield table(["recipe", "method", "the paper's claim"], map(row, recipes.names()))
 
 
 def codecs() -> Iterator[str]:
@@ -179,7 +236,7 @@ def codecs() -> Iterator[str]:
         ["uncompressed time", "codec", "compressed time"],
         [
             [f"{seconds} s", f"`{codec.name}`", f"{float(seconds) * codec.nbytes(10**6, 4) / 4e6:.4g} s"]
-            for (seconds, _), codec in chosen.items()
+            for (seconds, _), codec in sorted(chosen.items(), key=lambda item: int(item[0][0]))
         ],
     )
     yield from strategies("compress")
@@ -205,10 +262,6 @@ def schedules() -> Iterator[str]:
             cells.append(f"{peak / stages_each:g}")
         return [f"`{name}`", *cells]
 
-    def picture(name: str) -> str:
-        _, result = replayed(name, "abab" if name in TWO_STAGES_EACH else "abcd", 6)
-        return f"```\n{schedule.draw(result, columns=2 * int(result.makespan))}\n```"
-
     yield "## Idle time and memory"
     yield (
         "The table is for four equal devices, M micro-batches, free communication and a backward pass that takes\n"
@@ -217,7 +270,7 @@ def schedules() -> Iterator[str]:
     )
     header = ["schedule", "idle, M = 4", "M = 6", "M = 16", "M = 64", "held, first device", "held, last device"]
     yield table(header, map(row, registry.names("schedule")))
-    yield from strategies("schedule", picture)
+    yield from strategies("schedule")
 
 
 def topologies() -> Iterator[str]:
@@ -245,7 +298,7 @@ SECTIONS: dict[str, Callable[[], Iterator[str]]] = {
     "commands": commands,
     "job": partial(file_keys, Job),
     "cluster": partial(file_keys, ClusterFile),
-    "recipes": recipe_sections,
+    "recipes": recipe_table,
     **{kind: partial(strategies, kind) for kind in registry.SEAMS},
     "compress": codecs,
     "schedule": schedules,
