@@ -153,9 +153,9 @@ class Host:
                 waiting = [await self._world.recv_any(ASK)]
             except Late:
                 continue
-            more = min(MOST - 1, len(self._world.inbox(ASK)))
-            more = self._world.decide("experts asked", more)
-            waiting += [await self._world.recv_any(ASK) for _ in range(more)]
+            queued = min(MOST - 1, len(self._world.inbox(ASK)))
+            queued = self._world.decide("experts asked", queued)
+            waiting += [await self._world.recv_any(ASK) for _ in range(queued)]
             answers = await self.answer([self._read(message) for message in waiting], urgency=OTHERS)
             for message, body in zip(waiting, answers, strict=True):
                 tag = Tag(ANSWER, message.tag.step, message.tag.part[:1])

@@ -117,8 +117,8 @@ class Passage:
     def begin(self, alive: Collection[Peer]) -> Question | None:
         """Run forward to the first expert layer. Only experts on the peers in `alive` can be chosen."""
         self._batch = tuple(self._make_batch())
-        args, more = _StandIn(self._model).capture_arguments(self._loss, self._batch)
-        self._walk = self._model.walk(*args, **more)  # type: ignore[operator]
+        args, kwargs = _StandIn(self._model).capture_arguments(self._loss, self._batch)
+        self._walk = self._model.walk(*args, **kwargs)  # type: ignore[operator]
         return self._ask(None, alive)
 
     def go_on(self, answers: Mapping[Peer, Tensor], alive: Collection[Peer]) -> Question | None:

@@ -359,8 +359,8 @@ def refuse_twice(run: bytes) -> None:
 
 def is_going_on(run: Path) -> bool:
     """Whether a local process is working on the run in this folder."""
-    with locked(run) as ours:
-        return not ours
+    with locked(run) as acquired:
+        return not acquired
 
 
 def find(run: Path | None) -> ActiveRun:
@@ -369,14 +369,14 @@ def find(run: Path | None) -> ActiveRun:
     Raises:
         UserError: no active run matches, or several do.
     """
-    there = going()
+    runs = going()
     if run is not None:
         root = run.resolve()
-        there = [each for each in there if root in (each.folder, each.folder.parent)]
-    if len(there) == 1:
-        return there[0]
-    names = ", ".join(str(each.folder) for each in there)
-    if there:
+        runs = [each for each in runs if root in (each.folder, each.folder.parent)]
+    if len(runs) == 1:
+        return runs[0]
+    names = ", ".join(str(each.folder) for each in runs)
+    if runs:
         raise UserError(f"several elastic runs are active here: {names}", key="RUN", hint="name one of them")
     hint = "`shoal host JOB` starts one, `shoal join INVITATION` joins one"
     raise UserError("no such elastic run is active here", key="RUN", value=run and str(run), hint=hint)

@@ -98,16 +98,16 @@ class ForkServer(AbstractContextManager["ForkServer"]):
     @classmethod
     def begin(cls) -> ForkServer:
         """Fork the server from this process, in which torch has not computed."""
-        ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        launcher_end, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         sys.stdout.flush()
         sys.stderr.flush()
         launcher = os.getpid()
         if (pid := os.fork()) == 0:
-            ours.close()
-            serve(its, launcher)
-        its.close()
+            launcher_end.close()
+            serve(server_end, launcher)
+        server_end.close()
         kernel.adopt_orphans()
-        return cls(pid, ours)
+        return cls(pid, launcher_end)
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         self.close()
@@ -178,14 +178,14 @@ def modules_to_join(run: str) -> tuple[str, ...]:
     return pretrained_modules()
 
 
-def import_libraries(more: Sequence[str] = ()) -> None:
+def import_libraries(modules: Sequence[str] = ()) -> None:
     """Import the libraries needed for planning, unless torch is already imported."""
     if "torch" not in sys.modules:
         _import_without_gc(SHARED_MODULES)
-        if "transformers" in more:
+        if "transformers" in modules:
             os.environ.setdefault("USE_HUB_KERNELS", "NO")  # it is read on import
         with suppress(ImportError):  # reported where they are used
-            _import_without_gc(more)
+            _import_without_gc(modules)
 
 
 def _import_without_gc(names: Sequence[str] = (), *, compiler: bool = False) -> None:

@@ -124,12 +124,12 @@ class Logs:
 
     def refresh(self) -> list[Event]:
         """Read new lines and return the new events."""
-        news = [event for peer in self.peers for event in self._more_events(peer)]
+        new_events = [event for peer in self.peers for event in self._more_events(peer)]
         for peer in self.peers:
             self._more_spans(peer)
-        if news:
+        if new_events:
             self._select()
-        return news
+        return new_events
 
     def forget(self) -> None:
         """Drop all but the newest spans, and the per-step events that are older than those."""

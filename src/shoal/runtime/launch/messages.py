@@ -49,7 +49,8 @@ def failure(peer: str, error: BaseException) -> Failure:
         return Failure(peer=peer, text=f"the GPU is out of memory: {fix} ({text[:200]})", code="crash", exit_status=1)
     if not isinstance(error, ShoalError):
         return Failure(peer=peer, text=f"{type(error).__name__}: {text}", code="crash", exit_status=1)
-    lost, step = (error.peer, error.step) if isinstance(error, PeerError) else (None, None)
+    lost = error.peer if isinstance(error, PeerError) else None
+    step = error.step if isinstance(error, PeerError) else None
     return Failure(peer=peer, text=text, code=error.code, exit_status=error.exit_status, lost=lost, step=step)
 
 

@@ -57,7 +57,9 @@ class PeakMemory:
         if host <= MIN_GROWTH * self._logged[0] and device <= MIN_GROWTH * self._logged[1]:
             return None
         self._logged = host, device
-        fields = {"host": host, "before": self._before} | ({"device": device} if device else {})
+        fields = {"host": host, "before": self._before}
+        if device:
+            fields["device"] = device
         return Event(self._last.peer, "memory", self._last.at, fields)
 
 

@@ -124,15 +124,15 @@ def launch(
     """
     with ExitStack() as stack:
         signals = signals or stack.enter_context(StopSignals())
-        ours = {"OMP_NUM_THREADS": str(threads)}
+        variables = {"OMP_NUM_THREADS": str(threads)}
         if as_one or not open_run:
-            ours |= (coordinator or stack.enter_context(keep_store())).environment()
+            variables |= (coordinator or stack.enter_context(keep_store())).environment()
         supervisor = _Supervisor(signals, stop_grace, tell, open_run=open_run, as_one=as_one, tolerant=tolerant)
         try:
             with server or nullcontext():
                 for peer in peers:
                     argv = command(peer) if command else child_command(folder, peer, resume=resume, open_run=open_run)
-                    supervisor.add(_start(argv, peer, folder, {**os.environ, **ours}, server))
+                    supervisor.add(_start(argv, peer, folder, {**os.environ, **variables}, server))
             supervisor.until_all_ended()
         finally:
             supervisor.kill_all()

@@ -116,7 +116,7 @@ def download_run(
 
 
 def prepare_joined(
-    brought: JoinResult,
+    result: JoinResult,
     *,
     label: str,
     workers: int | None,
@@ -130,18 +130,18 @@ def prepare_joined(
     Args:
         settings: values of job keys that each member chooses for itself, such as ``run.serve``.
     """
-    taken = brought.taken
-    job = _with_settings(taken.job, settings)
-    names = names_here(brought.charter, label, private_data.workers_of(job, workers))
+    downloaded = result.taken
+    job = _with_settings(downloaded.job, settings)
+    names = names_here(result.charter, label, private_data.workers_of(job, workers))
     try:
         folder = RunFolder.fresh(runs, resuming.run_name(job, "open"))
-        network = NetworkFolder(folder.root).make(brought.charter)
-        network.know(brought.contacts)
-        network.note_invitation(brought.came_with)
-        network.note_clock(brought.clock_offset)
+        network = NetworkFolder(folder.root).make(result.charter)
+        network.know(result.contacts)
+        network.note_invitation(result.came_with)
+        network.note_clock(result.clock_offset)
     except OSError as error:
         raise cannot_write(error, runs) from error
-    return _started(_prepare_local(job, taken.plan, folder, names, resources), reach, taken)
+    return _started(_prepare_local(job, downloaded.plan, folder, names, resources), reach, downloaded)
 
 
 def prepare_rejoin(
@@ -343,21 +343,21 @@ def _merged(*lists: Sequence[Contact]) -> list[Contact]:
     return [*merged.values()]
 
 
-def _updated(own: Job, taken: DownloadedRun) -> Job:
+def _updated(own: Job, downloaded: DownloadedRun) -> Job:
     """The members' job, with the user's own files where this machine has the run's model or data."""
     keys = ["folder", "run.threads"]
     for key in MODEL_KEYS:
         path = value_of(own, key)
-        if path and value_of(taken.job, key) and not relocation.is_received(own.base / path):
+        if path and value_of(downloaded.job, key) and not relocation.is_received(own.base / path):
             keys.append(key)
     if own.data.private:
         keys += ["data.files", "data.validation"]
     with suppress(UserError):
         corpus = private_data.own_terms(own) if own.data.private else loading.load_corpus(own).digest()
-        if json.loads(taken.manifest)["corpus"] == corpus:
+        if json.loads(downloaded.manifest)["corpus"] == corpus:
             values = {key: value_of(own, key) for key in (*keys, *DATA_KEYS)}
-            return with_values(taken.job, values).with_inputs(own.inputs)
-    return with_values(taken.job, {key: value_of(own, key) for key in keys})
+            return with_values(downloaded.job, values).with_inputs(own.inputs)
+    return with_values(downloaded.job, {key: value_of(own, key) for key in keys})
 
 
 def with_earlier_memory(resources: Resources, job: Job, folder: RunFolder) -> Resources:
@@ -385,18 +385,18 @@ def _prepare_local(job: Job, plan: Plan, folder: RunFolder, names: tuple[str, ..
     )
 
 
-def _started(prepared: Prepared, reach: Reach, taken: DownloadedRun | None = None) -> Prepared:
-    """Write the run, its inputs and what it serves to its folder. `taken` is what has just been downloaded."""
+def _started(prepared: Prepared, reach: Reach, downloaded: DownloadedRun | None = None) -> Prepared:
+    """Write the run, its inputs and what it serves to its folder. `downloaded` is what has just been downloaded."""
     folder = prepared.folder
     network = NetworkFolder(folder.root)
     try:
         with folder.claimed():
-            if taken is None:
+            if downloaded is None:
                 manifest.renew(prepared, network.root)
-            skeleton = manifest.skeleton_in(taken.manifest if taken else manifest.stored_in(network.root))
+            skeleton = manifest.skeleton_in(downloaded.manifest if downloaded else manifest.stored_in(network.root))
             prepared = replace(prepared, job=relocation.store(prepared.job, folder, "open", skeleton=skeleton))
-            if taken is not None:
-                manifest.keep(network.root, taken.manifest, taken.held, taken.downloaded_bytes)
+            if downloaded is not None:
+                manifest.keep(network.root, downloaded.manifest, downloaded.held, downloaded.downloaded_bytes)
             write(folder, texts(prepared))
             network.start(joined=prepared.joined)
             replace(reach, relays=(*reach.relays, *relays_of(network.contacts()))).note(network.reach)

@@ -477,8 +477,8 @@ def _cached_tokens(cache: Path, rows: str) -> Path | None:
 def _rows(token_file: tokens.Tokens) -> str:
     """A task's settings count too: equal ids may have other label names."""
     settings = token_file.about.get("settings")
-    more = f":{hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]}" if settings else ""
-    return f"{token_file.digest}:{len(token_file.train)}:{len(token_file.held_out)}{more}"
+    suffix = f":{hashlib.sha256(json.dumps(settings).encode()).hexdigest()[:16]}" if settings else ""
+    return f"{token_file.digest}:{len(token_file.train)}:{len(token_file.held_out)}{suffix}"
 
 
 def _validated(host: str, make: Callable[[], T]) -> T:

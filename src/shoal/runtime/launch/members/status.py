@@ -72,10 +72,11 @@ class WorkerStatus:
 
     def to_dict(self) -> dict[str, Any]:
         """The status as a JSON-serialisable dict."""
-        holds = ({"holds": self._holds} if self._holds else {}) | self._machine | self.activity()
+        details: dict[str, Any] = {"holds": self._holds} if self._holds else {}
+        details |= self._machine | self.activity()
         if self._idle or self._step is None:
-            return {"doing": self._idle or ("starting" if self._started else JOINING), **holds}
-        doing = "training" if self._step < self._steps else "done"
+            return {"doing": self._idle or ("starting" if self._started else JOINING), **details}
+        state = "training" if self._step < self._steps else "done"
         first, _ = self._done[0]
         last, _ = self._done[-1]
         tokens = sum(weight for _, weight in self._done[1:])
@@ -83,8 +84,8 @@ class WorkerStatus:
         if self.trace is not None and last >= self._spent_at + SPEED_S / 2 and last > first:
             self._spent_at = last
             self._spent = spent(_since(first, self.trace.spans), (first, last), len(self._done) - 1)
-        spends = {"spent": self._spent.encode()} if self._spent is not None else {}
-        return {"doing": doing, "step": self._step, "steps": self._steps, **holds, **speed, **spends}
+        breakdown = {"spent": self._spent.encode()} if self._spent is not None else {}
+        return {"doing": state, "step": self._step, "steps": self._steps, **details, **speed, **breakdown}
 
 
 def _since(begin: float, spans: Sequence[Span]) -> Iterator[Span]:

@@ -145,18 +145,18 @@ class GuestConnection:
         assert self._admission.catalogue is not None
         return self._admission.catalogue
 
-    async def take(self, home: Path, allowed: Collection[str], progress: Progress, **more: Any) -> JoinResult:
+    async def take(self, home: Path, allowed: Collection[str], progress: Progress, **options: Any) -> JoinResult:
         """Download the run from its members. Arguments and errors as for `manifest.take`."""
         catalogue = await self.catalogue()
         host = min(self._lobby.downloader.sources)
-        taken = await take(
-            self._lobby.downloader, catalogue, host, allowed=allowed, home=home, progress=progress, **more
+        downloaded = await take(
+            self._lobby.downloader, catalogue, host, allowed=allowed, home=home, progress=progress, **options
         )
         return JoinResult(
             charter=self.charter,
             came_with=self._invitation.admits.name if self._invitation else "",
             contacts=self.contacts,
-            taken=taken,
+            taken=downloaded,
             clock_offset=self.clock_offset,
         )
 

@@ -245,7 +245,8 @@ def _other_key(candidate: Request, keys: Sequence[str], as_written: bool) -> str
     stored = candidate.stored
     assert stored is not None
     for key in keys:
-        before, now = (absolute(paths_of(each, key), each.base) for each in (stored, job))
+        before = absolute(paths_of(stored, key), stored.base)
+        now = absolute(paths_of(job, key), job.base)
         is_data = key in ("data.files", "data.validation")
         if value_of(stored, key) == value_of(job, key) and (as_written or not is_data):
             continue
