@@ -1,14 +1,17 @@
-"""Closed-form costs of ring and direct all-reduces, for planners and for `shoal.analysis.predict`."""
+"""Closed-form costs of ring and direct all-reduces, for planners, predictions and elastic runs."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import permutations
 
 from shoal.cluster import Cluster
 from shoal.core.network import underlay_of
 from shoal.planners._links import LinkCost, LinkCosts, busy_seconds
+
+MeasuredLinks = Mapping[str, Mapping[str, tuple[float, float]]]
+"""Sender → receiver → (latency in seconds, bytes per second)."""
 
 HANDLING_S = 0.3e-3
 """CPU time per message of any size (docs/benchmarks.md). The simulator omits it, and would therefore favour one bucket
@@ -26,25 +29,51 @@ def per_byte_s(wires: LinkCosts, ring: Sequence[str]) -> float:
     return max(busy_seconds((link, share) for link in ring_links(wires, sorted(ring))).values(), default=0.0)
 
 
+def all_to_all_byte_s(links: MeasuredLinks, senders: Sequence[str], receivers: Sequence[str]) -> float:
+    """Seconds in which each sender sends one byte to each receiver.
+
+    A peer's uplink and downlink are shared by all its transfers, as they are behind a home router.
+    """
+    uplinks = [sum(1 / links[a][b][1] for b in receivers if a != b) for a in senders]
+    downlinks = [sum(1 / links[a][b][1] for a in senders if a != b) for b in receivers]
+    return max(0.0, *uplinks, *downlinks)
+
+
 @dataclass(frozen=True, slots=True)
 class DirectAllReduce:
-    """An all-reduce in two all-to-all hops, in each of which every peer sends 1/n of the bytes to every other.
+    """An all-reduce in all-to-all hops.
 
     Args:
         hop_byte_s: the busiest link's time in a hop that sends one byte between every pair.
-        latency_s: twice the highest latency.
+        hop_latency_s: the highest latency.
+        hops: with 1, every peer sends all bytes to every other; with 2, it sends 1/n of them in each hop.
     """
 
     peers: int
     hop_byte_s: float
-    latency_s: float
+    hop_latency_s: float
+    hops: int = 2
 
     @classmethod
     def among(cls, cluster: Cluster, peers: Sequence[str]) -> DirectAllReduce:
         links = underlay_of(cluster, peers).categories
         busiest = max((len(link.flows) / link.bytes_per_s for link in links), default=0.0)
-        return cls(len(peers), busiest, 2.0 * max(cluster.link(*pair).latency_s for pair in permutations(peers, 2)))
+        return cls(len(peers), busiest, max(cluster.link(*pair).latency_s for pair in permutations(peers, 2)))
+
+    @classmethod
+    def measured(cls, links: MeasuredLinks, peers: Sequence[str]) -> DirectAllReduce:
+        latency_s = max((links[a][b][0] for a, b in permutations(peers, 2)), default=0.0)
+        return cls(len(peers), all_to_all_byte_s(links, peers, peers), latency_s)
+
+    @property
+    def latency_s(self) -> float:
+        return self.hops * self.hop_latency_s
+
+    @property
+    def chunks(self) -> int:
+        """A message has one of this many equal parts of the bytes."""
+        return 1 if self.hops == 1 else self.peers
 
     def sending_s(self, nbytes: float) -> float:
         """How long the all-reduce of `nbytes` occupies the links."""
-        return 2.0 * self.hop_byte_s * nbytes / self.peers
+        return self.hops * self.hop_byte_s * nbytes / self.chunks

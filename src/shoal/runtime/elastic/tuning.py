@@ -2,15 +2,13 @@
 
 A pure function of measured speeds and links, so all members reach the same choice. It minimises the predicted time to
 a given loss: the time of a step, times the steps that an inexact method needs for one exact step.
-
-Each member's uplink and downlink are assumed to be shared by all its transfers, as they are behind a home router.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, product
 from typing import Any
@@ -20,10 +18,12 @@ from shoal.core.plan import Plan
 from shoal.core.state.layout import DTYPES, gradient_dtype
 from shoal.core.world import Peer
 from shoal.job import Job
+from shoal.planners._collectives import DirectAllReduce, MeasuredLinks, all_to_all_byte_s
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 from shoal.utils.units import show_seconds
 
-ADAPTIVE, LOCAL = "adaptive", "decoupled-diloco"
+ADAPTIVE = "adaptive"
+LOCAL = "decoupled-diloco"
 CODECS = {"none": 1.0, "int8": 1.05, "int4": 1.15}
 """Steps per exact step. int4 was measured at 1.08; the rest is a margin in favour of exact gradients."""
 LATE = 1.15
@@ -66,7 +66,6 @@ class Tuner:
 
     Args:
         speeds: samples per second of each member, in the order of peers; 0.0: not known.
-        links: sender → receiver → (latency in seconds, bytes per second).
         fixed: the options that the job sets, which also rule out local steps; None: the job names another algorithm.
         leaving_s: what it costs, per remaining step, to change from local steps to gradients.
         everyone: each member has its own data, so it gets a sample even if the batch has to grow.
@@ -75,7 +74,7 @@ class Tuner:
     plan: Plan
     micro: int
     speeds: Mapping[Peer, float]
-    links: Mapping[Peer, Mapping[Peer, tuple[float, float]]]
+    links: MeasuredLinks
     fixed: Mapping[str, Any] | None
     leaving_s: float = 0.0
     everyone: bool = False
@@ -85,13 +84,15 @@ class Tuner:
         everybody = self._unsynchronised(self._shares(list(self.speeds)))
         if self.fixed is None:
             return everybody
-        found = [choice for peers in self._subsets() for choice in self._with_gradients(self._shares(peers))]
-        return min(found if self.fixed or len(self.speeds) == 1 else [*found, everybody], key=lambda c: c.cost_s)
+        choices = [choice for peers in self._subsets() for choice in self._with_gradients(self._shares(peers))]
+        if not self.fixed and len(self.speeds) > 1:
+            choices.append(everybody)
+        return min(choices, key=lambda choice: choice.cost_s)
 
     def after_local_steps(self, steps: int) -> Tuner:
         """For members that would have to average their models and optimizers first, and have `steps` left."""
         peers = list(self.speeds)
-        seconds = 3 * self.step_bytes("none") * self._seconds_per_byte(peers, peers)
+        seconds = 3 * self.step_bytes("none") * all_to_all_byte_s(self.links, peers, peers)
         return replace(self, leaving_s=seconds / max(1, steps))
 
     def gain(self, current: Choice, peer: Peer, speed: float) -> float:
@@ -119,7 +120,8 @@ class Tuner:
         return sum(self._block_bytes(codec))
 
     def _method(self, choice: Choice) -> str:
-        options, computing = choice.options, f"a step computes for {show_seconds(choice.compute_s)}"
+        options = choice.options
+        computing = f"a step computes for {show_seconds(choice.compute_s)}"
         tried = list(replace(self, fixed={})._with_gradients(choice.shares))
         if options is None:
             wait = show_seconds(min(each.step_s for each in tried) - choice.compute_s)
@@ -127,13 +129,14 @@ class Tuner:
                 f"synchronisation: local steps ({LOCAL}), which need more steps for the same loss: {computing}, and"
                 f" even compressed gradients would add {wait}"
             )
-        codec, late = options["codec"], options["late"]
-        name = ("exact gradients" if codec == "none" else f"gradients in {codec}") + ", applied one step late" * late
-        wait = f"waits {show_seconds(choice.step_s - choice.compute_s)} for the network"
-        text = (
-            f"synchronisation: {name}: {computing} and {wait if choice.step_s > choice.compute_s else 'does not wait'}"
-        )
-        if codec == "none" and not late:
+        name = "exact gradients" if options["codec"] == "none" else f"gradients in {options['codec']}"
+        if options["late"]:
+            name += ", applied one step late"
+        waiting = "does not wait"
+        if choice.step_s > choice.compute_s:
+            waiting = f"waits {show_seconds(choice.step_s - choice.compute_s)} for the network"
+        text = f"synchronisation: {name}: {computing} and {waiting}"
+        if options["codec"] == "none" and not options["late"]:
             return text
         exact = min(c.step_s for c in tried if c.options and c.options["codec"] == "none" and not c.options["late"])
         return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact - choice.compute_s)}"
@@ -158,14 +161,16 @@ class Tuner:
 
     @property
     def _batch(self) -> int:
-        return max(sum(route.share for route in self.plan.routes), len(self.speeds) * self.everyone)
+        planned_size = sum(route.share for route in self.plan.routes)
+        return max(planned_size, len(self.speeds)) if self.everyone else planned_size
 
     def _shares(self, peers: Sequence[Peer]) -> dict[Peer, int]:
         """At least one sample for each of `peers`, and the rest so that the last one finishes soonest."""
         speeds = {peer: self._speed(peer) for peer in peers[: self._batch]}
         if min(speeds.values()) >= (1 - DEAD_BAND) * max(speeds.values()):
             speeds = dict.fromkeys(speeds, 1.0)
-        total, rest = sum(speeds.values()), self._batch - len(speeds)
+        total = sum(speeds.values())
+        rest = self._batch - len(speeds)
         shares = {peer: max(1, int(rest * speed / total)) for peer, speed in speeds.items()}
         queue = sorted(((share + 1) / speeds[peer], peer) for peer, share in shares.items())
         for _ in range(self._batch - sum(shares.values())):
@@ -189,30 +194,28 @@ class Tuner:
     def _with_gradients(self, shares: Mapping[Peer, int]) -> Iterator[Choice]:
         """Each way to sum gradients that the job allows."""
         assert self.fixed is not None
-        peers, spares = [p for p in shares if shares[p]], [p for p in shares if not shares[p]]
-        compute_s, count = self._compute_s(shares), len(peers)
-        latency_s = max((self.links[a][b][0] for a in peers for b in peers if a != b), default=0.0)
-        among, to_spares = self._seconds_per_byte(peers, peers), self._seconds_per_byte(peers, spares)
+        peers = [peer for peer in shares if shares[peer]]
+        spares = [peer for peer in shares if not shares[peer]]
+        compute_s = self._compute_s(shares)
+        direct = DirectAllReduce.measured(self.links, peers)
+        to_spares_s = all_to_all_byte_s(self.links, peers, spares)
         last_pass_s = min(((shares[peer] - 1) % self.micro + 1) / self._speed(peer) for peer in peers)
-        ways = {"codec": CODECS, "hops": (1, 2), "late": (False, True)}
-        for codec, hops, late in product(*([self.fixed[k]] if k in self.fixed else ways[k] for k in ways)):
+        allowed: dict[str, Iterable[Any]] = {"codec": CODECS, "hops": (1, 2), "late": (False, True)}
+        allowed |= {key: [value] for key, value in self.fixed.items()}
+        for codec, hops, late in product(allowed["codec"], allowed["hops"], allowed["late"]):
+            all_reduce = replace(direct, hops=hops)
+            byte_s = all_reduce.sending_s(1.0)
             sizes = self._block_bytes(codec)
-            per_byte, feed = (among, to_spares) if hops == 1 else (2 * among / count, to_spares / count)
             queued = accumulate(reversed(sizes))  # a bucket, and all that become ready after it
             hidden = ((1 - spec.ready) * last_pass_s for spec in reversed(self.plan.blocks))
-            exposed = max(0.0, *(nbytes * per_byte - early for nbytes, early in zip(queued, hidden, strict=True)))
-            sum_s = hops * latency_s + exposed
-            step_s = max(max(compute_s, sum_s) if late else compute_s + sum_s, sum(sizes) * (per_byte + feed))
-            steps = steps_per_exact_step(codec, late=late) * (1 + (MEMBER - 1) * count)
+            exposed_s = max(0.0, *(nbytes * byte_s - early for nbytes, early in zip(queued, hidden, strict=True)))
+            sum_s = all_reduce.latency_s + exposed_s
+            busy_s = sum(sizes) * (byte_s + to_spares_s / all_reduce.chunks)
+            step_s = max(compute_s, sum_s, busy_s) if late else max(compute_s + sum_s, busy_s)
+            steps = steps_per_exact_step(codec, late=late) * (1 + (MEMBER - 1) * len(peers))
             options = {"codec": codec, "hops": hops, "late": late}
             cost_s = step_s * steps + self.leaving_s
             yield Choice(shares=shares, options=options, compute_s=compute_s, step_s=step_s, cost_s=cost_s)
-
-    def _seconds_per_byte(self, senders: Sequence[Peer], receivers: Sequence[Peer]) -> float:
-        """If each sender sends one byte to each receiver."""
-        ups = [sum(1 / self.links[a][b][1] for b in receivers if a != b) for a in senders]
-        downs = [sum(1 / self.links[a][b][1] for a in senders if a != b) for b in receivers]
-        return max(0.0, *ups, *downs)
 
     def _block_bytes(self, codec: str) -> list[int]:
         if codec not in self._sizes:
