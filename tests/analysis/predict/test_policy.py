@@ -17,9 +17,10 @@ from shoal import cluster as clusters
 from shoal.analysis.predict.policy import EXACT, FACTORS, RING, Method, Policy, Search, search_of
 from shoal.cluster import Cluster
 from shoal.errors import Notice, UserError
-from shoal.job import load
+from shoal.job import dump, load
 from shoal.job.stored import load_stored
 from shoal.planners import planning
+from shoal.runtime.elastic.tuning import is_adaptive
 from shoal.runtime.launch.preparation.defaults import open_defaults
 
 pytestmark = pytest.mark.system
@@ -83,6 +84,22 @@ def test_an_elastic_run_fixes_the_options_that_lossless_needs(job_file: Path) ->
         {"name": "adaptive"},
     ]
     assert all(job.mixing.reason in planning.fit(job, clusters.local(1)).notes[0] for job in jobs)
+
+
+@pytest.mark.parametrize("table", ["{}", '{policy="fastest"}', '{name="auto"}', '{name="adaptive"}'])
+def test_every_spelling_lets_an_elastic_run_choose_freely(job_file: Path, table: str) -> None:
+    job = open_defaults(load(job_file, [f"mixing={table}"]))
+    assert is_adaptive(job)
+    assert job.mixing.chosen == {"name": "adaptive"}
+
+
+def test_an_elastic_job_that_minimises_dollars_can_be_stored(job_file: Path, tmp_path: Path) -> None:
+    job = load(job_file, ['mixing={name="auto"}', "plan.objective=dollars"])
+    with pytest.warns(Notice, match=r"plan\.objective"):
+        job = open_defaults(job)
+    stored = tmp_path / "stored.toml"
+    stored.write_text(dump(job))
+    assert load_stored(stored).mixing.name == "adaptive"
 
 
 def test_the_choice_is_shown_stored_and_kept(shoal: Callable[..., Ran], job_file: Path, tmp_path: Path) -> None:

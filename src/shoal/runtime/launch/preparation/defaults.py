@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 from shoal.cluster import Cluster, local
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.job import AUTO, Job
+from shoal.job.paths import with_values
 from shoal.planners.planning import DoesNotFit, Fitted
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
@@ -42,11 +44,11 @@ def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | Non
         if stored is None and not is_pooled(open_defaults(job)):
             if (whole := _fit_whole(job, fit)) is not None:
                 return whole
-            job = _with(job, "plan", POOLING)
+            job = with_values(job, {"plan.name": POOLING})
         elif stored is not None and stored.plan.name == POOLING:
-            job = _with(job, "plan", POOLING)
+            job = with_values(job, {"plan.name": POOLING})
     if is_pooled(open_defaults(job)) and job.source.value(("memory", "name")) is None:
-        job = _with(job, "memory", "resident")  # wait for more members rather than train from disk
+        job = with_values(job, {"memory.name": "resident"})  # wait for more members rather than train from disk
     return fit(job)
 
 
@@ -54,7 +56,7 @@ def _fit_private(job: Job, fit: Callable[[Job], Fitted]) -> Fitted:
     try:
         return fit(job)
     except UserError as error:
-        if not (isinstance(error, DoesNotFit) or isinstance(error.__cause__, DoesNotFit)):
+        if not _lacks_memory(error):
             raise
         problem = f"{error.problem}; splitting the model would send activations of private data to other members"
         hint = 'use a smaller model, a shorter data.sequence, or LoRA with model.adapt.frozen = "nf4"'
@@ -66,50 +68,56 @@ def _fit_whole(job: Job, fit: Callable[[Job], Fitted]) -> Fitted | None:
     try:
         fitted = fit(job)
     except UserError as error:
-        if isinstance(error, DoesNotFit) or isinstance(error.__cause__, DoesNotFit):
+        if _lacks_memory(error):
             return None
         raise
     resident = all(segment.memory == "resident" for route in fitted.plan.routes for segment in route.segments)
     return fitted if resident or job.source.value(("memory", "name")) else None
 
 
-def _with(job: Job, table: str, name: str) -> Job:
-    return job.model_copy(update={table: getattr(job, table).model_copy(update={"name": name})})
+def _lacks_memory(error: UserError) -> bool:
+    return isinstance(error, DoesNotFit) or isinstance(error.__cause__, DoesNotFit)
 
 
 def ample_pool(job: Job) -> Cluster:
     """A nominal cluster with unlimited memory. Planning for it finds a job's mistakes before any machine joins."""
-    found = local(max(2, min(4, job.batch.size)))
-    devices = tuple(replace(device, memory_bytes=1e15) for device in found.devices)
-    return replace(found, devices=devices, hosts={n: replace(h, memory_bytes=4e15) for n, h in found.hosts.items()})
+    cluster = local(max(2, min(4, job.batch.size)))
+    devices = tuple(replace(device, memory_bytes=1e15) for device in cluster.devices)
+    return replace(cluster, devices=devices, hosts={n: replace(h, memory_bytes=4e15) for n, h in cluster.hosts.items()})
 
 
 def open_defaults(job: Job) -> Job:
     """`job` with defaults for the synchronisation algorithm, LoRA factor averaging and the peer deadline."""
-
-    def unset(*path: str) -> bool:
-        return job.source.value(path) in (None, AUTO)
-
-    if job.mixing.undecided and job.plan.name == "data-parallel":
-        options, reason = POLICIES[job.mixing.policy]
-        table = {"name": ADAPTIVE, **options, "reason": reason}
-        table |= {"bucket": BUCKETS} if unset("mixing", "bucket") else {}
-        job = job.model_copy(update={"mixing": job.mixing.model_copy(update=table)})
-    elif job.mixing.undecided:
-        table = {"reason": "exact gradients (all-reduce): only data-parallel plans have other choices"}
-        job = job.model_copy(update={"mixing": job.mixing.model_copy(update=table)})
-    elif (
-        unset("mixing", "name")
-        and job.plan.name in MIXINGS
-        and not (job.mixing.group or job.mixing.policy or job.data.private)
-    ):
-        mixing: dict[str, Any] = {"name": MIXINGS[job.plan.name]}
-        mixing |= {"bucket": BUCKETS} if mixing["name"] == ADAPTIVE and unset("mixing", "bucket") else {}
-        job = job.model_copy(update={"mixing": job.mixing.model_copy(update=mixing)})
+    job = with_values(job, _mixing_defaults(job))
+    if job.plan.objective != "time" and job.mixing.name != AUTO:
+        warnings.warn("plan.objective is ignored: an elastic run minimises time", Notice, stacklevel=1)
+        job = with_values(job, {"plan.objective": "time"})
     exact = all(traits_of(part).replicas_equal for part in job.by_mixing)
-    if unset("model", "adapt", "average") and job.model.adapt.name != "none" and not exact:
-        adapt = job.model.adapt.model_copy(update={"average": "frozen-a"})  # alternating phases need a barrier
-        job = job.model_copy(update={"model": job.model.model_copy(update={"adapt": adapt})})
-    if unset("run", "peer_deadline"):
-        job = job.model_copy(update={"run": job.run.model_copy(update={"peer_deadline": SILENCE_S})})
+    if _is_unset(job, "model.adapt.average") and job.model.adapt.name != "none" and not exact:
+        job = with_values(job, {"model.adapt.average": "frozen-a"})  # alternating phases need a barrier
+    if _is_unset(job, "run.peer_deadline"):
+        job = with_values(job, {"run.peer_deadline": SILENCE_S})
     return job
+
+
+def _mixing_defaults(job: Job) -> dict[str, Any]:
+    """Values for keys of ``[mixing]``. ``name = "auto"`` is the same as naming no algorithm."""
+    mixing = job.mixing
+    if mixing.undecided and job.plan.name != "data-parallel":
+        return {"mixing.reason": "exact gradients (all-reduce): only data-parallel plans have other choices"}
+    if mixing.undecided:
+        options, reason = POLICIES[mixing.policy]
+        table: dict[str, Any] = {"name": ADAPTIVE, **options, "reason": reason}
+    elif mixing.group or mixing.policy or job.data.private:
+        return {}
+    elif _is_unset(job, "mixing.name") and job.plan.name in MIXINGS:
+        table = {"name": MIXINGS[job.plan.name]}
+    else:
+        return {}
+    if table["name"] == ADAPTIVE and _is_unset(job, "mixing.bucket"):
+        table["bucket"] = BUCKETS
+    return {f"mixing.{key}": value for key, value in table.items()}
+
+
+def _is_unset(job: Job, key: str) -> bool:
+    return job.source.value(tuple(key.split("."))) in (None, AUTO)
