@@ -1,8 +1,9 @@
-"""The default of `shoal host`: the most exact synchronisation that the measured links can keep up with.
+"""What `mixing.policy` runs under `shoal host`: gradient sums that adapt to the measured links.
 
-Whenever its members or their speeds change, an elastic run chooses this algorithm's options or switches to local steps
-(`decoupled-diloco`). An option that the job sets is fixed, and rules out local steps. Members without samples are not
-waited for. With fixed membership the defaults apply: exact gradients, summed in two hops.
+There is no need to name it; set the policy. Whenever its members or their speeds change, an elastic run chooses this
+algorithm's options or switches to local steps (`decoupled-diloco`). An option that the job sets is fixed, and rules out
+local steps. Members without samples are not waited for. With fixed membership the defaults apply: exact gradients,
+summed in two hops.
 
 With `late`, the sum of step t is sent while step t + 1 is computed, as in `delayed-gradient-averaging`:
 

@@ -50,7 +50,9 @@ _Size = Annotated[ByteCount, Field(gt=0)]
 
 
 def _kind_of_bucket(raw: Any) -> str:
-    return "sizes" if isinstance(raw, list) else AUTO if raw == AUTO else "size"
+    if isinstance(raw, list):
+        return "sizes"
+    return AUTO if raw == AUTO else "size"
 
 
 class Mix(_Mixing):
@@ -60,8 +62,7 @@ class Mix(_Mixing):
         default="all-reduce",
         min_length=1,
         examples=["all-reduce"],
-        description='The algorithm: one of `shoal list mixing`, or "auto" for the one that `shoal plan --compare` ranks'
-        ' best by plan.objective. The default of `shoal host` is "adaptive".',
+        description="The algorithm: one of `shoal list mixing`. To let Shoal choose, set mixing.policy instead.",
     )
     bucket: (
         Annotated[_Size, Tag("size")]
@@ -89,7 +90,7 @@ class Mix(_Mixing):
         description="Let Shoal choose the algorithm, codec and bucket size for each group of tensors, from the"
         ' cluster\'s links. "lossless" gives the gradients of a single process. "fastest" may also compress gradients'
         " or apply them one step late, if that saves more time than the extra steps cost. `shoal host` chooses from"
-        ' measured links, and "fastest" then includes local steps.',
+        ' measured links; "fastest" is its default for a data-parallel job, and then includes local steps.',
     )
     reason: str | None = Field(
         default=None,
@@ -100,9 +101,12 @@ class Mix(_Mixing):
 
     @model_validator(mode="after")
     def _policy_chooses(self) -> Mix:
+        if not self.undecided:
+            return self
         given = {"name": self.name != "all-reduce", "topology": self.topology, "group": self.group}
-        for key in [*(key for key, value in given.items() if value), *self.extra] if self.undecided else ():
-            raise WrongValueError("mixing.policy chooses this", "leave out one of the two", key=key)
+        keys = [*(key for key, value in given.items() if value), *self.extra]
+        if keys:
+            raise WrongValueError("mixing.policy chooses this", "leave out one of the two", key=keys[0])
         return self
 
     @property
