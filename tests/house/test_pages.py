@@ -48,7 +48,7 @@ def test_anchors_are_those_of_github(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_links_lead_somewhere(page: Path) -> None:
+def test_every_link_target_exists(page: Path) -> None:
     for target in links(page):
         name, _, anchor = target.partition("#")
         there = page.parent / name if name else page
@@ -57,7 +57,7 @@ def test_links_lead_somewhere(page: Path) -> None:
             assert anchor in anchors(there), f"{page.name} links to {target}: there is no such heading"
 
 
-def test_every_page_is_found_from_the_front_page() -> None:
+def test_the_readme_links_to_every_page() -> None:
     linked = {(ROOT / target.partition("#")[0]).resolve() for target in links(ROOT / "README.md")}
     assert {name_of(page) for page in PAGES[1:] if page.resolve() not in linked} == set()
 
@@ -73,13 +73,13 @@ def test_the_guides_stay_short() -> None:
     assert sum(len(text.split()) for text in texts) <= 15_000
 
 
-def test_files_that_pages_name_are_there() -> None:
+def test_files_named_by_pages_exist() -> None:
     for page in PAGES:
         for name in re.findall(r"\b(?:benchmarks|examples|src|tests)/[\w/.-]*\w", page.read_text(encoding="utf-8")):
             assert (ROOT / name).exists(), f"{name_of(page)} names {name}"
 
 
-def test_pages_that_the_code_names_are_there() -> None:
+def test_pages_named_by_the_code_exist() -> None:
     for folder in ("src", "tests", "benchmarks", "examples"):
         for file in (ROOT / folder).rglob("*.py"):
             for name in re.findall(r"docs/[\w/-]+\.md", file.read_text(encoding="utf-8")):
@@ -90,8 +90,8 @@ def test_pages_that_the_code_names_are_there() -> None:
 def test_no_page_tells_its_own_history(page: Path) -> None:
     """History belongs in the commits. The generated parts of the reference are the code's own text."""
     written = prose(page).partition("<!-- The rest of this page is generated")[0]
-    told = re.findall(r"\b(?:no longer|any longer|used to be|20\d\d-\d\d-\d\d)\b", written)
-    assert told == []
+    historical_phrases = re.findall(r"\b(?:no longer|any longer|used to be|20\d\d-\d\d-\d\d)\b", written)
+    assert historical_phrases == []
 
 
 def test_commands_on_pages_exist_with_their_flags() -> None:
