@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import inspect
 import runpy
+import textwrap
 from pathlib import Path
 from typing import Any
 
 import typer
 
-from shoal import DecentralizedDataParallel
+from shoal import DecentralizedDataParallel, schedule
 from shoal.cli.main import app
 from shoal.runtime.worlds.settings import WorldKeywords
+from shoal.utils import registry
 
 FOLDER = Path(__file__).parents[2] / "docs" / "reference"
 GENERATOR = runpy.run_path(str(FOLDER / "generate.py"))
@@ -38,6 +40,14 @@ def test_every_command_has_an_example_and_all_its_flags_or_is_an_older_name() ->
     for name, command in program.commands.items():
         for words in [f"{name} {inner}" for inner in getattr(command, "commands", ())] or [name]:
             assert words in listed or f"`{words}`" in older
+
+
+def test_every_schedule_shows_the_picture_of_its_replay() -> None:
+    for name in registry.names("schedule"):
+        devices = "abab" if name in GENERATOR["TWO_STAGES_EACH"] else "abcd"
+        _, replay = GENERATOR["replayed"](name, devices, 6)
+        picture = schedule.draw(replay, columns=2 * int(replay.makespan))
+        assert textwrap.indent(picture, "    ") in text_of("schedule"), name
 
 
 def test_every_argument_of_the_wrapper_is_documented() -> None:

@@ -7,7 +7,7 @@ options (see `traits_of`), and ``rhythm(options)``, giving (first steady-state s
 varies between steps. `unfit` lists the settings that an algorithm does not support.
 
 In the modules' formulas, x_i are worker i's parameters, W(t) is the topology's matrix, C a codec, and "step" the change
-made by the local optimizer.
+made by the local optimizer. d_i(t) is worker i's step for its gradient at x_i(t), and d_i(x) for that at x.
 """
 
 from shoal.mixing._groups import Groups, mixing_of

@@ -66,11 +66,8 @@ class GuardOptions(registry.Options):
 
     mean: Annotated[str, AfterValidator(_known)] = Field(
         default="plain",
-        description='How contributions are averaged. With "plain", an unusable one ends the run. "guarded", the minimum'
-        " in an elastic run, excludes and reports one that is malformed, non-finite or ten times the expected norm;"
-        ' it cannot do so where only sums are sent. "centred-clipping[/RADIUS]" (default radius: the median distance)'
-        ' and "trimmed-mean/0.2" tolerate up to a fifth of Byzantine workers, and replace sums by all-to-all messages.'
-        " With only two workers, give a radius.",
+        description='How contributions are averaged: "plain", "guarded", "centred-clipping[/RADIUS]" or'
+        ' "trimmed-mean/SHARE". See "Robust aggregation" in docs/reference/mixing.md.',
     )
 
 

@@ -12,8 +12,8 @@ There is no codec, and at the end all workers wait for the slowest. The event lo
 steps for replay; after a kill, the last steps of a replay may differ. The "delay by one" variant of the second paper
 is `gossip` over the `complete` topology.
 
-Sources: Lian, Zhang, Zhang and Liu, "Asynchronous Decentralized Parallel Stochastic Gradient Descent", ICML 2018; Zhang
-et al., "Asynchronous Decentralized Distributed Training of Acoustic Models", TASLP 2021.
+Sources: Lian et al., "Asynchronous Decentralized Parallel Stochastic Gradient Descent", ICML 2018; Zhang et al.,
+"Asynchronous Decentralized Distributed Training of Acoustic Models", TASLP 2021.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ unequal shares, masked tokens or idle workers. Replicas stay bit-identical. The 
 sends 2(n-1)/n of the gradient and waits for 2(n-1) latencies; two workers swap their gradients in one. With a codec it
 takes the two hops of `direct-all-reduce` instead, so that each element is encoded only twice.
 
-Sources: Patarasuk and Yuan, 2009 (the ring); with a codec and error feedback, Tang, Yu, Lian, Zhang and Liu,
-"DoubleSqueeze: Parallel Stochastic Gradient Descent with Double-pass Error-Compensated Compression", ICML 2019.
+Sources: Patarasuk and Yuan, 2009 (the ring); with a codec and error feedback, Tang et al., "DoubleSqueeze: Parallel
+Stochastic Gradient Descent with Double-pass Error-Compensated Compression", ICML 2019.
 """
 
 from __future__ import annotations

@@ -6,18 +6,17 @@ deadline, so the first layers overtake the last ones, which were ready sooner. A
 ``sqrt(b / unit)`` pieces, at most 8, which balances the fixed cost of more messages against waiting for a large one.
 ``mixing.bucket = "auto"`` batches small tensors by the same two costs.
 
-**Clipping and the finiteness check** need the norm of the whole summed gradient, before any update. Workers therefore
+Clipping and the finiteness check need the norm of the whole summed gradient, before any update. Workers therefore
 exchange the norms of their own gradients, whose sum bounds it. If the bound is finite and within `optimizer.clip`, no
 update waits for another bucket. Otherwise all wait for the exact norm in that step. So clipping stays exact, and steps
 that may be clipped gain little.
 
-**Checkpoints, evaluations and prompts** wait for all sums in flight, and see whole steps only. **A failure** ends a run
-with fixed membership, which resumes from such a checkpoint. In an elastic run survivors must complete or repeat a whole
-step, so there a step waits for its sums. It also does in pipelines, parameter groups, the wrapper, float16, and with
-offloading, compiled regions, TorchScript, `batch.adapt_every` or `batch.drop_after`.
+Checkpoints, evaluations and prompts wait for all sums in flight. In an elastic run every step does, because the
+survivors of a failure must complete or repeat a whole step. Steps also wait in pipelines, parameter groups, the
+wrapper, float16, and with offloading, compiled regions, TorchScript, `batch.adapt_every` or `batch.drop_after`.
 
-Source: Hashemi, Abdu Jyothi, Godfrey and Campbell, "Caramel: Accelerating Decentralized Distributed Deep Learning with
-Computation Scheduling", arXiv 2004.14020 (here the operators of the backward pass are not reordered).
+Source: Hashemi et al., "Caramel: Accelerating Decentralized Distributed Deep Learning with Computation Scheduling",
+arXiv 2004.14020 (here the operators of the backward pass are not reordered).
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@
     later rounds             each tensor / its RMS -> pieces of `chunk` values -> `latent` float16 values each
 
 The autoencoder starts from the principal components of the pieces. Only the encoder is sent to the members, so there is
-no error feedback, and what the autoencoder cannot represent is never learned. Quantisation with the same bytes was
-better in our benchmark; see docs/systems.md. The encoder tells every member something about the others' early updates.
+no error feedback, and what the autoencoder cannot represent is never learned. Quantisation with the same bytes does
+better (docs/benchmarks.md). The encoder tells every member something about the others' early updates.
 
 The autoencoder is in memory only. After a change of members or a resume the warm-up is repeated.
 

@@ -3,16 +3,15 @@
     x_i(t+1) = x_i(t) + gamma sum_j W_ij(t) (h_j - h_i) + d_i(t)         h_j: the shared estimate of x_j(t)
     q_i      = C(x_i(t+1) - h_i),   h_i <- h_i + q_i at i and at all its neighbours
 
-d_i(t) is the local optimizer's step for the gradient at x_i(t). Compression never changes the workers' mean. It
-converges with any codec that shrinks the error (so not unbiased `random-k`) if gamma is small enough; with gamma = 1
-and no codec it is `gossip`. Messages overlap the next step.
+Compression never changes the workers' mean. It converges with any codec that shrinks the error (so not unbiased
+`random-k`) if gamma is small enough; with gamma = 1 and no codec it is `gossip`. Messages overlap the next step.
 
 A worker keeps an estimate of itself and of each peer that is its neighbour at any step of the period, and sends to all
 of these at every step: two on `ring`, log2 n on `one-peer-exponential`. With a constant W their sum is kept instead.
 
 Sources: Koloskova, Stich and Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
-Communication", ICML 2019; Koloskova, Lin, Stich and Jaggi, "Decentralized Deep Learning with Arbitrary Communication
-Compression", ICLR 2020 (algorithm 1).
+Communication", ICML 2019; Koloskova et al., "Decentralized Deep Learning with Arbitrary Communication Compression",
+ICLR 2020 (algorithm 1).
 """
 
 from __future__ import annotations

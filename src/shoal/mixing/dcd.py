@@ -3,13 +3,12 @@
     z_i      = sum_j W_ij(t) x_j(t) + d_i(t) - x_i(t)
     x_i(t+1) = x_i(t) + C(z_i), at i and in the copies that all its neighbours hold
 
-d_i(t) is the local optimizer's step for the gradient at x_i(t). Without a codec it is `gossip`. The compression error
-is never recovered: it shifts the workers' mean (not in expectation, if the codec is unbiased), and must be small
-relative to the spectral gap. 8 and 16 bits work; 4 bits failed on a ring of eight. `choco` has no such limit, and the
-same memory and traffic pattern.
+Without a codec it is `gossip`. The compression error is never recovered: it shifts the workers' mean (not in
+expectation, if the codec is unbiased), and must be small relative to the spectral gap. 8 and 16 bits work, and coarser
+codecs may not. `choco` has no such limit, and the same memory and traffic pattern.
 
-Source: Tang, Gan, Zhang, Zhang and Liu, "Communication Compression for Decentralized Training", NeurIPS 2018
-(difference compression, algorithm 1).
+Source: Tang et al., "Communication Compression for Decentralized Training", NeurIPS 2018 (difference compression,
+algorithm 1).
 """
 
 from __future__ import annotations

@@ -3,15 +3,13 @@
     v_i = x_i(t) + d_i(t) + e_i,   c_i = C(v_i),   e_i <- v_i - c_i
     x_i(t+1) = x_i(t) + d_i(t) + eta sum_j W_ij(t) (c_j - c_i)
 
-d_i(t) is the local optimizer's step for the gradient at x_i(t), and e_i the residual, the only extra vector of memory.
-Compression never changes the workers' mean, and neighbours may change freely. With eta = 1 and no codec it is
-adapt-then-combine gossip, x(t+1) = W (x(t) + d(t)).
+The residual e_i is the only extra vector of memory. Compression never changes the workers' mean, and neighbours may
+change freely. With eta = 1 and no codec it is adapt-then-combine gossip, x(t+1) = W (x(t) + d(t)).
 
 Messages hold the parameters themselves, so quantising codecs suit it. They are needed before the next forward pass, and
 overlap only the rest of the backward pass.
 
-Source: Tang, Lian, Qiu, Yuan, Zhang, Zhang and Liu, "DeepSqueeze: Decentralization Meets Error-Compensated
-Compression", 2019.
+Source: Tang et al., "DeepSqueeze: Decentralization Meets Error-Compensated Compression", 2019.
 """
 
 from __future__ import annotations

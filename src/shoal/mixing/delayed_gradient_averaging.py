@@ -12,8 +12,8 @@ unchanged. It costs two optimizer steps per step and four vectors of memory. Cli
 With `late` below 1 only the first layers, whose gradients finish last, are delayed, and the rest use plain all-reduce.
 The links must then carry most sums during the backward pass: set a `codec`, and a `bucket` much smaller than the model.
 
-Source: Zhu, Lin, Lu, Lin and Han, "Delayed Gradient Averaging: Tolerate the Communication Latency for Federated
-Learning", NeurIPS 2021 (here averaging every step, one step late; the rule for optimizers other than SGD is Shoal's).
+Source: Zhu et al., "Delayed Gradient Averaging: Tolerate the Communication Latency for Federated Learning", NeurIPS
+2021 (here averaging every step, one step late; the rule for optimizers other than SGD is Shoal's).
 """
 
 from __future__ import annotations

@@ -10,8 +10,7 @@ heavy-ball SGD for any omega; with beta = 0 it is `gossip`. The paper's Nesterov
 Time-varying topologies are refused, because their changes act as momentum and can diverge: on `one-peer-exponential`
 with 8 workers and the default options, distances grow 1.2 times per step without any gradient.
 
-Source: Balu, Jiang, Tan, Hegde, Lee and Sarkar, "Decentralized Deep Learning using Momentum-Accelerated Consensus",
-ICASSP 2021.
+Source: Balu et al., "Decentralized Deep Learning using Momentum-Accelerated Consensus", ICASSP 2021.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ A job has one loss, so the players' losses are added, each with the other's para
 `shoal.models.games.frozen`. It has been tested only on a small GAN and a bilinear game.
 
 Sources: Liu et al., "A Decentralized Parallel Algorithm for Training Generative Adversarial Nets", NeurIPS 2020;
-Daskalakis, Ilyas, Syrgkanis and Zeng, "Training GANs with Optimism", ICLR 2018.
+Daskalakis et al., "Training GANs with Optimism", ICLR 2018.
 """
 
 from __future__ import annotations

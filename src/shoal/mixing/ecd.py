@@ -4,12 +4,12 @@
     z_i      = (1 - s/2) x_i(t) + (s/2) x_i(t+1),                          s = t + 1
     h_i     <- (1 - 2/s) h_i + (2/s) C(z_i), at i and at all its neighbours
 
-d_i(t) is the local optimizer's step for the gradient at x_i(t). Without a codec it is `gossip`. Compression errors
-shift the workers' mean, and z grows with s, so they must be small and unbiased: ``"int8/256/random"`` is best, and a
-codec that keeps less than 90 % of the squared norm is refused. Memory and traffic pattern are those of `choco`.
+Without a codec it is `gossip`. Compression errors shift the workers' mean, and z grows with s, so they must be small
+and unbiased: ``"int8/256/random"`` is best, and a codec that keeps less than 90 % of the squared norm is refused.
+Memory and traffic pattern are those of `choco`.
 
-Source: Tang, Gan, Zhang, Zhang and Liu, "Communication Compression for Decentralized Training", NeurIPS 2018
-(extrapolation compression, algorithm 2).
+Source: Tang et al., "Communication Compression for Decentralized Training", NeurIPS 2018 (extrapolation compression,
+algorithm 2).
 """
 
 from __future__ import annotations

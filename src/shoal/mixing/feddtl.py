@@ -8,9 +8,8 @@
 Both adapters are part of the global model, so any member can take over. Each member computes the class embeddings from
 its copy of the text tower, once per round. The model must be that of `shoal.models.clip`.
 
-No image is sent, but the embeddings are NOT private. The aggregator learns each embedded image's label, can test
-whether a member has a given image or a similar one, and can query the content with any text. Published attacks
-reconstruct a recognisable likeness from a CLIP embedding. `secure` and `privacy` are therefore refused.
+No image is sent, but the embeddings are NOT private. The aggregator learns each embedded image's label, can search the
+embeddings by image or text, and can reconstruct a recognisable likeness. `secure` and `privacy` are therefore refused.
 
 Source: Ma, Cheng and Xu, "Decoupled Training with Local Reinforcement Fine-Tuning in Federated Learning", ICML 2026.
 """

@@ -8,8 +8,8 @@
 
 theta is the global model and n_i the size of member i's training set. The first member aggregates, and broadcasts
 delta. Every member takes the server's step, so any can take over; a round that a failure interrupts is repeated.
-Evaluation, export and state transfers use theta. Local parameters, optimizer state, buffers and `personal` parameters
-never leave their member. Codecs get error feedback. For `secure` and `privacy`, see docs/reference/privacy.md.
+Evaluation, export and state transfers use theta. Codecs get error feedback. docs/reference/privacy.md says what never
+leaves a member, and describes `secure` and `privacy`.
 
 Sources: McMahan et al., "Communication-Efficient Learning of Deep Networks from Decentralized Data", AISTATS 2017; Li
 et al., "Federated Optimization in Heterogeneous Networks", MLSys 2020; Reddi et al., "Adaptive Federated Optimization",

@@ -4,18 +4,18 @@
     adapt-then-combine    x_i(t+1) = sum_j W_ij(t) (x_j(t) + d_j(x_j(t)))
     combine-then-adapt    x_i(t+1) = y_i(t) + d_i(y_i(t)),  y_i(t) = sum_j W_ij(t) x_j(t)
 
-d_i(x) is the local optimizer's step for the gradient at x; optimizer state stays local. The first order takes the
-gradient at the unmixed parameters, so a step lasts max(compute, transfer). The other two wait for the network, and with
-plain SGD on the `complete` topology they equal all-reduce. The workers' mean follows the mean of their steps exactly.
+Optimizer state stays local. The first order takes the gradient at the unmixed parameters, so a step lasts max(compute,
+transfer). The other two wait for the network, and with plain SGD on the `complete` topology they equal all-reduce. The
+workers' mean follows the mean of their steps exactly.
 
 That also holds with a codec C, for which the mix is ``x_i + sum_j W_ij (C(x_j) - C(x_i))``. Messages hold the
 parameters themselves, so sparse and sign codecs are refused; see `choco`. A group of more than two equally weighted
 workers averages by ring all-reduce, or all-to-all with a codec. A worker with more samples takes longer steps.
 
-Sources: Wang, Zhang, Wu and Johansson, "From Promise to Practice: Realizing High-performance Decentralized Training",
-ICLR 2025 (their "communicate while adapt"); Lian et al., "Can Decentralized Algorithms Outperform Centralized
-Algorithms?", NeurIPS 2017 (D-PSGD, the same rule); Cattivelli and Sayed, "Diffusion LMS strategies for distributed
-estimation", IEEE TSP 2010 (the other orders).
+Sources: Wang et al., "From Promise to Practice: Realizing High-performance Decentralized Training", ICLR 2025 (their
+"communicate while adapt"); Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms?", NeurIPS 2017
+(D-PSGD, the same rule); Cattivelli and Sayed, "Diffusion LMS strategies for distributed estimation", IEEE TSP 2010 (the
+other orders).
 """
 
 from __future__ import annotations

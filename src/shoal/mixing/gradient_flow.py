@@ -9,8 +9,8 @@ the largest chunks are all-reduced and then cleared. All other elements keep the
 elementwise optimizer works. The share is constant, whereas the paper's varies over the run. A timing-only simulation
 chooses chunks round-robin.
 
-Source: Sun, Feng, Han, Yan and Wen, "Optimizing Network Performance for Distributed DNN Training on GPU Clusters:
-ImageNet/AlexNet Training in 1.5 Minutes", 2019.
+Source: Sun et al., "Optimizing Network Performance for Distributed DNN Training on GPU Clusters: ImageNet/AlexNet
+Training in 1.5 Minutes", 2019.
 """
 
 from __future__ import annotations

@@ -9,9 +9,8 @@ Each message leaves an island once, and its devices take turns sending, which us
 the island's slowest device. Islands have equal weight in the average, though one with more samples takes longer steps;
 the evaluated model is the mean over devices. It is not for pipelines; the wrapper has its own support for islands.
 
-Sources: gossip between islands as in Wang et al., "From Promise to Practice", ICLR 2025; two levels, a fast sum inside
-and a slow average outside, as in Lin, Stich, Patel and Jaggi, "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020
-(hierarchical local SGD).
+Sources: Wang et al., "From Promise to Practice", ICLR 2025 (gossip between islands); Lin et al., "Don't Use Large
+Mini-Batches, Use Local SGD", ICLR 2020 (hierarchical local SGD).
 """
 
 from __future__ import annotations

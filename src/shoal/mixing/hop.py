@@ -2,8 +2,8 @@
 
     x_i(k+1) = sum_j w_ij(k) u_j + d_i(x_i(k)),   u_j = x_j(k), or with staleness the newest x_j of step k - s or later
 
-d_i(x) is the local optimizer's step for the gradient at x. A worker sends all its parameters in one message when a step
-begins, and mixes those of its in-neighbours when its gradient is ready. Without options this is `gossip`, bit for bit.
+A worker sends all its parameters in one message when a step begins, and mixes those of its in-neighbours when its
+gradient is ready. Without options this is `gossip`, bit for bit.
 
     staleness = s   accept parameters of step k - s or later; w_ij ~ W_ij (step of u_j - (k - s) + 1)
     backup = b      continue without b in-neighbours; w_ij ~ W_ij over those that have arrived
@@ -19,8 +19,8 @@ not waited for, the columns of w do not sum to 1, so the workers' mean is only a
 The topology must be constant. It is not for pipelines, and a failed neighbour ends the run. Arrival order is logged, so
 runs can be replayed.
 
-Source: Luo, Lin, Zhuo and Qian, "Hop: Heterogeneity-aware Decentralized Training", ASPLOS 2019, without NOTIFY-ACK.
-Limiting a skip to the slowest out-neighbour, so that no worker waits for a skipped step, is Shoal's rule.
+Source: Luo et al., "Hop: Heterogeneity-aware Decentralized Training", ASPLOS 2019, without NOTIFY-ACK. Limiting a skip
+to the slowest out-neighbour, so that no worker waits for a skipped step, is Shoal's rule.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ The stale gradient limits the learning rate. Along a direction of curvature h, m
 lr h = 2 (1 + b) / (1 - b), which is 38 for b = 0.9, but here only up to lr h = 1 for any b. Prefer
 `delayed-gradient-averaging` or `gossip`, whose gradients are fresh.
 
-Source: Li, Yu, Li, Avestimehr, Kim and Schwing, "Pipe-SGD: A Decentralized Pipelined SGD Framework for Distributed Deep
-Net Training", NeurIPS 2018 (pipeline width 2).
+Source: Li et al., "Pipe-SGD: A Decentralized Pipelined SGD Framework for Distributed Deep Net Training", NeurIPS 2018
+(pipeline width 2).
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ needs a path to every other. The sums of x and of w over workers are preserved, 
 and evaluation use z; weight decay acts on x. With a doubly stochastic P every w stays 1, and this is adapt-then-combine
 `gossip` up to rounding. The paper's overlapped variant is not implemented.
 
-Sources: Assran, Loizou, Ballas and Rabbat, "Stochastic Gradient Push for Distributed Deep Learning", ICML 2019
-(algorithm 1); Kempe, Dobra and Gehrke, "Gossip-based computation of aggregate information", FOCS 2003 (push-sum).
+Sources: Assran et al., "Stochastic Gradient Push for Distributed Deep Learning", ICML 2019 (algorithm 1); Kempe, Dobra
+and Gehrke, "Gossip-based computation of aggregate information", FOCS 2003 (push-sum).
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ AdamW in float32, each of n workers holds about 8 + 8/n bytes per parameter inst
 of `direct-all-reduce`, but the broadcast, half of the traffic, does not overlap the backward pass.
 
 Buckets stay whole, so any optimizer works, including `muon`; an even split needs several buckets per worker (see
-``mixing.bucket``). Workers cannot join or leave. Its checkpoints can be resumed with other workers or another
-algorithm, if all shards are readable.
+``mixing.bucket``). Workers cannot join or leave. Resuming with other workers or another algorithm needs all shards.
 
 Gradients and parameters have separate codecs, as in MZHybrid. Only the gradients' codec may be lossy.
 

@@ -9,11 +9,11 @@ the batch were s times larger. With the accumulator a, step t and k = ceil(t/s):
     every s-th step:  m = b1*m + (1-b1)*a;   v = b2*v + (1-b2)*a²;   a = 0
 
 Weight decay is added to the gradient; with ``window = 1`` this is Adam. It keeps three vectors per parameter, in at
-least float32, and cannot resume with another window. Prefer `adamw` unless the run is long: with gossip, AdamW reached
-a lower loss in runs of up to 900 steps, whereas the paper trains for 100,000 steps or more.
+least float32, and cannot resume with another window. Prefer `adamw` unless the run is long: with gossip, AdamW reaches
+a lower loss in short runs (docs/benchmarks.md).
 
-Source: Wang, Zhang, Wu and Johansson, From Promise to Practice: Realizing High-performance Decentralized Training
-(ICLR 2025), appendix C, with beta2 in the update of v.
+Source: Wang et al., From Promise to Practice: Realizing High-performance Decentralized Training (ICLR 2025), appendix
+C, with beta2 in the update of v.
 """
 
 from shoal.optim._accum import AccumOptimizer

@@ -9,7 +9,7 @@ average internally. For four islands:
     t = 1   [A] [B] [C D]        t = 3   [A] [B D] [C]
 
 The average is exact at every step for one island, at every other step for two, and after 2p steps from the start of a
-round for 2^p equal islands. Otherwise the mean is preserved, and consensus is in general reached only in the limit.
+round for 2^p equal islands. Otherwise consensus is in general reached only in the limit.
 
 Source: Wang et al., From Promise to Practice (ICLR 2025), for 2^p equal islands; the other cases are Shoal's.
 """

@@ -1,7 +1,7 @@
 """Base-(k+1) graph: at most k partners per step, and the exact average after one period for any number of workers.
 
 Use it instead of `one-peer-exponential` when the number of workers n is not a power of two. W(t) is symmetric. The
-period is at most 2 log_{k+1}(n) + 2 steps, and log_{k+1}(n) if n is a power of k + 1; the average is exact at its end.
+period is at most 2 log_{k+1}(n) + 2 steps, and log_{k+1}(n) if n is a power of k + 1.
 
 Source: Takezawa et al., Beyond Exponential Graph: Communication-Efficient Topologies for Decentralized Learning via
 Finite-time Convergence (NeurIPS 2023), algorithms 1 to 3.

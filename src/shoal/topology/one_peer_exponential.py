@@ -1,9 +1,8 @@
 """One partner per step, at distance 1, 2, 4, …: the exact average after log2(n) steps if n is a power of two.
 
-The usual choice when all links are alike. At step t a worker averages, with weight 1/2, with the worker at distance
-2^k, k = t mod ceil(log2 n). If n is a power of two, i pairs with i XOR 2^k and W(t) is symmetric. Otherwise i receives
-from (i - 2^k) mod n and sends to (i + 2^k) mod n: W(t) is directed but doubly stochastic, so the mean is preserved and
-consensus is reached only in the limit.
+At step t a worker averages, with weight 1/2, with the worker at distance 2^k, k = t mod ceil(log2 n). If n is a power
+of two, i pairs with i XOR 2^k and W(t) is symmetric. Otherwise i receives from (i - 2^k) mod n and sends to (i + 2^k)
+mod n: W(t) is directed, and consensus is reached only in the limit.
 
 Sources: Assran et al., Stochastic Gradient Push (ICML 2019); Ying et al., Exponential Graph is Provably Efficient for
 Decentralized Deep Training (NeurIPS 2021).

@@ -5,7 +5,7 @@ Metropolis weights. Consensus is in general reached only in the limit: for even 
 squared distance from the average by (n - 2)/(2 (n - 1)). The draw is a SHA-256 hash of seed and step, so it is the
 same on every machine.
 
-Source: Boyd, Ghosh, Prabhakar and Shah, Randomized gossip algorithms (2006), synchronous model.
+Source: Boyd et al., Randomized gossip algorithms (2006), synchronous model.
 """
 
 from __future__ import annotations
