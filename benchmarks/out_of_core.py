@@ -34,7 +34,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import World
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.runtime.worlds.process import run_process
 from shoal.utils.trace import Span, Trace
 
@@ -66,7 +66,7 @@ SMALL = {
 """Settings that keep few activations on the device."""
 
 processes = multiprocessing.get_context("forkserver")
-processes.set_forkserver_preload(["torch._dynamo", "shoal.runtime.step.setup", "shoal.runtime.worlds.process"])
+processes.set_forkserver_preload(["torch._dynamo", "shoal.runtime.worker", "shoal.runtime.worlds.process"])
 
 
 def planned(folder: str, settings: Sequence[str], micro: int) -> tuple[Job, str]:

@@ -38,7 +38,7 @@ from shoal.core import loading
 from shoal.core.world import World
 from shoal.models.gpt import Block, rotations
 from shoal.planners import planning
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.runtime.worlds.process import run_process
 from shoal.runtime.worlds.rendezvous import Coordinator, keep_store
 

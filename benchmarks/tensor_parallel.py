@@ -39,7 +39,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import World
 from shoal.data import step_samples
 from shoal.planners import planning
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.runtime.worlds.fast_links import Site
 from shoal.runtime.worlds.process import run_process
 from shoal.runtime.worlds.rendezvous import Coordinator, keep_store

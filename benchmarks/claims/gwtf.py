@@ -39,7 +39,7 @@ from shoal.runtime.flows.flow_step import FlowStep
 from shoal.runtime.flows.flow_trainer import FlowTrainer
 from shoal.runtime.flows.stage_replicas import FlowPaths, crossing, pools
 from shoal.runtime.step.compute import micro_batches
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
 

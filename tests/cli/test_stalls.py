@@ -46,7 +46,7 @@ def evaluate():
     while not os.path.exists("evaluated"):
         time.sleep(0.02)
 async def begin_slowly(self):
-    await self._world.run(evaluate, Work("evaluate"))
+    await self.world.run(evaluate, Work("evaluate"))
     await begin(self)
 Training.begin = begin_slowly
 """

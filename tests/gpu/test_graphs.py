@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from shoal import DecentralizedDataParallel
 from shoal.errors import UserError
-from shoal.runtime.loop.evaluation_copy import make_evaluation_copy
+from shoal.runtime.loop.consensus import make_evaluation_copy
 
 
 def capture(module: nn.Linear) -> None:

@@ -271,6 +271,15 @@ class Plan:
         """Whether routes share devices without `flows`. All routes then have the same cuts."""
         return not self.flows and len(self.whole_routes) < len(self.routes)
 
+    @property
+    def pooled(self) -> bool:
+        """Whether a device may compute the micro-batches of several routes."""
+        return bool(self.flows or self.shared)
+
+    def seed_key(self, device: str) -> str:
+        """Names the random numbers of the micro-batches on `device`. Pooled routes number theirs together."""
+        return "flows" if self.pooled else self.route_of(device).name
+
     @cached_property
     def whole_routes(self) -> tuple[Route, ...]:
         """The routes that share no device with an earlier one."""

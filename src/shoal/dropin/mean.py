@@ -20,8 +20,7 @@ from shoal.dropin.digests import differing
 from shoal.dropin.island import Island, Shards
 from shoal.dropin.start import broadcast
 from shoal.mixing import Traits
-from shoal.runtime.loop.consensus import MeanValues, consensus_distance, drift, drifted, mean_of
-from shoal.runtime.loop.evaluation_copy import make_evaluation_copy
+from shoal.runtime.loop.consensus import MeanValues, consensus_distance, drift, drifted, make_evaluation_copy, mean_of
 from shoal.utils.tensors import Role, fill, held, is_dense, real, role_of, write_real
 from shoal.utils.torch_private import own_buffers
 

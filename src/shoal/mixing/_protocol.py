@@ -67,6 +67,11 @@ class Traits:
     common: tuple[str, ...] = ()  # keys of `Block.mixing_state` that are equal on all workers under global averaging;
     # a worker that missed a round restarts its parameters from the first of them
 
+    @property
+    def has_global_model(self) -> bool:
+        """Whether the run's model is one that every worker keeps in `Block.mixing_state`, not the workers' mean."""
+        return self.federated
+
 
 LocalStep = Callable[[Block, Tensor | None, float], Awaitable[None]]
 """``await local_step(block, base, scale)``: an external replacement for `Block.step`."""

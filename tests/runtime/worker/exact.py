@@ -14,7 +14,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import World
 from shoal.job import Job
 from shoal.planners import Draft, Estimator, as_run, planning
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils import slices
 

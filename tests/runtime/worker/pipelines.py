@@ -19,7 +19,7 @@ from shoal.core.world import World
 from shoal.data import step_samples
 from shoal.job import Job, load
 from shoal.planners import Draft, Estimator, Stage, planning
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 
 GPT = "model.args={layers=2, width=16, heads=2}"

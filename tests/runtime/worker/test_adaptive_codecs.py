@@ -21,7 +21,7 @@ from shoal.errors import BadMessage
 from shoal.job import Job, load
 from shoal.planners import Draft, Estimator, planning
 from shoal.runtime.hooks.adaptive_codecs import CODECS
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Event
 

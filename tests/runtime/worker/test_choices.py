@@ -18,7 +18,7 @@ from shoal.job import Job, load, validate_options
 from shoal.planners import planning
 from shoal.planners.planning import plan
 from shoal.runtime.loop.consensus import MeanModel, sizes_of
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 
 pytestmark = pytest.mark.system

@@ -75,7 +75,7 @@ def test_exact_activations_need_no_check(job: Path) -> None:
 def test_it_changes_no_weight_and_costs_one_compressed_message(job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     random = ('compress={name="int8", rounding="random"}', "model.adapt.dropout=0.3")
     told, checked = run(job, *random)
-    monkeypatch.setattr("shoal.runtime.loop.epoch_loop.lossy_activation_codecs", lambda plan: [])
+    monkeypatch.setattr("shoal.runtime.worker.worker.lossy_activation_codecs", lambda plan: [])
     untold, unchecked = run(job, *random)
     assert (len(told), untold) == (1, [])
     for peer, outcome in checked.outcomes.items():

@@ -16,7 +16,7 @@ from shoal.errors import UserError
 from shoal.job import load, recipes
 from shoal.planners import Draft
 from shoal.runtime.hooks.codec_check import lossy_activation_codecs
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 

@@ -24,8 +24,8 @@ from shoal.planners import planning
 from shoal.runtime.hooks import drop_compute
 from shoal.runtime.hooks.drop_compute import CHOICES, select_threshold
 from shoal.runtime.step.compute import micro_batches
-from shoal.runtime.step.setup import assemble
 from shoal.runtime.worker import RunFolder, work
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 
 pytestmark = pytest.mark.system

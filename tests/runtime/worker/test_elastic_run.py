@@ -180,7 +180,7 @@ def test_no_sample_is_lost(
     drawn, original = dict[tuple[Peer, int], list[int]](), Trainer._samples
 
     def samples(self: Trainer, t: int) -> Any:
-        drawn[self._world.me, t] = found = list(original(self, t))
+        drawn[self.world.me, t] = found = list(original(self, t))
         return found
 
     monkeypatch.setattr(Trainer, "_samples", samples)

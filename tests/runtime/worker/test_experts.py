@@ -20,8 +20,8 @@ from shoal.errors import Late, UserError
 from shoal.job import Job, load
 from shoal.planners import planning
 from shoal.runtime.export.export import export, newest
-from shoal.runtime.step.setup import assemble
 from shoal.runtime.worker import Report, RunFolder
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Delay, Freeze
 from shoal.simulation.virtual.simulation import Simulation

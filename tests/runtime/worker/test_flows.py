@@ -22,7 +22,7 @@ from shoal.planners import Draft
 from shoal.runtime.flows.flow_step import FlowStep
 from shoal.runtime.flows.flow_trainer import FlowTrainer
 from shoal.runtime.step.compute import micro_batches
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.faults import Crash
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some

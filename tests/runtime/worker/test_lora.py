@@ -26,8 +26,9 @@ from shoal.models.compact import Kind, compact
 from shoal.planners import planning
 from shoal.runtime.export.export import ADAPTER, export, newest
 from shoal.runtime.step.handshake import brief, refuse_mismatch
-from shoal.runtime.step.setup import assemble, hello
+from shoal.runtime.step.setup import hello
 from shoal.runtime.worker import RunFolder
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
 

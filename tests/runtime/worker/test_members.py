@@ -17,8 +17,8 @@ from shoal.core.world import Peer, World
 from shoal.errors import PeerLost
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.step.setup import assemble
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.faults import Leave
 from shoal.simulation.virtual.simulation import Simulation
 

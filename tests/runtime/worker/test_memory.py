@@ -17,7 +17,7 @@ from shoal.core.world import Peer, World
 from shoal.errors import UserError
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 
 pytestmark = pytest.mark.system

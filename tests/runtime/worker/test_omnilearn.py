@@ -18,8 +18,8 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.hooks.omnilearn import BatchController
-from shoal.runtime.step.setup import assemble
 from shoal.runtime.worker import Outcome, RunFolder, work
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 
 pytestmark = pytest.mark.system

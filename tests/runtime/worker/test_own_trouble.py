@@ -160,8 +160,8 @@ def test_member_that_is_stopped_during_anothers_stall_saves_in_time(
     advance = Training.advance
 
     async def stalling(training: Training) -> None:
-        if training._world.me == B and training._history.done == 3 and training._world.now() < 2.0:
-            await training._world.sleep(15.0)
+        if training.world.me == B and training.history.done == 3 and training.world.now() < 2.0:
+            await training.world.sleep(15.0)
         await advance(training)
 
     monkeypatch.setattr(Training, "advance", stalling)

@@ -14,7 +14,7 @@ from shoal.core.world import World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import load
 from shoal.planners import Draft
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.faults import Crash, Delay, Freeze
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some

@@ -16,7 +16,7 @@ from shoal.core.world import World
 from shoal.errors import UserError
 from shoal.job import Job, load
 from shoal.planners import Draft
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Delay
 from shoal.simulation.virtual.simulation import Simulation

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -11,7 +12,8 @@ from shoal.core.plan import Plan
 from shoal.core.world import Members
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.replanning import remaining
+from shoal.runtime.hooks.omnilearn import by_speed
+from shoal.runtime.loop.replanning import remaining
 
 pytestmark = pytest.mark.system
 
@@ -37,17 +39,20 @@ def test_who_is_there_again_is_planned_as_at_first(plan: Plan) -> None:
     assert remaining(plan, Members(5, plan.peers, 9)) == plan
 
 
+def shares_by_speed(plan: Plan, members: Members, speeds: dict[str, float]) -> dict[str, int]:
+    return shares(remaining(plan, members, partial(by_speed, speeds=speeds)))
+
+
 def test_faster_ones_get_more(plan: Plan) -> None:
     members = Members(1, ("alpha", *plan.peers), 4)
-    speeds = {"alpha": 30.0, "worker-0": 10.0, "worker-1": 10.0}  # nobody knows worker-2: it is taken for a usual one
-    assert shares(remaining(plan, members, speeds)) == {"alpha": 5, "worker-0": 2, "worker-1": 2, "worker-2": 3}
-    assert shares(remaining(plan, members, dict.fromkeys(members.peers, 3.0))) == dict.fromkeys(members.peers, 3)
-    assert shares(remaining(plan, members, {"alpha": 3.0, "worker-0": 3.1, "worker-1": 2.9})) == dict.fromkeys(
-        members.peers, 3
-    )
+    equal = dict.fromkeys(members.peers, 3)
+    speeds = {"alpha": 30.0, "worker-0": 10.0, "worker-1": 10.0}  # worker-2 is unmeasured, and assumed to be average
+    assert shares_by_speed(plan, members, speeds) == {"alpha": 5, "worker-0": 2, "worker-1": 2, "worker-2": 3}
+    assert shares_by_speed(plan, members, dict.fromkeys(members.peers, 3.0)) == equal
+    assert shares_by_speed(plan, members, {"alpha": 3.0, "worker-0": 3.1, "worker-1": 2.9}) == equal
 
 
 def test_there_may_be_more_workers_than_samples(plan: Plan) -> None:
     many = tuple(f"w{n:02d}" for n in range(20))
-    found = shares(remaining(plan, Members(1, many, 4), dict.fromkeys(many, 1.0)))
+    found = shares_by_speed(plan, Members(1, many, 4), dict.fromkeys(many, 1.0))
     assert list(found.values()) == [1] * 12 + [0] * 8

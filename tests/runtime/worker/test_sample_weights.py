@@ -21,8 +21,8 @@ from shoal.data import step_samples
 from shoal.job import Job
 from shoal.mixing import Traits
 from shoal.planners import Draft, planning
-from shoal.runtime.step.sample_weights import step_length
-from shoal.runtime.step.setup import assemble
+from shoal.runtime.step.trainer import step_length
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Jitter, Simulation
 from shoal.utils import registry
 

@@ -21,8 +21,8 @@ from shoal.core.world import Message, Payload, Peer, Tag, World, dense
 from shoal.errors import BadMessage
 from shoal.job import Job, load
 from shoal.planners import Draft
-from shoal.runtime.step.setup import assemble
 from shoal.runtime.step.wire import Mask, Wire
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 
 pytestmark = pytest.mark.system

@@ -21,10 +21,10 @@ from shoal.core.plan import Plan
 from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
 from shoal.runtime.elastic.placement import Machine, Placement, cluster_of, layers_of
-from shoal.runtime.elastic.replanning import remaining
 from shoal.runtime.elastic.tuning import is_adaptive
 from shoal.runtime.launch.log_reader import Logs
 from shoal.runtime.launch.preparation.prepare import Prepared
+from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.worker import RunFolder
 from shoal.utils.registry import Chosen
 from shoal.utils.trace import Event, Span

@@ -34,7 +34,6 @@ from shoal.errors import FINISHED, BadMessage, NotAdmitted, PeerError, PeerLost,
 from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic import replication, resharding
-from shoal.runtime.elastic.group import finish_step
 from shoal.runtime.elastic.links import LinkMeter
 from shoal.runtime.elastic.local_state import Holdings
 from shoal.runtime.elastic.placement import (
@@ -52,7 +51,6 @@ from shoal.runtime.elastic.pool_messages import Loaded, Order, Status, Unmeasure
 from shoal.runtime.elastic.replication import Replicator
 from shoal.runtime.elastic.resharding import Shard, State, Version
 from shoal.runtime.elastic.spares import Notices, among
-from shoal.runtime.flows.flow_trainer import FlowTrainer
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
@@ -63,7 +61,7 @@ from shoal.runtime.loop.resume_checks import manifest_meta
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.loop.weights import LocalWeights, download
 from shoal.runtime.step.handshake import agree, brief, refuse_mismatch
-from shoal.runtime.step.setup import Parts, assemble, hello, load
+from shoal.runtime.step.setup import Executor, LocalModel, Parts, hello
 from shoal.runtime.step.state_transfer import ProgressText
 from shoal.utils import registry
 from shoal.utils.text import size
@@ -209,10 +207,7 @@ class Pool(Membership):
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         history, parts = self._history, self._holdings.parts
         if self._version is not None and parts is not None and self._synchronous:
-            if isinstance(parts.trainer, FlowTrainer) and (parts.gate.decided or (-1,))[0] != history.done:
-                await self._world.run(parts.trainer.take_back, Work("recover", lane="update"))  # its work may be kept
-            else:
-                history.done = await finish_step(self._world, parts, history.done)
+            history.done = await parts.trainer.recover(history.done)
         self._keep_live()
         if FINISHED in error.why and not self._holdings.held() and not self._world.founder:
             raise UserError(
@@ -281,21 +276,20 @@ class Pool(Membership):
         unmeasured = await self._gather("links", Unmeasured(tuple(self._links.unmeasured())))
         await self._links.measure({peer: one.peers for peer, one in unmeasured.items()})
         self._leaving = self._leaving or self._run_options.should_stop()
-        trainer = None if self._holdings.parts is None else self._holdings.parts.trainer
-        book = trainer.begun if isinstance(trainer, FlowTrainer) else None
+        parts = self._holdings.parts
         mine = Status(
             machine=Machine.of(self._own, world.me, self._links.links()),
             admitted=self._admitted or bool(self._holdings.held()),
             held=self._holdings.held(),
             confirmed=max(self._confirmed, self._holdings.confirmed),
-            seen_to=self._history.seen_to,
+            seen_to=self._history.reported_step,
             epoch=self._number,
             knows_plan=self._placement is not None,
             missing=tuple(weights.missing_bytes([name]) for name in self._names),
             move_s=self._move_s,
             leaving=self._leaving,
             serves=self._run_options.serve,
-            ways=book.ways if book is not None and book.t == self._history.done else None,
+            ways=None if parts is None else parts.trainer.unfinished(self._history.done),
         )
         reports = await self._gather("status", mine)
         if not any(status.admitted for status in reports.values()):
@@ -388,14 +382,16 @@ class Pool(Membership):
         if self._holdings.parts is None:
             return None
         self._version = version
-        owes = state is not None and not state.saved and any(reports[peer].seen_to < step for peer in state.holders)
-        history.seen_to = step - owes
+        report_pending = (
+            state is not None and not state.saved and any(reports[peer].seen_to < step for peer in state.holders)
+        )
+        history.reported_step = step - report_pending
         counts = {"again": 0, "twice": 0}
         return Epoch(
             world=active,
             plan=plan,
             parts=self._holdings.parts,
-            owes=owes,
+            report_pending=report_pending,
             baseline=True,
             saves_last=True,
             fields=counts,
@@ -418,14 +414,14 @@ class Pool(Membership):
         if self._reported_waiting:
             self._tell("waiting", text="waiting for all members to download and load their layers")
         began = world.now()
-        if self._holdings.parts is None:
-            loaded = await world.run(partial(_load_part, active, job, plan), LOAD)
-        before, parts = self._holdings.parts, assemble(active, job, plan, before=self._holdings.parts, preloaded=loaded)
-        if before is not None and isinstance(before.trainer, FlowTrainer) and ways is None:
-            await world.run(lambda: [block.drop() for block in parts.blocks], Work("recover", lane="update"))
-        if isinstance(parts.trainer, FlowTrainer):
-            last = before.trainer if before is not None and isinstance(before.trainer, FlowTrainer) else None
-            parts.trainer.go_on(last, step, ways and (ways.flows, ways.pools))
+        executor = self._run_options.executor(active, job, plan)
+        before = self._holdings.parts
+        if before is None:
+            loaded = await world.run(partial(_load_part, executor), LOAD)
+        parts = executor.assemble(before=before, preloaded=loaded)
+        if before is not None and ways is None:
+            await before.trainer.discard_unfinished()
+        parts.trainer.take_over(None if before is None else before.trainer, step, ways)
         self._holdings.parts = parts
         if state is not None:
             links = machine.links
@@ -538,7 +534,8 @@ def _parameter_names(job: Job) -> list[str]:
     return [name for name, _ in loading.skeleton(job).model.named_parameters()]
 
 
-def _load_part(world: World, job: Job, plan: Plan) -> Any:
-    if job.model.pretrained or sum(piece.numel for spec in plan.blocks for piece in spec.slices) >= LARGE_MODEL:
+def _load_part(executor: Executor) -> LocalModel:
+    trained = sum(piece.numel for spec in executor.plan.blocks for piece in spec.slices)
+    if executor.job.model.pretrained or trained >= LARGE_MODEL:
         gc.collect()  # modules and their hooks form cycles, which keep the former stage in memory
-    return load(world, job, plan)
+    return executor.load()

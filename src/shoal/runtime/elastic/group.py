@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 from shoal.core.decisions import all_gather
 from shoal.core.plan import Plan
 from shoal.core.state import Block
-from shoal.core.world import Members, Peer, Tag, Task, Work, World
+from shoal.core.world import Members, Peer, Tag, Task, World
 from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, NotAdmitted, UserError
 from shoal.job import Job
@@ -38,15 +38,17 @@ from shoal.runtime.elastic.member_state import (
     sides_of,
     uses_local_steps,
 )
+from shoal.runtime.elastic.pace import SpeedMonitor
 from shoal.runtime.elastic.pending_transfers import PendingTransfers
-from shoal.runtime.elastic.replanning import remaining
 from shoal.runtime.elastic.replica_transfer import ReplicaTransfer
 from shoal.runtime.elastic.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
 from shoal.runtime.hooks.lora_phases import freeze_a, phases_of
+from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop.epoch import RunOptions
+from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.handshake import align_members, brief, refuse_mismatch
-from shoal.runtime.step.setup import Parts, assemble, hello
+from shoal.runtime.step.setup import Parts, hello
 from shoal.runtime.step.state_transfer import ProgressText
 from shoal.utils import registry
 
@@ -55,6 +57,8 @@ RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
 LAST_RESORT_LINK = (1e9, 1.0)
 """(latency in s, bandwidth in B/s) that makes a link the last resort."""
+MEASURED = 3
+"""Micro-batches that `Group.measure` computes. Only the last is timed; the others warm up memory and kernels."""
 MAX_ANCESTORS = 64
 """The number of ancestor lineages that a state records."""
 _MEMBER_STATES = TypeAdapter(MemberState)
@@ -65,14 +69,20 @@ class Group:
 
     Args:
         plan: the run's initial plan.
+        pace: a hook of all this member's trainers.
 
     Raises:
         UserError: the job uses a feature that cannot survive a failure.
     """
 
-    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions) -> None:
+    _tunes = True
+    """Whether members measure their speeds, and choose shares and synchronisation from them."""
+
+    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, pace: SpeedMonitor) -> None:
         _refuse_inelastic(job, plan)
         self._world, self._job, self._first_plan = world, job, plan
+        self._pace = pace
+        self._executor = run_options.executor
         self._tell = run_options.tell
         self._folder = None if run_options.folder is None else run_options.folder.root
         self._pending = PendingTransfers(world)
@@ -95,7 +105,7 @@ class Group:
         """Whether the last step was completed without its synchronisation."""
         self._brief: dict[str, str] = {}
         self._topology = {name: sync.topology for sync in plan.sync for name in sync.blocks}
-        self._adaptive = is_adaptive(job) and plan.experts is None
+        self._adaptive = is_adaptive(job) and self._tunes
         self._links = LinkMeter(world)
         self._chosen: object = None
         self.fresh = False
@@ -106,7 +116,7 @@ class Group:
         """The first step of the present members, and the one in progress."""
         self.inherited: Mapping[Peer, int] = {}
         """Member that left at the last change → the step up to which its work survives in other members."""
-        self.owes = self.owes_checkpoint = False
+        self.report_pending = self.checkpoint_pending = False
         """Whether the periodic work before that step, or a background checkpoint, was interrupted."""
 
     @property
@@ -118,6 +128,11 @@ class Group:
     def twice(self) -> int:
         """The number of samples that both sides of a network partition trained on."""
         return 0 if self._job.data.private else self._state.twice
+
+    async def measure(self, parts: Parts) -> None:
+        """Measure this member's speed before it starts training."""
+        if self._tunes:
+            await self._pace.measure(parts.trainer, [parts.trainer.pipeline.micro] * MEASURED)
 
     def distrust(self, peer: Peer) -> None:
         """Take state from `peer` only if no other member has it."""
@@ -132,7 +147,7 @@ class Group:
         """Recover from an interruption in or after step `t`, once its tasks have ended. Returns the steps done."""
         if parts.mixing.traits.lags:
             return await cast(Lagging, parts.mixing).rewind(t)
-        done = await finish_step(self._world, parts, t)
+        done = await parts.trainer.recover(t)
         self._cut_short = done > t and not parts.mixing.traits.replicas_equal
         return done
 
@@ -154,9 +169,9 @@ class Group:
         """
         world, members = self._world, self._world.members
         self._training_on = False
-        if not parts.trainer.pace.speed and len(members.peers) > 1 and self._first_plan.experts is None:
+        if not self._pace.speed and len(members.peers) > 1 and self._tunes:
             half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
-            await parts.trainer.probe([1, min(parts.trainer.pipeline.micro, half_share)])
+            await self._pace.measure(parts.trainer, [1, min(parts.trainer.pipeline.micro, half_share)])
         reports = await self._gather_states(parts, done, more)
         self.since = since = max(earliest, *(one.done for one in reports.values()))
         tuner = self._tuner(reports)
@@ -170,8 +185,8 @@ class Group:
         # A member that returns from an earlier lineage is behind, and is not counted.
         lines = {one.line for one in reports.values() if one.line != NEW and one.done == since}
         partitions = [[one for one in reports.values() if one.line == line] for line in lines]
-        self.owes = owed([one.done == since > one.seen_to for one in partition] for partition in partitions)
-        self.owes_checkpoint = owed([one.unsaved for one in partition] for partition in partitions)
+        self.report_pending = owed([one.done == since > one.seen_to for one in partition] for partition in partitions)
+        self.checkpoint_pending = owed([one.unsaved for one in partition] for partition in partitions)
         if not recovery.lines and world.numeric and (since or not any(one.founder for one in reports.values())):
             raise NotAdmitted
         example = min((peer for peer, one in reports.items() if one.line != NEW), default=members.leader)
@@ -190,10 +205,9 @@ class Group:
                 block.met, block.merged = max(since, *(max(one.met) for one in reports.values())) + 1, {}
         self.fresh = not recovery.lines
         self.plan = self._remaining({peer: one.speed for peer, one in reports.items() if one.speed})
-        if self.plan.experts is None:
+        if self._tunes:
             self._apply_choice(parts, tuner, choice)
-        new = assemble(self.world, self._job, self.plan, before=parts)
-        new.trainer.pace = parts.trainer.pace
+        new = self._executor(self.world, self._job, self.plan).assemble(before=parts)
         shares = {route.name: route.share for route in self.plan.routes}
         new.trainer.drawn = Drawn(leases=recovery.leases, since=since, shares=((since, shares),))
         self.doing = since
@@ -268,7 +282,7 @@ class Group:
     def _apply_choice(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
         """Apply `choice`."""
         self.plan = planned(self.plan, choice, adaptive=self._adaptive)
-        parts.trainer.pace.begin(tuner, choice)
+        self._pace.begin(tuner, choice)
         if self._adaptive:
             freeze_a(self._job, parts, rests=choice.options is None)
         chosen = choice.shares, choice.options
@@ -278,7 +292,7 @@ class Group:
 
     def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
         """The plan for the current members."""
-        return remaining(self._first_plan, self._world.members, speeds)
+        return remaining(self._first_plan, self._world.members, partial(by_speed, speeds=speeds))
 
     def kept(self, parts: Parts, done: int) -> dict[str, Any]:
         """This member's state as checkpoint metadata."""
@@ -325,7 +339,7 @@ class Group:
             met=tuple(self._met(parts, block, done) for block in parts.blocks),
             drawn=drawn,
             first=self._first,
-            speed=parts.trainer.pace.speed or parts.trainer.speed,
+            speed=self._pace.speed or parts.trainer.speed,
             micro=parts.trainer.pipeline.micro,
             near=near,
             hello=compared,
@@ -373,7 +387,7 @@ class Group:
         world, since = self.world, self.since
         self._first = {}
         ahead = parts.mixing.awaited(since)
-        if (turns := phases_of(world, self._job, self.plan, parts)) is not None:
+        if (turns := phases_of(self._job, self.plan, parts, adaptive=is_adaptive(self._job))) is not None:
             ahead = min(ahead, turns.next(since))
         # Where no step waits for another member, the rounds for a joiner would pile up without this limit.
         self._needs_all_at = since + _period(parts) if parts.mixing.traits.alone else ahead
@@ -404,19 +418,3 @@ def _refuse_inelastic(job: Job, plan: Plan) -> None:
     if job.batch.drop_after == "auto":
         why, hint = "an elastic run cannot choose the threshold automatically", "set a duration in seconds"
         raise UserError(why, key="batch.drop_after", value="auto", hint=hint)
-
-
-async def finish_step(world: World, parts: Parts, t: int) -> int:
-    """Complete the interrupted step `t` if the gate had decided on it, else discard it. Returns the steps done."""
-    decided = parts.gate.decided
-    counts = decided is not None and decided[0] == t
-    for block in parts.blocks:
-        finish = partial(_finish, block, decided[1]) if decided and counts else block.drop
-        await world.run(finish, Work("recover", touched_bytes=block.update_bytes, lane="update"))
-    return t + counts
-
-
-def _finish(block: Block, scale: float) -> None:
-    """Apply a counted step's update unless it is already applied, in which case the bucket holds no gradient."""
-    if block.weight():
-        block.step(scale=scale)

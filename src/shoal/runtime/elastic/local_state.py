@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from shoal.runtime.elastic.replication import DISK, Replicator
 from shoal.runtime.elastic.resharding import Held, Shard, State, Version
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.folder import RunFolder
-from shoal.runtime.step.setup import Parts, same_stages
+from shoal.runtime.step.setup import Parts
 
 
 class Holdings:
@@ -86,7 +87,7 @@ class Holdings:
             self._live = self._set_aside = None
         if self.parts is None:
             return False
-        if self._synchronous and state is not None and same_stages(self.parts, plan, self._world.me):
+        if self._synchronous and state is not None and _same_stages(self.parts, plan, self._world.me):
             return self._live is not None and self._set_aside is None
         await self._world.run(self.unload, DISK)
         return False
@@ -138,3 +139,13 @@ class Holdings:
             write = partial(replicator.write, state.step, shard, {"job": self.meta["trained_by"]})
             mine = await self._world.run(write, DISK) | {"meta": self.meta}
         return await replicator.replicate(state.step, mine, stopped=True)
+
+
+def _same_stages(parts: Parts, plan: Plan, me: Peer) -> bool:
+    """Whether the model and buckets of `parts` can be reused under `plan`."""
+    if me not in plan.peers or plan.splits:
+        return False
+    before, after = [stage.segment for stage in parts.trainer.pipeline.stages.values()], plan.segments_of(me)
+    kept = [[(s.name, s.ops, s.span, s.memory, s.blocks) for s in segments] for segments in (before, after)]
+    specs = {spec.name: replace(spec, owners=None) for spec in plan.blocks}
+    return kept[0] == kept[1] and all(replace(b.spec, owners=None) == specs.get(b.spec.name) for b in parts.blocks)

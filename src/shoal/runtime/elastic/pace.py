@@ -8,7 +8,7 @@ computes a few samples now and then, to notice that it has become faster.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from statistics import median
 
@@ -16,6 +16,7 @@ from shoal.core.world import World
 from shoal.mixing._spares import window_of
 from shoal.runtime.elastic.tuning import Choice, Tuner
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
+from shoal.runtime.step.trainer import StepHook, Trainer
 
 RECENT = 9
 """Steps whose median time counts."""
@@ -31,8 +32,8 @@ PROBE_EVERY, PROBE_STEPS = 20, 1.5
 """A spare spends 1 / `PROBE_EVERY` of its time on probes, each about `PROBE_STEPS` steps long."""
 
 
-class Pace:
-    """Tracks this member's compute speed.
+class SpeedMonitor(StepHook):
+    """Tracks this member's compute speed over all its epochs.
 
     Args:
         steps: the length of the run.
@@ -59,11 +60,14 @@ class Pace:
     def _slowed(self) -> bool:
         return self._alarmed and self._recent[-1] > median(self._recent) * SUDDEN / 2
 
-    def note(self, samples: int, seconds: float, *, only: bool = False) -> None:
-        """Record a timing. With `only`, earlier timings are discarded."""
-        if only:
-            self._recent.clear()
-            self._probe_at = self._world.now() + PROBE_EVERY * max(seconds, self._change_s)
+    async def measure(self, trainer: Trainer, sizes: Sequence[int]) -> None:
+        """Between steps, replace all earlier timings by that of `Trainer.probe`."""
+        seconds = await trainer.probe(sizes)
+        self._recent.clear()
+        self._probe_at = self._world.now() + PROBE_EVERY * max(seconds, self._change_s)
+        self._record(sizes[-1], seconds)
+
+    def _record(self, samples: int, seconds: float) -> None:
         if samples and seconds > 0:
             self._recent.append(seconds / samples)
 
@@ -78,9 +82,18 @@ class Pace:
         self._began = self._probe_at = self._world.now()
         self._epoch = (tuner, choice) if len(choice.shares) > 1 and self._recent else None
 
+    async def admits(self, trainer: Trainer, t: int) -> bool:
+        traits = trainer.mixing.traits
+        if traits.alone and traits.rests and t < self._excused_until():
+            return False
+        is_spare = not trainer.shares[trainer.pipeline.route.name]
+        if is_spare and (size := self._probe_size(trainer.pipeline.micro)):
+            await self.measure(trainer, [size])
+        return True
+
     @contextmanager
-    def watching(self, samples: int) -> Generator[None]:
-        """Entered while `samples` are computed; asks for a new epoch if they take far too long."""
+    def computing(self, samples: int) -> Generator[None]:
+        """Asks for a new epoch if the samples take far too long."""
         if self._epoch is None or not samples or self._alarmed:
             yield
             return
@@ -91,11 +104,14 @@ class Pace:
         finally:
             alarm.cancel()
 
-    def excused_until(self) -> int:
+    async def after_passes(self, t: int, samples: int, clock: Sequence[float]) -> None:
+        self._record(samples, clock[-1] - clock[0])
+
+    def _excused_until(self) -> int:
         """After a sudden slowdown, the first step of the next epoch, if the members have agreed on it; else 0."""
         return (self._world.renew() or 0) if self._alarmed and self._slowed else 0
 
-    def probe(self, micro: int) -> int:
+    def _probe_size(self, micro: int) -> int:
         """The samples that a spare should compute now; mostly none."""
         if self._epoch is None or self._world.now() < self._probe_at:
             return 0
@@ -107,8 +123,8 @@ class Pace:
             return 0
         return max(1, min(micro, int(PROBE_STEPS * choice.step_s * self.speed)))
 
-    def review(self, t: int) -> None:
-        """After step `t`, ask for a new epoch if this worker's speed has changed enough."""
+    async def after_step(self, t: int, clock: Sequence[float]) -> None:
+        """Ask for a new epoch if this worker's speed has changed enough."""
         if self._epoch is None or t % 3 or self._world.now() - self._began < PATIENCE * self._change_s:
             return
         (tuner, choice), me = self._epoch, self._world.me

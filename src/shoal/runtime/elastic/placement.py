@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import combinations
 from pathlib import Path
 
@@ -20,8 +21,9 @@ from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.replanning import remaining
 from shoal.runtime.flows.stage_replicas import pools, reformed
+from shoal.runtime.hooks.omnilearn import by_speed
+from shoal.runtime.loop.replanning import remaining
 from shoal.utils.files import write_whole
 from shoal.utils.text import size
 
@@ -166,7 +168,8 @@ def planned(job: Job, cluster: Cluster) -> Plan:
     speeds = {peer: cluster.device(peer).flops for peer in plan.peers}
     if job.plan.name != "data-parallel" or len({*speeds.values()}) == 1 or not all(r.share for r in plan.routes):
         return plan
-    return remaining(plan, Members(0, plan.peers), speeds)  # the planner itself gives equal shares
+    rebalance = partial(by_speed, speeds=speeds)  # the planner itself gives equal shares
+    return remaining(plan, Members(0, plan.peers), rebalance)
 
 
 def _fitted(job: Job, cluster: Cluster, largest_micro: int) -> Plan:

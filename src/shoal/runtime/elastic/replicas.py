@@ -20,16 +20,15 @@ from shoal.core.world import Members, Peer, Tag, World
 from shoal.errors import PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.elastic.group import Group
-from shoal.runtime.elastic.replanning import remaining
-from shoal.runtime.experts.expert_group import ExpertGroup
 from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import ReplicaSaver, Saver
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
 from shoal.runtime.loop.membership import LOAD, Membership
+from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.reporting import Outcome, Report
-from shoal.runtime.step.setup import Parts, assemble
+from shoal.runtime.step.setup import Parts
 
 ROLL_CALL = "roll-call"
 MEMBERS_WAIT_S, POLL_S = 24 * 3600.0, 0.2
@@ -72,8 +71,11 @@ class Replicas(Membership):
     `World.regroup` changes them only from one number to the next, so it is given a clock that may be ahead of the step.
     """
 
-    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
+    def __init__(
+        self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History, group: Group
+    ) -> None:
         super().__init__(world, job, plan, run_options, history)
+        self._group = group
         self._ahead = 0
         """The clock less the step."""
         self._min_members = job.data.min_members
@@ -83,24 +85,23 @@ class Replicas(Membership):
         self._waiting_since: float | None = None
 
     async def prepare(self) -> None:
-        world, job, plan = self._world, self._job, self._plan
-        self._group = (ExpertGroup if plan.experts else Group)(world, job, plan, self._run_options)
+        world, plan = self._world, self._plan
         own_plan = remaining(plan, world.members)
         preloaded = await self._preload(own_plan)
-        self._first = parts = assemble(world, job, own_plan, clients=plan.peers, preloaded=preloaded)
+        self._first = parts = self._executor(own_plan).assemble(clients=plan.peers, preloaded=preloaded)
         if (reader := self._reader(parts)) is not None and (found := await world.run(reader.load_alone, LOAD)):
-            self._history.done = self._history.seen_to = found[0]
+            self._history.done = self._history.reported_step = found[0]
             self._group.resume(parts, *found)
             self._restore(*found)
             world.event("resume", step=found[0])
         if world.members.mark == 0 or len(world.present) > len(world.peers):
-            await parts.trainer.measure()  # before it asks to join, so that nobody waits for this
+            await self._group.measure(parts)  # before it asks to join, so that nobody waits for this
 
     def _restore(self, done: int, meta: Mapping[str, Any]) -> None:
         """Restore what `_kept` has added to the group's metadata."""
         history = self._history
         history.attendance.restore(meta)
-        if self._run_options.local_workers is not None and not self._plan.experts:
+        if self._run_options.local_workers is not None and self._first.trainer.holds_whole_model:
             complete = done >= self._job.run.steps
             history.finished = complete or (self._run_options.serve and bool(meta.get("exhausted")))
             self._restored = history.finished
@@ -224,7 +225,7 @@ class Replicas(Membership):
             self._prepare_handover(parts)
         earliest = 0 if finished or has_sites(self._job) else members.since
         parts, begins = await group.enter(
-            parts, history.done, earliest=earliest, seen_to=history.seen_to, unsaved=history.unsaved
+            parts, history.done, earliest=earliest, seen_to=history.reported_step, unsaved=history.unsaved
         )
         history.done = group.since
         self._awaits_final_model = False
@@ -244,8 +245,8 @@ class Replicas(Membership):
             note="" if finished or self.lacks_members() else group.note,
             saves_last=finished or history.done >= self._job.run.steps,
             idle=finished and all(call.idle for call in calls),
-            owes=group.owes,
-            owes_checkpoint=group.owes_checkpoint,
+            report_pending=group.report_pending,
+            checkpoint_pending=group.checkpoint_pending,
             fields={} if last is None else {"kept": dict(group.inherited), "again": group.again, "twice": group.twice},
         )
 
@@ -294,7 +295,7 @@ class Replicas(Membership):
         folder, local = self._run_options.folder, self._run_options.local_workers
         if folder is None or epoch.parts.loaded is None:
             return None
-        kind = Saver if self._plan.experts else ReplicaSaver
+        kind = ReplicaSaver if epoch.parts.trainer.holds_whole_model else Saver
         saver = kind(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
         saver.more = partial(self._kept, epoch.parts)
         saver.settles = not epoch.parts.mixing.traits.alone

@@ -20,7 +20,7 @@ from shoal.core.world import Peer, Tag, Task, Work
 from shoal.errors import UserError
 from shoal.runtime.elastic.group import Group
 from shoal.runtime.elastic.member_state import RecoveryPlan
-from shoal.runtime.experts.expert_trainer import ExpertTrainer
+from shoal.runtime.experts.expert_trainer import expert_trainer
 from shoal.runtime.experts.local_experts import ExpertMove, LocalExperts
 from shoal.runtime.experts.placement import ExpertPlacement, Inventory, Name, homes
 from shoal.runtime.step.setup import Parts
@@ -32,23 +32,25 @@ LODGING, MOVES = "expert-lodging", "expert-moves"
 class ExpertGroup(Group):
     """A `Group` that also moves experts between members."""
 
+    _tunes = False  # remote experts do not answer a member that measures its speed before it has joined
     _has_valid_experts = False
     """Whether the local experts are valid for this run, unlike those that a joiner has just initialised."""
 
     async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
-        assert parts.local_experts is not None and self._first_plan.experts is not None
+        assert self._first_plan.experts is not None
+        local_experts = expert_trainer(parts).local_experts
         if not self._world.numeric:
             raise UserError("an elastic run with experts cannot be simulated in timing mode", hint="leave out --timing")
         if self._is_joiner and not self._has_valid_experts:
-            parts.local_experts.move_out([*parts.local_experts.experts])
+            local_experts.move_out([*local_experts.experts])
         self._has_valid_experts = True
         self._training_on = False
-        parts.local_experts.folder = self._folder
+        local_experts.folder = self._folder
         placement = homes(
             [(n, e) for n, layer in enumerate(self._first_plan.experts.layers) for e in range(len(layer.homes))],
-            await self._gather_holdings(parts.local_experts, done),
+            await self._gather_holdings(local_experts, done),
         )
-        await self._move(parts.local_experts, placement)
+        await self._move(local_experts, placement)
         layers = tuple(
             replace(layer, homes=tuple(placement[n, e].peer for e in range(len(layer.homes))))
             for n, layer in enumerate(self._first_plan.experts.layers)
@@ -66,15 +68,14 @@ class ExpertGroup(Group):
         return replace(plan, blocks=tuple(replace(spec, owners=homes.get(spec, spec.owners)) for spec in plan.blocks))
 
     async def _begin(self, parts: Parts, recovery: RecoveryPlan, receivers: Mapping[Peer, Task[None]]) -> int:
-        assert isinstance(parts.trainer, ExpertTrainer)
-        parts.trainer.serve()
+        expert_trainer(parts).serve()
         return await super()._begin(parts, recovery, receivers)
 
     async def _gather_holdings(self, local_experts: LocalExperts, done: int) -> dict[Peer, Inventory]:
         members = self._world.members
         copies = tuple((name, backup.step) for name, backup in sorted(local_experts.copies.items()))
-        mine = Inventory(done=done, lives=tuple(sorted(local_experts.experts)), copies=copies)
-        return await all_gather(self.world, Tag(LODGING, members.since, (members.epoch,)), mine)
+        inventory = Inventory(done=done, lives=tuple(sorted(local_experts.experts)), copies=copies)
+        return await all_gather(self.world, Tag(LODGING, members.since, (members.epoch,)), inventory)
 
     async def _move(self, local_experts: LocalExperts, placement: Mapping[Name, ExpertPlacement]) -> None:
         """Send and receive the experts that move. A sender keeps a backup of those that it hosted."""

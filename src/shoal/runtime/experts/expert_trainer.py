@@ -10,21 +10,24 @@ from typing import Any
 
 from torch import nn
 
-from shoal.core.plan import Plan
+from shoal.core.loading import LoadedJob
+from shoal.core.plan import BlockSpec, Plan
 from shoal.core.priority_scheduler import SlotPool
 from shoal.core.state import Block
 from shoal.core.state.packing import Packed, Spool
 from shoal.core.state.transfer import State
 from shoal.core.world import Payload, Peer, Tag, Task, Work, World
-from shoal.errors import Late
+from shoal.errors import Late, PeerLost
 from shoal.runtime.experts import Asking, Host
 from shoal.runtime.experts.expert_pass import ExpertPass
-from shoal.runtime.experts.local_experts import Backup, ExpertMove, LocalExperts
+from shoal.runtime.experts.local_experts import Backup, ExpertMove, LocalExperts, elsewhere, free_parameters
 from shoal.runtime.experts.placement import Name
 from shoal.runtime.step.compute import precision
 from shoal.runtime.step.evaluate import batches
 from shoal.runtime.step.meter import Tally
+from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.pipeline import Pipeline
+from shoal.runtime.step.setup import Executor, LocalModel, Parts, make_optimizer
 from shoal.runtime.step.state_transfer import transfer
 from shoal.runtime.step.step import Ready
 from shoal.runtime.step.trainer import Trainer
@@ -34,6 +37,46 @@ BACKGROUND = -1
 """Priority of copies: training does not wait for them."""
 FINISHED, STILL_TRAINING = Payload((), 0), Payload((), 0, "still-training")
 """The messages of kind `DONE`. They are not counted as traffic, since their number depends on timing."""
+
+
+class ExpertExecutor(Executor):
+    """Executes plans with distributed experts. A worker holds the replicated parameters and its own experts."""
+
+    def _specs(self) -> list[BlockSpec]:
+        return [spec for spec in super()._specs() if self._is_local(spec)]
+
+    def _is_local(self, spec: BlockSpec) -> bool:
+        assert self.plan.experts is not None
+        expert = self.plan.expert_of(spec)
+        return expert is None or self.plan.experts.home(expert) == self.world.me
+
+    def _synchronised(self, blocks: list[Block]) -> list[Block]:
+        return [block for block in blocks if self.plan.expert_of(block.spec) is None]
+
+    def _prunes(self) -> bool:
+        return True
+
+    def _prune(self, whole: LoadedJob, specs: Sequence[BlockSpec], offload: OffloadManager) -> tuple[LoadedJob, None]:
+        if any(offload.home(spec) is not None for spec in specs):
+            raise self.job.error("memory.name", "distributed experts cannot be offloaded", hint='write "resident"')
+        for expert in elsewhere(self.plan, whole.model, self.world.me):
+            free_parameters(expert)
+        return whole, None
+
+    def _trainer(self, pipeline: Pipeline, local: LocalModel, before: Parts | None, **components: Any) -> Trainer:
+        if before is None:
+            blocks = [block for block in local.blocks if self.plan.expert_of(block.spec) is not None]
+            model = None if local.loaded is None else local.loaded.model
+            experts = LocalExperts(self.plan, blocks, model, partial(make_optimizer, self.job))
+        else:
+            experts = expert_trainer(before).local_experts
+        return ExpertTrainer(self.world, self.plan, pipeline, local_experts=experts, **components)
+
+
+def expert_trainer(parts: Parts) -> ExpertTrainer:
+    """The trainer of `parts` that an `ExpertExecutor` has built."""
+    assert isinstance(parts.trainer, ExpertTrainer)
+    return parts.trainer
 
 
 class ExpertStep:
@@ -106,7 +149,7 @@ class ExpertTrainer(Trainer):
         within = partial(precision, job, world.device)
         self.host = Host(world, local_experts.experts, rate=self._rate, clip=job.optimizer.clip, within=within)
         self._asking = Asking(world, self.host, plan.peers, grace_s=wanted.grace_s, expiry_s=wanted.expiry_s)
-        self._local_experts, self._copy_every = local_experts, wanted.copy_every
+        self.local_experts, self._copy_every = local_experts, wanted.copy_every
         self._serving: list[Task[None]] = []
         self._backup: Task[None] | None = None
         self._finished = False
@@ -115,29 +158,37 @@ class ExpertTrainer(Trainer):
     def blocks(self) -> list[Block]:
         return [*super().blocks, *self.host.blocks]
 
+    @property
+    def holds_whole_model(self) -> bool:
+        return False
+
+    def holders(self, peer: Peer) -> tuple[Peer, ...]:
+        return self.plan.peers
+
+    def check_departure(self, peer: Peer, t: int) -> None:
+        raise PeerLost(peer, t, "it has left, and held experts")
+
     def still(self) -> AbstractAsyncContextManager[object]:
         return self.host.still()
 
     def serve(self) -> None:
         """Start answering other peers' requests."""
-        if not self._serving and len(self._world.peers) > 1:
-            self._serving = [
-                self._world.spawn(each, "experts") for each in (self.host.serve(), self._receive_backups())
-            ]
+        if not self._serving and len(self.world.peers) > 1:
+            self._serving = [self.world.spawn(each, "experts") for each in (self.host.serve(), self._receive_backups())]
 
     async def _receive_backups(self) -> None:
         """Receive backup copies of remote experts, each time after their host has announced them."""
         while True:
             try:
-                message = await self._world.recv_any(COPY)
+                message = await self.world.recv_any(COPY)
             except Late:
                 continue
-            moves = self._moves([message.source], [self._world.me])
+            moves = self._moves([message.source], [self.world.me])
             await self._back_up(moves, {}, Tag(BACKUP, message.tag.step))
 
     async def _start_backup(self, t: int, to: Peer) -> None:
         """Send backups of the local experts after `t` steps in the background, unless the last are still under way."""
-        world = self._world
+        world = self.world
         if self._backup is None or self._backup.done():
             snapshot = await self._snapshot()
 
@@ -156,22 +207,22 @@ class ExpertTrainer(Trainer):
     async def _exchange(self, t: int, *, hosts: Collection[Peer], receivers: Collection[Peer]) -> None:
         """After all peers' first `t` steps, copy the experts of `hosts` to `receivers`. All peers call this."""
         if moves := self._moves(hosts, receivers):
-            snapshot = await self._snapshot() if self._world.me in hosts else {}
-            await self._back_up(moves, snapshot, Tag(LAST, t), watchers=self._plan.peers)
+            snapshot = await self._snapshot() if self.world.me in hosts else {}
+            await self._back_up(moves, snapshot, Tag(LAST, t), watchers=self.plan.peers)
 
     def _moves(self, hosts: Collection[Peer], receivers: Collection[Peer]) -> list[ExpertMove]:
-        assert self._plan.experts is not None
+        assert self.plan.experts is not None
         return [
             ExpertMove(to=receiver, senders={home: 1.0}, expert=(n, e))
             for receiver in receivers
-            for n, layer in enumerate(self._plan.experts.layers)
+            for n, layer in enumerate(self.plan.experts.layers)
             for e, home in enumerate(layer.homes)
             if home in hosts and home != receiver
         ]
 
     async def _snapshot(self) -> dict[Name, Packed]:
         """Copies of the local experts, which go on learning."""
-        experts, spool = self._local_experts, Spool(self._local_experts.folder)
+        experts, spool = self.local_experts, Spool(self.local_experts.folder)
 
         def copy(name: Name) -> Packed:
             return spool.keep_anyway(experts.state(name))
@@ -179,7 +230,7 @@ class ExpertTrainer(Trainer):
         snapshot = {}
         for name in sorted(experts.experts):
             async with self.still():
-                snapshot[name] = await self._world.run(partial(copy, name), Work("copy", lane="serve", slow=True))
+                snapshot[name] = await self.world.run(partial(copy, name), Work("copy", lane="serve", slow=True))
         return snapshot
 
     async def _back_up(
@@ -189,42 +240,42 @@ class ExpertTrainer(Trainer):
 
         def install(move: ExpertMove, states: Mapping[Peer, State]) -> None:
             (state,) = states.values()
-            self._local_experts.copies[move.expert] = Backup(tag.step, state)
+            self.local_experts.copies[move.expert] = Backup(tag.step, state)
 
-        await transfer(self._world, moves, lambda move: snapshot[move.expert], install, tag=tag, **options)
+        await transfer(self.world, moves, lambda move: snapshot[move.expert], install, tag=tag, **options)
 
     async def complete(self, t: int) -> None:
-        if self._world.open:
+        if self.world.open:
             await self._all_done()
-            await self._exchange(t, hosts=self._plan.peers, receivers=self._plan.peers)
+            await self._exchange(t, hosts=self.plan.peers, receivers=self.plan.peers)
 
     def copies(self) -> State:
-        return self._local_experts.kept()
+        return self.local_experts.kept()
 
     def hold(self, names: Collection[str]) -> None:
-        self._local_experts.hold(names)
+        self.local_experts.hold(names)
 
     async def step(self, t: int) -> Tally:
-        others = [peer for peer in self._plan.peers if peer != self._world.me]
+        others = [peer for peer in self.plan.peers if peer != self.world.me]
         self._report_progress()
         tally = await super().step(t)
-        if self._world.open and others and t % self._copy_every == 0:
-            later = [peer for peer in others if peer > self._world.me]
+        if self.world.open and others and t % self._copy_every == 0:
+            later = [peer for peer in others if peer > self.world.me]
             await self._start_backup(t + 1, min(later or others))
         return tally
 
     def _report_progress(self) -> None:
         """Renew the deadline of the peers that have finished and wait for this one."""
-        waiting = {message.source for message in self._world.inbox(DONE) if message.body.codec == FINISHED.codec}
-        for peer in sorted(waiting & {*self._plan.peers}):
-            self._world.spawn(self._world.send(peer, Tag(DONE), STILL_TRAINING), DONE)
+        waiting = {message.source for message in self.world.inbox(DONE) if message.body.codec == FINISHED.codec}
+        for peer in sorted(waiting & {*self.plan.peers}):
+            self.world.spawn(self.world.send(peer, Tag(DONE), STILL_TRAINING), DONE)
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
         self.serve()
         model, room = None if self.pipeline.loaded is None else self.pipeline.loaded.model, SlotPool(self._ahead)
 
         def begin(m: int) -> ExpertPass:
-            return ExpertPass(self.pipeline, self._plan, self._asking, t, m, micros[m], model=model, room=room)
+            return ExpertPass(self.pipeline, self.plan, self._asking, t, m, micros[m], model=model, room=room)
 
         return ExpertStep(self.pipeline, t, micros, ready, begin=begin)
 
@@ -232,21 +283,18 @@ class ExpertTrainer(Trainer):
         self.serve()
         loss = weight = 0.0
         for k, samples in enumerate(batches(self.pipeline, own=own)):
-            expert_pass = ExpertPass(self.pipeline, self._plan, self._asking, t, k, samples, model=mean)
+            expert_pass = ExpertPass(self.pipeline, self.plan, self._asking, t, k, samples, model=mean)
             more, targets = await expert_pass.forward()
             loss, weight = loss + more, weight + targets
         return loss, weight
-
-    async def measure(self) -> None:
-        """Does nothing: remote experts do not answer before this worker has joined."""
 
     async def finish(self) -> None:
         if self._finished:
             return
         self._finished = True
-        members, peers = self._world.members, {*self._plan.peers}
+        members, peers = self.world.members, {*self.plan.peers}
         await self._all_done()
-        if self._world.open and (staying := peers & {*members.peers}):
+        if self.world.open and (staying := peers & {*members.peers}):
             await self._exchange(members.since, hosts=peers - staying, receivers=[min(staying)])
         self._asking.close()
         for task in self._serving:
@@ -262,9 +310,9 @@ class ExpertTrainer(Trainer):
         self.serve()
         if self._backup is not None:
             await self._backup
-        others = [peer for peer in self._plan.peers if peer != self._world.me]
+        others = [peer for peer in self.plan.peers if peer != self.world.me]
         for peer in others:
-            await self._world.send(peer, Tag(DONE), FINISHED)
+            await self.world.send(peer, Tag(DONE), FINISHED)
         for peer in others:
-            while (await self._world.recv(Tag(DONE), source=peer)).body.codec == STILL_TRAINING.codec:
+            while (await self.world.recv(Tag(DONE), source=peer)).body.codec == STILL_TRAINING.codec:
                 pass

@@ -7,7 +7,7 @@ from operator import contains
 from typing import Any
 
 from shoal.core.plan import Plan
-from shoal.core.world import Peer, Task, World
+from shoal.core.world import Task, Work, World
 from shoal.data import samples_of
 from shoal.runtime.flows import Finder, Flow
 from shoal.runtime.flows.flow_log import StepLog
@@ -16,12 +16,25 @@ from shoal.runtime.flows.stage_replicas import FlowPaths, crossing, plain, pools
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
+from shoal.runtime.step.setup import Executor, LocalModel, Parts
 from shoal.runtime.step.step import Ready
 from shoal.runtime.step.trainer import Trainer
 
 SECONDS, FOUND = "flow-seconds", "flow-found"
+RECOVER = Work("recover", lane="update")
 SEARCH_EVERY = 100
 """Steps between two flow searches, since machines and links change. The first search uses the planned times."""
+
+
+class FlowExecutor(Executor):
+    """Executes plans with flows."""
+
+    def _pipeline(self, world: World, before: Parts | None, **components: Any) -> Pipeline:
+        stages = None if before is None else before.trainer.pipeline.stages  # they may hold an interrupted step
+        return super()._pipeline(world, before, batch_parts=1, stages=stages, **components)
+
+    def _trainer(self, pipeline: Pipeline, local: LocalModel, before: Parts | None, **components: Any) -> Trainer:
+        return FlowTrainer(self.world, self.plan, pipeline, **components)
 
 
 class FlowTrainer(Trainer):
@@ -38,32 +51,41 @@ class FlowTrainer(Trainer):
         self._seconds = self._planned_seconds()
 
     @property
-    def begun(self) -> StepLog | None:
+    def _begun(self) -> StepLog | None:
         """The log of the unfinished step, if any."""
         return self._book if self._current is None else self._current.book
 
-    def take_back(self) -> None:
-        """Restore the local gradients of an interrupted step if synchronisation had begun. Call it in a computation."""
-        book = self.begun
+    async def recover(self, t: int) -> int:
+        """Keep the work of a step that does not count yet, for the next epoch to continue."""
+        decided = self._gate.decided
+        if decided is not None and decided[0] == t:
+            return await super().recover(t)
+        await self.world.run(self._take_back, RECOVER)
+        return t
+
+    def _take_back(self) -> None:
+        """Restore the local gradients of an interrupted step if synchronisation had begun."""
+        book = self._begun
         if book is not None and book.sealed:
             for key, sealed in book.sealed.items():
                 self._blocks[key].take_back(sealed)
             book.sealed, book.shared = {}, False
 
-    def go_on(
-        self, before: FlowTrainer | None, t: int, ways: tuple[tuple[Flow, ...], tuple[tuple[Peer, ...], ...]] | None
-    ) -> None:
-        """Take the place of `before`, from step `t` on.
+    def unfinished(self, t: int) -> FlowPaths | None:
+        book = self._begun
+        return book.ways if book is not None and book.t == t else None
 
-        Args:
-            ways: the fields of `FlowPaths`, if any peer had begun the step.
-        """
-        if before is not None:
+    async def discard_unfinished(self) -> None:
+        await self.world.run(lambda: [block.drop() for block in self.blocks], RECOVER)
+
+    def take_over(self, before: Trainer | None, t: int, unfinished: FlowPaths | None) -> None:
+        begun = None
+        if isinstance(before, FlowTrainer):
             self._seconds = before._seconds
             self.flows = [flow for flow in before.flows if all(map(contains, self._pools, flow))]
-        if ways is not None:
-            begun = None if before is None else before.begun
-            self._book = begun if begun is not None and begun.t == t else StepLog(t, FlowPaths(*ways), self._micros(t))
+            begun = before._begun
+        if unfinished is not None:
+            self._book = begun if begun is not None and begun.t == t else StepLog(t, unfinished, self._micros(t))
 
     def _micros(self, t: int) -> list[Sequence[int]]:
         return micro_batches(self._samples(t), self.pipeline.micro)
@@ -77,7 +99,7 @@ class FlowTrainer(Trainer):
         book = StepLog(t, FlowPaths(tuple(flows or plain(self._pools, len(micros))), self._pools), micros)
         if self._search is None and self._steps % SEARCH_EVERY == 0:
             finder = self._finder(t, len(micros))
-            self._search = finder, self._world.spawn(finder.go(), "find flows")
+            self._search = finder, self.world.spawn(finder.go(), "find flows")
         self._current = FlowStep(self.pipeline, book, ready, **more)
         return self._current
 
@@ -85,7 +107,7 @@ class FlowTrainer(Trainer):
         if self._search is None:
             return None
         finder, task = self._search
-        if not self._world.decide(FOUND, int(task.done())):
+        if not self.world.decide(FOUND, int(task.done())):
             return None
         await task
         return finder.records()
@@ -97,17 +119,17 @@ class FlowTrainer(Trainer):
         if step.found:
             self.flows, self._search = step.found, None
         if count := len({m for m, _ in step.book.done}):
-            self._seconds = self._world.decide(SECONDS, round(1e6 * step.computed_s / count)) / 1e6
+            self._seconds = self.world.decide(SECONDS, round(1e6 * step.computed_s / count)) / 1e6
         return tally
 
     def _finder(self, t: int, count: int) -> Finder:
         samples = self.pipeline.micro
         nbytes = [float(sum(edge.nbytes(samples) for edge in edges)) for edges in crossing(self.pipeline.route)]
-        return Finder(self._world, t, self._pools, count=count, seconds=self._seconds, nbytes=nbytes)
+        return Finder(self.world, t, self._pools, count=count, seconds=self._seconds, nbytes=nbytes)
 
     def _planned_seconds(self) -> float:
         """This peer's planned time per micro-batch; for a later joiner, the mean of the others."""
-        plan, me = self._plan, self._world.me
+        plan, me = self.plan, self.world.me
         if plan.prediction is None:
             return 1.0
         micro = self.pipeline.micro
@@ -118,17 +140,14 @@ class FlowTrainer(Trainer):
         known = {p: loads[p].compute_s / samples[p] * micro for p in plan.peers if p in loads and samples[p]}
         return known.get(me) or sum(known.values()) / max(1, len(known)) or 1.0
 
-    async def measure(self) -> None:
-        """Does nothing: this worker's load is unknown before it has joined."""
-
     def rooms(self, count: int) -> dict[int, int]:
         """Local stage → its limit of micro-batches in flight: all under ``"gpipe"``, otherwise that of 1F1B for each
         pipeline replica that includes this peer."""
-        if self._plan.schedule == "gpipe":
+        if self.plan.schedule == "gpipe":
             return dict.fromkeys(self.pipeline.stages, count)
-        depth, me = len(self._pools), self._world.me
+        depth, me = len(self._pools), self.world.me
         return {
-            k: sum(route.segments[k].device == me for route in self._plan.routes) * min(count, depth - k)
+            k: sum(route.segments[k].device == me for route in self.plan.routes) * min(count, depth - k)
             for k in self.pipeline.stages
         }
 

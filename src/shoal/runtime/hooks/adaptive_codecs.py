@@ -12,57 +12,63 @@ from functools import partial
 from typing import Any
 
 from shoal import compress
-from shoal.compress import Codec, Policy, Reestimate
+from shoal.compress import Codec, Reestimate
+from shoal.core import link_codecs
 from shoal.core.decisions import decide_at_leader
-from shoal.core.plan import Route
-from shoal.core.world import Peer, Tag, World
+from shoal.core.world import Peer, Tag
 from shoal.errors import BadMessage
-from shoal.runtime.step.wire import Wire
+from shoal.runtime.step.trainer import StepHook, Trainer
+from shoal.runtime.step.wire import TeamCollectives
 
 CODECS = "codecs"
 LEAST_BYTES = 4096
 """A shorter message says more about latency than about the link's rate."""
 
 
-class CodecAdapter:
+class CodecAdapter(StepHook):
     """Adapts the codecs of one peer's outgoing links.
 
     Args:
-        samples: micro-batch size.
-        policy: chooses the codecs.
         every: steps between two selections.
     """
 
-    def __init__(self, world: World, route: Route, wire: Wire, *, samples: int, policy: Policy, every: int) -> None:
-        self._world, self._route, self._wire, self._every = world, route, wire, every
-        self._policy = policy
-        self._all = route.link_bytes(samples)
-        mine = {link: float(n) for link, n in self._all.items() if link[0] == world.me}
-        planned = {link: n / world.link(link[1]).bandwidth_bytes_per_s for link, n in mine.items()}
-        self._seen = Reestimate.start(planned, mine)
+    def __init__(self, trainer: Trainer, every: int) -> None:
+        pipeline = trainer.pipeline
+        world = pipeline.world
+        route = pipeline.route
+        pipeline.collectives = TeamCollectives(route, None)  # any link may come to be compressed
+        self._world = world
+        self._route = route
+        self._wire = pipeline.wire
+        self._every = every
+        self._policy = link_codecs.policy(pipeline.job)
+        self._all = route.link_bytes(min(trainer.plan.micro, route.share))
+        outgoing = {link: float(n) for link, n in self._all.items() if link[0] == world.me}
+        planned = {link: n / world.link(link[1]).bandwidth_bytes_per_s for link, n in outgoing.items()}
+        self._seen = Reestimate.start(planned, outgoing)
 
-    def observe(self, to: Peer, nbytes: int, seconds: float) -> None:
-        """Record the send time of one message."""
+    def sent(self, to: Peer, nbytes: int, seconds: float) -> None:
         link = (self._world.me, to)
         if nbytes >= LEAST_BYTES and seconds > 0 and link in self._seen.nbytes:
             self._seen = self._seen.observe(link, nbytes, seconds)
 
-    async def after(self, t: int) -> None:
-        """Step `t` is done."""
+    async def after_passes(self, t: int, samples: int, clock: Sequence[float]) -> None:
         if (t + 1) % self._every or not self._world.numeric or len(self._route.devices) < 2:
             return
-        mine = {"seconds": {to: seconds for (_, to), seconds in self._seen.dense_s().items()}}
-        told = await decide_at_leader(self._world, self._route.devices, Tag(CODECS, t), mine, partial(self._choose, t))
-        for link, codec in _codecs(told, self._route.devices[0], t).items():
-            src, _, to = link.partition(">")
-            if src == self._world.me:
+        report = {"seconds": {to: seconds for (_, to), seconds in self._seen.dense_s().items()}}
+        choice = await decide_at_leader(
+            self._world, self._route.devices, Tag(CODECS, t), report, partial(self._choose, t)
+        )
+        for link, codec in _codecs(choice, self._route.devices[0], t).items():
+            source, _, to = link.partition(">")
+            if source == self._world.me:
                 self._wire.codecs[to] = codec
 
-    def _choose(self, t: int, told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    def _choose(self, t: int, reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Choose the codec of every link from the devices' timings."""
         seconds = {
             (peer, to): value
-            for peer, report in zip(self._route.devices, told, strict=True)
+            for peer, report in zip(self._route.devices, reports, strict=True)
             for to, value in _seconds(report, peer, t).items()
             if (peer, to) in self._all
         }

@@ -6,7 +6,7 @@ the model. No gradient is computed, so gradient codecs are not covered.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from torch import nn
 
@@ -15,9 +15,9 @@ from shoal.core import link_codecs
 from shoal.core.plan import Plan
 from shoal.core.world import Tag
 from shoal.job import Job
+from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.evaluate import forward_loss
-from shoal.runtime.step.meter import Meter
 from shoal.runtime.step.pipeline import Pipeline, Sending
 
 CHECK = "codec-check"
@@ -31,28 +31,39 @@ def lossy_activation_codecs(plan: Plan) -> list[str]:
     return sorted({name for link, name in plan.codecs.items() if link in links and not parse(name).lossless})
 
 
-async def check_codecs(
-    pipeline: Pipeline, plan: Plan, model: nn.Module, t: int, *, meter: Meter, tell: Callable[[Report], None]
-) -> None:
+class CodecCheck(LoopHook):
+    """Checks the codecs before the first step. In an elastic run only step 0 is first for all members."""
+
+    def __init__(self, training: Training) -> None:
+        self._training = training
+
+    async def before_step(self, t: int) -> None:
+        training = self._training
+        if t == (0 if training.world.open else training.history.first):
+            await _check(training, await training.mean_before(t), t)
+
+
+async def _check(training: Training, model: nn.Module, t: int) -> None:
     """All peers call this before step `t`. The worst pipeline replica's result is reported in the background.
 
     Args:
         model: the local part of the model to evaluate.
     """
+    pipeline = training.parts.trainer.pipeline
     sums = await _losses(pipeline, model, t) if pipeline.route in pipeline.routes else [0.0, 0.0, 0.0]
 
     def then(rows: list[list[float]]) -> None:
         losses = [(exact / weight, compressed / weight) for exact, compressed, weight in rows if weight]
         if losses:
             exact, compressed = max(losses, key=lambda pair: (_harmful(*pair), pair[1] - pair[0]))
-            codecs, harmful = lossy_activation_codecs(plan), _harmful(exact, compressed)
+            codecs, harmful = lossy_activation_codecs(training.plan), _harmful(exact, compressed)
             text = f"loss of one micro-batch: {exact:.4f} exact, {compressed:.4f} with {', '.join(codecs)}"
             if harmful:
                 text = f"warning: compression harms this model; {text}; {_remedy(pipeline.job, codecs)}"
             fields = {"exact": exact, "compressed": compressed, "codecs": codecs, "harmful": harmful, "text": text}
-            tell(Report(kind="compression", fields={"step": t, **fields}))
+            training.tell(Report(kind="compression", fields={"step": t, **fields}))
 
-    meter.gather(CHECK, t, sums, then)
+    training.meter.gather(CHECK, t, sums, then)
 
 
 async def _losses(pipeline: Pipeline, model: nn.Module, t: int) -> list[float]:

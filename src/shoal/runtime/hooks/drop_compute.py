@@ -13,13 +13,16 @@ reduction", NeurIPS 2023.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from shoal.core.decisions import decide_at_leader
 from shoal.core.world import Tag, World
+from shoal.runtime.step.trainer import StepHook
 
 WARM_UP, MEASURED = 5, 50
 """Warm-up steps and measured steps before "auto" chooses."""
@@ -36,22 +39,22 @@ def select_threshold(latencies: Tensor, communication: float) -> float:
         communication: seconds of a step that computing does not hide.
     """
     ends = latencies.double().cumsum(-1)  # NaN from a worker's last micro-batch on
-    there = ~ends.isnan()
+    present = ~ends.isnan()
     whole = ends.nan_to_num(0.0).amax(-1)  # [N, I]: when each worker is done
     slowest = whole.amax(0)  # [I]
-    best, found = 1.0, math.inf
-    for tried in torch.linspace(float(ends[there].min()), float(whole.max()), CHOICES, dtype=torch.float64).tolist():
+    best_gain, threshold = 1.0, math.inf
+    for tried in torch.linspace(float(ends[present].min()), float(whole.max()), CHOICES, dtype=torch.float64).tolist():
         begins = torch.cat([torch.zeros_like(ends[..., :1]), ends[..., :-1]], -1)
-        kept = there & (begins <= tried)
-        share = float(kept.sum() / there.sum())
+        kept = present & (begins <= tried)
+        share = float(kept.sum() / present.sum())
         stopped = torch.where(kept, ends, 0.0).amax(-1).amax(0)  # [I]: the slowest worker under this threshold
         gain = share * float((slowest + communication).mean() / (stopped + communication).mean())
-        if gain > best:
-            best, found = gain, tried
-    return found
+        if gain > best_gain:
+            best_gain, threshold = gain, tried
+    return threshold
 
 
-class DropCompute:
+class DropCompute(StepHook):
     """One worker's threshold.
 
     Args:
@@ -64,26 +67,25 @@ class DropCompute:
         self._rows: list[list[float]] | None = [] if threshold is None else None  # latencies, while measuring
         self._waits: list[float] = []
 
-    def learned(self) -> float | None:
-        """The threshold once it is known, for `keep` in a resumed run."""
-        return self.threshold if self._rows is None else None
+    def learned(self) -> dict[str, Any]:
+        return {"threshold": self.threshold if self._rows is None else None}
 
-    def keep(self, threshold: float | None) -> None:
-        """Restore a threshold that was chosen earlier; with None, keep measuring."""
+    def keep(self, learned: Mapping[str, Any]) -> None:
+        """Restore a threshold that was chosen earlier; without one, keep measuring."""
+        threshold = learned.get("threshold")
         if self._rows is not None and threshold is not None:
             self.threshold, self._rows = threshold, None
 
     def drops(self, began: float) -> bool:
-        """Whether to skip the remaining micro-batches of the step that started at `began`."""
         late = self._world.now() - began > self.threshold
         return bool(self._world.decide(DROP, int(late)))
 
-    async def learn(self, t: int, latencies: Sequence[float], seconds: float) -> None:
-        """Record the micro-batch `latencies` and total `seconds` of step `t`. All workers must call it."""
+    async def after_step(self, t: int, clock: Sequence[float]) -> None:
+        """Record the latencies of the micro-batches, and the time of the whole step."""
         if self._rows is None:
             return
-        self._rows.append(list(latencies))
-        self._waits.append(seconds)
+        self._rows.append([end - start for start, end in pairwise(clock)])
+        self._waits.append(self._world.now() - clock[0])
         if len(self._rows) == WARM_UP + MEASURED:
             rows, waits = self._rows[WARM_UP:], self._waits[WARM_UP:]
             self._rows = None
@@ -95,20 +97,20 @@ class DropCompute:
         world = self._world
         if not world.numeric:  # messages have no content in timing mode
             return math.inf
-        mine = torch.tensor([[*row, wait] for row, wait in zip(rows, waits, strict=True)], dtype=torch.float64)
-        like = mine.new_zeros(1)
+        timings = torch.tensor([[*row, wait] for row, wait in zip(rows, waits, strict=True)], dtype=torch.float64)
+        like = timings.new_zeros(1)
         return float(
             await decide_at_leader(
-                world, world.peers, Tag(THRESHOLD, t), mine, _threshold_from, answer=like, ragged=True
+                world, world.peers, Tag(THRESHOLD, t), timings, _threshold_from, answer=like, ragged=True
             )
         )
 
 
-def _threshold_from(found: Sequence[Tensor]) -> Tensor:
+def _threshold_from(timings: Sequence[Tensor]) -> Tensor:
     """The threshold, from every worker's latencies with the total step time in the last column."""
-    widest = max(rows.shape[1] for rows in found) - 1
-    padded = [torch.nn.functional.pad(r[:, :-1], (0, widest - (r.shape[1] - 1)), value=math.nan) for r in found]
+    widest = max(rows.shape[1] for rows in timings) - 1
+    padded = [torch.nn.functional.pad(r[:, :-1], (0, widest - (r.shape[1] - 1)), value=math.nan) for r in timings]
     latencies = torch.stack(padded)
     slowest = latencies.nansum(-1).amax(0)
-    exposed = (torch.stack([r[:, -1] for r in found]).amax(0) - slowest).clamp(min=0.0)
+    exposed = (torch.stack([r[:, -1] for r in timings]).amax(0) - slowest).clamp(min=0.0)
     return latencies.new_tensor([select_threshold(latencies, float(exposed.median()))])

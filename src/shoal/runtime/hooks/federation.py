@@ -2,60 +2,79 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
 
 from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Budget
 from shoal.core.world import Work
 from shoal.job import Job
-from shoal.mixing import Mixing, traits_of
+from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated, Options
-from shoal.runtime.loop.epoch import History, RunOptions
+from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.reporting import Report
-from shoal.runtime.loop.stopping import Stopping
-from shoal.runtime.step.meter import Meter
+from shoal.runtime.step.trainer import StepHook
 from shoal.utils import registry
 
 
-class Federation:
-    """The federated algorithm of one epoch.
+class BatchLimit(StepHook):
+    """Trains on only as many samples as the algorithm allows this worker."""
 
-    Args:
-        tell: shows a report that all members make alike.
+    def __init__(self, mixing: Federated) -> None:
+        self._mixing = mixing
+
+    def select(self, samples: Sequence[int]) -> Sequence[int]:
+        return samples[: self._mixing.batch_limit]
+
+
+class Federation(LoopHook):
+    """The federated algorithm of one epoch.
 
     Raises:
         UserError: the ledger of the privacy budget cannot be read.
     """
 
-    def __init__(
-        self, mixing: Federated, run_options: RunOptions, history: History, meter: Meter, tell: Callable[[Report], None]
-    ) -> None:
-        self.mixing, self._history, self._meter = mixing, history, meter
-        self._tell, self._warn = tell, run_options.tell
+    def __init__(self, training: Training, mixing: Federated) -> None:
+        self._training = training
+        self._mixing = mixing
+        self._history = history = training.history
+        self.global_model = mixing.global_model
         privacy = mixing.options.privacy
         if privacy is not None and history.budget is None:
-            history.budget = Budget(privacy.epsilon, privacy.delta, run_options.ledger)
+            history.budget = Budget(privacy.epsilon, privacy.delta, training.run_options.ledger)
         mixing.budget = history.budget
         mixing.on_round = history.attendance.add_round
 
-    async def enter(self, done: int, stopping: Stopping) -> None:
-        await self.mixing.enter(done)
-        await self._report(done, stopping)
+    async def begin_epoch(self, done: int) -> None:
+        training = self._training
+        await self._mixing.enter(done)
+        await self._report(done)
+        if has_sites(training.job):
+            # The global model is unchanged during the first round, in which the members bring their held-out data.
+            training.baseline_due = done < min(self._mixing.options.period, training.job.run.steps)
+            if training.baseline_due:
+                self._history.evaluated = -1
 
-    async def after_step(self, done: int, stopping: Stopping) -> None:
-        if self.mixing.awaited(done - 1) == done - 1:
-            await self._report(done, stopping)
+    async def begin_waiting(self, done: int) -> None:
+        await self._mixing.open(done)  # members that come may be further in the same round
 
-    async def _report(self, done: int, stopping: Stopping) -> None:
+    async def after_step(self, done: int) -> None:
+        if self._mixing.awaited(done - 1) == done - 1:
+            await self._report(done)
+
+    def round_interrupted(self, done: int) -> bool:
+        return self._mixing.round_interrupted(done)
+
+    async def _report(self, done: int) -> None:
         """Show what the last round has brought, and end the run if the privacy budgets allow no other."""
-        mixing = self.mixing
-        for texts, show in ((mixing.notices, self._tell), (mixing.warnings, self._warn)):
+        mixing = self._mixing
+        training = self._training
+        for texts, show in ((mixing.notices, training.tell), (mixing.warnings, training.run_options.tell)):
             while texts:
                 show(Report(kind="note", fields={"step": done, "text": texts.pop(0)}))
         if not self._history.finished:
             self._history.exhausted = mixing.exhausted
         if mixing.exhausted:
-            stopping.last_step = done - 1
+            training.stopping.last_step = done - 1
         budget, privacy, period = mixing.budget, mixing.options.privacy, mixing.options.period
         if budget is None or privacy is None or not mixing.world.numeric:
             return
@@ -67,15 +86,9 @@ class Federation:
         fields["exhausted"] = mixing.exhausted
 
         def then(rows: list[list[float]]) -> None:
-            self._tell(Report(kind="privacy", fields={"step": done, "epsilon": max(rows)[0], **fields}))
+            training.tell(Report(kind="privacy", fields={"step": done, "epsilon": max(rows)[0], **fields}))
 
-        self._meter.gather("privacy", done, [own], then)
-
-
-def federation_of(
-    mixing: Mixing, run_options: RunOptions, history: History, meter: Meter, tell: Callable[[Report], None]
-) -> Federation | None:
-    return Federation(mixing, run_options, history, meter, tell) if isinstance(mixing, Federated) else None
+        training.meter.gather("privacy", done, [own], then)
 
 
 def has_sites(job: Job) -> bool:

@@ -6,62 +6,73 @@ the frozen factor is bit-identical everywhere throughout a phase, whatever the s
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 
 from shoal.core.plan import Plan
 from shoal.core.state import Block
-from shoal.core.world import Tag, Work, World
+from shoal.core.world import Tag, Work
 from shoal.job import Job
 from shoal.mixing.federated import Federated
 from shoal.models.lora import Factor, factors
-from shoal.runtime.elastic.tuning import is_adaptive
 from shoal.runtime.loop.consensus import mean_of
-from shoal.runtime.step.setup import Parts, assemble
+from shoal.runtime.loop.epoch_loop import LoopHook, Training
+from shoal.runtime.step.setup import Parts
 
 MEET = "factors-meet"
 
 
-class AlternatingPhases:
-    """Alternates between training the two LoRA factors.
+@dataclass(frozen=True, slots=True)
+class Phases:
+    """The schedule of the two LoRA factors.
 
     Args:
         steps: the length of a phase.
         meets: false if the synchronisation algorithm itself makes all workers equal at the end of each phase.
     """
 
-    def __init__(self, world: World, steps: int, *, meets: bool = True) -> None:
-        self._world, self._steps, self._meets = world, steps, meets
-
-    def ends(self, t: int) -> bool:
-        """Whether the workers `meet` before step `t`."""
-        return self._meets and t > 0 and t % self._steps == 0
+    steps: int
+    meets: bool = True
 
     def next(self, t: int) -> int:
         """The first step from `t` on before which a phase ends."""
-        return max(1, -(-t // self._steps)) * self._steps
+        return max(1, -(-t // self.steps)) * self.steps
 
-    def begin(self, t: int, parts: Parts) -> None:
-        """Before step `t`, enable gradients for the factor of its phase only."""
-        now: Factor = "A" if t // self._steps % 2 else "B"
-        if parts.loaded is not None:
-            for factor, parameters in factors(parts.loaded.model).items():
+
+class AlternatingFactors(LoopHook):
+    """Enables gradients only for the factor of the current phase, and averages the workers between phases."""
+
+    def __init__(self, training: Training, phases: Phases) -> None:
+        self._training = training
+        self._phases = phases
+
+    async def prepare_step(self, t: int) -> None:
+        if self._phases.meets and t > 0 and t % self._phases.steps == 0:
+            await self._meet(t)
+        trained: Factor = "A" if t // self._phases.steps % 2 else "B"
+        if (loaded := self._training.parts.loaded) is not None:
+            for factor, parameters in factors(loaded.model).items():
                 for parameter in parameters:
-                    parameter.requires_grad_(factor == now)
+                    parameter.requires_grad_(factor == trained)
 
-    async def meet(self, t: int, job: Job, plan: Plan, parts: Parts) -> Parts:
-        """Average all buckets and rebuild the synchronisation algorithm, which the caller has shut down."""
+    async def _meet(self, t: int) -> None:
+        """Shut the synchronisation algorithm down, average all buckets, and rebuild it."""
+        training = self._training
+        await training.pause()
+        parts = training.parts
         for block in parts.blocks:
             await self._mean(block, t)
-        rebuilt = assemble(self._world, job, plan, before=parts)
+        rebuilt = training.run_options.executor(training.world, training.job, training.plan).assemble(before=parts)
         rebuilt.trainer.keep(parts.trainer.learned())
-        rebuilt.trainer.drawn, rebuilt.trainer.pace = parts.trainer.drawn, parts.trainer.pace
-        return rebuilt
+        rebuilt.trainer.drawn = parts.trainer.drawn
+        training.replace_parts(rebuilt)
 
     async def _mean(self, block: Block, t: int) -> None:
+        world = self._training.world
         work = Work(MEET, touched_bytes=2.0 * block.nbytes, lane="update")
-        mean = await self._world.run(lambda: block.x.detach().clone(), work, timing=block.x)
-        await mean_of(self._world, mean, block.owners.peers, Tag(MEET, t, block.key), nbytes=block.nbytes)
-        await self._world.run(partial(block.step, mean, 0.0), work)
+        mean = await world.run(lambda: block.x.detach().clone(), work, timing=block.x)
+        await mean_of(world, mean, block.owners.peers, Tag(MEET, t, block.key), nbytes=block.nbytes)
+        await world.run(partial(block.step, mean, 0.0), work)
 
 
 def freeze_a(job: Job, parts: Parts, *, rests: bool) -> None:
@@ -71,8 +82,11 @@ def freeze_a(job: Job, parts: Parts, *, rests: bool) -> None:
             parameter.requires_grad_(not rests)
 
 
-def phases_of(world: World, job: Job, plan: Plan, parts: Parts) -> AlternatingPhases | None:
+def phases_of(job: Job, plan: Plan, parts: Parts, *, adaptive: bool) -> Phases | None:
     """The job's LoRA phases; None without alternating LoRA, or if replicas are equal after every step.
+
+    Args:
+        adaptive: the run chooses its own synchronisation, and uses `freeze_a` instead.
 
     Raises:
         UserError: devices hold parts of the model.
@@ -80,12 +94,12 @@ def phases_of(world: World, job: Job, plan: Plan, parts: Parts) -> AlternatingPh
     adapt, traits = job.model.adapt, parts.mixing.traits
     if adapt.name == "none" or adapt.average != "alternate" or traits.replicas_equal or not traits.agrees:
         return None
-    if world.open and is_adaptive(job):  # see `freeze_a`
+    if adaptive:
         return None
     if plan.pipelined:
         hint = 'write "frozen-a", or mixing.name = "all-reduce"'
         raise job.error("model.adapt.average", "alternating factors need the whole model on every device", hint=hint)
     if isinstance(parts.mixing, Federated):  # whole rounds, so that local models are never averaged in the clear
         period = parts.mixing.options.period
-        return AlternatingPhases(world, -(-adapt.turn // period) * period, meets=False)
-    return AlternatingPhases(world, adapt.turn)
+        return Phases(-(-adapt.turn // period) * period, meets=False)
+    return Phases(adapt.turn)

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from shoal.core.decisions import decide_at_leader
-from shoal.core.world import Peer, Tag, World
+from shoal.core.world import Peer, Tag
+from shoal.runtime.step.trainer import StepHook, Trainer
 
 DEAD_BAND = 0.2
 SHARES, SHARE = "shares", "share"
@@ -92,51 +94,59 @@ def by_speed(shares: Mapping[Peer, int], speeds: Mapping[Peer, float]) -> dict[P
     return dict(zip(shares, BatchController([*shares.values()], dead_band=0.0).update(times), strict=True))
 
 
-class Shares:
-    """Each worker's share of a step's samples. All workers hold the same table.
+class AdaptiveShares(StepHook):
+    """Adapts `Trainer.shares`, equally at all workers.
 
     Args:
-        shares: the initial shares.
-        every: steps between two adaptations; 0: never.
+        every: steps between two adaptations.
     """
 
-    def __init__(self, world: World, shares: Mapping[Peer, int], every: int) -> None:
-        self._world, self._every = world, every
-        self.now = shares
-        self._workers = [peer for peer in world.peers if shares.get(peer)] if every else []
-        self._controller = BatchController([shares[peer] for peer in self._workers]) if every else None
+    def __init__(self, trainer: Trainer, every: int) -> None:
+        self._trainer = trainer
+        self._world = trainer.world
+        self._every = every
+        self._workers = [peer for peer in trainer.world.peers if trainer.shares.get(peer)]
+        self._controller = BatchController([trainer.shares[peer] for peer in self._workers])
         self._seconds: list[float] = []
 
-    def keep(self, shares: Mapping[Peer, int]) -> None:
-        """Restore shares that the same workers adapted earlier."""
-        if self._controller is not None and sorted(shares) == sorted(self.now):
+    def keep(self, learned: Mapping[str, Any]) -> None:
+        shares = learned.get("shares", {})
+        if sorted(shares) == sorted(self._trainer.shares):
             self._take(torch.tensor([shares[peer] for peer in self._workers]))
 
-    async def learn(self, t: int, seconds: float) -> None:
+    async def after_step(self, t: int, clock: Sequence[float]) -> None:
+        await self._learn(t, clock[-1] - clock[0])
+
+    async def left_out(self, t: int) -> None:
+        await self._learn(t, 0.0)
+
+    async def _learn(self, t: int, seconds: float) -> None:
         """Record this worker's compute time for step `t`. All workers must call it."""
         world = self._world
-        if self._controller is None or not world.numeric:  # messages have no content in timing mode
+        if not world.numeric:  # messages have no content in timing mode
             return
         self._seconds.append(seconds)
         if (t + 1) % self._every:
             return
-        mine, self._seconds = sum(self._seconds) / len(self._seconds), []
+        mean_s = sum(self._seconds) / len(self._seconds)
+        self._seconds = []
         if world.me not in self._workers:
             return
-        time, like = torch.tensor([mine], dtype=torch.float64), torch.zeros(len(self._workers), dtype=torch.int64)
+        time, like = torch.tensor([mean_s], dtype=torch.float64), torch.zeros(len(self._workers), dtype=torch.int64)
         self._take(
             await decide_at_leader(world, self._workers, Tag(SHARES, t), time, partial(self._decide, t), answer=like)
         )
 
     def _decide(self, t: int, times: Sequence[Tensor]) -> Tensor:
         """The new shares, from the time of each worker."""
-        assert self._controller is not None
         new = [self._world.decide(SHARE, share) for share in self._controller.update([float(time) for time in times])]
-        if new != [self.now[peer] for peer in self._workers]:
+        if new != [self._trainer.shares[peer] for peer in self._workers]:
             self._world.event("shares", step=t, shares=dict(zip(self._workers, new, strict=True)))
         return torch.tensor(new)
 
     def _take(self, shares: Tensor) -> None:
-        assert self._controller is not None
         self._controller.shares = shares.tolist()
-        self.now = {**self.now, **dict(zip(self._workers, self._controller.shares, strict=True))}
+        self._trainer.shares = {
+            **self._trainer.shares,
+            **dict(zip(self._workers, self._controller.shares, strict=True)),
+        }

@@ -15,14 +15,13 @@ from shoal.core.coflows import Graph, Node
 from shoal.core.graph.opgraph import ITEM_BYTES
 from shoal.core.plan import BlockSpec, Plan, Route
 from shoal.core.world import Key, Peer
-from shoal.runtime.elastic.links import ASSUMED_BYTES_PER_S
 from shoal.runtime.step.step import GRADIENT, VALUE
 from shoal.schedule import Action, Stages
 from shoal.utils import registry
 
 REDUCE = "reduce"
-ASSUMED_FLOPS = 1e11
-"""A device's FLOP/s if the plan has no prediction."""
+ASSUMED_FLOPS, ASSUMED_BYTES_PER_S = 1e11, 2.5e6
+"""A device's FLOP/s and bandwidth if the plan has no prediction."""
 
 
 def step_graph(plan: Plan, micro: int) -> tuple[Graph, list[Key]]:

@@ -23,16 +23,26 @@ from shoal.job import Job
 from shoal.mixing import Mixing
 from shoal.mixing._protocol import Windowed
 from shoal.runtime.step.pipeline import Pipeline
+from shoal.runtime.step.setup import Executor, LocalModel, Parts
 from shoal.runtime.step.stage import Stage
-from shoal.runtime.step.step import Passes, Ready, Step
+from shoal.runtime.step.step import Computation, Ready, Step
 from shoal.runtime.step.trainer import Trainer
 
 T = TypeVar("T")
 
 
-def has_windows(world: World, job: Job, plan: Plan, mixing: Mixing, loaded: LoadedJob | None) -> bool:
+class WindowedExecutor(Executor):
+    """Lets updates outlast their step if the job allows that."""
+
+    def _trainer(self, pipeline: Pipeline, local: LocalModel, before: Parts | None, **components: Any) -> Trainer:
+        if _has_windows(self.world, self.job, self.plan, components["mixing"], local.loaded):
+            return WindowedTrainer(self.world, self.plan, pipeline, **components)
+        return super()._trainer(pipeline, local, before, **components)
+
+
+def _has_windows(world: World, job: Job, plan: Plan, mixing: Mixing, loaded: LoadedJob | None) -> bool:
     """Whether updates may outlast their step. All workers of a run get the same answer."""
-    if not mixing.traits.windows or world.open or plan.pipelined or plan.experts or job.run.precision == "float16":
+    if not mixing.traits.windows or world.open or plan.pipelined or job.run.precision == "float16":
         return False
     timed = job.batch.adapt_every or job.batch.drop_after is not None  # waiting would count as computing
     offloads = any(segment.memory != "resident" for route in plan.routes for segment in route.segments)
@@ -62,10 +72,10 @@ class WindowedTrainer(Trainer):
         if not self._pending:
             super()._prepare_step(t)
         for key, update in self._pending.items():
-            self._pending[key] = self._world.spawn(prepare(self._blocks[key], update), "update")
+            self._pending[key] = self.world.spawn(prepare(self._blocks[key], update), "update")
 
-    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Passes:
-        step = _WindowedStep(self.pipeline, t, micros, ready)
+    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
+        step = _WindowedStep(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._sent)
         step.pending = {self._blocks[key]: update for key, update in self._pending.items()}
         return step
 
@@ -94,10 +104,10 @@ class _WindowedStep(Step):
         if not waits:
             return super()._compute_forward(stage, m, values)
         with BeforeFirstUse({id(p): wait for block, wait in waits.items() for p in block.params}):
-            made = super()._compute_forward(stage, m, values)
+            outputs = super()._compute_forward(stage, m, values)
         for wait in waits.values():
             wait()
-        return made
+        return outputs
 
     async def _wait_in_advance(self, stage: Stage, work: Work, pending: Mapping[Block, Task[None]]) -> Work:
         """Where a computation cannot wait, spend the time of its forward pass between the waits. Returns the rest.

@@ -21,7 +21,7 @@ class Attendance:
     """One member's record.
 
     Args:
-        rounds: the federated rounds that have changed the global model.
+        rounds: in a run with private data, the rounds that have changed the global model.
         members: everybody who has been in the run → the number of those rounds that had its update.
         complete: the members that have the model after `complete_at` steps, when the run finished.
     """

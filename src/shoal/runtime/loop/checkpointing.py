@@ -32,7 +32,7 @@ class Saver:
     """Writes and loads this worker's checkpoints.
 
     Args:
-        parts: must have a model. Adapted shares and thresholds are saved too, for a resume with the same workers.
+        parts: must have a model. What its trainer has learned is saved too, for a resume with the same workers.
         folder: the run's checkpoint folder, shared by all peers or on each peer's own disk.
         on_whole: called at every peer with the step and folder of each committed checkpoint.
         on_problem: called at every peer with the step and the reason when a checkpoint fails. `problem` keeps the
@@ -135,7 +135,7 @@ class Saver:
         if same_way and same_devices and mine == merge.names_of(shard.tensors):
             snapshot.restore(self._model, self._blocks, shard.tensors, shard.scalars)
             return
-        global_model = ("mixing", "mixing-number") if self._mixing.traits.federated else ()
+        global_model = ("mixing", "mixing-number") if self._mixing.traits.has_global_model else ()
         tensors, scalars = merge.merged(found, mine, fields=(*merge.KEPT, *global_model))
         snapshot.restore(self._model, self._blocks, tensors, scalars)
         self._world.event("merged", step=step, shards=len(found.shards))

@@ -11,6 +11,7 @@ from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Budget, Ledger
 from shoal.core.world import Peer, World
+from shoal.job import Job
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.chat import Mailbox
 from shoal.runtime.loop.folder import RunFolder
@@ -18,13 +19,14 @@ from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.weights import Weights
 from shoal.runtime.step.meter import Tally
-from shoal.runtime.step.setup import Parts
+from shoal.runtime.step.setup import Executor, Parts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
-    """The arguments of `shoal.runtime.worker.work`; see there."""
+    """The arguments of the entry point `work`, and `executor`, which it selects for each epoch's plan."""
 
+    executor: Callable[[World, Job, Plan], Executor]
     folder: RunFolder | None
     resume: bool
     tell: Callable[[Report], None]
@@ -47,7 +49,7 @@ class History:
 
     Args:
         first: the step at which this worker began.
-        seen_to: the last step after which reports, evaluation and checkpoint were completed.
+        reported_step: the last step after which reports, evaluation and checkpoint were completed.
         since: losses since the last report.
         reporting: losses of a report that is still under way.
         unsaved: a checkpoint was interrupted.
@@ -61,7 +63,7 @@ class History:
     reported_at: float
     done: int = 0
     first: int = -1
-    seen_to: int = 0
+    reported_step: int = 0
     evaluated: int = -1
     saved: int = -1
     unsaved: bool = False
@@ -104,7 +106,7 @@ class Epoch:
     Args:
         world: its peers are those of `plan`; spares are not among them.
         begins: the first step that this worker computes; the others do the earlier ones without it.
-        owes, owes_checkpoint: a failure interrupted the work after the last step, or a checkpoint.
+        report_pending, checkpoint_pending: a failure interrupted the work after the last step, or a checkpoint.
         saves_last: write the last checkpoint even if this worker has done no step.
         idle: the run has finished, and all these members have evaluated and saved its model.
         baseline: evaluate the pretrained model before the first step.
@@ -116,8 +118,8 @@ class Epoch:
     plan: Plan
     parts: Parts
     begins: int = 0
-    owes: bool = False
-    owes_checkpoint: bool = False
+    report_pending: bool = False
+    checkpoint_pending: bool = False
     baseline: bool = False
     saves_last: bool = False
     idle: bool = False

@@ -10,7 +10,7 @@ runs/NAME/1/
   timeline.json  summary.json
   privacy/PEER.json                     differential privacy: the budget that each peer has spent
   epochs/0001/                          pooled runs: each epoch's plan and cluster
-  replicas/PEER/                        pooled runs: replicated checkpoints (`shoal.runtime.elastic.replication`)
+  replicas/PEER/                        pooled runs: replicated checkpoints
 """
 
 from __future__ import annotations

@@ -25,11 +25,6 @@ LARGEST = 1 << 30
 """The largest model that is gathered, in bytes of parameters."""
 
 
-def parts_of(plan: Plan, leader: Peer) -> tuple[Peer, ...]:
-    """The peers that hold parts of the leader's model, including the leader."""
-    return plan.peers if plan.experts else plan.route_of(leader).devices
-
-
 def small(job: Job, plan: Plan, devices: Sequence[Peer], captured: Captured | None) -> bool:
     """Whether the leader can hold the whole model as well as its own part. Pretrained models have a lower limit."""
     if captured is not None:
@@ -51,7 +46,7 @@ async def gather(
         BadMessage: a device sends anything but its part of this model.
     """
     mine = _state(mean)
-    if plan.experts and world.me != devices[0]:  # the leader has the replicated parameters
+    if not plan.pipelined and world.me != devices[0]:  # the leader has the replicated parameters of an uncut model
         mine = {name: mine[name] for name in _names(plan, world.me)}
     leader, tag = devices[0], Tag("whole", step)
     reports = await collect(world, devices, tag, {"names": sorted(mine)})

@@ -1,7 +1,6 @@
 """How a worker moves from one membership epoch to the next: placement, and the source of the training state.
 
-`Fixed` is for workers that begin together and stop at a failure. `shoal.runtime.elastic.replicas.Replicas` is for
-elastic runs in which every member holds the whole model. `Pool` replans at each change.
+`Fixed` is for workers that begin together and stop at a failure. Elastic runs have policies of their own.
 """
 
 from __future__ import annotations
@@ -15,15 +14,15 @@ from pathlib import Path
 
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Work, World
-from shoal.errors import PeerError, PeerLost
+from shoal.errors import PeerError
 from shoal.job import Job
-from shoal.runtime.elastic.replanning import remaining
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.handshake import agree
-from shoal.runtime.step.setup import Loaded, Parts, assemble, hello, load
+from shoal.runtime.step.setup import Executor, LocalModel, Parts, hello
 
 LOAD = Work("load", lane="to_device", slow=True)
 
@@ -97,7 +96,7 @@ class Membership(ABC):
         if before is not None:
             return before.successor(forget=self._world.open)
         by_clock = run_options.folder is not None and epoch.parts.loaded is not None and run_options.saves is None
-        every = self._job.run.checkpoint_interval or math.inf if by_clock else math.inf
+        every = (self._job.run.checkpoint_interval or math.inf) if by_clock else math.inf
         return Stopping(
             epoch.world, self._stops_all, run_options.last_step, save_every=every, saves=run_options.saves or ()
         )
@@ -144,11 +143,14 @@ class Membership(ABC):
     def outcome(self, outcome: Outcome) -> Outcome:
         return outcome
 
-    async def _preload(self, plan: Plan) -> Loaded | None:
+    def _executor(self, plan: Plan) -> Executor:
+        return self._run_options.executor(self._world, self._job, plan)
+
+    async def _preload(self, plan: Plan) -> LocalModel | None:
         """Load pretrained weights off the event loop: that takes minutes, and peers expect heartbeats."""
         world, job = self._world, self._job
         if world.numeric and (job.model.pretrained or job.model.weights):
-            return await world.run(partial(load, world, job, plan), Work("load", slow=True))
+            return await world.run(self._executor(plan).load, Work("load", slow=True))
         return None
 
     def _reader(self, parts: Parts) -> Saver | None:
@@ -162,27 +164,27 @@ class Fixed(Membership):
     """All workers begin together. A failure ends the run; whole-model workers may leave at planned steps."""
 
     async def prepare(self) -> None:
-        self._first = assemble(self._world, self._job, self._plan, preloaded=await self._preload(self._plan))
+        self._first = self._executor(self._plan).assemble(preloaded=await self._preload(self._plan))
 
     async def regroup(self) -> Members:
         before, members = self._plan.peers, await super().regroup()
         if members.peers != before:
-            if self._plan.experts and (gone := sorted({*before} - {*members.peers})):
-                raise PeerLost(gone[0], self._history.done, "it has left, and held experts")
+            for peer in sorted({*before} - {*members.peers}):
+                self._first.trainer.check_departure(peer, self._history.done)
             self._plan = remaining(self._plan, members)
         return members
 
     async def enter(self, last: Parts | None) -> Epoch:
-        world, job, plan = self._world, self._job, self._plan
+        world, plan = self._world, self._plan
         if last is not None:
-            return Epoch(world=world, plan=plan, parts=assemble(world, job, plan, before=last))
+            return Epoch(world=world, plan=plan, parts=self._executor(plan).assemble(before=last))
         parts, fields = self._first, {}
         if parts.loaded is not None:
             reader = self._reader(parts)
-            found = await agree(world, hello(plan, parts, reader.offers() if reader else []))
-            if found is not None and reader is not None:
-                await world.run(partial(reader.load, found), LOAD)
-                self._history.done = self._history.saved = found
-                world.event("resume", step=found)
-                fields = {"notes": notes} if (notes := reader.notes(found)) else {}
+            step = await agree(world, hello(plan, parts, reader.offers() if reader else []))
+            if step is not None and reader is not None:
+                await world.run(partial(reader.load, step), LOAD)
+                self._history.done = self._history.saved = step
+                world.event("resume", step=step)
+                fields = {"notes": notes} if (notes := reader.notes(step)) else {}
         return Epoch(world=world, plan=plan, parts=parts, baseline=True, fields=fields)

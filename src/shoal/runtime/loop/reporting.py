@@ -39,8 +39,8 @@ class Report:
                   {"bigram": nats}, data (the corpus's accounting, or None);
                   notes (warnings about the checkpoint that is resumed), if there are any
     step          step, loss (mean over all workers' tokens since the last report), tokens_per_s,
-                  sent_bytes, received_bytes (all workers, so far), seconds (world time); for classifiers and DPO
-                  accuracy (0 to 1), and loss and tokens_per_s count samples instead of tokens
+                  sent_bytes, received_bytes (all workers, so far), seconds (world time); if the task reports it,
+                  accuracy (0 to 1); for a task that judges whole samples, loss and tokens_per_s count those
     eval          step, loss (held-out, nats per token), baselines, consensus (workers' distance from their mean),
                   drift (the same, as a share of the mean's norm); accuracy as for step; with private data members
                   {peer: {loss, weight, accuracy}}, of those that hold data out

@@ -7,37 +7,48 @@ only the `World.attempt`; the survivors agree on the new membership and enter th
 from __future__ import annotations
 
 import shlex
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
-from shoal.core.plan import Plan
 from shoal.core.state import checkpoint
 from shoal.core.tasks import task_of
 from shoal.core.world import Members, World
 from shoal.data.accounting import accounting_of
 from shoal.errors import NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
-from shoal.runtime.elastic.elastic_pipeline import Pool, is_pooled
-from shoal.runtime.elastic.replicas import Replicas
-from shoal.runtime.hooks.federation import refuse_unfederated_plan
 from shoal.runtime.loop.chat import Chat
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
-from shoal.runtime.loop.epoch_loop import Training
+from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.log_exchange import exchange_results, receive_logs, send_logs
-from shoal.runtime.loop.membership import Fixed
+from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.setup import Parts
 
 
 class Run:
-    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions) -> None:
+    """One worker's run.
+
+    Args:
+        membership: the policy that begins each epoch; it shares `history`.
+        hooks: makes the hooks of an epoch.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        job: Job,
+        run_options: RunOptions,
+        history: History,
+        membership: Membership,
+        hooks: Callable[[Training], Sequence[LoopHook]],
+    ) -> None:
         self._world, self._job, self._run_options = world, job, run_options
-        self._history = History(reported_at=world.now())
-        kind = Fixed if not world.open else Pool if is_pooled(job) else Replicas
-        self._membership = kind(world, job, plan, run_options, self._history)
-        refuse_unfederated_plan(job, plan, pooled=kind is Pool)
+        self._history = history
+        self._membership = membership
+        self._hooks = hooks
         mailbox = run_options.mailbox
         self._chat = None if mailbox is None else Chat(world, job, mailbox, self._membership.leader)
         self._training: Training | None = None
@@ -128,7 +139,9 @@ class Run:
         epoch = await self._membership.enter(self._parts)
         if epoch is None:
             return None
-        self._training = Training(self._job, epoch, self._membership, self._run_options, history, self._stopping)
+        self._training = Training(
+            self._job, epoch, self._membership, self._run_options, history, self._stopping, self._hooks
+        )
         self._stopping = self._training.stopping
         if self._chat is not None:
             self._chat.stopping = self._stopping
@@ -268,7 +281,7 @@ class Run:
     async def _left(self) -> Outcome:
         """Finish after leaving the run. Saves a checkpoint if this worker holds the whole model or was the last."""
         training = self._training
-        keeps = training is not None and (training.holds_all or not self._world.peers)
+        keeps = training is not None and (training.parts.trainer.holds_whole_model or not self._world.peers)
         keeps = keeps and self._membership.has_model and not self._last_round_interrupted
         if training is not None and keeps and self._world.open and not self._membership.reshards:
             await training.save_alone()

@@ -17,7 +17,7 @@ from shoal import PROTOCOL
 from shoal.core.decisions import decide_at_leader
 from shoal.core.world import Peer, Tag, World
 from shoal.errors import BadMessage, UserError
-from shoal.runtime.step.initial import FIXED, GIVEN, Held, align, alike, kind_of, summary
+from shoal.runtime.step.initial import FIXED, GIVEN, LocalTensors, align, alike, kind_of, summary
 
 _HINT = "mend"
 """The key of a refusal's hint. Peers of every version must be able to read a refusal."""
@@ -40,7 +40,7 @@ class Hello:
     engine: str
     checkpoints: tuple[int, ...]
     model: tuple[tuple[str, str], ...]
-    held: Held | None = field(default=None, compare=False)
+    held: LocalTensors | None = field(default=None, compare=False)
 
 
 def torch_release() -> str:

@@ -33,7 +33,7 @@ _SKETCHED = re.compile(rf"(.*) ~({_NUMBER})±({_NUMBER}) \w+")
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
+class LocalTensors:
     """A peer's part of the model, and the description of the whole model, which `align` keeps up to date."""
 
     model: nn.Module
@@ -67,7 +67,7 @@ def _digest(described: Sequence[tuple[str, str]]) -> str:
     return hashlib.sha256(repr(tuple(described)).encode()).hexdigest()[:16]
 
 
-async def align(world: World, held: Held | None, *, first: Peer, trained: bool) -> None:
+async def align(world: World, held: LocalTensors | None, *, first: Peer, trained: bool) -> None:
     """Copy each tensor that differs from its first holder's. All members must call this.
 
     Args:
@@ -121,7 +121,7 @@ def _copies(reports: Mapping[Peer, Mapping[str, str]]) -> dict[str, tuple[Peer, 
     return {name: move for name, move in found.items() if move[2]}
 
 
-def _write(held: Held, tensor: Tensor, values: Tensor) -> None:
+def _write(held: LocalTensors, tensor: Tensor, values: Tensor) -> None:
     once(tensor).copy_(values)
     for block in held.blocks:
         if any(p is tensor for p in block.params):

@@ -5,50 +5,47 @@ Data parallelism is the one-stage case: that stage computes the whole model and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 
 import torch
 from torch import Generator, Tensor
 
-from shoal.core import link_codecs
 from shoal.core.fusion import Fusion, fused_patterns
 from shoal.core.graph.operators.capture import Captured
 from shoal.core.loading import DTYPES, LoadedJob
 from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
 from shoal.core.streaming import Passes
-from shoal.core.world import Message, Payload, Peer, Tag, Task, Work, World
+from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work, World, only_bytes
 from shoal.errors import PeerLost
 from shoal.job import Job
-from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
-from shoal.runtime.hooks.drop_compute import DropCompute
 from shoal.runtime.step.compute import fetch, precision
+from shoal.runtime.step.graph_stage import GraphStage
 from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.offloading import OffloadManager
-from shoal.runtime.step.paths import Paths
 from shoal.runtime.step.predictions import Predictions
-from shoal.runtime.step.queues import Queues
-from shoal.runtime.step.stage import Inputs, Stage, Whole
-from shoal.runtime.step.team_collectives import TeamCollectives
-from shoal.runtime.step.wire import Mask, Wire
-from shoal.schedule import Action, Stages
+from shoal.runtime.step.stage import Inputs, Stage, TimingStage, Whole
+from shoal.runtime.step.wire import Mask, TeamCollectives, Wire
+from shoal.schedule import Action, Schedule, Stages, in_turns, shared_orders
 from shoal.utils import registry
 from shoal.utils.gpu import Number, seed_generators
 
 LABELS = {"F": "forward", "B": "backward", "I": "backward-input", "W": "backward-weight"}
+TAKEN = "taken"
 
 
 class Pipeline:
-    """`norm` is the constant that every loss is divided by. `adapting` updates the codecs of `wire` from measured link
-    speeds; None keeps the planned ones. `drop` skips late micro-batches in a one-stage pipeline.
+    """The local stages and their links, for one epoch. Training, evaluation and generation all compute through it.
 
     Args:
         blocks: the buckets of the local stages.
         loaded: None in timing mode; its model may hold only this device's part.
         captured: None if the model is not partitioned or stages run its own modules, and in timing mode.
         offload: None in timing mode.
-        before: the previous epoch's pipeline, whose stages and their saved activations are reused.
+        batch_parts: the number of equal parts of the batch whose gradients are averaged; by default the replicas.
+        stages: those of the previous epoch, to reuse them with their saved activations.
     """
 
     def __init__(
@@ -61,9 +58,9 @@ class Pipeline:
         loaded: LoadedJob | None,
         captured: Captured | None,
         offload: OffloadManager | None = None,
-        before: Pipeline | None = None,
+        batch_parts: int | None = None,
+        stages: dict[int, Stage] | None = None,
     ) -> None:
-        captured = captured if before is None else before.captured
         self.world, self.job, self.loaded, self.captured = world, job, loaded, captured
         self.offload = offload
         self.route, self.routes = plan.route_of(world.me), plan.whole_routes
@@ -75,58 +72,56 @@ class Pipeline:
         self.fetching_s = 0.0
         """Time spent waiting for samples since the last reset."""
         self.first_evaluated: tuple[int, Sequence[int], tuple[Number, Number] | None] | None = None
-        """Step, samples and local result of the latest evaluation's first micro-batch, for the codec check."""
-        self.trained, self.evaluated = Predictions(loaded), Predictions(loaded)
-        """The predictions in training, and on held-out samples."""
+        """Step, samples and local result of the latest evaluation's first micro-batch."""
+        self.trained = Predictions(loaded)
+        self.evaluated = Predictions(loaded)
+        """The predictions on held-out samples."""
         self.queues = Queues(world, self.devices, job.plan.queue)
         tokens = 1 if loaded is None else loaded.corpus.tokens_per_sample
-        self.norm = job.batch.size * tokens / (1 if plan.flows else len(plan.routes))
+        self.norm = job.batch.size * tokens / (batch_parts or len(plan.routes))
+        """The constant that every loss is divided by."""
         self.loss_scale = 1.0
         """What the losses of the current step are multiplied by for the backward pass."""
-        self._draws = "flows" if plan.flows or plan.shared else self.route.name
+        self._seed_key = plan.seed_key(world.me)
         self.micro = plan.micro or job.batch.micro
         self.paths = Paths(plan, world.me, self.micro)
-        made = {stage.place: stage for stage in self._make_stages(plan, blocks)} if before is None else before.stages
-        self.stages: dict[int, Stage] = made
-        self._passes = Passes([stage.segment for stage in made.values()], self.micro)
-        me, devices = world.me, self.paths.partners if plan.shared else self.route.devices
-        there = {to: codec for to in devices if (codec := plan.codec(me, to)) is not None}
-        here = {src: codec for src in devices if (codec := plan.codec(src, me)) is not None}
-        self.wire, self.adapting = Wire(world, there, here), None
-        if job.compress.policy == "adaptive" and job.compress.every:
-            samples, policy = min(plan.micro, self.route.share), link_codecs.policy(job)
-            self.adapting = CodecAdapter(
-                world, self.route, self.wire, samples=samples, policy=policy, every=job.compress.every
-            )
-        uniform = not (plan.shared or self.adapting or _compresses_within_teams(plan, self.route))
+        self.stages = stages or {
+            place: self._stage(plan, route, place, blocks) for place, route in plan.places_of(world.me).items()
+        }
+        self._passes = Passes([stage.segment for stage in self.stages.values()], self.micro)
+        devices = self.paths.partners if plan.shared else self.route.devices
+        outgoing = {to: codec for to in devices if (codec := plan.codec(world.me, to)) is not None}
+        incoming = {source: codec for source in devices if (codec := plan.codec(source, world.me)) is not None}
+        self.wire = Wire(world, outgoing, incoming)
+        uniform = not (plan.shared or _compresses_within_teams(plan, self.route))
         self.collectives = TeamCollectives(self.route, captured.graph if captured is not None and uniform else None)
-        limit = job.batch.drop_after
-        self.drop = None if limit is None else DropCompute(world, None if limit == "auto" else limit)
         self._schedule = registry.strategy("schedule", plan.schedule or "1f1b")
         self.order = cache(self._order)
 
-    def _make_stages(self, plan: Plan, blocks: Sequence[Block]) -> Iterator[Stage]:
-        by_name, loaded = {block.spec.name: block for block in blocks}, self.loaded
-        for place, route in plan.places_of(self.world.me).items():
-            segment = route.segments[place]
-            if not segment.ops:
-                patterns, backend = fused_patterns(self.job, plan), self.job.plan.fuse_backend
-                fusion = Fusion(loaded.model, patterns, backend) if patterns and loaded is not None else None
-                yield Whole(plan, route, blocks, loaded=loaded, norm=self.norm, offload=self.offload, fusion=fusion)
-                continue
-            own = [by_name[name] for name in segment.blocks]
-            if segment.span is not None and loaded is not None:
-                device = self.world.device
-                yield ModuleStage(plan, route, place, own, loaded=loaded, device=device, offload=self.offload)
-            else:
-                model, device = None if loaded is None else loaded.model, self.world.device
-                kwargs = {"captured": self.captured, "model": model, "device": device, "offload": self.offload}
-                yield Stage(plan, route, place, own, **kwargs)
+    def _stage(self, plan: Plan, route: Route, place: int, blocks: Sequence[Block]) -> Stage:
+        segment = route.segments[place]
+        loaded = self.loaded
+        device = self.world.device
+        if segment.ops:
+            by_name = {block.spec.name: block for block in blocks}
+            blocks = [by_name[name] for name in segment.blocks]
+        if loaded is None:
+            return TimingStage(plan, route, place, blocks)
+        if not segment.ops:
+            patterns = fused_patterns(self.job, plan)
+            fusion = Fusion(loaded.model, patterns, self.job.plan.fuse_backend) if patterns else None
+            return Whole(plan, route, blocks, loaded=loaded, norm=self.norm, offload=self.offload, fusion=fusion)
+        if segment.span is not None:
+            return ModuleStage(plan, route, place, blocks, loaded=loaded, device=device, offload=self.offload)
+        assert self.captured is not None
+        return GraphStage(
+            plan, route, place, blocks, captured=self.captured, model=loaded.model, device=device, offload=self.offload
+        )
 
     def _order(self, microbatches: int) -> Sequence[Action]:
         """This device's actions in a step with this many micro-batches."""
-        found = self.paths.order(self._schedule, microbatches)
-        return [a for a in found if a.kind != "F" or not self.stages[a.stage].fused]
+        actions = self.paths.order(self._schedule, microbatches)
+        return [a for a in actions if a.kind != "F" or not self.stages[a.stage].fused]
 
     def unpacked(
         self, message: Message, edge: Edge, samples: int, mask: Mask | None = None, shape: tuple[int, ...] | None = None
@@ -184,18 +179,21 @@ class Pipeline:
 
     def _seed(self, t: int, m: int, op: str) -> None:
         """Seed the device's default generator for one random operator of one micro-batch."""
-        number = self.world.rng("compute", self._draws, t, m, op).initial_seed()
+        number = self.world.rng("compute", self._seed_key, t, m, op).initial_seed()
         seed_generators(number, self.world.device)
 
     def work(self, stage: Stage, kind: str, samples: int, t: int, m: int) -> Work:
         """The label and cost of an action."""
         flops, touched = stage.cost(kind, samples)
         if stage.fused:
-            label, place = "forward-backward", ()
+            label = "forward-backward"
+            place = ()
         else:
             label, place = LABELS[kind], (stage.place,)
         moves = self._passes.moves(stage.segment, "FB" if stage.fused else kind, samples, t)
-        return Work(label, flops=flops, touched_bytes=touched, seed=("compute", self._draws, t, m, *place), moves=moves)
+        return Work(
+            label, flops=flops, touched_bytes=touched, seed=("compute", self._seed_key, t, m, *place), moves=moves
+        )
 
 
 def _compresses_within_teams(plan: Plan, route: Route) -> bool:
@@ -209,10 +207,13 @@ class Sending:
 
     A message that is not `needed` is dropped if its receiver has finished or failed. Peers that depend on a failed
     receiver detect the failure themselves.
+
+    Args:
+        on_sent: called with the receiver, the bytes and the seconds of each message.
     """
 
-    def __init__(self, world: World, adapting: CodecAdapter | None) -> None:
-        self._world, self._adapting = world, adapting
+    def __init__(self, world: World, on_sent: Callable[[Peer, int, float], None] | None = None) -> None:
+        self._world, self._on_sent = world, on_sent
         self._tasks: list[Task[None]] = []
 
     def __call__(self, to: Peer, tag: Tag, body: Payload, *, needed: bool = True) -> None:
@@ -231,5 +232,99 @@ class Sending:
             if needed:
                 raise
             return
-        if self._adapting is not None:
-            self._adapting.observe(to, body.nbytes, self._world.now() - began)
+        if self._on_sent is not None:
+            self._on_sent(to, body.nbytes, self._world.now() - began)
+
+
+class Paths:
+    """Maps each stage of each micro-batch to the device that computes it, as seen from device `me`.
+
+    Usually a pipeline replica's devices compute all its micro-batches. Replicas with the same partition may share
+    devices. Their micro-batches are then numbered together (`shoal.schedule.in_turns`), and a device holds every stage
+    that it has in any of them.
+
+    Attributes:
+        turns: for each micro-batch of a step, its replica and its index there; empty if replicas share no devices.
+        partners: the sorted devices that work on this device's micro-batches, including itself.
+    """
+
+    def __init__(self, plan: Plan, me: Peer, micro: int) -> None:
+        self._me, route = me, plan.route_of(me)
+        self._routes = [Stages.of_route(each) for each in (plan.routes if plan.shared else [route])]
+        self._part = route.part_of(me)
+        self.turns = in_turns([-(-each.share // micro) for each in plan.routes]) if plan.shared else ()
+        self.partners = tuple(sorted({each[k] for each in self._routes if me in each for k in self._part}))
+
+    def at(self, stage: int, m: int) -> Peer:
+        """The device that computes `stage` of micro-batch `m`."""
+        return self._routes[self.turns[m][0] if self.turns else 0][stage]
+
+    def order(self, schedule: Schedule, microbatches: int) -> Sequence[Action]:
+        """This device's actions in a step."""
+        if self.turns:
+            return shared_orders(schedule, self._routes, self.turns)[self._me]
+        return schedule(self._routes[0], microbatches)[self._me]
+
+    def lot(self, stage: int) -> Key:
+        """A key for the set of micro-batches that a device computes at `stage`."""
+        return (stage,) if self.turns else ()
+
+    def loss_devices(self, stage: int) -> list[Peer]:
+        """The other devices that compute losses of this device's micro-batches at `stage`, sorted."""
+        return sorted({each[self._part[-1]] for each in self._routes if each[stage] == self._me} - {self._me})
+
+    def judged(self, microbatches: int) -> dict[tuple[Peer, Key], set[int]]:
+        """(Other device, its `lot`) → the micro-batches in that set whose losses this device computes; sorted."""
+        batches: dict[tuple[Peer, Key], set[int]] = {}
+        for m in range(microbatches):
+            if self.at(self._part[-1], m) != self._me:
+                continue
+            for stage in self._part:
+                if (peer := self.at(stage, m)) != self._me:
+                    batches.setdefault((peer, self.lot(stage)), set()).add(m)
+        return {key: batches[key] for key in sorted(batches)}
+
+    def lender(self, edge: Edge, peer: Peer) -> Peer:
+        """The device from which `peer` gets the tied parameter `edge`; `peer` itself if it holds it."""
+        holders = [each[edge.source] for each in self._routes if peer in each]
+        return peer if peer in holders else holders[0]
+
+    def borrowers(self, edge: Edge, stage: int) -> list[Peer]:
+        """The holders of `stage` that get the tied parameter `edge` from this device, sorted."""
+        return sorted(peer for peer in {each[stage] for each in self._routes} if self.lender(edge, peer) == self._me)
+
+
+class Queues:
+    """The queues of outgoing activations that get no gradient. They persist across steps.
+
+    A stage with a local loss waits for no gradient, so without a bound a fast device would fill the memory of a slower
+    one. The receiver acknowledges each activation, and the sender computes the next only when the queue has space.
+
+    A device with stages at several positions sends all activations of the current step regardless of the bound. Its
+    schedule may send them before it receives anything, so waiting could deadlock.
+
+    Args:
+        devices: the device of each stage.
+        room: the number of micro-batches that may be in transit to a device or queued there.
+    """
+
+    def __init__(self, world: World, devices: Sequence[Peer], room: int) -> None:
+        self._world, self._devices, self._room = world, devices, room
+        self._once = len(set(devices)) == len(devices)
+        self._waiting: dict[tuple[str, Peer], deque[Tag]] = {}
+
+    async def wait(self, t: int, m: int, gives: Sequence[Edge]) -> None:
+        """Wait until all readers of `gives` have space for micro-batch `m` of step `t`."""
+        for edge in gives:
+            if not edge.local:
+                continue
+            for to in sorted({self._devices[k] for k in edge.targets} - {self._world.me}):
+                queue = self._waiting.setdefault((edge.value, to), deque())
+                while len(queue) >= self._room and (self._once or queue[0].step < t):
+                    await self._world.recv(queue.popleft(), source=to)
+                queue.append(Tag(TAKEN, t, (m, edge.value)))
+
+    def take(self, t: int, m: int, edge: Edge, send: Callable[..., None]) -> None:
+        """Acknowledge a received activation. Its sender may already have finished."""
+        if edge.local:
+            send(self._devices[edge.source], Tag(TAKEN, t, (m, edge.value)), only_bytes(0), needed=False)

@@ -2,36 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
+from pydantic import BaseModel
 from torch import nn
 
 from shoal import optim, topology
+from shoal.core import loading
+from shoal.core.graph.modules.eager import keep_only
 from shoal.core.inputs import restore_model
 from shoal.core.loading import LoadedJob
-from shoal.core.plan import BlockSpec, Plan
+from shoal.core.plan import BlockSpec, Plan, Sync
 from shoal.core.private import own_corpus
 from shoal.core.state import Block, Gate, make_blocks
 from shoal.core.world import Owners, Peer, World
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.memory import unspill
 from shoal.mixing import Context, Groups, Mixing
-from shoal.runtime.experts.expert_trainer import ExpertTrainer
-from shoal.runtime.experts.local_experts import LocalExperts
-from shoal.runtime.flows.flow_trainer import FlowTrainer
-from shoal.runtime.hooks.transfer_order import with_transfer_order
-from shoal.runtime.hooks.windows import WindowedTrainer, has_windows
+from shoal.runtime.step.graph_stage import partition_graph
 from shoal.runtime.step.handshake import Hello, engine
-from shoal.runtime.step.initial import Held
-from shoal.runtime.step.loading import load_part
+from shoal.runtime.step.initial import LocalTensors
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.pipeline import Pipeline
-from shoal.runtime.step.trainer import Trainer
+from shoal.runtime.step.trainer import StepHook, Trainer
 from shoal.utils import registry
+from shoal.utils.placeholders import materialize
 
 if TYPE_CHECKING:
     from shoal.core.graph.operators.capture import Captured
@@ -49,7 +49,6 @@ class Parts:
         gate: clips and checks gradients; records refused contributions and whether a step counts.
         trainer: runs a step.
         replicas: the peers that hold the same part of the model, including this one.
-        local_experts: the experts hosted here, if experts are distributed.
     """
 
     loaded: LoadedJob | None
@@ -61,10 +60,9 @@ class Parts:
     mixing: Mixing
     trainer: Trainer
     replicas: tuple[Peer, ...]
-    local_experts: LocalExperts | None = None
 
 
-class Loaded(NamedTuple):
+class LocalModel(NamedTuple):
     """This worker's part of the model, as in `Parts`. `captured` is the operator graph, if its stages run one."""
 
     offload: OffloadManager | None
@@ -74,142 +72,176 @@ class Loaded(NamedTuple):
     blocks: list[Block]
 
 
-def assemble(
-    world: World,
-    job: Job,
-    plan: Plan,
-    *,
-    before: Parts | None = None,
-    preloaded: Loaded | None = None,
-    clients: Sequence[Peer] = (),
-) -> Parts:
-    """Build this peer's part of the plan.
+@dataclass(frozen=True, slots=True)
+class Executor:
+    """Builds this worker's `Parts` for a plan, whose steps then follow a pipeline schedule.
+
+    A subclass executes another kind of plan. It overrides `_trainer`, and whatever else it builds differently.
 
     Args:
-        before: parts whose model, buckets and stages are reused with the world's current peers.
-        preloaded: the result of `load`.
-        clients: the peers among which ``data.clients`` splits the data; by default those of `plan`.
-
-    Raises:
-        UserError: the plan is of other peers or another model, or a strategy cannot be used.
+        step_hooks: makes the hooks of a new trainer.
+        transfer_world: makes the view of the world through which activations and gradients are sent.
     """
-    _check_peers(world, plan)
-    route = plan.route_of(world.me)
-    if before is None:
-        offload, loaded, described, captured, blocks = preloaded or load(world, job, plan)
-        if loaded is not None and job.data.private:
-            loaded = replace(loaded, corpus=own_corpus(job, loaded.corpus, clients or plan.peers, world.me))
-    else:
-        loaded, described, blocks = before.loaded, before.described, before.blocks
-        offload, captured = before.offload, before.trainer.pipeline.captured
-        groups, specs = _owners(world, plan, plan.blocks), {spec.name: spec for spec in plan.blocks}
-        for block in blocks:
-            block.owners = groups[specs[block.spec.name].owners]
-    local_experts = None if before is None else before.local_experts
-    if plan.experts is not None and local_experts is None:
-        model = None if loaded is None else loaded.model
-        local_experts = LocalExperts(
-            plan, [b for b in blocks if plan.expert_of(b.spec)], model, partial(_optimizer, job)
+
+    world: World
+    job: Job
+    plan: Plan
+    step_hooks: Callable[[Trainer], Sequence[StepHook]]
+    transfer_world: Callable[[World, Job, Plan], World]
+
+    def assemble(
+        self, *, before: Parts | None = None, preloaded: LocalModel | None = None, clients: Sequence[Peer] = ()
+    ) -> Parts:
+        """Build this peer's part of the plan.
+
+        Args:
+            before: parts whose model and buckets are reused with the world's current peers.
+            preloaded: the result of `load`.
+            clients: the peers among which ``data.clients`` splits the data; by default those of the plan.
+
+        Raises:
+            UserError: the plan is of other peers or another model, or a strategy cannot be used.
+        """
+        world = self.world
+        job = self.job
+        plan = self.plan
+        self._check_peers()
+        if before is None:
+            local = preloaded or self.load()
+            if local.loaded is not None and job.data.private:
+                corpus = own_corpus(job, local.loaded.corpus, clients or plan.peers, world.me)
+                local = local._replace(loaded=replace(local.loaded, corpus=corpus))
+            corpus_digest = "" if local.loaded is None else local.loaded.corpus.digest()
+        else:
+            local = self._reused(before)
+            corpus_digest = before.corpus
+        blocks = self._synchronised(local.blocks)
+        route = plan.route_of(world.me)
+        gate = Gate(
+            world,
+            blocks,
+            clip=job.optimizer.clip,
+            max_bad_steps=job.run.max_bad_steps,
+            deadline_s=job.run.wait_deadline,
+            route=plan.peers if plan.pooled else route.partners_of(world.me),
+            copies=plan.pooled,
+            scaling=job.run.precision == "float16",
         )
-        blocks = [block for block in blocks if plan.expert_of(block.spec) is None]
-    pooled = plan.flows or plan.shared
-    replicas = _replicas(plan, world.me) if route.segments[0].ops else world.peers
-    gate = Gate(
-        world,
-        blocks,
-        clip=job.optimizer.clip,
-        max_bad_steps=job.run.max_bad_steps,
-        deadline_s=job.run.wait_deadline,
-        route=plan.peers if pooled else route.partners_of(world.me),
-        copies=pooled,
-        scaling=job.run.precision == "float16",
-    )
-    ordered = with_transfer_order(world, job, plan)
-    mixing = _mixing(ordered, job, plan, blocks, gate, loaded)
-    pipeline = Pipeline(
-        ordered,
-        job,
-        plan,
-        blocks=blocks,
-        loaded=loaded,
-        captured=captured,
-        offload=offload,
-        before=before.trainer.pipeline if before and plan.flows else None,
-    )
-    rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=job.run.steps)
-    of_experts = None if local_experts is None else partial(ExpertTrainer, local_experts=local_experts)
-    plain = WindowedTrainer if has_windows(world, job, plan, mixing, loaded) else Trainer
-    kind = FlowTrainer if plan.flows else of_experts or plain
-    trainer = kind(world, plan, pipeline, blocks=blocks, mixing=mixing, gate=gate, rate=rate)
-    return Parts(
-        loaded=loaded,
-        offload=offload,
-        described=described,
-        corpus=before.corpus if before else "" if loaded is None else loaded.corpus.digest(),
-        blocks=blocks,
-        gate=gate,
-        mixing=mixing,
-        trainer=trainer,
-        replicas=replicas,
-        local_experts=local_experts,
-    )
+        transfers = self.transfer_world(world, job, plan)
+        mixing = _mixing(transfers, job, plan, blocks, gate, local.loaded)
+        pipeline = self._pipeline(
+            transfers, before, blocks=blocks, loaded=local.loaded, captured=local.captured, offload=local.offload
+        )
+        rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=job.run.steps)
+        trainer = self._trainer(pipeline, local, before, blocks=blocks, mixing=mixing, gate=gate, rate=rate)
+        trainer.hooks = self.step_hooks(trainer)
+        return Parts(
+            loaded=local.loaded,
+            offload=local.offload,
+            described=local.described,
+            corpus=corpus_digest,
+            blocks=blocks,
+            gate=gate,
+            mixing=mixing,
+            trainer=trainer,
+            replicas=_replicas(plan, world.me) if route.segments[0].ops else world.peers,
+        )
+
+    def load(self) -> LocalModel:
+        """The slow part of `assemble`, which may run inside a computation. Errors as there."""
+        self._check_peers()
+        try:
+            return self._load()
+        except (UserError, OSError):
+            if not restore_model(self.job):
+                raise
+        return self._load()  # the cache was cleared while the model was being read
+
+    # ------------------------------------------------------------------------------------------------- for subclasses
+
+    def _trainer(self, pipeline: Pipeline, local: LocalModel, before: Parts | None, **components: Any) -> Trainer:
+        return Trainer(self.world, self.plan, pipeline, **components)
+
+    def _pipeline(self, world: World, before: Parts | None, **components: Any) -> Pipeline:
+        return Pipeline(world, self.job, self.plan, **components)
+
+    def _specs(self) -> list[BlockSpec]:
+        """The buckets that this worker holds."""
+        segments = self.plan.segments_of(self.world.me)
+        if not segments[0].ops:
+            return list(self.plan.blocks)
+        names = {name for segment in segments for name in segment.blocks}
+        return [spec for spec in self.plan.blocks if spec.name in names]
+
+    def _synchronised(self, blocks: list[Block]) -> list[Block]:
+        """Those of the local buckets that the synchronisation algorithm updates."""
+        return blocks
+
+    def _prunes(self) -> bool:
+        """Whether this worker holds only a part of the model, to which `_prune` reduces the skeleton."""
+        return bool(self.plan.segments_of(self.world.me)[0].ops)
+
+    def _prune(
+        self, whole: LoadedJob, specs: Sequence[BlockSpec], offload: OffloadManager
+    ) -> tuple[LoadedJob, Captured | None]:
+        """`whole` with only the tensors of the local stages, and the operator graph if they need it."""
+        segments = self.plan.segments_of(self.world.me)
+        trained = {piece.name for spec in specs for piece in spec.slices}
+        spans = [segment.span for segment in segments if segment.span is not None]
+        if not spans:
+            return partition_graph(self.job, self.plan, whole, segments, trained)
+        if loading.model_digest(whole.model) != self.plan.model_digest:
+            raise UserError("the model is not the one that was planned", hint="make the plan from this model")
+        parameters = trained.union(*(span.parameters for span in spans))
+        keep_only(whole.model, parameters, {name for span in spans for name in span.buffers}, self.world.device)
+        return whole, None
+
+    # -------------------------------------------------------------------------------------------------------- loading
+
+    def _check_peers(self) -> None:
+        if self.plan.peers != self.world.peers:
+            raise UserError("the plan is for other devices", value=list(self.plan.peers), hint="make a new plan")
+
+    def _load(self) -> LocalModel:
+        """Build a skeleton, prune it, read the remaining weights, and group them into buckets."""
+        job = self.job
+        specs = self._specs()
+        owners = self._owners(specs)
+        cost = self.plan.costs.update_bytes_per_element
+        if not self.world.numeric:
+            shapes = [Block.shape_only(spec, owners[spec.owners], update_bytes_per_element=cost) for spec in specs]
+            return LocalModel(None, None, [], None, shapes)
+        offload = OffloadManager(self.world, job, self.plan.segments_of(self.world.me))
+        spills = self._prunes() and not offload.on_disk
+        loaded = loading.unloaded(job) if spills else loading.skeleton(job, within=offload.building())
+        described = loading.describe(loaded.model, loading.checkpoint_digest(job))
+        captured = None
+        if self._prunes():
+            loaded, captured = self._prune(loaded, specs, offload)
+        if spills:
+            unspill(loaded.model, offload.place)
+        materialize(loaded.model, offload.place)
+        offload.arrange(loaded.model, specs)
+        optimizer = partial(make_optimizer, job)
+        blocks = make_blocks(loaded.model, specs, owners, optimizer, update_bytes_per_element=cost, home=offload.home)
+        return LocalModel(offload, loaded, described, captured, blocks)
+
+    def _reused(self, before: Parts) -> LocalModel:
+        """The model of `before`, whose buckets get their owners under this plan."""
+        owners = self._owners(self.plan.blocks)
+        specs = {spec.name: spec for spec in self.plan.blocks}
+        for block in before.blocks:
+            block.owners = owners[specs[block.spec.name].owners]
+        captured = before.trainer.pipeline.captured
+        return LocalModel(before.offload, before.loaded, before.described, captured, before.blocks)
+
+    def _owners(self, specs: Sequence[BlockSpec]) -> dict[tuple[Peer, ...] | None, Owners]:
+        """`BlockSpec.owners` → `Owners`. Buckets with the same owners share the object."""
+        epoch = self.world.members.epoch
+        return {spec.owners: Owners(epoch, spec.owners or self.world.peers, island=self.plan.island) for spec in specs}
 
 
-def _check_peers(world: World, plan: Plan) -> None:
-    if plan.peers != world.peers:
-        raise UserError("the plan is for other devices", value=list(plan.peers), hint="make a new plan")
-
-
-def load(world: World, job: Job, plan: Plan) -> Loaded:
-    """The slow part of `assemble`, which may run inside a computation. Errors as there."""
-    _check_peers(world, plan)
-    try:
-        return _load(world, job, plan)
-    except (UserError, OSError):
-        if not restore_model(job):
-            raise
-    return _load(world, job, plan)  # the cache was cleared while the model was being read
-
-
-def _load(world: World, job: Job, plan: Plan) -> Loaded:
-    mine = plan.segments_of(world.me)
-    names, cut = {name for segment in mine for name in segment.blocks}, bool(mine[0].ops)
-    specs = [spec for spec in plan.blocks if spec.name in names or not cut]
-    if plan.experts is not None:
-        specs = [spec for spec in specs if (e := plan.expert_of(spec)) is None or plan.experts.home(e) == world.me]
-    if not world.numeric:
-        return Loaded(None, None, [], None, _shapes(world, plan, specs))
-    offload = OffloadManager(world, job, mine)
-    loaded, described, captured = load_part(world, job, plan, specs, offload)
-    return Loaded(offload, loaded, described, captured, _blocks(world, job, plan, specs, loaded.model, offload))
-
-
-def _owners(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> dict[tuple[Peer, ...] | None, Owners]:
-    """`BlockSpec.owners` → `Owners`. Buckets with the same owners share the object."""
-    epoch = world.members.epoch
-    return {spec.owners: Owners(epoch, spec.owners or world.peers, island=plan.island) for spec in specs}
-
-
-def _shapes(world: World, plan: Plan, specs: Sequence[BlockSpec]) -> list[Block]:
-    """The local buckets in timing mode."""
-    groups, cost = _owners(world, plan, specs), plan.costs.update_bytes_per_element
-    return [Block.shape_only(spec, groups[spec.owners], update_bytes_per_element=cost) for spec in specs]
-
-
-def _blocks(
-    world: World, job: Job, plan: Plan, specs: Sequence[BlockSpec], model: nn.Module, offload: OffloadManager
-) -> list[Block]:
-    return make_blocks(
-        model,
-        specs,
-        _owners(world, plan, specs),
-        partial(_optimizer, job),
-        update_bytes_per_element=plan.costs.update_bytes_per_element,
-        home=offload.home,
-    )
-
-
-def _optimizer(job: Job, flat: nn.Parameter, decay: bool) -> torch.optim.Optimizer:
+def make_optimizer(job: Job, flat: nn.Parameter, decay: bool) -> torch.optim.Optimizer:
     return optim.build(
         job.optimizer.name,
         [flat],
@@ -238,8 +270,15 @@ def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:
         engine=engine(),
         checkpoints=tuple(checkpoints),
         model=tuple(parts.described),
-        held=Held(parts.loaded.model, parts.blocks, parts.described),
+        held=LocalTensors(parts.loaded.model, parts.blocks, parts.described),
     )
+
+
+def mixing_options(job: Job, sync: Sync) -> BaseModel | None:
+    """The options of the algorithm that `sync` names."""
+    if sync.mixing == job.mixing.name and not job.mixing.group:
+        return job.options.get("mixing")
+    return registry.options("mixing", sync.mixing)
 
 
 def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate, loaded: LoadedJob | None) -> Mixing:
@@ -247,17 +286,12 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate,
     parts: list[tuple[str, Mixing, Sequence[Block]]] = []
     for sync in plan.sync:
         name, _ = registry.split(sync.mixing)
-        options = (
-            job.options.get("mixing")
-            if sync.mixing == job.mixing.name and not job.mixing.group
-            else registry.options("mixing", sync.mixing)
-        )
         context = Context(
             world=world,
             blocks=[block for block in blocks if block.spec.name in sync.blocks],
             gate=gate,
             topology=None if sync.topology is None else topology.make(sync.topology),
-            options=options or registry.NoOptions(),
+            options=mixing_options(job, sync) or registry.NoOptions(),
             idle=plan.idle,
             samples=1 if loaded is None else len(loaded.corpus.train),
             steps=job.run.steps,
@@ -266,13 +300,3 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate,
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
     return parts[0][1] if len(parts) == 1 else Groups(parts)
-
-
-def same_stages(parts: Parts, plan: Plan, me: Peer) -> bool:
-    """Whether the model and buckets of `parts` can be reused under `plan`."""
-    if me not in plan.peers or plan.splits:
-        return False
-    before, after = [stage.segment for stage in parts.trainer.pipeline.stages.values()], plan.segments_of(me)
-    kept = [[(s.name, s.ops, s.span, s.memory, s.blocks) for s in segments] for segments in (before, after)]
-    specs = {spec.name: replace(spec, owners=None) for spec in plan.blocks}
-    return kept[0] == kept[1] and all(replace(b.spec, owners=None) == specs.get(b.spec.name) for b in parts.blocks)

@@ -7,7 +7,7 @@ updating running statistics twice.
 
 from __future__ import annotations
 
-from collections import ChainMap
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
@@ -21,8 +21,6 @@ from shoal.core.fusion import Fusion
 from shoal.core.graph.deferred import Weights
 from shoal.core.graph.modules.factors import recording
 from shoal.core.graph.modules.recomputing import recomputing
-from shoal.core.graph.operators.capture import Captured
-from shoal.core.graph.operators.program import Pass, Program
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan, Route, Segment
 from shoal.core.state import Block, Watch
@@ -49,18 +47,18 @@ class Inputs:
     step: int = 0
 
 
-class Stage:
+class Stage(ABC):
     """A stage `takes` and `gives` activations for every micro-batch. Once per step it `borrows` tied parameters from
     other stages, `lends` its own, and `awaits` the gradients of the trained ones.
 
     Args:
         place: the index of `segment` in `route`.
         blocks: the buckets of the segment's parameters.
-        captured, model, offload: None in timing mode. The model may hold only this device's part.
+        model: may hold only this device's part.
     """
 
-    fused = False
-    """Whether a micro-batch's forward pass runs in the same action as its backward pass."""
+    runs_graph = False
+    """Whether it runs a captured operator graph instead of the model's own code."""
 
     def __init__(
         self,
@@ -69,23 +67,30 @@ class Stage:
         place: int,
         blocks: Sequence[Block],
         *,
-        captured: Captured | None = None,
         model: nn.Module | None = None,
         device: torch.device | None = None,
         offload: OffloadManager | None = None,
     ) -> None:
-        self.route, self.place, segment = route, place, route.segments[place]
-        self._model, self._device, self._offload = model, device, offload
+        segment = route.segments[place]
+        self.route = route
+        self.place = place
         self.segment = replace(segment, work=plan.work(segment))
-        once, always = ([edge for edge in route.edges if edge.per_step == how] for how in (True, False))
-        self.takes = tuple(edge for edge in always if place in edge.targets)
-        self.gives = tuple(edge for edge in always if edge.source == place)
-        self.borrows = tuple(edge for edge in once if place in edge.targets)
-        self.lends = tuple(edge for edge in once if edge.source == place)
+        self.fused = not segment.ops
+        """Whether a micro-batch's forward pass runs in the same action as its backward pass, as in an uncut model."""
+        self._model = model
+        self._device = device
+        self._offload = offload
+        activations = [edge for edge in route.edges if not edge.per_step]
+        tied = [edge for edge in route.edges if edge.per_step]
+        self.takes = tuple(edge for edge in activations if place in edge.targets)
+        self.gives = tuple(edge for edge in activations if edge.source == place)
+        self.borrows = tuple(edge for edge in tied if place in edge.targets)
+        self.lends = tuple(edge for edge in tied if edge.source == place)
         self.recomputes = segment.recompute  # as a whole, from its inputs
         self.last = place == len(route.segments) - 1
         self.awaits = tuple(edge for edge in self.lends if edge.gradient)
-        self.watch, self.marks = Watch(blocks), self._ready(blocks)
+        self.watch = Watch(blocks)
+        self.marks = self._ready(blocks)
         self._parameters = {} if model is None else dict(model.named_parameters())
         self._buffers = {} if model is None else dict(model.named_buffers())
         self._factors = {
@@ -93,35 +98,27 @@ class Stage:
         }
         self._kept: dict[int, Kept] = {}
         self._variables: dict[str, Tensor] = {}  # values that hold for the whole step, and gather gradients over it
-        self.loss, self.weight = ("", "") if captured is None else (captured.graph.loss, captured.graph.weight)
+        self.loss = "loss"  # the names of the model's loss and target count among the last stage's outputs
+        self.weight = "weight"
         self.losses: tuple[str, ...] = ()  # from which backward passes start
         self.targets = ""  # the operator that counts targets; empty without a loss
-        self._eval_program: Program | None = None  # for evaluation, without auxiliary heads
-        self._program = None if captured is None or device is None else self._compile(captured, device)
-        self.runs_graph = self._program is not None
-        self.reads_batch = self._program is not None and bool(self._program.batch)
+        self.reads_batch = False
 
     def _ready(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:
         """Bucket → the fraction of the stage's last backward pass after which its gradients are complete."""
+        if self.fused:
+            return {block.key: block.spec.ready for block in blocks}
         order = sorted(blocks, key=lambda block: block.spec.ready)
         total = sum(block.numel for block in blocks) or 1
         return {block.key: n / total for block, n in zip(order, accumulate(b.numel for b in order), strict=True)}
 
-    def _compile(self, captured: Captured, device: torch.device) -> Program:
-        graph = captured.graph
-        ends = [end for end in graph.ends if end.loss in self.segment.ops]
-        self.losses = (*(end.loss for end in ends), *([graph.loss] if self.last else ()))
-        self.targets = graph.weight if self.last else ends[-1].weight if ends else ""
-        outputs = [edge.value for edge in self.gives]
-        outputs += [*self.losses, self.targets] if self.losses else []
-        if ends:  # auxiliary heads are used only in training
-            wanted = [edge.value for edge in self.gives] + ([graph.loss, graph.weight] if self.last else [])
-            self._eval_program = captured.program(captured.behind(wanted, self.segment.ops), wanted, device=device)
-        return captured.program(self.segment.ops, outputs, device=device)
-
     def cost(self, kind: str, samples: int) -> tuple[float, float]:
         """(FLOPs, bytes touched) of an action on a micro-batch."""
-        return segment_work(self.segment, kind, samples)
+        flops, touched = segment_work(self.segment, kind, samples)
+        if not self.fused or kind == "F":
+            return flops, touched
+        forward_flops, forward_touched = segment_work(self.segment, "F", samples)
+        return forward_flops + flops, forward_touched + touched
 
     def variable(self, edge: Edge) -> Tensor:
         """The parameter that `edge` hands out."""
@@ -142,12 +139,12 @@ class Stage:
         self._kept[m] = kept
         if self.recomputes:
             with self._present("F"), torch.no_grad():
-                made = self._run(kept, inputs)
+                outputs = self._run(kept, inputs)
         else:
             with self._present("F"), self._saving((*kept.leaves.values(), *inputs.batch)):
-                made = kept.outputs = self._run(kept, inputs)
-        kept.shapes = {name: tuple(value.shape) for name, value in made.items()}
-        return {name: value.detach() for name, value in made.items()}
+                outputs = kept.outputs = self._run(kept, inputs)
+        kept.shapes = {name: tuple(value.shape) for name, value in outputs.items()}
+        return {name: value.detach() for name, value in outputs.items()}
 
     def shape(self, edge: Edge, m: int) -> tuple[int, ...] | None:
         """The shape of an output of micro-batch `m`, and so of its gradient; None if it was not computed here."""
@@ -184,9 +181,9 @@ class Stage:
 
     def variable_gradients(self) -> dict[str, Tensor]:
         """Return the step's gradients of the borrowed parameters, and release those parameters."""
-        found = {e.value: _gradient(self._variables[e.value]) for e in self.borrows if e.gradient}
+        gradients = {e.value: _gradient(self._variables[e.value]) for e in self.borrows if e.gradient}
         self._variables.clear()
-        return found
+        return gradients
 
     def add_to_variable(self, edge: Edge, gradient: Tensor) -> None:
         """Add another stage's gradient to a tied parameter of this one."""
@@ -194,31 +191,20 @@ class Stage:
         with self._present("variables"):
             torch.autograd.backward([parameter.view_as(parameter)], [gradient])
 
+    @abstractmethod
     def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
         """A forward pass outside training, with the parameters and buffers of `model`."""
-        program = self._eval_program or self._program
-        assert program is not None
-        how = Pass(samples=inputs.samples, seed=inputs.seed, training=False)
-        parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
-        with self._present("evaluate", model), torch.no_grad():
-            values = ChainMap(dict(values), parameters)  # type: ignore[arg-type]
-            return program(how, values=values, parameters=parameters, buffers=buffers, batch=inputs.batch)
 
+    @abstractmethod
     def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
-        assert self._program is not None
-        buffers = self._own_statistics() if again else self._buffers
-        values = ChainMap(kept.leaves, self._parameters)  # type: ignore[arg-type]  # frozen variables are here
-        how = Pass(samples=inputs.samples, seed=inputs.seed, later=kept.later, factors=self._factors)
-        return self._program(how, values=values, parameters=self._parameters, buffers=buffers, batch=inputs.batch)
+        """The outputs of a training pass. If it runs `again`, it must not update running statistics."""
 
     def _present(self, kind: str, model: nn.Module | None = None) -> AbstractContextManager[object]:
         """A context that makes the offloaded parameters of the model, or of a copy, available."""
         model = self._model if model is None else model
-        return (
-            nullcontext()
-            if self._offload is None or model is None
-            else self._offload.present(model, (kind, self.place))
-        )
+        if self._offload is None or model is None:
+            return nullcontext()
+        return self._offload.present(model, (kind, self.place))
 
     def _saving(self, lasting: Iterable[Tensor]) -> AbstractContextManager[object]:
         """A context that offloads saved activations, except `lasting`, parameters and buffers."""
@@ -226,11 +212,6 @@ class Stage:
             return nullcontext()
         lasting = chain(lasting, self._model.parameters(), self._model.buffers())  # walked only if anything offloads
         return self._offload.saving(self.segment, lasting)
-
-    def _own_statistics(self) -> Mapping[str, Tensor]:
-        """Buffers for a recomputation: what a pass writes is a copy."""
-        assert self._program is not None
-        return {name: b.clone() if name in self._program.written else b for name, b in self._buffers.items()}
 
 
 class Whole(Stage):
@@ -240,7 +221,6 @@ class Whole(Stage):
         norm: the constant that every loss is divided by.
     """
 
-    fused = True
     loss_scale = 1.0
     """As `Pipeline.loss_scale`."""
 
@@ -250,49 +230,55 @@ class Whole(Stage):
         route: Route,
         blocks: Sequence[Block],
         *,
-        loaded: LoadedJob | None,
+        loaded: LoadedJob,
         norm: float,
         offload: OffloadManager | None,
         fusion: Fusion | None = None,
     ) -> None:
         super().__init__(plan, route, 0, blocks, offload=offload)
-        self._model = None if loaded is None else loaded.model
-        self.loss, self.weight, self.reads_batch = "loss", "weight", True
-        self.losses, self.targets = (self.loss,), self.weight
-        self._loaded, self._norm = loaded, norm
+        self._model = loaded.model  # not given to the base, whose references would keep replaced parameters alive
+        self.reads_batch = True
+        self.losses = (self.loss,)
+        self.targets = self.weight
+        self._loaded = loaded
+        self._norm = norm
         self._compiled = nullcontext if fusion is None else fusion.applied
         self._total: Tensor | None = None
 
-    def _ready(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:
-        return {block.key: block.spec.ready for block in blocks}
-
-    def cost(self, kind: str, samples: int) -> tuple[float, float]:
-        flops, touched = super().cost(kind, samples)
-        if kind == "F":
-            return flops, touched
-        forward, read = super().cost("F", samples)
-        return forward + flops, read + touched
-
     def forward(self, m: int, values: Mapping[str, Tensor], inputs: Inputs, *, split: bool) -> dict[str, Tensor]:
-        assert self._loaded is not None
-        model = self._loaded.model
-        again = recomputing(model) if self.segment.recompute else self._compiled()
-        with again, recording(model, self._factors), self._present("F"), self._saving(inputs.batch):
-            self._total, weight = self._loaded.loss(model, tuple(inputs.batch))
-        return {self.loss: self._total.detach(), self.weight: weight}
+        outputs = self._run(Kept({}), inputs)
+        self._total = outputs[self.loss]
+        return outputs | {self.loss: self._total.detach()}
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
-        assert self._total is not None and self._model is not None
-        total, self._total = self._total, None
-        with recording(self._model, self._factors), self._present("B"):  # for layers that are recomputed
+        total = self._total
+        assert total is not None
+        self._total = None
+        with recording(self._loaded.model, self._factors), self._present("B"):  # for layers that are recomputed
             (total / (self._norm / self.loss_scale)).backward()
         return {}
 
     def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
-        assert self._loaded is not None
         with self._present("evaluate", model), torch.no_grad():
             total, weight = self._loaded.loss(model, tuple(inputs.batch))
         return {self.loss: total, self.weight: weight}
+
+    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+        model = self._loaded.model
+        layers = recomputing(model) if self.segment.recompute else self._compiled()
+        with layers, recording(model, self._factors), self._present("F"), self._saving(inputs.batch):
+            total, weight = self._loaded.loss(model, tuple(inputs.batch))
+        return {self.loss: total, self.weight: weight}
+
+
+class TimingStage(Stage):
+    """A stage in timing mode. It has edges, buckets and costs, but no model; the world runs none of its passes."""
+
+    def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
+        raise AssertionError("timing mode evaluates nothing")
+
+    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+        raise AssertionError("timing mode computes nothing")
 
 
 def _gradient(leaf: Tensor) -> Tensor:

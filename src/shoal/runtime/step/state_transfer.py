@@ -1,4 +1,4 @@
-"""The one protocol that moves tensors by name: for joins, resharding, experts, gathering and initial values.
+"""The one protocol that moves tensors by name: for joins, resharding, backups, gathering and initial values.
 
 A policy describes what must move as a list of `Move`s, each of about one bucket. Every sender streams its moves to each
 receiver in order, in small pieces and without waiting for a round trip. The receiver installs one move at a time, and

@@ -6,8 +6,6 @@ messages wait in the inbox, so no arrival order can deadlock, and sends overlap 
 
 A stage's last backward pass *marks* each bucket as soon as its gradients are complete. The bucket's update starts at
 once, so its communication overlaps with the rest of the pass.
-
-Source: Tang et al., "FusionLLM", arXiv 2410.12707, section on remote automatic differentiation.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ Ready = Callable[[Hashable], None]
 """Called with the key of each bucket that is sealed because its gradients are complete."""
 
 
-class Passes(Protocol):
+class Computation(Protocol):
     """A worker's computation in one step. `loss` and `weight` are sums over the micro-batches whose loss is computed
     here. The first entry of `clock` is the start time, and the last the end time."""
 
@@ -51,14 +49,28 @@ class Passes(Protocol):
 
 
 class Step:
-    """The work of the local stages in step `t`; see `Passes`.
+    """The work of the local stages in step `t`; see `Computation`.
 
     Messages are tagged with (micro-batch, activation), and gradients also with the consuming stage. `clock` holds the
     start time and the end time of each computation.
+
+    Args:
+        drops: given the start time, whether to drop the remaining micro-batches.
+        on_sent: as for `Sending`.
     """
 
-    def __init__(self, pipeline: Pipeline, t: int, micros: list[Sequence[int]], ready: Ready) -> None:
-        self.p, self.t, self.micros, self.ready = pipeline, t, micros, ready
+    def __init__(
+        self,
+        pipeline: Pipeline,
+        t: int,
+        micros: list[Sequence[int]],
+        ready: Ready,
+        *,
+        drops: Callable[[float], bool],
+        on_sent: Callable[[Peer, int, float], None],
+    ) -> None:
+        self._drops = drops
+        self.pipeline, self.t, self.micros, self.ready = pipeline, t, micros, ready
         self.world, self.wire, self.me = pipeline.world, pipeline.wire, pipeline.world.me
         self.order = pipeline.order(len(micros))
         self.split = any(action.kind == "W" for action in self.order)
@@ -66,16 +78,14 @@ class Step:
         self.readers: dict[tuple[str, int], int] = {}
         self.masks: dict[tuple[str, int, Peer], Mask | None] = {}  # of what went to or came from a peer
         self.local: dict[tuple[str, int], dict[int, Tensor]] = {}  # gradients from local stages, by reader
-        self.send = Sending(pipeline.world, pipeline.adapting)
+        self.send = Sending(pipeline.world, on_sent)
         self.variables = TiedParameters(pipeline, t, self.send)
         self.clock = [self.world.now()]
         self.losses: list[Number] = []  # per micro-batch; read lazily, to avoid a device synchronisation
         self.weights: list[Number] = []
         self.targets: dict[int, Number] = {}  # target counts of the losses that are computed here
         self.judged = pipeline.paths.judged(len(micros))
-        self.pending_losses = {
-            whose: len(theirs) for whose, theirs in self.judged.items()
-        }  # losses that are still to come
+        self.pending_losses = {lot: len(batches) for lot, batches in self.judged.items()}
         self.remote_targets: dict[Key, float] = {}  # by lot, the targets of losses that others compute
         self.left_out = 1.0  # assigned samples / computed samples
 
@@ -91,7 +101,7 @@ class Step:
         await self.variables.share()
         last = {action.stage: n for n, action in enumerate(self.order)}
         for n, action in enumerate(self.order):
-            stage, m = self.p.stages[action.stage], action.microbatch
+            stage, m = self.pipeline.stages[action.stage], action.microbatch
             self._drop_if_late(m)
             if not self.micros[m] and n != last[stage.place]:
                 continue
@@ -99,14 +109,14 @@ class Step:
             if action.kind == "F":
                 await self._forward(stage, m)
             elif action.kind == "W":
-                work = self.p.work(stage, "W", len(self.micros[m]), self.t, m)
+                work = self.pipeline.work(stage, "W", len(self.micros[m]), self.t, m)
                 await self._compute(stage, partial(stage.weights, m), work, None, ends=ends)
             else:
                 await self._backward(stage, m, action.kind, ends=ends)
             self.clock.append(self.world.now())
             if n == last[stage.place]:
                 self.variables.give_back(stage)
-        for stage in self.p.stages.values():
+        for stage in self.pipeline.stages.values():
             if stage.awaits:
                 messages = await self.variables.returned(stage)
                 work = Work("backward", touched_bytes=12.0 * sum(edge.fixed for edge in stage.awaits))
@@ -114,9 +124,8 @@ class Step:
         await self.send.done()
 
     def _drop_if_late(self, m: int) -> None:
-        """Drop micro-batch `m` and later ones if the threshold has passed. They count as zero gradients."""
-        drop = self.p.drop
-        if drop is None or not m or not self.micros[m] or not drop.drops(self.clock[0]):
+        """Drop micro-batch `m` and later ones if that is wanted. They count as zero gradients."""
+        if not m or not self.micros[m] or not self._drops(self.clock[0]):
             return
         self.world.event("drop", step=self.t, computed=m, of=len(self.micros))
         self.left_out = sum(map(len, self.micros)) / sum(map(len, self.micros[:m]))
@@ -133,84 +142,88 @@ class Step:
         if not ends:
             return await self.world.run(compute, work, timing=timing)
         await self._receive_weight(stage)
-        made = [timing]
+        result = timing
 
         def run(mark: Callable[[Hashable], None]) -> None:
+            nonlocal result
+
             def seal(block: Block) -> None:
-                block.seal(self._share(stage), self.p.loss_scale)
+                block.seal(self._share(stage), self.pipeline.loss_scale)
                 mark(block.key)
 
             if from_hooks:
                 stage.watch.arm(seal)
-            made[0] = compute()
+            result = compute()
             if not from_hooks:
                 stage.watch.arm(seal)
             stage.watch.flush()
 
-        marks = work.marks or stage.marks if from_hooks else dict.fromkeys(stage.marks, 1.0)
+        marks = (work.marks or stage.marks) if from_hooks else dict.fromkeys(stage.marks, 1.0)
         async for key in self.world.reach(run, replace(work, marks=marks)):
             self.ready(key)
-        return made[0]
+        return result
 
     # ------------------------------------------------------------------------------------------------ forward
 
     async def _forward(self, stage: Stage, m: int) -> None:
         samples = self.micros[m]
-        await self.p.queues.wait(self.t, m, stage.gives)
+        await self.pipeline.queues.wait(self.t, m, stage.gives)
         values = {e.value: await self._value(e, m) for e in stage.takes}
-        made, bodies = await self.world.run(
+        outputs, bodies = await self.world.run(
             partial(self._compute_forward, stage, m, values),
-            self.p.work(stage, "F", len(samples), self.t, m),
+            self.pipeline.work(stage, "F", len(samples), self.t, m),
             timing=({}, self._sizes(stage, m)),
         )
         for edge in stage.takes:
             self._read(edge, m)
         for edge in stage.gives:
-            mine = sum(self._at(k, m) == self.me for k in edge.targets)
-            if mine and self.world.numeric:
-                self.values[edge.value, m], self.readers[edge.value, m] = made[edge.value], mine
-            for to in self.p.receivers(edge, m):
-                body = self.p.collectives.value(bodies[edge.value, to], edge, m, to)
+            local_readers = sum(self._at(k, m) == self.me for k in edge.targets)
+            if local_readers and self.world.numeric:
+                self.values[edge.value, m], self.readers[edge.value, m] = outputs[edge.value], local_readers
+            for to in self.pipeline.receivers(edge, m):
+                body = self.pipeline.collectives.value(bodies[edge.value, to], edge, m, to)
                 self.send(to, Tag(VALUE, self.t, (m, edge.value)), body)
-        if stage.place == self.p.part[-1]:
+        if stage.place == self.pipeline.part[-1]:
             self._send_weight(m)
 
     def _compute_forward(
         self, stage: Stage, m: int, values: Mapping[str, Message | Tensor | None]
     ) -> tuple[dict[str, Tensor], dict[tuple[str, Peer], Payload]]:
-        samples, p = self.micros[m], self.p
-        ready = {e.value: self._decoded(e, m, values[e.value]) for e in stage.takes}
-        made = p.forward(stage, self.t, m, samples, ready, split=self.split)
+        samples = self.micros[m]
+        activations = {e.value: self._decoded(e, m, values[e.value]) for e in stage.takes}
+        outputs = self.pipeline.forward(stage, self.t, m, samples, activations, split=self.split)
         if stage.last:
-            self.losses.append(Number(made[stage.loss]))
-            self.weights.append(Number(made[stage.weight]))
-        if stage.place == p.part[-1] and stage.targets:
-            self.targets[m] = Number(made[stage.targets])
+            self.losses.append(Number(outputs[stage.loss]))
+            self.weights.append(Number(outputs[stage.weight]))
+        if stage.place == self.pipeline.part[-1] and stage.targets:
+            self.targets[m] = Number(outputs[stage.targets])
         bodies: dict[tuple[str, Peer], Payload] = {}
         for edge in stage.gives:
-            for to in p.receivers(edge, m):
+            for to in self.pipeline.receivers(edge, m):
                 rng = partial(self._rng, m, edge.value, to)
-                bodies[edge.value, to], mask = p.packed(made[edge.value], to, edge, rng)
+                bodies[edge.value, to], mask = self.pipeline.packed(outputs[edge.value], to, edge, rng)
                 self.masks[edge.value, m, to] = mask
-        return made, bodies
+        return outputs, bodies
 
     def _decoded(self, edge: Edge, m: int, value: Message | Tensor | None) -> Tensor:
         """Decode a received activation once, for its first reader."""
         key = (edge.value, m)
         if isinstance(value, Message):
             source = value.source
-            value, self.masks[edge.value, m, source] = self.p.unpacked(value, edge, len(self.micros[m]))
+            value, self.masks[edge.value, m, source] = self.pipeline.unpacked(value, edge, len(self.micros[m]))
             if key in self.readers:
                 self.values[key] = value
         assert value is not None
         return value
 
     def _at(self, stage: int, m: int) -> Peer:
-        return self.p.paths.at(stage, m)
+        return self.pipeline.paths.at(stage, m)
 
     def _sizes(self, stage: Stage, m: int) -> dict[tuple[str, Peer], Payload]:
         count = len(self.micros[m])
-        return {(e.value, to): self.wire.size(to, e, count) for e in stage.gives for to in self.p.receivers(e, m)}
+        return {
+            (e.value, to): self.wire.size(to, e, count) for e in stage.gives for to in self.pipeline.receivers(e, m)
+        }
 
     async def _value(self, edge: Edge, m: int) -> Message | Tensor | None:
         """Another stage's activation: computed locally, already received, or received now."""
@@ -219,10 +232,10 @@ class Step:
             return self.values.get(key)
         if key in self.readers:
             return None  # timing mode: an earlier reader has taken it
-        mine = sum(self._at(k, m) == self.me for k in edge.targets)
+        local_readers = sum(self._at(k, m) == self.me for k in edge.targets)
         message = await self.world.recv(Tag(VALUE, self.t, (m, edge.value)), source=source)
-        self.readers[key] = mine
-        self.p.queues.take(self.t, m, edge, self.send)
+        self.readers[key] = local_readers
+        self.pipeline.queues.take(self.t, m, edge, self.send)
         return message
 
     def _read(self, edge: Edge, m: int) -> None:
@@ -242,7 +255,7 @@ class Step:
         bodies = await self._compute(
             stage,
             partial(self._compute_backward, stage, m, messages),
-            self.p.work(stage, kind, samples, self.t, m),
+            self.pipeline.work(stage, kind, samples, self.t, m),
             {
                 e.value: self.wire.gradient_size(self._at(e.source, m), e, samples)
                 for e in stage.takes
@@ -254,41 +267,40 @@ class Step:
         for edge in stage.takes:
             if edge.value in bodies:
                 tag = Tag(GRADIENT, self.t, (m, edge.value, stage.place))
-                body = self.p.collectives.gradient(bodies[edge.value], edge, m, stage.place)
+                body = self.pipeline.collectives.gradient(bodies[edge.value], edge, m, stage.place)
                 self.send(self._at(edge.source, m), tag, body)
 
     async def _gradient_messages(self, stage: Stage, m: int) -> dict[tuple[str, int], Message]:
         """Receive the gradients of this stage's outputs from other devices."""
-        found = {}
+        messages = {}
         for edge in stage.gives:
             if edge.gradient:
                 for k in edge.targets:
                     if (reader := self._at(k, m)) != self.me:
                         tag = Tag(GRADIENT, self.t, (m, edge.value, k))
-                        found[edge.value, k] = await self.world.recv(tag, source=reader)
-        return found
+                        messages[edge.value, k] = await self.world.recv(tag, source=reader)
+        return messages
 
     def _compute_backward(
         self, stage: Stage, m: int, messages: Mapping[tuple[str, int], Message]
     ) -> dict[str, Payload]:
-        p = self.p
         if not self.micros[m]:
             return {}
         if stage.fused:
             self._compute_forward(stage, m, {})
         gradients = {e.value: self._summed(e, m, messages, stage.shape(e, m)) for e in stage.gives if e.gradient}
-        found = p.backward(stage, self.t, m, self.micros[m], gradients)
+        input_gradients = self.pipeline.backward(stage, self.t, m, self.micros[m], gradients)
         bodies = {}
         for edge in stage.takes:
-            if edge.value not in found:
+            if edge.value not in input_gradients:
                 continue
             to = self._at(edge.source, m)
             if to == self.me:
-                self.local.setdefault((edge.value, m), {})[stage.place] = found[edge.value]
+                self.local.setdefault((edge.value, m), {})[stage.place] = input_gradients[edge.value]
             else:
                 rng = partial(self._rng, m, edge.value, to, stage.place)
                 mask = self.masks[edge.value, m, to]
-                bodies[edge.value] = self.wire.pack_gradient(found[edge.value], to, edge, mask, rng)
+                bodies[edge.value] = self.wire.pack_gradient(input_gradients[edge.value], to, edge, mask, rng)
         return bodies
 
     def _summed(
@@ -298,14 +310,14 @@ class Step:
         local = self.local.pop((edge.value, m), {})
         total: Tensor | None = None
         for k in edge.targets:
-            one = local[k] if k in local else self._arrived(messages[edge.value, k], edge, m, shape)
-            total = one if total is None else total + one
+            part = local[k] if k in local else self._arrived(messages[edge.value, k], edge, m, shape)
+            total = part if total is None else total + part
         assert total is not None
         return total
 
     def _arrived(self, message: Message, edge: Edge, m: int, shape: tuple[int, ...] | None) -> Tensor:
         mask = self.masks[edge.value, m, message.source]
-        return self.p.unpacked(message, edge, len(self.micros[m]), mask, shape)[0]
+        return self.pipeline.unpacked(message, edge, len(self.micros[m]), mask, shape)[0]
 
     # -------------------------------------------------------------------------------------------------- weight
 
@@ -314,15 +326,15 @@ class Step:
 
         Waiting for other peers' losses too could deadlock, since those may depend on this peer's backward passes.
         """
-        for (to, lot), theirs in self.judged.items():
-            if m in theirs:
+        for (to, lot), batches in self.judged.items():
+            if m in batches:
                 self.pending_losses[to, lot] -= 1
                 if not self.pending_losses[to, lot]:
-                    weight = total([number for k, number in self.targets.items() if k in theirs])
+                    weight = total([number for k, number in self.targets.items() if k in batches])
                     self.send(to, Tag(WEIGHT, self.t, lot), dense(torch.tensor([weight], dtype=torch.float64)))
 
     async def _receive_weight(self, stage: Stage) -> None:
-        lot, judges = self.p.paths.lot(stage.place), self.p.paths.loss_devices(stage.place)
+        lot, judges = self.pipeline.paths.lot(stage.place), self.pipeline.paths.loss_devices(stage.place)
         if lot not in self.remote_targets and self.world.numeric:
             messages = [await self.world.recv(Tag(WEIGHT, self.t, lot), source=judge) for judge in judges]
             self.remote_targets[lot] = sum(
@@ -332,7 +344,7 @@ class Step:
     def _share(self, stage: Stage) -> float:
         """The weight of the samples that `stage` computed here, relative to an equal part of the step."""
         own = total([number for m, number in self.targets.items() if self._at(stage.place, m) == self.me])
-        return (own + self.remote_targets[self.p.paths.lot(stage.place)]) / self.p.norm * self.left_out
+        return (own + self.remote_targets[self.pipeline.paths.lot(stage.place)]) / self.pipeline.norm * self.left_out
 
     def _rng(self, *key: object) -> Generator:
         parts: Key = ("codec", self.me, self.t, *(str(part) for part in key))

@@ -2,41 +2,75 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Hashable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
-from functools import cache
-from itertools import pairwise
+from functools import cache, partial
 from typing import Any
 
 from torch import nn
 
 from shoal.core.plan import Plan
 from shoal.core.state import Block, Gate, transfer
-from shoal.core.world import Key, Task, World
+from shoal.core.world import Key, Peer, Task, Work, World
 from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
-from shoal.mixing import Mixing, mixing_of
-from shoal.mixing.federated import Federated
+from shoal.mixing import Mixing, Traits, mixing_of
 from shoal.optim import LearningRate
-from shoal.runtime.elastic.pace import Pace
-from shoal.runtime.hooks.omnilearn import Shares
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.evaluate import held_out_loss
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
-from shoal.runtime.step.sample_weights import step_length
-from shoal.runtime.step.step import Passes, Ready, Step
+from shoal.runtime.step.step import Computation, Ready, Step
 from shoal.utils.tensors import fill
-
-MEASURED = 3
-"""Micro-batches that `Trainer.measure` computes. Only the last is timed; the others warm up memory and kernels."""
 
 FETCHING = 0.02
 """A worker logs data loading that takes more than this fraction of a step's compute time."""
 
 
+class StepHook:
+    """Optional work within a step, in the order of these methods. `clock` is as in `Computation`."""
+
+    async def admits(self, trainer: Trainer, t: int) -> bool:
+        """Called before step `t`; false makes this worker skip it."""
+        return True
+
+    def select(self, samples: Sequence[int]) -> Sequence[int]:
+        """Those of this replica's samples that it trains on."""
+        return samples
+
+    def computing(self, samples: int) -> AbstractContextManager[object]:
+        """A context around the forward and backward passes of this many samples."""
+        return nullcontext()
+
+    def drops(self, began: float) -> bool:
+        """Whether to drop the remaining micro-batches of the step that started at `began`."""
+        return False
+
+    def sent(self, to: Peer, nbytes: int, seconds: float) -> None:
+        """A message between stages has been sent."""
+
+    async def after_passes(self, t: int, samples: int, clock: Sequence[float]) -> None:
+        """The gradients are complete, and their updates have started."""
+
+    async def after_step(self, t: int, clock: Sequence[float]) -> None:
+        """The step is done."""
+
+    async def left_out(self, t: int) -> None:
+        """Called instead of all the above for a step that the others run before this worker is ready."""
+
+    def learned(self) -> dict[str, Any]:
+        """What checkpoints store of this hook, as JSON-serialisable data under keys of its own."""
+        return {}
+
+    def keep(self, learned: Mapping[str, Any]) -> None:
+        """Restore what the same workers `learned` earlier."""
+
+
 class Trainer:
+    """Runs the steps of one membership epoch. An `Executor` may build a subclass that computes them in another way."""
+
     def __init__(
         self,
         world: World,
@@ -48,23 +82,176 @@ class Trainer:
         gate: Gate,
         rate: LearningRate,
     ) -> None:
-        self._world, self._plan, self.pipeline = world, plan, pipeline
+        self.world = world
+        self.plan = plan
+        self.pipeline = pipeline
+        self.mixing = mixing
         self._blocks = {block.key: block for block in blocks}
-        self._mixing, self._gate, self._rate = mixing, gate, rate
-        shares = plan.shares
-        self._shares = Shares(world, shares, pipeline.job.batch.adapt_every)
-        self._computed, self._seconds = 0, 0.0
-        self.drawn = Drawn(leases=Leases(), since=0, shares=((0, shares),))
+        self._gate = gate
+        self._rate = rate
+        self._computed = 0
+        self._seconds = 0.0
+        self.hooks: Sequence[StepHook] = ()
+        self.shares = plan.shares
+        """Each replica's samples in the next step. Hooks may replace it, equally at all workers."""
+        self.drawn = Drawn(leases=Leases(), since=0, shares=((0, plan.shares),))
         """Which samples each worker takes."""
         self.rested: tuple[Span, ...] = ()
         """Ranges of steps that this worker has skipped."""
-        self.pace = Pace(world, pipeline.job.run.steps)
-        """This worker's speed. An elastic run passes it from one trainer to the next."""
+
+    # --------------------------------------------------------------------------------------------------------- a step
+
+    async def step(self, t: int) -> Tally:
+        """Run step `t`. Returns the replica's summed loss and target count at its last stage, and zeros elsewhere."""
+        for hook in self.hooks:
+            if not await hook.admits(self, t):
+                self.rested = joined([*self.rested, (t, t + 1)])
+                return Tally()
+        due = await self.mixing.begin(t)
+        if due is None:
+            self.rested = joined([*self.rested, (t, t + 1)])
+            await self.mixing.end(t)
+            return Tally()
+        return await self._train(due)
+
+    async def _train(self, t: int) -> Tally:
+        if self.world.numeric:
+            self._prepare_step(t)
+        self.pipeline.loss_scale = await self._gate.loss_scale(t)
+        updates: dict[Any, Task[None]] = {}
+
+        def ready(key: Hashable) -> None:
+            updates[key] = self.world.spawn(self.mixing.update(self._blocks[key], t), "update")  # type: ignore[index]
+
+        micros = self._micros(t)
+        count = sum(map(len, micros))
+        step = self._begin(t, micros or [()], ready)  # without samples, blocks are still sealed and updated
+        with self.world.undisturbed() if self.mixing.traits.alone else nullcontext():
+            with ExitStack() as contexts:
+                for hook in self.hooks:
+                    contexts.enter_context(hook.computing(count))
+                await step.go()
+            for hook in self.hooks:
+                await hook.after_passes(t, count, step.clock)
+            if not self._blocks:
+                await self._gate.attend(t)
+            await self._await_updates(updates)
+            await self.mixing.end(t)
+        self._record_time(t, count, step.clock[-1] - step.clock[0])
+        for hook in self.hooks:
+            await hook.after_step(t, step.clock)
+        if self.shares != self.drawn.shares[-1][1]:
+            self.drawn = replace(self.drawn, shares=(*self.drawn.shares, (t + 1, dict(self.shares))))
+        return Tally(step.loss, step.weight)
+
+    def _prepare_step(self, t: int) -> None:
+        """Prepare the stages for a step, and set the learning rates of step `t`."""
+        weighed = self.world.open and self.mixing.traits.weighs  # fixed-membership runs keep their results
+
+        @cache
+        def length(traits: Traits) -> float:
+            return 1.0 if weighed else step_length(traits, self.shares, self.pipeline.route.name, self.plan.island)
+
+        for stage in self.pipeline.stages.values():
+            stage.watch.begin()
+        for block in self._blocks.values():
+            block.lr = self._rate(t) * length(mixing_of(self.mixing, block).traits)
+
+    def _micros(self, t: int) -> list[Sequence[int]]:
+        """The micro-batches of step `t`. Empty ones belong to other devices, in plans whose replicas share devices."""
+        pipeline = self.pipeline
+        if not pipeline.paths.turns:
+            samples = self._samples(t)
+            for hook in self.hooks:
+                samples = hook.select(samples)
+            return micro_batches(samples, pipeline.micro)
+        by_route = {
+            n: micro_batches(self._samples(t, route.name), pipeline.micro)
+            for n, route in enumerate(self.plan.routes)
+            if self.world.me in route.devices
+        }
+        return [by_route[n][k] if n in by_route else () for n, k in pipeline.paths.turns]
+
+    def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
+        """The part of the global batch of step `t` for the named pipeline replica; by default this worker's."""
+        name = route or self.pipeline.route.name
+        share = self.shares[name]
+        loaded = self.pipeline.loaded
+        if loaded is None:
+            return range(share)
+        job = self.pipeline.job
+        spans = [(t * share, (t + 1) * share)] if job.data.private else self.drawn.spans(t, name)
+        return samples_at(loaded.corpus.train, job.run.seed, spans)
+
+    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
+        """The computation of the gradients of step `t`."""
+        return Step(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._sent)
+
+    def _drops(self, began: float) -> bool:
+        return any(hook.drops(began) for hook in self.hooks)
+
+    def _sent(self, to: Peer, nbytes: int, seconds: float) -> None:
+        for hook in self.hooks:
+            hook.sent(to, nbytes, seconds)
+
+    async def _await_updates(self, updates: Mapping[Key, Task[None]]) -> None:
+        for update in updates.values():
+            await update
+
+    def _record_time(self, t: int, samples: int, seconds: float) -> None:
+        if self.pipeline.fetching_s > FETCHING * seconds:
+            self.world.event("data", step=t, seconds=self.pipeline.fetching_s)
+        self.pipeline.fetching_s = 0.0
+        self._computed += samples
+        self._seconds += seconds
+
+    # -------------------------------------------------------------------------------------------------- between steps
+
+    @property
+    def speed(self) -> float:
+        """Samples computed per second; 0.0 before the first step."""
+        return self._computed / self._seconds if self._seconds else 0.0
+
+    async def leave_out(self, t: int) -> None:
+        """Skip step `t`, which the others run before this worker is ready."""
+        for hook in self.hooks:
+            await hook.left_out(t)
+
+    async def probe(self, sizes: Sequence[int]) -> float:
+        """Compute micro-batches of these sizes and discard the gradients. Returns the seconds that the last took."""
+        loaded = self.pipeline.loaded
+        buffers = [] if loaded is None else [(b, b.detach().clone()) for b in loaded.model.buffers()]
+        if self.world.numeric:
+            self._prepare_step(0)
+        micros: list[Sequence[int]] = [range(size) for size in sizes]
+        step = Step(self.pipeline, 0, micros, lambda key: None, drops=self._drops, on_sent=self._sent)
+        await step.go()
+        for block in self._blocks.values():
+            block.drop()
+        for buffer, before in buffers:
+            fill(buffer, before)
+        self._computed = sizes[-1]
+        self._seconds = step.clock[-1] - step.clock[-2]
+        return self._seconds
+
+    async def held_out(self, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
+        """This worker's part of an evaluation; see `held_out_loss`."""
+        return await held_out_loss(self.pipeline, t, mean, own=own)
+
+    # ------------------------------------------------------------------------------------- the state, for checkpoints
 
     @property
     def blocks(self) -> list[Block]:
         """All buckets that this worker trains, synchronised or not."""
         return list(self._blocks.values())
+
+    @property
+    def holds_whole_model(self) -> bool:
+        return not self.plan.pipelined
+
+    def holders(self, peer: Peer) -> tuple[Peer, ...]:
+        """The peers that hold the parts of the model of `peer`, including itself."""
+        return self.plan.route_of(peer).devices
 
     def still(self) -> AbstractAsyncContextManager[object]:
         """A context in which `blocks` do not change between steps."""
@@ -77,140 +264,76 @@ class Trainer:
     def hold(self, names: Collection[str]) -> None:
         """Allocate the parameters `names` before a checkpoint that contains them is restored."""
 
-    async def complete(self, t: int) -> None:
-        """After all workers have done the last of `t` steps, copy the state that only others have."""
-
     def learned(self) -> dict[str, Any]:
-        """The adapted shares and drop threshold, as JSON-serialisable data."""
-        drop = self.pipeline.drop
-        return {"shares": dict(self._shares.now), "threshold": None if drop is None else drop.learned()}
+        """The shares and what the hooks have learned, as JSON-serialisable data."""
+        learned: dict[str, Any] = {"shares": dict(self.shares)}
+        for hook in self.hooks:
+            learned |= hook.learned()
+        return learned
 
     def keep(self, learned: Mapping[str, Any]) -> None:
         """Restore what the same workers `learned` earlier."""
-        self._shares.keep(learned.get("shares", {}))
-        self.drawn = replace(self.drawn, shares=((self.drawn.since, dict(self._shares.now)),))
-        if self.pipeline.drop is not None:
-            self.pipeline.drop.keep(learned.get("threshold"))
+        for hook in self.hooks:
+            hook.keep(learned)
+        self.drawn = replace(self.drawn, shares=((self.drawn.since, dict(self.shares)),))
 
-    @property
-    def speed(self) -> float:
-        """Samples computed per second; 0.0 before the first step."""
-        return self._computed / self._seconds if self._seconds else 0.0
+    # ---------------------------------------------------------------------------------------------- the end of an epoch
 
-    async def step(self, t: int) -> Tally:
-        """Run step `t`. Returns the replica's summed loss and target count at its last stage, and zeros elsewhere."""
-        traits = self._mixing.traits
-        if traits.alone and traits.rests and t < self.pace.excused_until():
-            self.rested = joined([*self.rested, (t, t + 1)])
-            return Tally()
-        if not self._shares.now[self.pipeline.route.name] and (probe := self.pace.probe(self.pipeline.micro)):
-            await self.probe([probe])
-        todo = await self._mixing.begin(t)
-        if todo is None:
-            self.rested = joined([*self.rested, (t, t + 1)])
-            await self._mixing.end(t)
-            return Tally()
-        t, updates = todo, dict[Any, Task[None]]()
-        if self._world.numeric:
-            self._prepare_step(t)
-        self.pipeline.loss_scale = await self._gate.loss_scale(t)
+    def check_departure(self, peer: Peer, t: int) -> None:
+        """Raise `PeerLost` if `peer`, which leaves a run of fixed membership before step `t`, has state of its own."""
 
-        def ready(key: Hashable) -> None:
-            updates[key] = self._world.spawn(self._mixing.update(self._blocks[key], t), "update")  # type: ignore[index]
-
-        pipeline, micros = self.pipeline, self._micros(t)
-        count = sum(map(len, micros))
-        step = self._begin(t, micros or [()], ready)  # without samples, blocks are still sealed and updated
-        with self._world.undisturbed() if traits.alone else nullcontext():
-            with self.pace.watching(count):
-                await step.go()
-            self.pace.note(count, step.clock[-1] - step.clock[0])
-            if pipeline.adapting is not None:
-                await pipeline.adapting.after(t)
-            if not self._blocks:
-                await self._gate.attend(t)
-            await self._await_updates(updates)
-            await self._mixing.end(t)
-        began, *_, ended = step.clock
-        if pipeline.fetching_s > FETCHING * (ended - began):
-            self._world.event("data", step=t, seconds=pipeline.fetching_s)
-        pipeline.fetching_s = 0.0
-        self._computed, self._seconds = self._computed + count, self._seconds + ended - began
-        self.pace.review(t)
-        await self._shares.learn(t, ended - began)
-        if self._shares.now != self.drawn.shares[-1][1]:
-            self.drawn = replace(self.drawn, shares=(*self.drawn.shares, (t + 1, dict(self._shares.now))))
-        if pipeline.drop is not None:
-            took = [after - before for before, after in pairwise(step.clock)]
-            await pipeline.drop.learn(t, took, self._world.now() - began)
-        return Tally(step.loss, step.weight)
-
-    async def _await_updates(self, updates: Mapping[Key, Task[None]]) -> None:
-        for update in updates.values():
-            await update
-
-    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Passes:
-        return Step(self.pipeline, t, micros, ready)
-
-    async def held_out(self, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
-        """This worker's part of an evaluation; see `held_out_loss`."""
-        return await held_out_loss(self.pipeline, t, mean, own=own)
+    async def complete(self, t: int) -> None:
+        """After all workers have done the last of `t` steps, copy the state that only others have."""
 
     async def finish(self) -> None:
         """Call after the last step with these peers. Returns when none of them needs this worker any more."""
 
-    async def leave_out(self, t: int) -> None:
-        """Skip step `t`, which the others run before this worker is ready."""
-        await self._shares.learn(t, 0.0)
-
-    async def measure(self) -> None:
-        """Measure this worker's speed before it starts training."""
-        await self.probe([self.pipeline.micro] * MEASURED)
-
-    async def probe(self, sizes: Sequence[int]) -> None:
-        """Between steps, compute micro-batches of these sizes, time the last one, and discard the gradients."""
-        loaded, pipeline = self.pipeline.loaded, self.pipeline
-        model = None if loaded is None else loaded.model
-        buffers = [] if model is None else [(b, b.detach().clone()) for b in model.buffers()]
-        if self._world.numeric:
-            self._prepare_step(0)
-        step = Step(pipeline, 0, [range(size) for size in sizes], lambda key: None)
-        await step.go()
+    async def recover(self, t: int) -> int:
+        """Complete the interrupted step `t` if the gate had decided on it, else discard it. Returns the steps done."""
+        decided = self._gate.decided
+        scale = decided[1] if decided is not None and decided[0] == t else None
         for block in self._blocks.values():
-            block.drop()
-        for buffer, before in buffers:
-            fill(buffer, before)
-        self._computed, self._seconds = sizes[-1], step.clock[-1] - step.clock[-2]
-        self.pace.note(self._computed, self._seconds, only=True)
+            finish = block.drop if scale is None else partial(_finish_update, block, scale)
+            await self.world.run(finish, Work("recover", touched_bytes=block.update_bytes, lane="update"))
+        return t if scale is None else t + 1
 
-    def _prepare_step(self, t: int) -> None:
-        """Prepare the stages for a step, and set the learning rates of step `t`."""
-        me, shares, island = self.pipeline.route.name, self._shares.now, self._plan.island
-        weighed = self._world.open and self._mixing.traits.weighs  # fixed-membership runs keep their results
-        length = cache(lambda traits: 1.0 if weighed else step_length(traits, shares, me, island))
-        for stage in self.pipeline.stages.values():
-            stage.watch.begin()
-        for block in self._blocks.values():
-            block.lr = self._rate(t) * length(mixing_of(self._mixing, block).traits)
+    def unfinished(self, t: int) -> Any:
+        """What the next epoch's trainers need to continue step `t`, if `recover` has kept its work; otherwise None."""
+        return None
 
-    def _micros(self, t: int) -> list[Sequence[int]]:
-        """The micro-batches of step `t`. Empty ones belong to other devices, in plans whose replicas share devices."""
-        pipeline, me = self.pipeline, self._world.me
-        if not pipeline.paths.turns:
-            limit = self._mixing.batch_limit if isinstance(self._mixing, Federated) else None
-            return micro_batches(self._samples(t)[:limit], pipeline.micro)
-        mine = {
-            n: micro_batches(self._samples(t, route.name), pipeline.micro)
-            for n, route in enumerate(self._plan.routes)
-            if me in route.devices
-        }
-        return [mine[n][k] if n in mine else () for n, k in pipeline.paths.turns]
+    async def discard_unfinished(self) -> None:
+        """Discard the work that `recover` has kept."""
 
-    def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
-        """The part of the global batch of step `t` for the named pipeline replica; by default this worker's."""
-        name, loaded = route or self.pipeline.route.name, self.pipeline.loaded
-        if loaded is None:
-            return range(self._shares.now[name])
-        job, share = self.pipeline.job, self._shares.now[name]
-        spans = [(t * share, (t + 1) * share)] if job.data.private else self.drawn.spans(t, name)
-        return samples_at(loaded.corpus.train, job.run.seed, spans)
+    def take_over(self, before: Trainer | None, t: int, unfinished: Any) -> None:
+        """Take the place of `before` from step `t` on, of which some peer may have `unfinished` work."""
+
+
+def _finish_update(block: Block, scale: float) -> None:
+    """Apply a counted step's update unless it is already applied, in which case the bucket holds no gradient."""
+    if block.weight():
+        block.step(scale=scale)
+
+
+def step_length(traits: Traits, shares: Mapping[str, int], me: str, island: Mapping[str, int] | None = None) -> float:
+    """``b_i n / B``, by which worker `me` multiplies its learning rate; exactly 1.0 for equal shares.
+
+    Summed gradients are already weighted by their samples. When each worker steps with its own mean gradient and
+    parameters are averaged, however, all n workers count equally. With this factor for worker i, which has b_i of B
+    samples, their mean moves by ``sum_i (b_i / B) d_i``, where d_i is its step at the job's own learning rate. For
+    plain SGD that is the step with the mean gradient over all samples. The gradient is not scaled instead, because Adam
+    is invariant to its scale, and its moments would mix two scales whenever shares change.
+
+    Args:
+        shares: samples per step of each worker or pipeline replica; parameter servers have none.
+        island: each worker's island; if islands are averaged, n and b_i refer to islands.
+    """
+    if traits.replicas_equal or traits.gradients or traits.owns_optimizer or not traits.agrees:
+        return 1.0  # one common step, gradients that are already weighted, or independent models
+    if traits.has_global_model:
+        return 1.0  # updates are weighted by the sizes of the training sets
+    island_of = island if traits.islands and island is not None else {}
+    samples = Counter[str | int]()
+    for worker, share in shares.items():
+        samples[island_of.get(worker, worker)] += share
+    active = [share for share in samples.values() if share]
+    return samples[island_of.get(me, me)] * len(active) / sum(active)

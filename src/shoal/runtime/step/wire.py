@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -23,9 +23,10 @@ from shoal.compress import Codec, Packet
 from shoal.compress.none import is_dense
 from shoal.compress.top_k import TopK
 from shoal.core import encoded
+from shoal.core.graph import OpGraph
 from shoal.core.graph.opgraph import ITEM_BYTES
-from shoal.core.plan import Edge
-from shoal.core.world import Message, Payload, Peer, World, dense, only_bytes
+from shoal.core.plan import Edge, Route
+from shoal.core.world import Collective, Message, Payload, Peer, World, dense, only_bytes
 from shoal.errors import BadMessage
 
 DENSE, MASKED = "dense", "masked/"
@@ -122,11 +123,11 @@ class Wire:
         """
         body, dtype, device = message.body, getattr(torch, edge.dtype), self._world.device
         if body.codec == DENSE:
-            got = body.tensors[0] if len(body.tensors) == 1 else None
-            if got is None or shape not in (None, tuple(got.shape)) or not _same_kind(got, dtype):
+            tensor = body.tensors[0] if len(body.tensors) == 1 else None
+            if tensor is None or shape not in (None, tuple(tensor.shape)) or not _same_kind(tensor, dtype):
                 expected = edge.dtype if shape is None else f"{shape} {edge.dtype}"
-                raise self._bad(message, edge, f"got {_describe(got)}, expected {expected}")
-            return got.to(device), None
+                raise self._bad(message, edge, f"got {_describe(tensor)}, expected {expected}")
+            return tensor.to(device), None
         packet = Packet(tuple(part.to(device) for part in body.tensors))
         try:
             name, shape = _codec_and_shape(body.codec, packet, shape)
@@ -174,10 +175,75 @@ def _most_elements(nbytes: int) -> int:
     return min(_MAX_NUMEL, max(1 << 20, _MAX_NUMEL_PER_BYTE * nbytes))
 
 
-def _same_kind(got: Tensor, expected: torch.dtype) -> bool:
+def _same_kind(tensor: Tensor, expected: torch.dtype) -> bool:
     """Under autocast a float32 value may be computed, and come, as bfloat16."""
-    return got.dtype == expected or (got.is_floating_point() and expected.is_floating_point)
+    return tensor.dtype == expected or (tensor.is_floating_point() and expected.is_floating_point)
 
 
-def _describe(got: Tensor | None) -> str:
-    return "no single tensor" if got is None else f"{tuple(got.shape)} {got.dtype}"
+def _describe(tensor: Tensor | None) -> str:
+    return "no single tensor" if tensor is None else f"{tuple(tensor.shape)} {tensor.dtype}"
+
+
+class TeamCollectives:
+    """The collectives of a route's tensor-parallel groups, none of whose links may be compressed.
+
+    A group's leader broadcasts the input of each region, and the others' partial outputs are reduced to it. In the
+    backward pass the output's gradient is broadcast, and the input's gradients are reduced. With two members, each of
+    these is a single transfer.
+
+    Args:
+        graph: the split graph; None finds none.
+    """
+
+    def __init__(self, route: Route, graph: OpGraph | None) -> None:
+        self._segments = route.segments
+        self._values: dict[tuple[str, Peer], Collective] = {}  # by activation and receiver
+        self._gradients: dict[tuple[str, int], Collective] = {}  # by activation and the stage that read it
+        if graph is None or not graph.splits:
+            return
+        edges = {edge.value: edge for edge in route.edges if not edge.per_step}
+        for edge in edges.values():
+            self._note_input(edge)
+        for op in graph.ops:
+            if op.target == "sum":
+                self._note_outputs(op.name, [edges[part] for part in op.inputs if part in edges])
+
+    def value(self, body: Payload, edge: Edge, m: int, to: Peer) -> Payload:
+        """`body`, the activation `edge` of micro-batch `m` for `to`, with its collective if it has one."""
+        return _marked(body, self._values.get((edge.value, to)), m)
+
+    def gradient(self, body: Payload, edge: Edge, m: int, reader: int) -> Payload:
+        """Like `value`, for the gradient that the stage `reader` returns."""
+        return _marked(body, self._gradients.get((edge.value, reader)), m)
+
+    def _note_input(self, edge: Edge) -> None:
+        readers = [k for k in edge.targets if self._are_partners(edge.source, k)]
+        if peers := self._distinct_devices(readers):
+            broadcast = Collective("broadcast", (edge.value,), peers)
+            reduction = Collective("reduce", (edge.value,), peers)
+            self._values |= {(edge.value, peer): broadcast for peer in peers}
+            self._gradients |= {(edge.value, k): reduction for k in readers}
+
+    def _note_outputs(self, join: str, parts: Sequence[Edge]) -> None:
+        parts = [edge for edge in parts if len(edge.targets) == 1 and self._are_partners(edge.source, edge.targets[0])]
+        if peers := self._distinct_devices([edge.source for edge in parts]):
+            broadcast = Collective("broadcast", (join,), peers)
+            reduction = Collective("reduce", (join,), peers)
+            (reader,) = parts[0].targets
+            self._values |= {(edge.value, self._segments[reader].device): reduction for edge in parts}
+            if all(edge.gradient for edge in parts):
+                self._gradients |= {(edge.value, reader): broadcast for edge in parts}
+
+    def _are_partners(self, one: int, other: int) -> bool:
+        """Whether two stages are on different devices of one group."""
+        a, b = self._segments[one], self._segments[other]
+        return a.team is not None and a.team == b.team and a.device != b.device
+
+    def _distinct_devices(self, stages: Sequence[int]) -> tuple[Peer, ...]:
+        """The sorted devices of `stages` if there are several and each has exactly one; otherwise none."""
+        devices = tuple(sorted({self._segments[k].device for k in stages}))
+        return devices if len(devices) == len(stages) > 1 else ()
+
+
+def _marked(body: Payload, collective: Collective | None, m: int) -> Payload:
+    return body if collective is None else replace(body, collective=replace(collective, key=(m, *collective.key)))

@@ -1,22 +1,50 @@
-"""The entry point of a worker, for every world and every kind of membership."""
+"""The entry point of a worker, for every world.
+
+This is the only place that selects the membership policy, the executor and the hooks. The run loop and the step know
+them only as `Membership`, `Executor`, `LoopHook` and `StepHook`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import partial
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Ledger
 from shoal.core.world import Peer, World
 from shoal.job import Job
+from shoal.mixing import traits_of
+from shoal.mixing.federated import Federated
+from shoal.runtime.elastic.elastic_pipeline import Pool, is_pooled
+from shoal.runtime.elastic.group import Group
+from shoal.runtime.elastic.pace import SpeedMonitor
+from shoal.runtime.elastic.replicas import Replicas
+from shoal.runtime.elastic.tuning import is_adaptive
+from shoal.runtime.experts.expert_group import ExpertGroup
+from shoal.runtime.experts.expert_trainer import ExpertExecutor
+from shoal.runtime.flows.flow_trainer import FlowExecutor
+from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
+from shoal.runtime.hooks.codec_check import CodecCheck, lossy_activation_codecs
+from shoal.runtime.hooks.drop_compute import DropCompute
+from shoal.runtime.hooks.federation import BatchLimit, Federation, refuse_unfederated_plan
 from shoal.runtime.hooks.ledger import LedgerFiles
+from shoal.runtime.hooks.lora_phases import AlternatingFactors, phases_of
+from shoal.runtime.hooks.omnilearn import AdaptiveShares
+from shoal.runtime.hooks.transfer_order import with_transfer_order
+from shoal.runtime.hooks.windows import WindowedExecutor
 from shoal.runtime.loop.chat import Mailbox
-from shoal.runtime.loop.epoch import RunOptions
+from shoal.runtime.loop.epoch import History, RunOptions
+from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.log_exchange import SharedLogs
+from shoal.runtime.loop.membership import Fixed, Membership
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.run import Run
 from shoal.runtime.loop.weights import LocalWeights, Weights
+from shoal.runtime.step.setup import Executor, Parts, mixing_options
+from shoal.runtime.step.trainer import StepHook, Trainer
+from shoal.utils import registry
 
 
 async def work(
@@ -57,7 +85,11 @@ async def work(
 
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
+    pooled = world.open and is_pooled(job)
+    refuse_unfederated_plan(job, plan, pooled=pooled)
+    pace = SpeedMonitor(world, job.run.steps) if world.open and not pooled else None
     run_options = RunOptions(
+        executor=partial(select_executor, pace=pace),
         folder=folder,
         resume=resume,
         tell=tell,
@@ -73,4 +105,60 @@ async def work(
         serve=serve,
         local_workers=local_workers,
     )
-    return await Run(world, job, plan, run_options).go()
+    history = History(reported_at=world.now())
+    membership: Membership
+    if pooled:
+        membership = Pool(world, job, plan, run_options, history)
+    elif pace is not None:
+        group = Group if plan.experts is None else ExpertGroup
+        membership = Replicas(world, job, plan, run_options, history, group(world, job, plan, run_options, pace))
+    else:
+        membership = Fixed(world, job, plan, run_options, history)
+    return await Run(world, job, run_options, history, membership, _loop_hooks).go()
+
+
+def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None) -> Parts:
+    """This worker's parts, for a caller that runs their trainer's steps itself. See `Executor.assemble`."""
+    return select_executor(world, job, plan).assemble(before=before)
+
+
+def select_executor(world: World, job: Job, plan: Plan, *, pace: SpeedMonitor | None = None) -> Executor:
+    """The executor of `plan`, with the job's step hooks. `pace` is the hook of a member that holds the whole model."""
+    if plan.flows:
+        kind = FlowExecutor
+    elif plan.experts is not None:
+        kind = ExpertExecutor
+    elif any(traits_of(registry.split(sync.mixing)[0], mixing_options(job, sync)).windows for sync in plan.sync):
+        kind = WindowedExecutor
+    else:
+        kind = Executor
+    return kind(world, job, plan, partial(_step_hooks, pace=pace), with_transfer_order)
+
+
+def _step_hooks(trainer: Trainer, *, pace: SpeedMonitor | None) -> list[StepHook]:
+    job = trainer.pipeline.job
+    hooks: list[StepHook] = []
+    if pace is not None:
+        hooks.append(pace)
+    if isinstance(trainer.mixing, Federated):
+        hooks.append(BatchLimit(trainer.mixing))
+    if job.compress.policy == "adaptive" and job.compress.every:
+        hooks.append(CodecAdapter(trainer, job.compress.every))
+    if job.batch.adapt_every:
+        hooks.append(AdaptiveShares(trainer, job.batch.adapt_every))
+    if (limit := job.batch.drop_after) is not None:
+        hooks.append(DropCompute(trainer.pipeline.world, None if limit == "auto" else limit))
+    return hooks
+
+
+def _loop_hooks(training: Training) -> list[LoopHook]:
+    parts = training.parts
+    hooks: list[LoopHook] = []
+    adaptive = training.world.open and is_adaptive(training.job)
+    if (phases := phases_of(training.job, training.plan, parts, adaptive=adaptive)) is not None:
+        hooks.append(AlternatingFactors(training, phases))
+    if isinstance(parts.mixing, Federated):
+        hooks.append(Federation(training, parts.mixing))
+    if parts.loaded is not None and lossy_activation_codecs(training.plan):
+        hooks.append(CodecCheck(training))
+    return hooks

@@ -6,20 +6,19 @@ joiners, compute the same plan.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from shoal.core.plan import Plan, Route, split
 from shoal.core.world import Members, Peer
 from shoal.errors import PeerLost
-from shoal.runtime.hooks.omnilearn import by_speed
 
 
-def remaining(plan: Plan, members: Members, speeds: Mapping[Peer, float] | None = None) -> Plan:
+def remaining(plan: Plan, members: Members, rebalance: Callable[[Mapping[Peer, int]], dict[Peer, int]] = dict) -> Plan:
     """`plan` without departed devices, with a replica for each joiner, and with the batch divided among `members`.
 
     Args:
-        speeds: measured samples per second; faster members get more samples. None: equal shares.
+        rebalance: turns equal shares into those that the members get.
 
     Raises:
         PeerLost: training cannot continue without a member that has left.
@@ -31,7 +30,7 @@ def remaining(plan: Plan, members: Members, speeds: Mapping[Peer, float] | None 
         raise PeerLost(gone[0], members.since, why)
     batch = sum(route.share for route in plan.routes)
     even = split(batch, members.peers[idle:])
-    shares = dict.fromkeys(members.peers[:idle], 0) | (by_speed(even, speeds) if speeds else even)
+    shares = dict.fromkeys(members.peers[:idle], 0) | rebalance(even)
     known = {route.name: route for route in plan.routes}
     new = [peer for peer in shares if peer not in known]
     routes = [known.get(peer) or _like(plan.routes[-1], peer) for peer in shares]
