@@ -25,8 +25,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.analysis.predict.planners import predicted
 from shoal.planners._collectives import per_byte_s
-from shoal.planners._tree import Decided, explore
-from shoal.planners.tag import PLAYOUTS, Options, Tree
+from shoal.planners.tag import PLAYOUTS, Decided, Options, Tree, explore
 
 LEARNED, HELD_OUT = range(1000, 1150), range(2000, 2060)
 CLUSTER = """

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.mixing._robust import centred_clipping, trimmed_mean
+from shoal.mixing._guard import centred_clipping, trimmed_mean
 from soak import some
 
 pytestmark = pytest.mark.system

@@ -13,8 +13,7 @@ from planners.graphs import chain, cluster, random_chain, random_cluster
 from shoal.core.graph.opgraph import LinearMap
 from shoal.planners import Draft, Estimator, Problem, Stage
 from shoal.planners._factors import with_factors, worth
-from shoal.planners._tree import explore
-from shoal.planners.tag import Options, Tree, tag
+from shoal.planners.tag import Options, Tree, explore, tag
 from soak import some
 
 pytestmark = pytest.mark.system

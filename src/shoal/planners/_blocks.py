@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
 
@@ -9,11 +10,10 @@ from torch import nn
 
 from shoal.core.graph.opgraph import LinearMap, OpGraph
 from shoal.core.plan import BlockSpec, Experts, Route, Segment
-from shoal.core.state.layout import plan_blocks
+from shoal.core.state.layout import block_bytes, plan_blocks
 from shoal.job import Job
 from shoal.planners import sync
 from shoal.planners._factors import by_input
-from shoal.planners._fragments import with_smaller_buckets
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem
 
@@ -57,7 +57,7 @@ def in_blocks(
         blocks.append(replace(spec, owners=tuple(owners) or None))
         for place in home:
             held.setdefault(place, []).append(spec.name)
-    if (finer := with_smaller_buckets(job, blocks, mixing)) is not None:
+    if (finer := _with_smaller_buckets(job, blocks, mixing)) is not None:
         return in_blocks(finer, routes, graph, model, experts, factors)
     return tuple(_holding(route, n, held) for n, route in enumerate(routes)), tuple(blocks)
 
@@ -93,3 +93,34 @@ def _home(routes: Sequence[Route], op: str) -> tuple[tuple[int, int], ...]:
 def _holding(route: Route, n: int, held: Mapping[tuple[int, int], Sequence[str]]) -> Route:
     segments = tuple(replace(segment, blocks=tuple(held.get((n, k), ()))) for k, segment in enumerate(route.segments))
     return replace(route, segments=segments)
+
+
+def _with_smaller_buckets(job: Job, blocks: Sequence[BlockSpec], mixing: Mapping[str, int]) -> Job | None:
+    """`job` with a smaller bucket size; None if there are enough `blocks`, or none can be divided further.
+
+    Streaming algorithms synchronise a model in fragments, so each worker needs at least one bucket per fragment. Small
+    models and LoRA adapters fill fewer buckets than that.
+
+    Args:
+        mixing: parameter → the index of its synchronisation algorithm in `Job.by_mixing`.
+    """
+    held = defaultdict[tuple[int, str], list[BlockSpec]](list)
+    for block in blocks:
+        if block.slices[0].name in mixing:
+            for owner in block.owners or ("everyone",):
+                held[mixing[block.slices[0].name], owner].append(block)
+    sizes = []
+    for (index, _), own in held.items():
+        wanted, divisible = _fragments(job.by_mixing[index]), [block for block in own if len(block.slices) > 1]
+        if len(own) < wanted and divisible:
+            sizes.append(min(sum(map(block_bytes, own)) // wanted, max(map(block_bytes, divisible)) // 2))
+    if not sizes or job.mixing.bucket == 1:
+        return None
+    return job.model_copy(update={"mixing": job.mixing.model_copy(update={"bucket": max(1, min(sizes))})})
+
+
+def _fragments(job: Job) -> int:
+    """The number of fragments that the job's algorithm uses, itself or between islands."""
+    between = job.mixing.extra.get("between")
+    asked = (between if isinstance(between, dict) else job.mixing.extra).get("fragments")
+    return asked if isinstance(asked, int) else 1

@@ -14,17 +14,26 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import combinations, permutations
 from typing import Any
 
+import numpy as np
+
+from shoal.errors import UserError
 from shoal.planners._estimate import Estimator
-from shoal.planners._program import GAP, Program, Terms
 from shoal.planners._protocol import Stage
 from shoal.planners._stage_memory import ALL_AT_A_TIME
 from shoal.planners._units import Unit
 
 Pair = tuple[int, int]
+Terms = list[tuple[int, float]]
+"""(variable, coefficient) pairs."""
+
+NODES = 5_000
+"""The branch-and-bound node limit. A time limit would make plans differ between hosts."""
+GAP = 1e-4
+"""The accepted relative optimality gap."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +71,7 @@ class Placing:
         self.values = self._values()
         self.edges = sorted({(value.maker, reader) for value in self.values for reader in value.readers})
         self.after = _after(len(units), self.edges)
-        self.program = Program()
+        self.program = _Program()
         self._build()
 
     def best(self) -> Iterator[Placed]:
@@ -271,6 +280,59 @@ class Placing:
                         if other != d:
                             row([(handed, 1.0), (self.sent[n, d, other], -1.0)], 0.0)
             row([(largest, 1.0), *held], 0.0, 1.0)
+
+
+@dataclass(slots=True)
+class _Program:
+    """A mixed-integer linear program, solved by HiGHS.
+
+    It minimises ``cost · x`` for 0 <= x <= `most`, integer where `whole`, with ``low <= row · x <= high`` per row.
+    """
+
+    cost: list[float] = field(default_factory=list)
+    most: list[float] = field(default_factory=list)
+    whole: list[bool] = field(default_factory=list)
+    rows: list[dict[int, float]] = field(default_factory=list)
+    bounds: list[tuple[float, float]] = field(default_factory=list)
+
+    def variable(self, cost: float = 0.0, *, most: float = math.inf, whole: bool = False) -> int:
+        """Add a variable and return its index."""
+        self.cost.append(cost)
+        self.most.append(most)
+        self.whole.append(whole)
+        return len(self.cost) - 1
+
+    def row(self, terms: Sequence[tuple[int, float]], low: float, high: float = math.inf) -> None:
+        """Add a constraint. Coefficients of a repeated variable are summed."""
+        row: dict[int, float] = defaultdict(float)
+        for at, factor in terms:
+            row[at] += factor
+        self.rows.append(row)
+        self.bounds.append((low, high))
+
+    def solve(self) -> tuple[np.ndarray, float] | None:
+        """The best solution found and a lower bound on the cost; None if none was found.
+
+        Raises:
+            UserError: scipy is not installed.
+        """
+        try:
+            from scipy import optimize, sparse
+        except ImportError as error:
+            hint = "pip install 'shoal[exact]', or take another planner"
+            raise UserError("this planner needs scipy", key="plan.name", hint=hint) from error
+        entries = [(n, at, factor) for n, row in enumerate(self.rows) for at, factor in row.items()]
+        lines, columns, factors = zip(*entries, strict=True)
+        matrix = sparse.csr_array((factors, (lines, columns)), shape=(len(self.rows), len(self.cost)))
+        low, high = np.array(self.bounds).T
+        found = optimize.milp(
+            self.cost,
+            integrality=np.array(self.whole, dtype=int),
+            bounds=optimize.Bounds(0.0, np.array(self.most)),  # type: ignore[arg-type]
+            constraints=optimize.LinearConstraint(matrix, low, high),
+            options={"node_limit": NODES, "mip_rel_gap": GAP},
+        )
+        return None if found.x is None else (found.x, float(found.mip_dual_bound))
 
 
 def _after(count: int, edges: Sequence[Pair]) -> list[set[int]]:

@@ -16,16 +16,16 @@ from shoal.core.plan import BlockSpec, Plan, Segment
 from shoal.core.streaming import refusal
 from shoal.job import AUTO, Job
 from shoal.planners import _fitting, _late, data_parallel, sync
-from shoal.planners._alone import faster_alone
 from shoal.planners._check import DoesNotFit
 from shoal.planners._estimate import Estimator
 from shoal.planners._fusion import fusion_notes
+from shoal.planners._memory import Memory
 from shoal.planners._problem import has_flag, micro_size, pose, pose_cut, pose_whole, problem_of, with_memory
-from shoal.planners._protocol import Draft, Problem, Score
-from shoal.planners._refusal import explained
+from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._teams import as_run
 from shoal.planners._write_out import check_job, prediction, write_out
 from shoal.utils import registry
+from shoal.utils.text import clock, size
 
 __all__ = [
     "DoesNotFit",
@@ -43,6 +43,8 @@ __all__ = [
 
 Judge = Callable[[Job, Cluster, Plan], Plan]
 """An evaluator: returns the plan with a prediction."""
+CLEARLY = 0.9
+"""One machine is reported as faster if its step takes at most this fraction of the plan's: estimates are inexact."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +89,12 @@ def fit(
     return Fitted(
         found,
         made,
-        (*policy, *fusion_notes(found, made), *_fitting.chosen(job, found), *faster_alone(attempts.posed(found), made)),
+        (
+            *policy,
+            *fusion_notes(found, made),
+            *_fitting.chosen(job, found),
+            *_faster_alone(attempts.posed(found), made),
+        ),
     )
 
 
@@ -136,7 +143,7 @@ class _Attempts:
             else:
                 return job, replace(made, tokens_per_sample=self.loaded.corpus.tokens_per_sample)
         assert refused is not None
-        raise explained(*refused)
+        raise _explained(*refused)
 
     def _worth_trying(self, jobs: Sequence[Job], offloading: Sequence[Job]) -> Iterator[tuple[Job, Problem]]:
         """The settings that may fit, and always the last, whose error reports how much memory is lacking."""
@@ -222,3 +229,65 @@ class _Scoring:
             assert made.prediction is not None
             self._known[draft] = replace(score, step_s=made.prediction.step_s), made
         return self._known[draft]
+
+
+def _explained(error: DoesNotFit, job: Job, problem: Problem) -> DoesNotFit:
+    """`error`, raised while planning `problem`, with the total and with fixes that apply to `job`."""
+    worst, cluster = error.shortage, problem.cluster
+    lacking = sum(error.memory.values()) - sum(device.memory_bytes for device in cluster.devices)
+    told = f"{size(worst.lacking)} too little memory: {error.problem}"
+    if worst.what == "device" and lacking > 0.0 and len(cluster.devices) > 1 and not problem.graph.whole:
+        told = f"all {len(cluster.devices)} devices together lack {size(lacking)}: {error.problem}"
+    elif worst.what != "device":
+        told = f"weights, gradients and optimizer state take {size(_fitting.state_bytes(problem))} in all; {told}"
+    *first, last = _fixes(error, job, problem, short=lacking > 0.0)
+    hint = f"{', '.join(first)}, or {last}" if first else last
+    return DoesNotFit(told, hint=hint, shortage=worst, memory=error.memory)
+
+
+def _fixes(error: DoesNotFit, job: Job, problem: Problem, *, short: bool) -> Iterator[str]:
+    """The applicable fixes. `short` means that the total memory is too small, so no other cut can fit."""
+    planner, worst = registry.load("planners", job.plan.name), error.shortage
+    spreads = getattr(planner, "spreads", False)
+    if _fitting.state_fits(problem) or (worst.what == "device" and _fitting.offloads_state(problem)):
+        if problem.micro > 1:
+            yield "take smaller micro-batches (batch.micro)"
+        if not problem.recompute and problem.memory != AUTO and not spreads:
+            yield "turn on plan.recompute"
+    if worst.what == "device" and job.memory.name not in (AUTO, "window") and not spreads:
+        yield 'allow offloading with memory.name = "auto"'
+    if worst.what == "below":
+        yield "raise the device's `below` in the cluster file if it has more"
+    if job.model.pretrained is not None and job.model.adapt.name == "none":
+        yield 'train adapters with model.adapt.name = "lora"'
+    elif job.model.adapt.name == "lora" and job.model.adapt.frozen != "nf4":
+        yield 'quantise the frozen weights with model.adapt.frozen = "nf4"'
+    if problem.graph.whole and not spreads:
+        memory = Memory(problem.cluster, problem.overhead)
+        peers = problem.cluster.peers
+        enough = len(peers) > 1 and _fitting.state_bytes(problem) < sum(map(memory.capacity, peers))
+        yield f'{"" if enough else "add devices and "}cut the model: plan.name = "op-fence"'
+        return
+    if not (short or spreads or hasattr(planner, "most_devices") or job.plan.name in (AUTO, "metainf")):
+        yield 'give the device fewer layers, as plan.name = "op-fence" does'
+    yield "add devices"
+
+
+def _faster_alone(problem: Problem, plan: Plan) -> list[str]:
+    """A note for the user if a single device that offloads would be faster than `plan`."""
+    if plan.prediction is None or len(plan.peers) < 2 or problem.graph.whole:
+        return []
+    estimator, layers = Estimator(replace(problem, memory=AUTO)), tuple(range(len(problem.graph.layers)))
+    found = []
+    for name in dict.fromkeys(estimator.alike.device.values()):
+        score = estimator(Draft(routes=((problem.batch, (Stage(name, layers),)),), micro=problem.micro))
+        if not score.overfull and (how := registry.split(score.stays[name].memory)[0]) != "resident":
+            found.append((score.step_s, name, how))
+    if not found or min(found)[0] > CLEARLY * plan.prediction.step_s:
+        return []
+    step_s, name, how = min(found)
+    return [
+        f"one machine with offloading is faster than this plan: {name} alone takes about {clock(step_s)} a step"
+        f' instead of {clock(plan.prediction.step_s)}; train there with memory.name = "{how}" and a cluster of that'
+        " device"
+    ]

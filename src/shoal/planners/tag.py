@@ -14,6 +14,7 @@ Source: Zhang et al., "Expediting Distributed DNN Training with Device Topology-
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import cache, partial
 from itertools import combinations, groupby, pairwise
@@ -28,7 +29,6 @@ from shoal.planners._gpu_groups import machines
 from shoal.planners._pooled import Pool, Pooled, Pooling
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Search
-from shoal.planners._tree import Decided, explore
 from shoal.planners._units import units
 from shoal.utils import registry
 
@@ -36,6 +36,8 @@ most_devices = 16
 
 MACHINES, PLAYOUTS = 4, 300
 """Neighbouring machines are merged down to `MACHINES`, because a group may go to any subset of them."""
+Decided = tuple[int, ...]
+"""The choices made so far."""
 
 
 class Options(registry.Options):
@@ -113,6 +115,52 @@ class Tree:
         """Pipeline layers [first, end) across `pool`, or across its fastest devices if it has too many."""
         used = sorted(pool, key=lambda name: -self.pooling.search.flops((name,)))[: end - first]
         return self.pooling.balanced([(name,) for name in pool if name in used], first, end)
+
+
+def explore(
+    depth: int, prior: Callable[[Decided], np.ndarray], value: Callable[[Decided], float], playouts: int
+) -> dict[Decided, float]:
+    """Deterministic Monte Carlo tree search: the values of up to `playouts` prefixes of a sequence of decisions.
+
+    A playout descends by ``q + c p √N / (1 + n)`` (PUCT) to a new prefix: q is the best value below a choice, p its
+    prior, n its visit count and N that of its parent. Exhausted subtrees are not visited again.
+
+    Args:
+        prior: the probability of each next choice.
+        value: between -1 and 1; larger is better.
+    """
+    nodes: dict[Decided, _Node] = {(): _Node(prior(()), 0.0)}
+    found: dict[Decided, float] = {}
+    while len(found) < playouts and nodes[()].open.any():
+        path: Decided = ()
+        while not path or path in found:
+            if path not in nodes:
+                nodes[path] = _Node(prior(path), found[path])
+            path = (*path, nodes[path].next())
+        found[path], whole = value(path), len(path) == depth
+        for at in reversed(range(len(path))):
+            whole = nodes[path[:at]].learn(path[at], found[path], whole=whole)
+    return found
+
+
+class _Node:
+    """A search node. Untried choices have the value `expected`."""
+
+    def __init__(self, prior: np.ndarray, expected: float) -> None:
+        self.prior, self.best = prior, np.full(len(prior), expected)
+        self.visits, self.open = np.zeros(len(prior)), np.ones(len(prior), dtype=bool)
+
+    def next(self) -> int:
+        curious = math.sqrt(len(self.prior) / 10.0 * (1.0 + self.visits.sum()))
+        promise = (self.best + curious * self.prior / (1.0 + self.visits)).round(9)  # the same on every processor
+        return int(np.where(self.open, promise, -np.inf).argmax())
+
+    def learn(self, choice: int, value: float, *, whole: bool) -> bool:
+        """Record `value` below `choice`, whose subtree is exhausted if `whole`. Returns whether this node is too."""
+        self.best[choice] = max(self.best[choice], value) if self.visits[choice] else value
+        self.visits[choice] += 1
+        self.open[choice] = not whole
+        return not self.open.any()
 
 
 cuts_inside_layers = True

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.analysis.explain import Computation, Graph, Transfer
-from shoal.analysis.explain.overhead import Handling
+from shoal.analysis.explain.resimulation import Handling
 
 
 def test_pauses_and_late_messages_are_found_and_queues_are_not() -> None:

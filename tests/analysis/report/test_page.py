@@ -15,8 +15,8 @@ import pytest
 from shoal.analysis.explain import explain
 from shoal.analysis.report.explaining import explanation_lines
 from shoal.analysis.report.page import document, gather, write_page
+from shoal.analysis.report.page.charts import kept
 from shoal.analysis.report.page.element import html, tag
-from shoal.analysis.report.page.thinning import kept
 from shoal.analysis.report.summary import Summary
 from shoal.cli.running import Shown, Watching
 from shoal.data.accounting import Accounting, Place

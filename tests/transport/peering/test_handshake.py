@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from shoal.transport.peering import quick_bytes
+from shoal.transport.peering import engine
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.connection import PIECE_BYTES, Rate, pieces
 from shoal.transport.peering.forwarding import RateLimiter
@@ -116,9 +116,9 @@ def test_an_unknown_binding_stays_as_it_is() -> None:
     def write(self: Any, value: bytes) -> None: ...
 
     other = binding(write)
-    assert not quick_bytes.hasten(other)
+    assert not engine.hasten(other)
     assert other._UniffiRustBufferBuilder.write is write
-    assert not quick_bytes.hasten(SimpleNamespace())  # type: ignore
+    assert not engine.hasten(SimpleNamespace())  # type: ignore
 
 
 def test_the_engine_takes_any_bytes() -> None:
@@ -127,7 +127,7 @@ def test_the_engine_takes_any_bytes() -> None:
     iroh()
     from iroh import iroh_ffi
 
-    assert iroh_ffi._UniffiRustBufferBuilder.write is quick_bytes._write
+    assert iroh_ffi._UniffiRustBufferBuilder.write is engine._write
     builder = iroh_ffi._UniffiRustBufferBuilder()
     for part in (b"", b"abc", bytearray(b"de"), memoryview(b"f" * 100_000)):
         builder.write(part)

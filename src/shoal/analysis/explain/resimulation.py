@@ -7,21 +7,21 @@ question is answered by the same replay with one change.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from statistics import fmean
+from statistics import fmean, median
 
 from shoal.analysis.explain.causes import graph_of
-from shoal.analysis.explain.links import with_measured_links
-from shoal.analysis.explain.overhead import Handling
+from shoal.analysis.explain.graph import REAL_S, Graph, Transfer, TransferTime
 from shoal.analysis.explain.recorded import Recorded, mean_step
 from shoal.analysis.steps import StepTable
-from shoal.cluster import Cluster
+from shoal.cluster import Cluster, Link
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, Work
 from shoal.job import Job
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.speed import Seconds
+from shoal.utils.intervals import length, union
 from shoal.utils.trace import Trace
 
 FOREVER_S = 1e9
@@ -29,6 +29,14 @@ EXPLAINED = 0.08
 """A replay within this fraction of the recorded step time confirms the links of the cluster file."""
 Key = tuple[str, str]
 """Lane and name of a computation."""
+QUEUED_S = 0.01
+"""A message that is later than this was queued behind others, which a replay models itself."""
+SMALL = 1 / 16
+"""A message of at most this fraction of the largest one's size shows the latency."""
+INSTANT_S = 1e-6
+
+Timed = tuple[float, float, int]
+"""When a message was sent, when it arrived, and its bytes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +60,23 @@ class Case:
     measured: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Handling:
+    """The overhead of real workers, which virtual time does not model: the delay before a ready computation starts, and
+    a message's delay beyond the transfer time of its link."""
+
+    computation_s: float = 0.0
+    message_s: float = 0.0
+
+    @classmethod
+    def of(cls, graph: Graph, seconds: TransferTime) -> Handling:
+        """`seconds` gives the time of a message that is alone on its link."""
+        pauses = [pause for pause in graph.pauses() if pause < REAL_S]
+        awaited = ((t, t.arrived - t.start) for t in graph.transfers if t.arrived is not None)
+        late = [by for t, took in awaited if (by := took - seconds(t.source, t.target, t.nbytes)) < QUEUED_S]
+        return cls(fmean(pauses or [0.0]), max(0.0, median(late or [0.0])))
+
+
 class Replayer:
     """Replays `recorded`, unchanged or as a `Case`."""
 
@@ -71,7 +96,7 @@ class Replayer:
         self.links_measured = False
         """Whether link speeds were measured from the messages, because the cluster's do not explain the run."""
         if (off := abs(self.step_s - recorded.step_s)) > EXPLAINED * recorded.step_s:
-            step_s = self._replay_on(with_measured_links(prepared.cluster, self._graph.transfers))
+            step_s = self._replay_on(_with_measured_links(prepared.cluster, self._graph.transfers))
             self.links_measured = abs(step_s - recorded.step_s) < off
             self.step_s = step_s if self.links_measured else self._replay_on(prepared.cluster)
         self.pace = {at: measured / predicted for at, (measured, predicted) in self._sums.items() if predicted}
@@ -184,3 +209,40 @@ def with_links(cluster: Cluster, factor: Callable[[str, str], tuple[float, float
             latency_s=link.latency_s * latency + later_s,
         )
     return replace(cluster, links=links)
+
+
+def _with_measured_links(cluster: Cluster, transfers: Iterable[Transfer]) -> Cluster:
+    """`cluster` with the latencies and bandwidths that the awaited messages show.
+
+    A link without such messages takes the figures of the reverse direction, or else stays unchanged.
+    """
+    seen: dict[str, list[Timed]] = defaultdict(list)
+    for t in transfers:
+        if t.arrived is not None and t.source != t.target:
+            seen[cluster.link(t.source, t.target).pipe].append((t.start, max(t.start, t.arrived), t.nbytes))
+    links = {}
+    for (a, b), link in cluster.links.items():
+        back = cluster.links.get((b, a), link)
+        messages = seen.get(link.pipe) or seen.get(back.pipe)
+        links[a, b] = _measured(link, messages) if messages else link
+    hosts = dict(cluster.hosts)
+    for (a, b), link in links.items():
+        rate = link.bandwidth_bytes_per_s
+        if a != b and link != cluster.links[a, b]:  # the uplink and downlink carried at least this rate
+            hosts[a] = replace(hosts[a], up_bytes_per_s=max(hosts[a].up_bytes_per_s, rate))
+            hosts[b] = replace(hosts[b], down_bytes_per_s=max(hosts[b].down_bytes_per_s, rate))
+    return replace(cluster, links=links, hosts=hosts)
+
+
+def _measured(link: Link, messages: Sequence[Timed]) -> Link:
+    """Latency is the time of the fastest small message. Bandwidth is bytes over the time in which the link was busy,
+    so that messages that queue or share it count once."""
+    largest = max(nbytes for *_, nbytes in messages)
+    fastest = min(stop - start for start, stop, _ in messages)
+    shows_latency = any(nbytes <= SMALL * largest for *_, nbytes in messages)
+    assumed = link.latency_s if link.latency_s < fastest else fastest / 2.0
+    latency = fastest if shows_latency else assumed
+    large = [each for each in messages if each[2] > SMALL * largest]
+    busy = length(union((start + latency, stop) for start, stop, _ in large))
+    rate = sum(nbytes for *_, nbytes in large) / max(busy, INSTANT_S)
+    return replace(link, latency_s=latency, bandwidth_bytes_per_s=rate or link.bandwidth_bytes_per_s, jitter_s=0.0)

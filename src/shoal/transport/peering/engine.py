@@ -5,18 +5,22 @@ Once any connection exists, iroh finds a direct path by hole punching, even betw
 
 from __future__ import annotations
 
+import ctypes
 import re
 from collections.abc import Sequence
 from functools import cache
 from ipaddress import ip_address
+from types import ModuleType
 from typing import Any, cast
+
+import numpy as np
 
 from shoal.errors import UserError
 from shoal.transport.peering.address import Address, split
-from shoal.transport.peering.quick_bytes import hasten
 
 PROTOCOL = b"shoal/peers/1"
 """The ALPN identifier; iroh refuses clients that ask for another."""
+_TRIAL = bytes(range(256)) * 3
 
 
 @cache
@@ -110,3 +114,45 @@ def said(error: BaseException) -> str:
     text = str(cast(Any, error).message() if isinstance(error, iroh().IrohError) else error).strip()
     cause = text.splitlines()[-1].strip() if text else ""
     return cause.partition(" (/")[0][:200] or type(error).__name__
+
+
+def hasten(binding: ModuleType) -> bool:
+    """Patch the byte copy in `binding`, the module ``iroh.iroh_ffi``, and return whether that succeeded.
+
+    With ``memmove``, version 1.2 copies hundreds of MB/s instead of 7 MB/s. A binding with different internals is left
+    unchanged.
+    """
+    builder = getattr(binding, "_UniffiRustBufferBuilder", None)
+    if builder is None or not callable(getattr(builder, "_reserve", None)) or not callable(builder.write):
+        return False
+    slow = builder.write
+    builder.write = _write
+    try:
+        if _copied(builder) == _TRIAL:
+            return True
+    except (AttributeError, TypeError, ValueError, ctypes.ArgumentError):
+        pass
+    builder.write = slow
+    return False
+
+
+def _write(self: Any, value: Any) -> None:
+    """See ``_UniffiRustBufferBuilder.write``; `value` may be any bytes-like object."""
+    size = len(value)
+    if not size:
+        return
+    with self._reserve(size):
+        start = ctypes.addressof(self.rbuf.data.contents) + self.rbuf.len
+        ctypes.memmove(start, np.frombuffer(value, dtype=np.uint8).ctypes.data, size)
+
+
+def _copied(builder: Any) -> bytes:
+    """Self-test: write one byte and `_TRIAL` to a buffer, and read back everything after that byte."""
+    made = builder()
+    made.write(b"x")
+    made.write(memoryview(_TRIAL))
+    whole = made.finalize()
+    try:
+        return bytes(whole.data[1 : whole.len])
+    finally:
+        whole.free()

@@ -6,15 +6,18 @@ A point's place is the number of steps done, as in the terminal, so 0 is before 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shoal.analysis.report.page.content import Told
-from shoal.analysis.report.page.thinning import Curve, kept
 from shoal.core.tasks import described_task
 
 MOST_MARKS = 100
 Points = Mapping[int, float]
+Curve = Sequence[float | None]
+
+PARTS = 400
+"""A long curve is thinned to the extremes of this many parts, which is more than a screen can resolve."""
 
 
 def loss_chart(told: Told) -> dict[str, Any] | None:
@@ -60,3 +63,23 @@ def _chart(told: Told, points: Mapping[str, Points], unit: str) -> dict[str, Any
         "curves": [{"name": name, "values": [curve[n] for n in places]} for name, curve in curves.items()],
         "marks": [change.step for change in told.changes[-MOST_MARKS:]],
     }
+
+
+def kept(curves: Mapping[str, Curve], parts: int = PARTS) -> list[int]:
+    """The indices to draw: all, or else the first, the last, and each curve's minimum and maximum in each part.
+
+    There are between `parts` / 2 and `parts` parts. Their length is a power of two, so that a growing curve mostly
+    keeps the points that were drawn before.
+    """
+    count = max(map(len, curves.values()), default=0)
+    if count <= 2 * parts:
+        return list(range(count))
+    length = 1 << math.ceil(math.log2(count / parts))
+    found = {0, count - 1}
+    for curve in curves.values():
+        for begin in range(0, count, length):
+            places = range(begin, min(begin + length, count))
+            numbers = [(value, n) for n in places if (value := curve[n]) is not None and math.isfinite(value)]
+            if numbers:
+                found |= {min(numbers)[1], max(numbers)[1]}
+    return sorted(found)
