@@ -16,7 +16,6 @@ import torch
 import shoal
 from lobbies import Run
 from shoal.core import loading
-from shoal.core.tokenizing import template_of
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import BadMessage, UserError
 from shoal.models.gpt import GPT
@@ -24,6 +23,7 @@ from shoal.runtime.launch.members.manifest import DownloadedRun, RunManifest, pa
 from shoal.runtime.launch.members.published_files import name_of
 from shoal.runtime.launch.preparation.prepare import Prepared, prepare
 from shoal.utils.pieces import Artifact
+from tokenizing import template_of
 
 pytestmark = pytest.mark.system
 
