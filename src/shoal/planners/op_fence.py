@@ -8,7 +8,7 @@
    slow the others down are left out. Local search repairs and improves the best few, which are then simulated.
 
 Up to five devices, every order is tried. On problems small enough to enumerate, the result is as good as the best plan.
-When memory is tight, a plan that fits is found for up to twelve devices, and in 19 of 20 cases with more. With the
+When memory is tight, a plan that fits is found for up to twelve devices, and usually with more. With the
 ``interleaved`` schedule, up to four stages per device are tried.
 
 Source: FusionLLM (arXiv 2410.12707). Replicas, leaving out devices and the local search are Shoal's additions.
