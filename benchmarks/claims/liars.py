@@ -50,7 +50,7 @@ ROWS: dict[str, tuple[Any, dict[str, Any]]] = {
 def ways() -> None:
     """One row for each mixing and mean."""
     sys.path.append(TESTS)
-    liars = importlib.import_module("mixing.test_liars")
+    liars = importlib.import_module("mixing.test_byzantine")
 
     print("| mixing | mean |", " | ".join(liars.LIES), "|")
     for name, (mixing, options) in ROWS.items():

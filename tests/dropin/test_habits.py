@@ -120,7 +120,7 @@ def test_two_models_may_share_what_one_of_them_trains(loops: Loops) -> None:
     assert "'0.weight' is trained by another" in said
 
 
-def test_what_unlike_processors_round_apart_is_no_difference(loops: Loops) -> None:
+def test_rounding_differences_between_cpus_are_accepted(loops: Loops) -> None:
     """Differences in the last bits of float32 are tolerated; 1 % in one layer is not."""
     assert loops.run(2, habit_loops.rounded, 1e-7) == [(0.0, 0), (0.0, 0)]
     (drift, said), (same, silent) = loops.run(2, habit_loops.rounded, 1e-2)

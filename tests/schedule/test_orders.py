@@ -115,7 +115,7 @@ def test_zero_bubble_idles_a_third_of_1f1b(k: int) -> None:
 
 
 def test_activations_in_flight() -> None:
-    """Field case H2: 1F1B, four stages, eight micro-batches."""
+    """1F1B, four stages, eight micro-batches."""
     assert timed("1f1b", chain(4), 8).in_flight == (4, 3, 2, 1)
     assert timed("gpipe", chain(4), 8).in_flight == (8, 8, 8, 8)
     assert timed("zero-bubble", chain(4), 8).in_flight == (4, 4, 4, 4)
@@ -124,7 +124,6 @@ def test_activations_in_flight() -> None:
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("m", [1, 2, 3])
 def test_fewer_microbatches_than_stages(name: str, m: int) -> None:
-    """Field case E5."""
     result = timed(name, chain(4), m)
     assert max(result.in_flight) == m
     assert all(busy == 3.0 * m for busy in result.busy.values())

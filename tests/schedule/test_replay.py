@@ -45,7 +45,7 @@ def unit(_: Action) -> float:
     ],
 )
 def test_gpipe_with_unequal_stages(forward: list[float], backward: list[float], hop: float, expected: float) -> None:
-    """Field case H6: three stages, four micro-batches."""
+    """Three stages, four micro-batches."""
     devices = ["a", "b", "c"]
     result = replay(
         gpipe(devices, 4), devices, 4, seconds=per_stage(forward, backward), transfer=lambda source, target: hop
@@ -61,9 +61,7 @@ def test_gpipe_with_unequal_stages(forward: list[float], backward: list[float], 
     stages=st.lists(st.tuples(st.integers(1, 9), st.integers(1, 9)), min_size=1, max_size=5),
     hops=st.lists(st.integers(0, 9), min_size=4, max_size=4),
 )
-def test_a_way_that_is_taken_is_a_bottleneck_like_a_device(
-    m: int, stages: list[tuple[int, int]], hops: list[int]
-) -> None:
+def test_busy_link_limits_throughput(m: int, stages: list[tuple[int, int]], hops: list[int]) -> None:
     """FusionLLM's pipeline time, per direction: the sum over stages and hops, and m-1 times the slowest of them."""
     devices = [f"d{s}" for s in range(len(stages))]
     forward, backward = [float(f) for f, _ in stages], [float(b) for _, b in stages]

@@ -60,7 +60,7 @@ def test_a_step_through_two_buffers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(40), 6))
-def test_the_formula_is_what_is_rehearsed(tmp_path: Path, seed: int) -> None:
+def test_the_formula_equals_the_simulation(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
     on = made.cluster("regions", random.randint(1, 5), seed)
     sizes = [random.choice([20_000, 300_000, 1_000_000]) for _ in range(random.randint(2, 6))]

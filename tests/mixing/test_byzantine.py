@@ -83,7 +83,7 @@ def test_training_goes_on_where_a_plain_mean_fails(mixing: Any, options: dict[st
     assert left(mixing, "plain", "noise", **options) > 0.2
 
 
-def test_centred_clipping_is_its_algorithm() -> None:
+def test_centred_clipping_equals_its_reference() -> None:
     """Workers' momenta m_i, clipped around the last mean v: v <- v + 1/n sum_i (m_i - v) min(1, tau / |m_i - v|);
     x <- x - eta v. Block by block, as the mixing sums."""
     problem, radius = Problem(4, seed=2, equal_start=True), 0.3

@@ -31,7 +31,7 @@ def test_a_thread_that_enters_has_a_device_and_a_stream(gpu: Gpu) -> None:
     assert torch.cuda.current_stream(gpu.device) == before
 
 
-def test_an_event_comes_when_the_device_comes_to_it(gpu: Gpu) -> None:
+def test_an_event_completes_when_the_device_reaches_it(gpu: Gpu) -> None:
     torch.cuda._sleep(SLEEP)
     event = gpu.event()
     assert not event.query()
@@ -51,7 +51,7 @@ def test_a_stream_follows_another(gpu: Gpu) -> None:
     assert float(x.sum()) == 7000.0
 
 
-def test_copies_to_and_fro(gpu: Gpu) -> None:
+def test_staging_copies_both_ways_and_reuses_its_buffer(gpu: Gpu) -> None:
     """As on a card that does everything as late as it may: what was asked for last is what arrives."""
 
     async def swap() -> None:
@@ -72,7 +72,7 @@ def test_copies_to_and_fro(gpu: Gpu) -> None:
     assert not [thread for thread in threading.enumerate() if thread.name in ("to host", "to device")]
 
 
-def test_a_number_is_waited_for_when_it_is_wanted(gpu: Gpu) -> None:
+def test_reading_a_number_does_not_wait_for_later_kernels(gpu: Gpu) -> None:
     x = torch.arange(5.0, device=gpu.device)
     numbers = [Number(value) for value in x]
     torch.cuda._sleep(SLEEP)
