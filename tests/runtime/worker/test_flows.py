@@ -100,7 +100,7 @@ def gathered(job_file: Path, faults: Sequence[Crash] = (), seed: int = 0) -> tup
             sums[block.spec.name] = sums.get(block.spec.name, 0.0) + block.wire[: block.numel + 1].clone()
     spans = [span for peer in left for span in simulation.traces[peer].spans if span.name == "forward"]
     found = Gathered(
-        Counter(job for step, _ in left.values() for job in step.book.done),
+        Counter(job for step, _ in left.values() for job in step.step_log.done),
         {name: wire[:-1] / wire[-1] for name, wire in sums.items()},
         len(spans),
         all(step.gone == results.keys() - left.keys() for step, _ in left.values()),

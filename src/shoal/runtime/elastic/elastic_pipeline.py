@@ -93,7 +93,8 @@ class Pool(Membership):
         if not world.numeric:
             raise UserError("a pooled elastic run cannot be simulated in timing mode", hint="leave out --timing")
         self._own = run_options.cluster or assumed({*plan.peers, world.me})
-        self._links, self._chooser = LinkMeter(world), Chooser(job, self._make_room)
+        self._links = LinkMeter(world)
+        self._chooser = Chooser(job, self._make_room)
         traits = [traits_of(part) for part in job.by_mixing]
         self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
         """Whether the state between steps is only parameters and optimizer state, equal at all replicas."""
@@ -113,9 +114,13 @@ class Pool(Membership):
         self._replicator: Replicator | None = None
         self._notices = Notices(world, world.me, ())
         self._upcoming: Collection[str] = ()  # parameters to download before asking for a new plan
-        self._offset = self._confirmed = 0  # the clock less the step; as in `Status`
-        self._move_s, self._waiting_since, self._leaving = 0.0, None, False
-        self._why, self._servers = "", set[Peer]()  # what the members wait for; those that keep the run up
+        self._offset = 0  # the clock less the step
+        self._confirmed = 0  # as in `Status`
+        self._move_s = 0.0
+        self._waiting_since = None
+        self._leaving = False
+        self._why = ""  # what the members wait for
+        self._servers = set[Peer]()  # the members that keep the run up
         self._admitted = world.founder
         self._checkpoint_due = math.inf
         self._reported_waiting = False  # the user sees the reason until another report replaces it
@@ -205,7 +210,8 @@ class Pool(Membership):
         await self._notices.end(self._clock, self._history.done, over=over)
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
-        history, parts = self._history, self._holdings.parts
+        history = self._history
+        parts = self._holdings.parts
         if self._version is not None and parts is not None and self._synchronous:
             history.done = await parts.trainer.recover(history.done)
         self._keep_live()
@@ -217,14 +223,16 @@ class Pool(Membership):
 
     def _keep_live(self) -> None:
         """Training has stopped at a step's boundary."""
-        version, self._version = self._version, None
+        version = self._version
+        self._version = None
         if version is not None:
             self._holdings.keep_live(version, self._history.done)
 
     # ---------------------------------------------------------------------------------------------- between epochs
 
     async def enter(self, last: Parts | None) -> Epoch | None:
-        world, history = self._world, self._history
+        world = self._world
+        history = self._history
         while world.me in (members := await world.regroup(world.members.since)).peers:
             self._offset = members.since - history.done
             if self._waiting_since is not None:
@@ -272,12 +280,13 @@ class Pool(Membership):
         return {peer: replace(status, leaving=status.leaving or peer in leaving) for peer, status in reports.items()}
 
     async def _meet(self) -> dict[Peer, Status]:
-        world, weights = self._world, self._run_options.weights
+        world = self._world
+        weights = self._run_options.weights
         unmeasured = await self._gather("links", Unmeasured(tuple(self._links.unmeasured())))
-        await self._links.measure({peer: one.peers for peer, one in unmeasured.items()})
+        await self._links.measure({peer: report.peers for peer, report in unmeasured.items()})
         self._leaving = self._leaving or self._run_options.should_stop()
         parts = self._holdings.parts
-        mine = Status(
+        own_status = Status(
             machine=Machine.of(self._own, world.me, self._links.links()),
             admitted=self._admitted or bool(self._holdings.held()),
             held=self._holdings.held(),
@@ -291,27 +300,28 @@ class Pool(Membership):
             serves=self._run_options.serve,
             ways=None if parts is None else parts.trainer.unfinished(self._history.done),
         )
-        reports = await self._gather("status", mine)
+        reports = await self._gather("status", own_status)
         if not any(status.admitted for status in reports.values()):
             raise NotAdmitted  # they would begin another run from step 0
         return reports
 
-    async def _gather(self, what: str, mine: T) -> dict[Peer, T]:
-        return await all_gather(self._world, self._tag(what), mine, within=LONG_WAIT_S)
+    async def _gather(self, subject: str, own: T) -> dict[Peer, T]:
+        return await all_gather(self._world, self._tag(subject), own, within=LONG_WAIT_S)
 
-    def _tag(self, what: str) -> Tag:
-        return Tag(f"pool-{what}", part=(self._world.members.epoch,))
+    def _tag(self, subject: str) -> Tag:
+        return Tag(f"pool-{subject}", part=(self._world.members.epoch,))
 
     async def _order(self, reports: Mapping[Peer, Status], state: State | None) -> Order:
-        world, step = self._world, 0 if state is None else state.step
+        world = self._world
+        step = 0 if state is None else state.step
         if any(status.leaving for status in reports.values()):
             return Order()
         if step < self._confirmed:
             return Order(why=f"no member has all of the checkpoint of step {self._confirmed}")
         planner = _planner(reports, state)
         if world.me != planner:
-            told = read(await world.recv(self._tag("order"), source=planner, within=LONG_WAIT_S), {})
-            return validated(planner, self._tag("order"), Order, told)
+            payload = read(await world.recv(self._tag("order"), source=planner, within=LONG_WAIT_S), {})
+            return validated(planner, self._tag("order"), Order, payload)
         order = await world.run(partial(self._choose, reports, self._job.run.steps - step), Work("plan", slow=True))
         for peer in world.peers:
             if peer != world.me:
@@ -331,12 +341,13 @@ class Pool(Membership):
             sizes = zip(self._names, reports[peer].missing, strict=False)
             return sum(nbytes for name, nbytes in sizes if name in parameters or ANY in parameters)
 
-        machines, move_s = {p: status.machine for p, status in reports.items()}, max(s.move_s for s in reports.values())
-        found = self._chooser.choose(machines, self._placement, steps=steps, move_s=move_s, missing=missing)
+        machines = {p: status.machine for p, status in reports.items()}
+        move_s = max(s.move_s for s in reports.values())
+        choice = self._chooser.choose(machines, self._placement, steps=steps, move_s=move_s, missing=missing)
         if self._job.model.pretrained:
             gc.collect()  # the planner's skeleton of the model
-        upcoming = found.upcoming and {p: tuple(parameters_of(found.upcoming, p)) for p in found.upcoming.peers}
-        return Order(plan="" if found.plan is None else found.plan.to_json(), why=found.why, upcoming=upcoming)
+        upcoming = choice.upcoming and {p: tuple(parameters_of(choice.upcoming, p)) for p in choice.upcoming.peers}
+        return Order(plan="" if choice.plan is None else choice.plan.to_json(), why=choice.why, upcoming=upcoming)
 
     def _plan_of(self, order: Order, planner: Peer) -> Plan:
         """Parse and validate the plan that `planner` has made."""
@@ -347,28 +358,30 @@ class Pool(Membership):
 
     async def _reshard(self, reports: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
         """Carry out `order`. Returns this worker's epoch, None for a spare, or the reason why training cannot start."""
-        world, history = self._world, self._history
+        world = self._world
+        history = self._history
         plan = self._plan_of(order, _planner(reports, state))
         self._run_options.check_plan(plan)
         placement = Placement(plan, cluster_of({peer: status.machine for peer, status in reports.items()}))
-        step, active = 0 if state is None else state.step, among(world, plan.peers)
+        step = 0 if state is None else state.step
+        active = among(world, plan.peers)
         current = await self._holdings.set_aside(plan, state)
-        mine = self._holdings.shards(state)
+        shards = self._holdings.shards(state)
         others = [] if state is None else [peer for peer in plan.peers if peer != world.me]
-        serving = [world.spawn(resharding.serve(world, peer, mine, self._progress()), "serve") for peer in others]
+        serving = [world.spawn(resharding.serve(world, peer, shards, self._progress()), "serve") for peer in others]
         loaded = Loaded()
         if world.me in plan.peers:
             ways = interrupted(reports, state) if plan.flows else None
             loaded = await self._load(
-                active, plan, None if current else state, mine, reports[world.me].machine, step, ways
+                active, plan, None if current else state, shards, reports[world.me].machine, step, ways
             )
             if state is not None and (current or loaded.problem):
                 await resharding.decline(world)
         for task in serving:
             await task
         ready = await self._gather("loaded", loaded)
-        if any(one.problem for one in ready.values()):
-            return next(one.problem for one in ready.values() if one.problem)
+        if any(result.problem for result in ready.values()):
+            return next(result.problem for result in ready.values() if result.problem)
         example = min(plan.peers, key=lambda peer: state is None or peer not in state.holders)
         refuse_mismatch(loaded.hello or {}, ready[example].hello or {}, example)
         if state is None and self._holdings.parts is not None:
@@ -385,7 +398,7 @@ class Pool(Membership):
         report_pending = (
             state is not None and not state.saved and any(reports[peer].seen_to < step for peer in state.holders)
         )
-        history.reported_step = step - report_pending
+        history.reported_step = step - 1 if report_pending else step
         counts = {"again": 0, "twice": 0}
         return Epoch(
             world=active,
@@ -402,13 +415,15 @@ class Pool(Membership):
         active: World,
         plan: Plan,
         state: State | None,
-        mine: Mapping[Peer, Shard],
+        shards: Mapping[Peer, Shard],
         machine: Machine,
         step: int,
         ways: FlowPaths | None,
     ) -> Loaded:
         """Build this worker's part of `plan`, with the values of `state` if there is one."""
-        world, job, loaded = self._world, self._job, None
+        world = self._world
+        job = self._job
+        loaded = None
         if self._holdings.parts is None and (problem := await self._download(plan)):
             return Loaded(problem=problem)
         if self._reported_waiting:
@@ -426,11 +441,11 @@ class Pool(Membership):
         if state is not None:
             links = machine.links
             nearest = [world.me, *sorted(links, key=lambda peer: (-links[peer].bandwidth_bytes_per_s, peer))]
-            await resharding.take(world, parts, state, resharding.sources(state, nearest), mine, self._progress())
+            await resharding.take(world, parts, state, resharding.sources(state, nearest), shards, self._progress())
         assert parts.loaded is not None
         self._holdings.meta = manifest_meta(job, parts.corpus, parts.loaded.frozen)
         self._move_s = self._move_s if loaded is None else world.now() - began
-        compared = {what: it for what, it in brief(hello(plan, parts, [])).items() if what != "weights"}
+        compared = {name: digest for name, digest in brief(hello(plan, parts, [])).items() if name != "weights"}
         run = job.run.model_dump(include={"steps", "seed", "log_every", "eval_every", "checkpoint_every", "sample"})
         compared["plan"] = hashlib.sha256(repr((run, job.batch.size, job.optimizer.lr)).encode()).hexdigest()[:16]
         return Loaded(contents=tuple(resharding.contents(resharding.live(parts))), hello=compared)
@@ -445,20 +460,28 @@ class Pool(Membership):
         def progress(done: int, total: int) -> None:
             self._tell("waiting", text=f"downloading this member's layers: {size(done)} of {size(total)}")
 
-        run_options, parameters = self._run_options, self._expanded(parameters_of(plan, self._world.me))
+        run_options = self._run_options
+        parameters = self._expanded(parameters_of(plan, self._world.me))
         return await download(self._world, run_options.weights, parameters, progress, run_options.should_stop)
 
     async def _begin(self, placement: Placement, version: Version, step: int, order: Order) -> None:
         """All members have their part of the new plan."""
-        world, history, plan, folder = self._world, self._history, placement.plan, self._run_options.folder
+        world = self._world
+        history = self._history
+        plan = placement.plan
+        folder = self._run_options.folder
         spares = [peer for peer in world.peers if peer not in plan.peers]
         rolled_back = max(0, history.done - step)
         if step != history.done:
             history.since.loss = history.since.weight = 0.0
-        history.done, history.evaluated, history.saved = step, -1, -1
+        history.done = step
+        history.evaluated = -1
+        history.saved = -1
         self._admitted = True
-        self._placement, self._waiting_since = placement, None
-        self._offset, self._notices = world.members.since - step, Notices(world, plan.peers[0], spares)
+        self._placement = placement
+        self._waiting_since = None
+        self._offset = world.members.since - step
+        self._notices = Notices(world, plan.peers[0], spares)
         self._replicator = self._holdings.replicator(version, plan.peers, placement.cluster)
         wanted = self._expanded((order.upcoming or {}).get(world.me, ()))
         self._upcoming = wanted if self._run_options.weights.missing_bytes(wanted) else ()
@@ -480,8 +503,10 @@ class Pool(Membership):
     def _wait(self, why: str) -> None:
         """Begin an idle epoch, in which no member trains."""
         world = self._world
-        self._notices, self._replicator = Notices(world, world.peers[0], world.peers[1:], idle=True), None
-        self._waiting_since, self._why = self._waiting_since or world.now() or 1e-9, why
+        self._notices = Notices(world, world.peers[0], world.peers[1:], idle=True)
+        self._replicator = None
+        self._waiting_since = self._waiting_since or world.now() or 1e-9
+        self._why = why
         if why:
             world.event("waiting", why=why)
             self._tell("waiting", text=f"waiting for members: {why}")

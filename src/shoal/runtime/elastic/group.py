@@ -80,7 +80,9 @@ class Group:
 
     def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, pace: SpeedMonitor) -> None:
         _refuse_inelastic(job, plan)
-        self._world, self._job, self._first_plan = world, job, plan
+        self._world = world
+        self._job = job
+        self._first_plan = plan
         self._pace = pace
         self._executor = run_options.executor
         self._tell = run_options.tell
@@ -151,14 +153,14 @@ class Group:
         self._cut_short = done > t and not parts.mixing.traits.replicas_equal
         return done
 
-    async def enter(self, parts: Parts, done: int, *, earliest: int = 0, **more: Any) -> tuple[Parts, int]:
+    async def enter(self, parts: Parts, done: int, *, earliest: int = 0, **fields: Any) -> tuple[Parts, int]:
         """Enter a new membership epoch.
 
         Args:
             parts: those of the previous epoch.
             done: the steps that this worker has completed.
             earliest: the step at which the members have agreed to begin, unless one of them is further.
-            more: fields of `MemberState`.
+            fields: further fields of `MemberState`.
 
         Returns:
             The new parts, and this worker's first step. It skips the steps from `since` up to that one.
@@ -167,13 +169,14 @@ class Group:
             UserError: the others train a different job.
             NotAdmitted: no present member has the model.
         """
-        world, members = self._world, self._world.members
+        world = self._world
+        members = self._world.members
         self._training_on = False
         if not self._pace.speed and len(members.peers) > 1 and self._tunes:
             half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
             await self._pace.measure(parts.trainer, [1, min(parts.trainer.pipeline.micro, half_share)])
-        reports = await self._gather_states(parts, done, more)
-        self.since = since = max(earliest, *(one.done for one in reports.values()))
+        reports = await self._gather_states(parts, done, fields)
+        self.since = since = max(earliest, *(report.done for report in reports.values()))
         tuner = self._tuner(reports)
         choice = tuner.choose()
         local = self._adaptive and choice.options is None
@@ -183,28 +186,33 @@ class Group:
             transfers = (replace(transfer, mixing=LOCAL if continues else ADAPTIVE) for transfer in recovery.transfers)
             recovery = replace(recovery, transfers=tuple(transfers))
         # A member that returns from an earlier lineage is behind, and is not counted.
-        lines = {one.line for one in reports.values() if one.line != NEW and one.done == since}
-        partitions = [[one for one in reports.values() if one.line == line] for line in lines]
-        self.report_pending = owed([one.done == since > one.seen_to for one in partition] for partition in partitions)
-        self.checkpoint_pending = owed([one.unsaved for one in partition] for partition in partitions)
-        if not recovery.lines and world.numeric and (since or not any(one.founder for one in reports.values())):
+        lines = {report.line for report in reports.values() if report.line != NEW and report.done == since}
+        partitions = [[report for report in reports.values() if report.line == line] for line in lines]
+        self.report_pending = owed(
+            [report.done == since > report.seen_to for report in partition] for partition in partitions
+        )
+        self.checkpoint_pending = owed([report.unsaved for report in partition] for partition in partitions)
+        if not recovery.lines and world.numeric and (since or not any(report.founder for report in reports.values())):
             raise NotAdmitted
-        example = min((peer for peer, one in reports.items() if one.line != NEW), default=members.leader)
+        example = min((peer for peer, report in reports.items() if report.line != NEW), default=members.leader)
         refuse_mismatch(reports[world.me].hello, reports[example].hello, example)
-        briefs = {peer: one.hello for peer, one in reports.items()}
+        briefs = {peer: report.hello for peer, report in reports.items()}
         aligns = not (parts.mixing.traits.federated and recovery.lines)  # used buffers may hold private data
         if aligns and await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
             self._brief = {}
-        for block in parts.blocks if continues and not self._state.local else ():
-            block.mixing_state.clear()
+        if continues and not self._state.local:
+            for block in parts.blocks:
+                block.mixing_state.clear()
         receivers = await self._transfer(parts, recovery, reports, local=local)
         for block in parts.blocks:
-            if not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets:
+            forgets = not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets
+            if forgets:
                 block.mixing_state.clear()
             if local and not continues:  # more than any earlier state has
-                block.met, block.merged = max(since, *(max(one.met) for one in reports.values())) + 1, {}
+                block.met = max(since, *(max(report.met) for report in reports.values())) + 1
+                block.merged = {}
         self.fresh = not recovery.lines
-        self.plan = self._remaining({peer: one.speed for peer, one in reports.items() if one.speed})
+        self.plan = self._remaining({peer: report.speed for peer, report in reports.items() if report.speed})
         if self._tunes:
             self._apply_choice(parts, tuner, choice)
         new = self._executor(self.world, self._job, self.plan).assemble(before=parts)
@@ -242,28 +250,28 @@ class Group:
         if not self._training_on:
             self._tell(Report(kind="waiting", fields={"step": self.doing, "steps": self._job.run.steps, "text": text}))
 
-    async def _gather_states(self, parts: Parts, done: int, more: Mapping[str, Any]) -> dict[Peer, MemberState]:
+    async def _gather_states(self, parts: Parts, done: int, fields: Mapping[str, Any]) -> dict[Peer, MemberState]:
         """Gather all members' states. A second round follows if links had to be measured or partitions merge."""
         self._state = replace(self._state, durations=self._durations())
         self._clocked_at = self._world.now()
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
         reports = await self._exchange(
-            parts, replace(self._own_state(parts, done), starts={}, unmeasured=unmeasured, **more), 0
+            parts, replace(self._own_state(parts, done), starts={}, unmeasured=unmeasured, **fields), 0
         )
-        wanted = {peer: one.unmeasured for peer, one in reports.items() if one.unmeasured}
+        wanted = {peer: report.unmeasured for peer, report in reports.items() if report.unmeasured}
         if not wanted and len(sides_of(reports)) < 2:
             return reports
         await self._links.measure(wanted)
-        return await self._exchange(parts, replace(self._own_state(parts, done), **more), 1)
+        return await self._exchange(parts, replace(self._own_state(parts, done), **fields), 1)
 
-    async def _exchange(self, parts: Parts, mine: MemberState, turn: int) -> dict[Peer, MemberState]:
+    async def _exchange(self, parts: Parts, own: MemberState, turn: int) -> dict[Peer, MemberState]:
         members = self._world.members
         tag = Tag(MEMBER_STATE, members.since, (members.epoch, turn))
-        reports = await all_gather(self.world, tag, mine)
-        for peer, one in reports.items():
-            if any(one.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
+        reports = await all_gather(self.world, tag, own)
+        for peer, report in reports.items():
+            if any(report.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: a link without bandwidth")
-            if len(one.met) != len(parts.blocks) or (one.line != NEW) != (one.drawn is not None):
+            if len(report.met) != len(parts.blocks) or (report.line != NEW) != (report.drawn is not None):
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: not of this model")
         return reports
 
@@ -271,9 +279,9 @@ class Group:
         """A tuner with the reported speeds and links."""
         tuner = Tuner(
             plan=self._first_plan,
-            micro=max(1, min(one.micro for one in reports.values())),
-            speeds={peer: one.speed for peer, one in reports.items()},
-            links={peer: one.near for peer, one in reports.items()},
+            micro=max(1, min(report.micro for report in reports.values())),
+            speeds={peer: report.speed for peer, report in reports.items()},
+            links={peer: report.near for peer, report in reports.items()},
             fixed=self._job.mixing.extra if self._adaptive else None,
             everyone=self._job.data.private,
         )
@@ -286,7 +294,8 @@ class Group:
         if self._adaptive:
             freeze_a(self._job, parts, rests=choice.options is None)
         chosen = choice.shares, choice.options
-        self.note, self._chosen = "" if chosen == self._chosen else tuner.describe(choice), chosen
+        self.note = "" if chosen == self._chosen else tuner.describe(choice)
+        self._chosen = chosen
         fields = {"mixing": self.plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
         self._world.event("synchronisation", step=self.since, step_s=choice.step_s, **fields)
 
@@ -309,10 +318,11 @@ class Group:
             )
             self._state = MemberState(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
             return
-        self._state = one = _MEMBER_STATES.validate_python(meta["standing"])
-        assert one.drawn is not None
-        parts.trainer.drawn, self._first = one.drawn, dict(one.first)
-        for block, met in zip(parts.blocks, one.met, strict=True):
+        self._state = state = _MEMBER_STATES.validate_python(meta["standing"])
+        assert state.drawn is not None
+        parts.trainer.drawn = state.drawn
+        self._first = dict(state.first)
+        for block, met in zip(parts.blocks, state.met, strict=True):
             block.met = max(0, met)
 
     # ------------------------------------------------------------------------------------------- this member's report
@@ -327,7 +337,9 @@ class Group:
         drawn = None if self._state.line == NEW else parts.trainer.drawn
         workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
         resumed = self._state.local and parts.mixing.traits.replicas_equal  # its rounds are not known
-        compared = {name: what for name, what in self._brief.items() if name != "weights" or self._state.line == NEW}
+        compared = {
+            name: digest for name, digest in self._brief.items() if name != "weights" or self._state.line == NEW
+        }
         return replace(
             self._state,
             founder=not self._is_joiner,
@@ -347,7 +359,8 @@ class Group:
 
     def _durations(self) -> Mapping[str, float]:
         """`MemberState.durations` up to now."""
-        line, durations = self._state.line, self._state.durations
+        line = self._state.line
+        durations = self._state.durations
         if line == NEW:
             return durations
         return {**durations, line: durations.get(line, 0.0) + self._world.now() - self._clocked_at}
@@ -384,7 +397,8 @@ class Group:
 
     async def _begin(self, parts: Parts, recovery: RecoveryPlan, receivers: Mapping[Peer, Task[None]]) -> int:
         """This worker's first step. The others may have advanced while a joiner waited for the model."""
-        world, since = self.world, self.since
+        world = self.world
+        since = self.since
         self._first = {}
         ahead = parts.mixing.awaited(since)
         if (turns := phases_of(self._job, self.plan, parts, adaptive=is_adaptive(self._job))) is not None:
@@ -416,5 +430,6 @@ def _refuse_inelastic(job: Job, plan: Plan) -> None:
         for reason in unfit(name, traits_of(name, registry.options("mixing", sync.mixing)), Setting(open=True)):
             raise UserError(reason.why, key=reason.key, value=name, hint=reason.mend)
     if job.batch.drop_after == "auto":
-        why, hint = "an elastic run cannot choose the threshold automatically", "set a duration in seconds"
+        why = "an elastic run cannot choose the threshold automatically"
+        hint = "set a duration in seconds"
         raise UserError(why, key="batch.drop_after", value="auto", hint=hint)

@@ -44,7 +44,9 @@ class Holdings:
     ) -> None:
         self._attendance = attendance
         self._on_wait = on_wait
-        self._world, self._job, self._synchronous = world, job, synchronous
+        self._world = world
+        self._job = job
+        self._synchronous = synchronous
         self._store = None if folder is None else Store(folder, world.me, job)
         self.parts: Parts | None = None
         """The loaded stages."""
@@ -72,7 +74,8 @@ class Holdings:
     def keep_live(self, version: Version, step: int) -> None:
         """Training has stopped after `step` steps, so `parts` hold a shard of that state."""
         if self._synchronous:
-            self._live, self._set_aside = Held(version=version, step=step, shards=(self._world.me,), saved=False), None
+            self._live = Held(version=version, step=step, shards=(self._world.me,), saved=False)
+            self._set_aside = None
 
     async def drop_live(self) -> None:
         """A new epoch has begun; the previous one's live state is not needed."""
@@ -134,18 +137,19 @@ class Holdings:
         replicator = self.replicator(state.version, state.holders, cluster)
         if replicator is None or state.saved or not state.step:
             return None
-        mine: dict[str, Any] = {}
+        own_report: dict[str, Any] = {}
         for shard in self.shards(state).values():
             write = partial(replicator.write, state.step, shard, {"job": self.meta["trained_by"]})
-            mine = await self._world.run(write, DISK) | {"meta": self.meta}
-        return await replicator.replicate(state.step, mine, stopped=True)
+            own_report = await self._world.run(write, DISK) | {"meta": self.meta}
+        return await replicator.replicate(state.step, own_report, stopped=True)
 
 
 def _same_stages(parts: Parts, plan: Plan, me: Peer) -> bool:
     """Whether the model and buckets of `parts` can be reused under `plan`."""
     if me not in plan.peers or plan.splits:
         return False
-    before, after = [stage.segment for stage in parts.trainer.pipeline.stages.values()], plan.segments_of(me)
+    before = [stage.segment for stage in parts.trainer.pipeline.stages.values()]
+    after = plan.segments_of(me)
     kept = [[(s.name, s.ops, s.span, s.memory, s.blocks) for s in segments] for segments in (before, after)]
     specs = {spec.name: replace(spec, owners=None) for spec in plan.blocks}
     return kept[0] == kept[1] and all(replace(b.spec, owners=None) == specs.get(b.spec.name) for b in parts.blocks)

@@ -40,7 +40,8 @@ class SpeedMonitor(StepHook):
     """
 
     def __init__(self, world: World, steps: int) -> None:
-        self._world, self._steps = world, steps
+        self._world = world
+        self._steps = steps
         self._recent = deque[float](maxlen=RECENT)
         """Seconds per sample."""
         self._epoch: tuple[Tuner, Choice] | None = None
@@ -78,7 +79,8 @@ class SpeedMonitor(StepHook):
         elif self._alarmed:
             self._caution *= 2
         latency_s = max((link[0] for link in tuner.links[self._world.me].values()), default=0.0)
-        self._change_s, self._alarmed = CHANGE_S + CHANGE_LATENCIES * latency_s, False
+        self._change_s = CHANGE_S + CHANGE_LATENCIES * latency_s
+        self._alarmed = False
         self._began = self._probe_at = self._world.now()
         self._epoch = (tuner, choice) if len(choice.shares) > 1 and self._recent else None
 
@@ -127,7 +129,8 @@ class SpeedMonitor(StepHook):
         """Ask for a new epoch if this worker's speed has changed enough."""
         if self._epoch is None or t % 3 or self._world.now() - self._began < PATIENCE * self._change_s:
             return
-        (tuner, choice), me = self._epoch, self._world.me
+        (tuner, choice) = self._epoch
+        me = self._world.me
         if abs(self.speed - tuner.speeds[me]) <= DEAD_BAND * tuner.speeds[me]:
             return
         gain = tuner.gain(choice, me, self.speed)

@@ -31,7 +31,8 @@ from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.step.setup import Parts
 
 ROLL_CALL = "roll-call"
-MEMBERS_WAIT_S, POLL_S = 24 * 3600.0, 0.2
+MEMBERS_WAIT_S = 24 * 3600.0
+POLL_S = 0.2
 """How long a run with private data waits for members, and how often it looks."""
 GRACE_SHARE = 1 / 3
 """The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
@@ -85,15 +86,16 @@ class Replicas(Membership):
         self._waiting_since: float | None = None
 
     async def prepare(self) -> None:
-        world, plan = self._world, self._plan
+        world = self._world
+        plan = self._plan
         own_plan = remaining(plan, world.members)
         preloaded = await self._preload(own_plan)
         self._first = parts = self._executor(own_plan).assemble(clients=plan.peers, preloaded=preloaded)
-        if (reader := self._reader(parts)) is not None and (found := await world.run(reader.load_alone, LOAD)):
-            self._history.done = self._history.reported_step = found[0]
-            self._group.resume(parts, *found)
-            self._restore(*found)
-            world.event("resume", step=found[0])
+        if (reader := self._reader(parts)) is not None and (restored := await world.run(reader.load_alone, LOAD)):
+            self._history.done = self._history.reported_step = restored[0]
+            self._group.resume(parts, *restored)
+            self._restore(*restored)
+            world.event("resume", step=restored[0])
         if world.members.mark == 0 or len(world.present) > len(world.peers):
             await self._group.measure(parts)  # before it asks to join, so that nobody waits for this
 
@@ -108,8 +110,8 @@ class Replicas(Membership):
 
     def _kept(self, parts: Parts, done: int) -> dict[str, Any]:
         """The metadata of this member's shard."""
-        more = {attendance.KEY: asdict(self._history.attendance), "exhausted": self._history.exhausted}
-        return self._group.kept(parts, done) | more
+        record = {attendance.KEY: asdict(self._history.attendance), "exhausted": self._history.exhausted}
+        return self._group.kept(parts, done) | record
 
     async def regroup(self) -> Members:
         self._depart_if_asked()
@@ -160,7 +162,9 @@ class Replicas(Membership):
         self._waiting_since = None
 
     async def await_members(self) -> bool:
-        world, history, began = self._world, self._history, self._world.now()
+        world = self._world
+        history = self._history
+        began = self._world.now()
         if self._waiting_since is None:
             self._waiting_since = began
         deadline = self._waiting_since + MEMBERS_WAIT_S
@@ -179,7 +183,8 @@ class Replicas(Membership):
         return changed
 
     def _waiting_text(self) -> str:
-        world, folder = self._world, self._run_options.folder
+        world = self._world
+        folder = self._run_options.folder
         text = f"waiting for members: {len(world.peers)} of {self._needed()} are in the run"
         absent = sorted(self._history.attendance.members.keys() - {*world.peers})
         if absent:
@@ -205,7 +210,8 @@ class Replicas(Membership):
 
     async def _await_change(self, stopped: Callable[[], bool]) -> bool:
         """Wait, without taking a step, until the world has other members. False if `stopped` is true before."""
-        world, members = self._world, self._world.members
+        world = self._world
+        members = self._world.members
         while not world.change_agreed():
             if stopped():
                 return False
@@ -215,7 +221,9 @@ class Replicas(Membership):
         return True
 
     async def enter(self, last: Parts | None) -> Epoch:
-        group, history, members = self._group, self._history, self._world.members
+        group = self._group
+        history = self._history
+        members = self._world.members
         parts = last or self._first
         by_member = await self._roll_call()
         calls = list(by_member.values())
@@ -252,7 +260,8 @@ class Replicas(Membership):
 
     async def _roll_call(self) -> dict[Peer, RollCall]:
         """Every member's `RollCall`; none where members neither wait for each other nor come after the last step."""
-        world, history = self._world, self._history
+        world = self._world
+        history = self._history
         if self._run_options.local_workers is None and not has_sites(self._job):
             return {}
         history.attendance.add_members(world.peers)
@@ -280,8 +289,9 @@ class Replicas(Membership):
             self._group.forget()
             self._awaits_final_model = True
             self._history.done = 0
-        for block in () if parts.mixing.traits.federated else parts.blocks:
-            block.mixing_state.clear()  # or a joiner would get the model of the last outer step
+        if not parts.mixing.traits.has_global_model:
+            for block in parts.blocks:
+                block.mixing_state.clear()  # or a joiner would get the model of the last outer step
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         if not isinstance(error, PeerLost):
@@ -292,12 +302,13 @@ class Replicas(Membership):
     def saver(
         self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
     ) -> Saver | None:
-        folder, local = self._run_options.folder, self._run_options.local_workers
+        folder = self._run_options.folder
+        local = self._run_options.local_workers
         if folder is None or epoch.parts.loaded is None:
             return None
         kind = ReplicaSaver if epoch.parts.trainer.holds_whole_model else Saver
         saver = kind(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
-        saver.more = partial(self._kept, epoch.parts)
+        saver.extra_meta = partial(self._kept, epoch.parts)
         saver.settles = not epoch.parts.mixing.traits.alone
         if local is not None:
             saver.peers = tuple(peer for peer in saver.peers if peer in local)

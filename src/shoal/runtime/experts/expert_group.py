@@ -36,7 +36,7 @@ class ExpertGroup(Group):
     _has_valid_experts = False
     """Whether the local experts are valid for this run, unlike those that a joiner has just initialised."""
 
-    async def enter(self, parts: Parts, done: int, **more: Any) -> tuple[Parts, int]:
+    async def enter(self, parts: Parts, done: int, **fields: Any) -> tuple[Parts, int]:
         assert self._first_plan.experts is not None
         local_experts = expert_trainer(parts).local_experts
         if not self._world.numeric:
@@ -56,7 +56,7 @@ class ExpertGroup(Group):
             for n, layer in enumerate(self._first_plan.experts.layers)
         )
         self._experts = replace(self._first_plan.experts, layers=layers)
-        return await super().enter(parts, done, **more)
+        return await super().enter(parts, done, **fields)
 
     def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
         super().resume(parts, done, meta)
@@ -79,7 +79,8 @@ class ExpertGroup(Group):
 
     async def _move(self, local_experts: LocalExperts, placement: Mapping[Name, ExpertPlacement]) -> None:
         """Send and receive the experts that move. A sender keeps a backup of those that it hosted."""
-        world, members = self._world, self._world.members
+        world = self._world
+        members = self._world.members
         moves = [
             ExpertMove(to=home.peer, senders={} if home.source is None else {home.source: 1.0}, expert=name)
             for name, home in placement.items()

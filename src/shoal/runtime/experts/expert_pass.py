@@ -43,13 +43,20 @@ class ExpertPass:
         room: SlotPool | None = None,
     ) -> None:
         assert plan.experts is not None
-        self._p, self._plan, self._asking, self._room = pipeline, plan, asking, room
-        self._experts, self._train = plan.experts, room is not None
-        self._t, self._m, self._count = t, m, len(samples)
+        self._pipeline = pipeline
+        self._plan = plan
+        self._asking = asking
+        self._room = room
+        self._experts = plan.experts
+        self._train = room is not None
+        self._t = t
+        self._m = m
+        self._count = len(samples)
         self._sections = 0
         self._passage: Passage | None = None
         if model is not None:
-            (stage,), loaded = pipeline.stages.values(), pipeline.loaded
+            (stage,) = pipeline.stages.values()
+            loaded = pipeline.loaded
             assert loaded is not None
             self._passage = Passage(
                 model,
@@ -91,13 +98,13 @@ class ExpertPass:
             return only_bytes(tokens * layer.token_bytes * (1 + (weight is not None)))
 
         asks = {
-            peer: Ask(t=self._t, layer=question.layer, asked=asked, body=body(peer), weight=weight)
-            for peer, asked in question.asked.items()
+            peer: Ask(t=self._t, layer=question.layer, asked=counts, body=body(peer), weight=weight)
+            for peer, counts in question.asked.items()
         }
         enough = partial(question.enough, least=self._experts.least)
         answers = await self._asking.ask(self._m, asks, enough, patient=not self._train)
         if missing := sorted(asks.keys() - answers.keys()):
-            self._p.world.event("experts late", step=self._t, peers=missing)
+            self._pipeline.world.event("experts late", step=self._t, peers=missing)
         return {peer: answer.tensors[0] for peer, answer in answers.items() if answer.tensors}
 
     async def _compute(self, go: Callable[..., Question | None], *, then: int, back: bool = False) -> Question | None:
@@ -107,21 +114,26 @@ class ExpertPass:
             go: in the forward pass it also receives the `alive` peers.
             then: the layer whose experts are needed next.
         """
-        samples, costs = self._count, self._plan.costs
-        mine = (costs.backward_flops if back else costs.forward_flops) - self._expert_flops(back)
+        samples = self._count
+        costs = self._plan.costs
+        local_flops = (costs.backward_flops if back else costs.forward_flops) - self._expert_flops(back)
         self._sections += 1
+        forward_label = "forward" if self._train else "evaluate"
         work = Work(
-            "backward" if back else "forward" if self._train else "evaluate",
-            flops=samples * max(0.0, mine) / (len(self._experts.layers) + 1),
-            seed=("compute", self._p.route.name, self._t, self._m, self._sections),
+            "backward" if back else forward_label,
+            flops=samples * max(0.0, local_flops) / (len(self._experts.layers) + 1),
+            seed=("compute", self._pipeline.route.name, self._t, self._m, self._sections),
         )
         async with self._asking.turns.turn(self._m, self._room if self._sections == 1 else None):
             go = go if back else partial(go, alive=self._asking.alive(self._m))
-            return await self._p.world.run(partial(self._go, go), work, timing=self._expected(then))
+            return await self._pipeline.world.run(partial(self._go, go), work, timing=self._expected(then))
 
     def _go(self, go: Callable[..., Question | None]) -> Question | None:
         assert self._passage is not None
-        with precision(self._p.job, self._p.world.device), nullcontext() if self._train else torch.no_grad():
+        with (
+            precision(self._pipeline.job, self._pipeline.world.device),
+            nullcontext() if self._train else torch.no_grad(),
+        ):
             return go(self._passage)
 
     def _expert_flops(self, back: bool) -> float:
@@ -136,7 +148,7 @@ class ExpertPass:
             return None
         layer = self._experts.layers[n]
         tokens = max(1, self._count * self._plan.tokens_per_sample * layer.chosen // len(layer.homes))
-        asked: dict[Peer, list[tuple[int, int]]] = {}
+        counts: dict[Peer, list[tuple[int, int]]] = {}
         for e, home in enumerate(layer.homes):
-            asked.setdefault(home, []).append((e, tokens))
-        return Question(layer=n, asked={peer: tuple(each) for peer, each in sorted(asked.items())})
+            counts.setdefault(home, []).append((e, tokens))
+        return Question(layer=n, asked={peer: tuple(each) for peer, each in sorted(counts.items())})

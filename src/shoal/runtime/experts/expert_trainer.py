@@ -35,7 +35,8 @@ from shoal.runtime.step.trainer import Trainer
 DONE, COPY, BACKUP, LAST = "experts-done", "expert-copy", "expert-backup", "expert-last"
 BACKGROUND = -1
 """Priority of copies: training does not wait for them."""
-FINISHED, STILL_TRAINING = Payload((), 0), Payload((), 0, "still-training")
+FINISHED = Payload((), 0)
+STILL_TRAINING = Payload((), 0, "still-training")
 """The messages of kind `DONE`. They are not counted as traffic, since their number depends on timing."""
 
 
@@ -97,8 +98,12 @@ class ExpertStep:
         *,
         begin: Callable[[int], ExpertPass],
     ) -> None:
-        self.p, self.t, self.ready = pipeline, t, ready
-        self.world, self._micros, self._begin = pipeline.world, micros, begin
+        self.pipeline = pipeline
+        self.t = t
+        self.ready = ready
+        self.world = pipeline.world
+        self._micros = micros
+        self._begin = begin
         self.clock = [self.world.now()]
         self.loss = self.weight = 0.0
 
@@ -107,20 +112,21 @@ class ExpertStep:
         tasks = [self.world.spawn(self._run_micro_batch(m), "micro-batch") for m in range(len(self._micros))]
         for task in tasks:
             loss, weight = await task
-            self.loss, self.weight = self.loss + loss, self.weight + weight
+            self.loss += loss
+            self.weight += weight
         await self._seal()
         self.clock.append(self.world.now())
 
     async def _run_micro_batch(self, m: int) -> tuple[float, float]:
         expert_pass = self._begin(m)
         loss, weight = await expert_pass.forward()
-        await expert_pass.backward(self.p.norm, weight / self.p.norm)
+        await expert_pass.backward(self.pipeline.norm, weight / self.pipeline.norm)
         return loss, weight
 
     async def _seal(self) -> None:
         """Seal the replicated buckets, whose gradients are complete, and start their updates."""
-        (stage,) = self.p.stages.values()
-        share = self.weight / self.p.norm
+        (stage,) = self.pipeline.stages.values()
+        share = self.weight / self.pipeline.norm
 
         def run(mark: Callable[[Hashable], None]) -> None:
             def seal(block: Block) -> None:
@@ -138,18 +144,21 @@ class ExpertStep:
 
 
 class ExpertTrainer(Trainer):
-    """A `Trainer` for plans with experts. `more` is passed to it."""
+    """A `Trainer` for plans with experts. `components` are passed to it."""
 
     def __init__(
-        self, world: World, plan: Plan, pipeline: Pipeline, *, local_experts: LocalExperts, **more: Any
+        self, world: World, plan: Plan, pipeline: Pipeline, *, local_experts: LocalExperts, **components: Any
     ) -> None:
-        super().__init__(world, plan, pipeline, **more)
+        super().__init__(world, plan, pipeline, **components)
         assert plan.experts is not None
-        job, wanted, self._ahead = pipeline.job, plan.experts, plan.experts.ahead
+        job = pipeline.job
+        wanted = plan.experts
+        self._ahead = plan.experts.ahead
         within = partial(precision, job, world.device)
         self.host = Host(world, local_experts.experts, rate=self._rate, clip=job.optimizer.clip, within=within)
         self._asking = Asking(world, self.host, plan.peers, grace_s=wanted.grace_s, expiry_s=wanted.expiry_s)
-        self.local_experts, self._copy_every = local_experts, wanted.copy_every
+        self.local_experts = local_experts
+        self._copy_every = wanted.copy_every
         self._serving: list[Task[None]] = []
         self._backup: Task[None] | None = None
         self._finished = False
@@ -222,7 +231,8 @@ class ExpertTrainer(Trainer):
 
     async def _snapshot(self) -> dict[Name, Packed]:
         """Copies of the local experts, which go on learning."""
-        experts, spool = self.local_experts, Spool(self.local_experts.folder)
+        experts = self.local_experts
+        spool = Spool(self.local_experts.folder)
 
         def copy(name: Name) -> Packed:
             return spool.keep_anyway(experts.state(name))
@@ -272,7 +282,8 @@ class ExpertTrainer(Trainer):
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
         self.serve()
-        model, room = None if self.pipeline.loaded is None else self.pipeline.loaded.model, SlotPool(self._ahead)
+        model = None if self.pipeline.loaded is None else self.pipeline.loaded.model
+        room = SlotPool(self._ahead)
 
         def begin(m: int) -> ExpertPass:
             return ExpertPass(self.pipeline, self.plan, self._asking, t, m, micros[m], model=model, room=room)
@@ -284,15 +295,17 @@ class ExpertTrainer(Trainer):
         loss = weight = 0.0
         for k, samples in enumerate(batches(self.pipeline, own=own)):
             expert_pass = ExpertPass(self.pipeline, self.plan, self._asking, t, k, samples, model=mean)
-            more, targets = await expert_pass.forward()
-            loss, weight = loss + more, weight + targets
+            batch_loss, targets = await expert_pass.forward()
+            loss += batch_loss
+            weight += targets
         return loss, weight
 
     async def finish(self) -> None:
         if self._finished:
             return
         self._finished = True
-        members, peers = self.world.members, {*self.plan.peers}
+        members = self.world.members
+        peers = {*self.plan.peers}
         await self._all_done()
         if self.world.open and (staying := peers & {*members.peers}):
             await self._exchange(members.since, hosts=peers - staying, receivers=[min(staying)])

@@ -52,7 +52,9 @@ class LocalExperts:
     """
 
     def __init__(self, plan: Plan, blocks: Sequence[Block], model: nn.Module | None, optimizer: Optimizer) -> None:
-        self._plan, self._model, self._optimizer = plan, model, optimizer
+        self._plan = plan
+        self._model = model
+        self._optimizer = optimizer
         names = dict.fromkeys(name for block in blocks if (name := plan.expert_of(block.spec)) is not None)
         self.experts: dict[Name, Expert] = {
             name: self._expert(name, [block for block in blocks if plan.expert_of(block.spec) == name])
@@ -91,7 +93,8 @@ class LocalExperts:
             UserError: the state belongs to another expert.
         """
         assert self._model is not None
-        device, specs = next(self._model.parameters()).device, self._specs(name)
+        device = next(self._model.parameters()).device
+        specs = self._specs(name)
         for piece in (piece for spec in specs for piece in spec.slices):
             path, _, leaf = piece.name.rpartition(".")
             value = torch.empty(piece.shape, dtype=getattr(torch, piece.dtype), device=device)
@@ -99,10 +102,11 @@ class LocalExperts:
                 value.copy_(placeholders.values(model.get_parameter(piece.name)))
             own_parameters(self._model.get_submodule(path))[leaf] = nn.Parameter(value)
         blocks = [self._block(spec) for spec in specs]
-        for block in blocks if state is not None else ():
-            inside = {piece.name for piece in block.spec.slices}
-            mine = {key: value for key, value in state.items() if key.partition("/")[2] in inside}  # type: ignore
-            transfer.take(block, mine, (), goes_on=False)
+        if state is not None:
+            for block in blocks:
+                inside = {piece.name for piece in block.spec.slices}
+                values = {key: value for key, value in state.items() if key.partition("/")[2] in inside}
+                transfer.take(block, values, (), goes_on=False)
         self.experts[name] = self._expert(name, blocks)
 
     def retire(self, name: Name, step: int) -> None:
@@ -143,13 +147,16 @@ class LocalExperts:
 
 def free_parameters(module: nn.Module | None) -> None:
     """Free the parameters of a remote expert."""
-    for each in () if module is None else module.modules():
+    if module is None:
+        return
+    for each in module.modules():
         own_parameters(each).update(dict.fromkeys(own_parameters(each)))
 
 
 def elsewhere(plan: Plan, model: nn.Module, me: str) -> Iterable[nn.Module]:
     """The experts of `model` that other peers host."""
-    for layer in plan.experts.layers if plan.experts else ():
+    assert plan.experts is not None
+    for layer in plan.experts.layers:
         for e, home in enumerate(layer.homes):
             if home != me:
                 yield model.get_submodule(f"{layer.name}.experts.{e}")

@@ -14,7 +14,7 @@ from shoal.runtime.step.wire import Mask
 from shoal.utils.gpu import Number
 
 VALUE, GRADIENT = "flow-value", "flow-gradient"
-Made = tuple[str, int, int]
+ResultKey = tuple[str, int, int]
 """`VALUE` or `GRADIENT`, the micro-batch, and the stage that made it."""
 
 
@@ -24,7 +24,7 @@ class StepLog:
 
     Args:
         micros: the samples of each micro-batch.
-        made: the activations and gradients that each stage sends, by name.
+        results: the activations and gradients that each stage sends, by name.
         masks: (micro-batch, stage, activation) → the elements that were sent.
         done: the (micro-batch, stage) pairs whose backward pass is included in the local gradients.
         losses, weights: of the micro-batches whose last stage was computed here.
@@ -35,7 +35,7 @@ class StepLog:
     t: int
     ways: FlowPaths
     micros: Sequence[Sequence[int]]
-    made: dict[Made, dict[str, Payload]] = field(default_factory=dict)
+    results: dict[ResultKey, dict[str, Payload]] = field(default_factory=dict)
     masks: dict[tuple[int, int, str], Mask | None] = field(default_factory=dict)
     done: set[Job] = field(default_factory=set)
     losses: dict[int, Number] = field(default_factory=dict)

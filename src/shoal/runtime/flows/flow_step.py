@@ -27,7 +27,7 @@ from shoal.core.state import Block
 from shoal.core.world import Message, Payload, Peer, Tag, Task, Work
 from shoal.errors import Late, PeerLost
 from shoal.runtime.flows import Flow, control_messages, flows_of
-from shoal.runtime.flows.flow_log import GRADIENT, VALUE, Made, StepLog, last_holder_lost
+from shoal.runtime.flows.flow_log import GRADIENT, VALUE, ResultKey, StepLog, last_holder_lost
 from shoal.runtime.flows.stage_replicas import Job, crossing
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
@@ -52,16 +52,21 @@ class FlowStep:
     def __init__(
         self,
         pipeline: Pipeline,
-        book: StepLog,
+        step_log: StepLog,
         ready: Ready,
         *,
         rooms: Mapping[int, int],
         fresh: bool = True,
         records: Callable[[], Awaitable[list[Any] | None]],
     ) -> None:
-        self.p, self.book, self.ready, self._fresh = pipeline, book, ready, fresh
-        self.world, self.me, self.t = pipeline.world, pipeline.world.me, book.t
-        self.gone = {peer for pool in book.ways.pools for peer in pool} - set(self.world.peers)
+        self.pipeline = pipeline
+        self.step_log = step_log
+        self.ready = ready
+        self._fresh = fresh
+        self.world = pipeline.world
+        self.me = pipeline.world.me
+        self.t = step_log.t
+        self.gone = {peer for pool in step_log.ways.pools for peer in pool} - set(self.world.peers)
         self.clock = [self.world.now()]
         self.weights: dict[int, float] = {}
         """Of all micro-batches, when `compute` is over."""
@@ -70,8 +75,9 @@ class FlowStep:
         self._records = records
         self._crossing = crossing(pipeline.route)
         self._last = len(self._crossing) - 1
-        self._turns, self._rooms = PriorityScheduler(self.world), {k: SlotPool(free) for k, free in rooms.items()}
-        self._events: dict[Made, asyncio.Event] = {}
+        self._turns = PriorityScheduler(self.world)
+        self._rooms = {k: SlotPool(free) for k, free in rooms.items()}
+        self._events: dict[ResultKey, asyncio.Event] = {}
         self._jobs: dict[Job, Task[None]] = {}
         self._busy = 0
         self._background: list[Task[Any]] = []  # tasks that serve other peers
@@ -82,11 +88,11 @@ class FlowStep:
 
     @property
     def loss(self) -> float:
-        return total(list(self.book.losses.values()))
+        return total(list(self.step_log.losses.values()))
 
     @property
     def weight(self) -> float:
-        return total(list(self.book.weights.values()))
+        return total(list(self.step_log.weights.values()))
 
     async def go(self) -> None:
         """Compute the step's gradients.
@@ -94,9 +100,9 @@ class FlowStep:
         Raises:
             PeerLost: a peer has failed, so the membership must be renewed. All possible work has been done.
         """
-        if not self.book.shared:
+        if not self.step_log.shared:
             await self._variables.share()
-            self.book.shared = True
+            self.step_log.shared = True
         await (self.world.attempt(self.compute(), lasting=True) if self.world.open else self.compute())
         if lost := self.gone & set(self.world.peers):
             raise PeerLost(min(lost), self.t, "failed during the step; its work is recomputed")
@@ -124,11 +130,11 @@ class FlowStep:
 
     def _start_assigned(self) -> None:
         """Start every pass that is assigned to this peer and not yet started."""
-        for job in self.book.ways.of(self.me, self.gone, list(self.p.stages)):
+        for job in self.step_log.ways.of(self.me, self.gone, list(self.pipeline.stages)):
             self._start_pass(job)
 
     def _start_pass(self, job: Job) -> None:
-        if job not in self._jobs and job not in self.book.done:
+        if job not in self._jobs and job not in self.step_log.done:
             self._busy += 1
             self._jobs[job] = self.world.spawn(self._run_pass(*job), "flow")
 
@@ -149,38 +155,40 @@ class FlowStep:
 
     async def _pass(self, m: int, k: int) -> None:
         """The forward and backward pass of micro-batch `m` at local stage `k`."""
-        stage, samples = self.p.stages[k], len(self.book.micros[m])
+        stage = self.pipeline.stages[k]
+        samples = len(self.step_log.micros[m])
         room = self._rooms.get(k)
-        if (VALUE, m, k) not in self.book.made:
+        if (VALUE, m, k) not in self.step_log.results:
             inputs = await self._fetch(VALUE, m, k - 1, to=k) if k else {}
             async with self._turns.turn(self._priority("F", m, k), room):
                 sizes = self._sizes(m, k, inputs)
-                work = self.p.work(stage, "F", samples, self.t, m)
-                made = await self._timed(partial(self._forward, stage, m, inputs), work, sizes)
-            self._publish((VALUE, m, k), made)
+                work = self.pipeline.work(stage, "F", samples, self.t, m)
+                payloads = await self._timed(partial(self._forward, stage, m, inputs), work, sizes)
+            self._publish((VALUE, m, k), payloads)
         elif room is not None:
             room.free -= 1
         gradients = await self._fetch(GRADIENT, m, k + 1, to=k) if k < self._last else {}
         async with self._turns.turn(self._priority("B", m, k)):
             sizes = self._gradient_sizes(m, k)
-            work = self.p.work(stage, "B", samples, self.t, m)
-            made = await self._timed(partial(self._backward, stage, m, gradients), work, sizes)
-            self.book.done.add((m, k))
+            work = self.pipeline.work(stage, "B", samples, self.t, m)
+            payloads = await self._timed(partial(self._backward, stage, m, gradients), work, sizes)
+            self.step_log.done.add((m, k))
         if room is not None:
             self._turns.leave(room)
-        self._publish((GRADIENT, m, k), made)
+        self._publish((GRADIENT, m, k), payloads)
 
     async def _timed(
         self, compute: Callable[[], dict[str, Payload]], work: Work, sizes: dict[str, Payload]
     ) -> dict[str, Payload]:
         began = self.world.now()
-        made = await self.world.run(compute, work, timing=sizes)
+        payloads = await self.world.run(compute, work, timing=sizes)
         self.computed_s += self.world.now() - began
-        return made
+        return payloads
 
     def _priority(self, kind: str, m: int, k: int) -> int:
         """Backward passes come first, and late stages before early ones, because they free activation memory."""
-        count, depth = len(self.book.micros), self._last + 1
+        count = len(self.step_log.micros)
+        depth = self._last + 1
         return m * depth + k if kind == "B" else count * depth + (self._last - k) * count + m
 
     # ---------------------------------------------------------------------------------------------------- transfers
@@ -191,20 +199,20 @@ class FlowStep:
             return self._crossing[k]
         return [edge for edge in self._crossing[k - 1] if edge.gradient] if k else []
 
-    def _publish(self, key: Made, made: dict[str, Payload]) -> None:
+    def _publish(self, key: ResultKey, payloads: dict[str, Payload]) -> None:
         """Store a result for later requests, and push it to the next peer of the flow."""
         kind, m, k = key
-        self.book.made[key] = made
+        self.step_log.results[key] = payloads
         self._event(key).set()
         to = k + 1 if kind == VALUE else k - 1
-        flow = self.book.ways.flows[m]
+        flow = self.step_log.ways.flows[m]
         if 0 <= to <= self._last and self._fresh and flow[k] == self.me != flow[to]:
             self._send_result(flow[to], key)
 
-    def _send_result(self, to: Peer, key: Made) -> None:
+    def _send_result(self, to: Peer, key: ResultKey) -> None:
         kind, m, k = key
         for edge in self._edges(kind, k):
-            self._spawn(self._send(to, Tag(kind, self.t, (m, k, edge.value)), self.book.made[key][edge.value]))
+            self._spawn(self._send(to, Tag(kind, self.t, (m, k, edge.value)), self.step_log.results[key][edge.value]))
 
     async def _send(self, to: Peer, tag: Tag, body: Payload) -> None:
         with suppress(PeerLost):  # its substitute will request the result
@@ -212,17 +220,18 @@ class FlowStep:
 
     async def _fetch(self, kind: str, m: int, k: int, *, to: int) -> dict[str, Message]:
         """Get the result of stage `k` for micro-batch `m`, which local stage `to` needs, from its current holder."""
-        edges, key = self._edges(kind, k), (kind, m, k)
+        edges = self._edges(kind, k)
+        key = (kind, m, k)
         while edges:
-            holder = self.book.ways.holder(m, k, self.gone)
+            holder = self.step_log.ways.holder(m, k, self.gone)
             if holder is None:
-                raise last_holder_lost(self.book.ways.flows[m][k], self.t)
+                raise last_holder_lost(self.step_log.ways.flows[m][k], self.t)
             if holder == self.me:
                 self._start_pass((m, k))
                 await self._event(key).wait()
-                made = self.book.made[key]
-                return {e.value: Message(self.me, Tag(kind, self.t, (m, k, e.value)), made[e.value]) for e in edges}
-            flow = self.book.ways.flows[m]
+                payloads = self.step_log.results[key]
+                return {e.value: Message(self.me, Tag(kind, self.t, (m, k, e.value)), payloads[e.value]) for e in edges}
+            flow = self.step_log.ways.flows[m]
             try:
                 if not self._fresh or (flow[k], flow[to]) != (holder, self.me):
                     await self.world.send(holder, Tag(WANT, self.t, key), Payload((), 0))
@@ -236,19 +245,19 @@ class FlowStep:
         """Answer requests as results become available. A request for a pass that has not started here starts it."""
         while True:
             with suppress(Late):
-                asked = await self.world.recv_any(WANT, match=lambda message: message.tag.step == self.t)
-                kind, m, k = asked.tag.part
+                request = await self.world.recv_any(WANT, match=lambda message: message.tag.step == self.t)
+                kind, m, k = request.tag.part
                 self._start_pass((m, k))  # type: ignore[arg-type]
-                self._spawn(self._answer(asked.source, (kind, m, k)))  # type: ignore[arg-type]
+                self._spawn(self._answer(request.source, (kind, m, k)))  # type: ignore[arg-type]
 
-    async def _answer(self, to: Peer, key: Made) -> None:
+    async def _answer(self, to: Peer, key: ResultKey) -> None:
         await self._event(key).wait()
         self._send_result(to, key)
 
-    def _event(self, key: Made) -> asyncio.Event:
+    def _event(self, key: ResultKey) -> asyncio.Event:
         if key not in self._events:
             self._events[key] = asyncio.Event()
-            if key in self.book.made:
+            if key in self.step_log.results:
                 self._events[key].set()
         return self._events[key]
 
@@ -258,97 +267,110 @@ class FlowStep:
     # ------------------------------------------------------------------------------------------------- computations
 
     def _forward(self, stage: Stage, m: int, inputs: Mapping[str, Message]) -> dict[str, Payload]:
-        p, k, book = self.p, stage.place, self.book
-        samples = book.micros[m]
+        pipeline = self.pipeline
+        k = stage.place
+        step_log = self.step_log
+        samples = step_log.micros[m]
         values = {}
-        for e in stage.takes:
-            values[e.value], book.masks[m, k, e.value] = p.unpacked(inputs[e.value], e, len(samples))
-        made = p.forward(stage, self.t, m, samples, values)
+        for edge in stage.takes:
+            values[edge.value], step_log.masks[m, k, edge.value] = pipeline.unpacked(
+                inputs[edge.value], edge, len(samples)
+            )
+        outputs = pipeline.forward(stage, self.t, m, samples, values)
         if stage.last:
-            book.losses[m], book.weights[m] = Number(made[stage.loss]), Number(made[stage.weight])
-        out = {}
-        for e in self._crossing[k]:
-            if e.source != k:
-                out[e.value] = inputs[e.value].body
+            step_log.losses[m] = Number(outputs[stage.loss])
+            step_log.weights[m] = Number(outputs[stage.weight])
+        payloads = {}
+        for edge in self._crossing[k]:
+            if edge.source != k:
+                payloads[edge.value] = inputs[edge.value].body
                 continue
-            rng = partial(self.world.rng, "codec", "flow", self.t, m, e.value)
-            out[e.value], book.masks[m, k, e.value] = p.packed(made[e.value], self._peer(m, k + 1), e, rng)
-        book.made[VALUE, m, k] = out
-        return out
+            rng = partial(self.world.rng, "codec", "flow", self.t, m, edge.value)
+            payloads[edge.value], step_log.masks[m, k, edge.value] = pipeline.packed(
+                outputs[edge.value], self._peer(m, k + 1), edge, rng
+            )
+        step_log.results[VALUE, m, k] = payloads
+        return payloads
 
     def _backward(self, stage: Stage, m: int, messages: Mapping[str, Message]) -> dict[str, Payload]:
-        p, k, book = self.p, stage.place, self.book
-        count = len(book.micros[m])
+        pipeline = self.pipeline
+        k = stage.place
+        step_log = self.step_log
+        count = len(step_log.micros[m])
 
-        found: dict[str, Tensor] = {}
+        input_gradients: dict[str, Tensor] = {}
 
-        def arrived(e: Edge) -> Tensor:
-            shape = found[e.value].shape if e.value in found else stage.shape(e, m)
-            return p.unpacked(messages[e.value], e, count, book.masks[m, k, e.value], shape)[0]
+        def arrived(edge: Edge) -> Tensor:
+            shape = input_gradients[edge.value].shape if edge.value in input_gradients else stage.shape(edge, m)
+            return pipeline.unpacked(messages[edge.value], edge, count, step_log.masks[m, k, edge.value], shape)[0]
 
-        gradients = {e.value: arrived(e) for e in stage.gives if e.gradient}
-        found = p.backward(stage, self.t, m, book.micros[m], gradients)
-        out = {}
-        for e in self._edges(GRADIENT, k):
-            if e.value not in found:
-                out[e.value] = messages[e.value].body  # only later stages read it
+        gradients = {edge.value: arrived(edge) for edge in stage.gives if edge.gradient}
+        input_gradients = pipeline.backward(stage, self.t, m, step_log.micros[m], gradients)
+        payloads = {}
+        for edge in self._edges(GRADIENT, k):
+            if edge.value not in input_gradients:
+                payloads[edge.value] = messages[edge.value].body  # only later stages read it
                 continue
-            mine = found[e.value] + arrived(e) if e.value in messages else found[e.value]
-            rng = partial(self.world.rng, "codec", "flow", self.t, m, e.value, k)
-            mask = book.masks[m, k, e.value]
-            out[e.value] = p.wire.pack_gradient(mine, self._peer(m, k - 1), e, mask, rng)
-        book.made[GRADIENT, m, k] = out
-        book.done.add((m, k))
-        return out
+            gradient = (
+                input_gradients[edge.value] + arrived(edge) if edge.value in messages else input_gradients[edge.value]
+            )
+            rng = partial(self.world.rng, "codec", "flow", self.t, m, edge.value, k)
+            mask = step_log.masks[m, k, edge.value]
+            payloads[edge.value] = pipeline.wire.pack_gradient(gradient, self._peer(m, k - 1), edge, mask, rng)
+        step_log.results[GRADIENT, m, k] = payloads
+        step_log.done.add((m, k))
+        return payloads
 
     def _peer(self, m: int, k: int) -> Peer:
-        return self.book.ways.flows[m][k]
+        return self.step_log.ways.flows[m][k]
 
     def _sizes(self, m: int, k: int, inputs: Mapping[str, Message]) -> dict[str, Payload]:
-        count = len(self.book.micros[m])
+        count = len(self.step_log.micros[m])
         return {
-            e.value: self.p.wire.size(self._peer(m, k + 1), e, count) if e.source == k else inputs[e.value].body
+            e.value: self.pipeline.wire.size(self._peer(m, k + 1), e, count) if e.source == k else inputs[e.value].body
             for e in self._crossing[k]
         }
 
     def _gradient_sizes(self, m: int, k: int) -> dict[str, Payload]:
-        count = len(self.book.micros[m])
+        count = len(self.step_log.micros[m])
         edges = self._edges(GRADIENT, k)
-        return {e.value: self.p.wire.gradient_size(self._peer(m, k - 1), e, count) for e in edges}
+        return {e.value: self.pipeline.wire.gradient_size(self._peer(m, k - 1), e, count) for e in edges}
 
     # -------------------------------------------------------------------------------------------------- termination
 
     async def _lead(self) -> None:
         """Wait until all live peers are idle, then announce the end of the step."""
         others = [peer for peer in self.world.peers if peer != self.me]
-        told: dict[Peer, dict[str, Any]] = {}
+        received: dict[Peer, dict[str, Any]] = {}
         for peer in others:
-            self._spawn(self._listen(peer, told))
-        known, number = set[Peer](), 0
+            self._spawn(self._listen(peer, received))
+        known = set[Peer]()
+        number = 0
         while True:
             living = [peer for peer in others if peer not in self.gone]
             if known != self.gone & set(self.world.peers):
-                known, number = self.gone & set(self.world.peers), number + 1
+                known = self.gone & set(self.world.peers)
+                number += 1
                 await self._announce(living, number, {"gone": sorted(known)})
                 continue
-            if stuck := next((report["stuck"] for report in told.values() if report["stuck"]), self._stuck):
+            if stuck := next((report["stuck"] for report in received.values() if report["stuck"]), self._stuck):
                 await self._announce(living, number + 1, {"stuck": stuck})
                 raise last_holder_lost(stuck, self.t)
-            if not self._busy and all(peer in told and told[peer]["heard"] == number for peer in living):
+            if not self._busy and all(peer in received and received[peer]["heard"] == number for peer in living):
                 break
             await self._wait_for_change()
-        reports = {self.me: await self._report(number), **{peer: told[peer] for peer in living}}
-        found = {peer: report["flows"] for peer, report in reports.items()}
+        reports = {self.me: await self._report(number), **{peer: received[peer] for peer in living}}
+        records = {peer: report["flows"] for peer, report in reports.items()}
         over = {
             "weights": {m: weight for report in reports.values() for m, weight in report["weights"].items()},
-            "flows": [] if None in found.values() else flows_of(found, self._last),
+            "flows": [] if None in records.values() else flows_of(records, self._last),
         }
         self._end(over)
         await self._announce(living, number + 1, over)
 
     async def _report(self, heard: int) -> dict[str, Any]:
         """This peer's idle report, after `heard` announcements of the leader."""
-        weights = {str(m): total([weight]) for m, weight in self.book.weights.items()}
+        weights = {str(m): total([weight]) for m, weight in self.step_log.weights.items()}
         return {"heard": heard, "weights": weights, "flows": await self._records(), "stuck": self._stuck}
 
     def _end(self, announcement: Mapping[str, Any]) -> None:
@@ -359,11 +381,13 @@ class FlowStep:
         for peer in peers:
             await self._send(peer, Tag(ANNOUNCE, self.t, (number,)), control_messages.said(self.world, announcement))
 
-    async def _listen(self, peer: Peer, told: dict[Peer, dict[str, Any]]) -> None:
+    async def _listen(self, peer: Peer, received: dict[Peer, dict[str, Any]]) -> None:
         number = 0
         while True:
             try:
-                told[peer] = control_messages.heard(await self.world.recv(Tag(DONE, self.t, (number,)), source=peer))
+                received[peer] = control_messages.heard(
+                    await self.world.recv(Tag(DONE, self.t, (number,)), source=peer)
+                )
                 number += 1
             except Late:
                 continue
@@ -375,7 +399,8 @@ class FlowStep:
 
     async def _follow(self, leader: Peer) -> None:
         """Report to the leader whenever this peer is idle, until the leader ends the step."""
-        heard, over = 0, asyncio.Event()
+        heard = 0
+        over = asyncio.Event()
 
         async def listen() -> None:
             nonlocal heard
@@ -401,7 +426,8 @@ class FlowStep:
                 self._changed.set()
 
         self._spawn(listen())
-        reported, number = -1, 0
+        reported = -1
+        number = 0
         while not over.is_set():
             if (not self._busy or self._stuck) and reported != heard:
                 reported = heard
@@ -419,7 +445,7 @@ class FlowStep:
 
     async def seal(self) -> None:
         """Seal the buckets, whose gradients are complete, and start their updates."""
-        stages = self.p.stages.values()
+        stages = self.pipeline.stages.values()
         blocks = [block for stage in stages for block in stage.watch.blocks]
         for stage in stages:
             self._variables.give_back(stage)
@@ -429,12 +455,14 @@ class FlowStep:
                 if stage.awaits:
                     self._variables.add(stage, {})
             for stage in stages:
-                share = sum(self.weights[m] for m, k in sorted(self.book.done) if k == stage.place) / self.p.norm
+                share = (
+                    sum(self.weights[m] for m, k in sorted(self.step_log.done) if k == stage.place) / self.pipeline.norm
+                )
 
                 def seal(block: Block, share: float = share) -> None:
                     block.seal(share)
                     if self.world.open:
-                        self.book.sealed[block.key] = block.wire.clone()
+                        self.step_log.sealed[block.key] = block.wire.clone()
                     mark(block.key)
 
                 stage.watch.arm(seal)

@@ -38,22 +38,22 @@ class FlowExecutor(Executor):
 
 
 class FlowTrainer(Trainer):
-    """A `Trainer` for plans with flows. `more` is passed to it."""
+    """A `Trainer` for plans with flows. `components` are passed to it."""
 
-    def __init__(self, world: World, plan: Plan, pipeline: Pipeline, **more: Any) -> None:
-        super().__init__(world, plan, pipeline, **more)
+    def __init__(self, world: World, plan: Plan, pipeline: Pipeline, **components: Any) -> None:
+        super().__init__(world, plan, pipeline, **components)
         self._pools = pools(plan)
         self.flows: Sequence[Flow] = ()
         self._steps = 0
         self._search: tuple[Finder, Task[None]] | None = None
         self._current: FlowStep | None = None
-        self._book: StepLog | None = None  # of an interrupted step
+        self._step_log: StepLog | None = None  # of an interrupted step
         self._seconds = self._planned_seconds()
 
     @property
     def _begun(self) -> StepLog | None:
         """The log of the unfinished step, if any."""
-        return self._book if self._current is None else self._current.book
+        return self._step_log if self._current is None else self._current.step_log
 
     async def recover(self, t: int) -> int:
         """Keep the work of a step that does not count yet, for the next epoch to continue."""
@@ -65,15 +65,16 @@ class FlowTrainer(Trainer):
 
     def _take_back(self) -> None:
         """Restore the local gradients of an interrupted step if synchronisation had begun."""
-        book = self._begun
-        if book is not None and book.sealed:
-            for key, sealed in book.sealed.items():
+        step_log = self._begun
+        if step_log is not None and step_log.sealed:
+            for key, sealed in step_log.sealed.items():
                 self._blocks[key].take_back(sealed)
-            book.sealed, book.shared = {}, False
+            step_log.sealed = {}
+            step_log.shared = False
 
     def unfinished(self, t: int) -> FlowPaths | None:
-        book = self._begun
-        return book.ways if book is not None and book.t == t else None
+        step_log = self._begun
+        return step_log.ways if step_log is not None and step_log.t == t else None
 
     async def discard_unfinished(self) -> None:
         await self.world.run(lambda: [block.drop() for block in self.blocks], RECOVER)
@@ -85,22 +86,23 @@ class FlowTrainer(Trainer):
             self.flows = [flow for flow in before.flows if all(map(contains, self._pools, flow))]
             begun = before._begun
         if unfinished is not None:
-            self._book = begun if begun is not None and begun.t == t else StepLog(t, unfinished, self._micros(t))
+            self._step_log = begun if begun is not None and begun.t == t else StepLog(t, unfinished, self._micros(t))
 
     def _micros(self, t: int) -> list[Sequence[int]]:
         return micro_batches(self._samples(t), self.pipeline.micro)
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> FlowStep:
-        more = {"rooms": self.rooms(len(micros)), "records": self._records}
-        if self._book is not None:
-            self._current, self._book = FlowStep(self.pipeline, self._book, ready, fresh=False, **more), None
+        options = {"rooms": self.rooms(len(micros)), "records": self._records}
+        if self._step_log is not None:
+            self._current = FlowStep(self.pipeline, self._step_log, ready, fresh=False, **options)
+            self._step_log = None
             return self._current
         flows = [self.flows[m % len(self.flows)] for m in range(len(micros))] if self.flows else None
-        book = StepLog(t, FlowPaths(tuple(flows or plain(self._pools, len(micros))), self._pools), micros)
+        step_log = StepLog(t, FlowPaths(tuple(flows or plain(self._pools, len(micros))), self._pools), micros)
         if self._search is None and self._steps % SEARCH_EVERY == 0:
             finder = self._finder(t, len(micros))
             self._search = finder, self.world.spawn(finder.go(), "find flows")
-        self._current = FlowStep(self.pipeline, book, ready, **more)
+        self._current = FlowStep(self.pipeline, step_log, ready, **options)
         return self._current
 
     async def _records(self) -> list[Any] | None:
@@ -114,11 +116,14 @@ class FlowTrainer(Trainer):
 
     async def step(self, t: int) -> Tally:
         tally = await super().step(t)
-        step, self._current, self._steps = self._current, None, self._steps + 1
+        step = self._current
+        self._current = None
+        self._steps += 1
         assert step is not None
         if step.found:
-            self.flows, self._search = step.found, None
-        if count := len({m for m, _ in step.book.done}):
+            self.flows = step.found
+            self._search = None
+        if count := len({m for m, _ in step.step_log.done}):
             self._seconds = self.world.decide(SECONDS, round(1e6 * step.computed_s / count)) / 1e6
         return tally
 
@@ -129,11 +134,13 @@ class FlowTrainer(Trainer):
 
     def _planned_seconds(self) -> float:
         """This peer's planned time per micro-batch; for a later joiner, the mean of the others."""
-        plan, me = self.plan, self.world.me
+        plan = self.plan
+        me = self.world.me
         if plan.prediction is None:
             return 1.0
         micro = self.pipeline.micro
-        loads, samples = plan.prediction.loads, dict.fromkeys(plan.peers, 0)
+        loads = plan.prediction.loads
+        samples = dict.fromkeys(plan.peers, 0)
         for route in plan.routes:
             for device in route.devices:
                 samples[device] += route.share
@@ -145,7 +152,8 @@ class FlowTrainer(Trainer):
         pipeline replica that includes this peer."""
         if self.plan.schedule == "gpipe":
             return dict.fromkeys(self.pipeline.stages, count)
-        depth, me = len(self._pools), self.world.me
+        depth = len(self._pools)
+        me = self.world.me
         return {
             k: sum(route.segments[k].device == me for route in self.plan.routes) * min(count, depth - k)
             for k in self.pipeline.stages
@@ -153,7 +161,8 @@ class FlowTrainer(Trainer):
 
     def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
         """The global batch of step `t`."""
-        loaded, job = self.pipeline.loaded, self.pipeline.job
+        loaded = self.pipeline.loaded
+        job = self.pipeline.job
         if loaded is None:
             return range(job.batch.size)
         return samples_of(loaded.corpus.train, job.run.seed, t, size=job.batch.size)

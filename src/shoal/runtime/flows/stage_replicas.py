@@ -60,22 +60,22 @@ def reformed(plan: Plan, members: Members, holds: Mapping[Peer, Collection[int]]
     """
     template = plan.routes[0]
     depth = len(template.segments)
-    found: list[list[Peer]] = [[peer for peer in members.peers if k in holds.get(peer, ())] for k in range(depth)]
-    for k, pool in enumerate(found):
+    holders: list[list[Peer]] = [[peer for peer in members.peers if k in holds.get(peer, ())] for k in range(depth)]
+    for k, pool in enumerate(holders):
         if not pool:
             which = " to ".join(dict.fromkeys((template.segments[k].layers[0], template.segments[k].layers[-1])))
             hint = "continue from a checkpoint with --resume"
             raise UserError(f"the run is over: no remaining member holds the layers {which}", hint=hint)
-    together = _together(found)
+    together = _together(holders)
     work = {
         ks: sum(sum(plan.work(template.segments[k]).cost(kind, 1)[0] for kind in "FB") for k in ks) for ks in together
     }
     for peer in members.peers:
         if not holds.get(peer):
-            most = max(together, key=lambda ks: (work[ks] / len(found[min(ks)]), -min(ks)))
+            most = max(together, key=lambda ks: (work[ks] / len(holders[min(ks)]), -min(ks)))
             for k in most:
-                found[k] = sorted([*found[k], peer])
-    count = max(map(len, found))
+                holders[k] = sorted([*holders[k], peer])
+    count = max(map(len, holders))
     shares = split(sum(route.share for route in plan.routes), [str(n) for n in range(count)])
     routes = tuple(
         replace(
@@ -84,12 +84,12 @@ def reformed(plan: Plan, members: Members, holds: Mapping[Peer, Collection[int]]
             share=share,
             segments=tuple(
                 replace(segment, device=pool[n % len(pool)])
-                for segment, pool in zip(template.segments, found, strict=True)
+                for segment, pool in zip(template.segments, holders, strict=True)
             ),
         )
         for n, share in enumerate(shares.values())
     )
-    owners = {name: tuple(found[k]) for k, segment in enumerate(template.segments) for name in segment.blocks}
+    owners = {name: tuple(holders[k]) for k, segment in enumerate(template.segments) for name in segment.blocks}
     return replace(
         plan,
         routes=routes,
@@ -100,10 +100,10 @@ def reformed(plan: Plan, members: Members, holds: Mapping[Peer, Collection[int]]
 
 def _together(pools: Sequence[Sequence[Peer]]) -> list[tuple[int, ...]]:
     """Stages that the same peers hold: the data nodes' first and last one."""
-    found: dict[tuple[Peer, ...], list[int]] = {}
+    stages: dict[tuple[Peer, ...], list[int]] = {}
     for k, pool in enumerate(pools):
-        found.setdefault(tuple(pool), []).append(k)
-    return [tuple(ks) for ks in found.values()]
+        stages.setdefault(tuple(pool), []).append(k)
+    return [tuple(ks) for ks in stages.values()]
 
 
 def plain(pools: Sequence[Sequence[Peer]], count: int) -> tuple[tuple[Peer, ...], ...]:

@@ -56,7 +56,8 @@ async def _check(training: Training, model: nn.Module, t: int) -> None:
         losses = [(exact / weight, compressed / weight) for exact, compressed, weight in rows if weight]
         if losses:
             exact, compressed = max(losses, key=lambda pair: (_harmful(*pair), pair[1] - pair[0]))
-            codecs, harmful = lossy_activation_codecs(training.plan), _harmful(exact, compressed)
+            codecs = lossy_activation_codecs(training.plan)
+            harmful = _harmful(exact, compressed)
             text = f"loss of one micro-batch: {exact:.4f} exact, {compressed:.4f} with {', '.join(codecs)}"
             if harmful:
                 text = f"warning: compression harms this model; {text}; {_remedy(pipeline.job, codecs)}"
@@ -69,7 +70,8 @@ async def _check(training: Training, model: nn.Module, t: int) -> None:
 async def _losses(pipeline: Pipeline, model: nn.Module, t: int) -> list[float]:
     """[exact loss, compressed loss, weight], summed over the micro-batch; zeros except at the last stage."""
     assert pipeline.loaded is not None
-    corpus, send = pipeline.loaded.corpus, Sending(pipeline.world, None)
+    corpus = pipeline.loaded.corpus
+    send = Sending(pipeline.world, None)
     train = len(corpus.held_out) == 0
     if pipeline.first_evaluated is not None and pipeline.first_evaluated[0] == t:
         _, samples, exact = pipeline.first_evaluated

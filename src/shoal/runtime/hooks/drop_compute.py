@@ -42,7 +42,8 @@ def select_threshold(latencies: Tensor, communication: float) -> float:
     present = ~ends.isnan()
     whole = ends.nan_to_num(0.0).amax(-1)  # [N, I]: when each worker is done
     slowest = whole.amax(0)  # [I]
-    best_gain, threshold = 1.0, math.inf
+    best_gain = 1.0
+    threshold = math.inf
     for tried in torch.linspace(float(ends[present].min()), float(whole.max()), CHOICES, dtype=torch.float64).tolist():
         begins = torch.cat([torch.zeros_like(ends[..., :1]), ends[..., :-1]], -1)
         kept = present & (begins <= tried)
@@ -50,7 +51,8 @@ def select_threshold(latencies: Tensor, communication: float) -> float:
         stopped = torch.where(kept, ends, 0.0).amax(-1).amax(0)  # [I]: the slowest worker under this threshold
         gain = share * float((slowest + communication).mean() / (stopped + communication).mean())
         if gain > best_gain:
-            best_gain, threshold = gain, tried
+            best_gain = gain
+            threshold = tried
     return threshold
 
 
@@ -74,7 +76,8 @@ class DropCompute(StepHook):
         """Restore a threshold that was chosen earlier; without one, keep measuring."""
         threshold = learned.get("threshold")
         if self._rows is not None and threshold is not None:
-            self.threshold, self._rows = threshold, None
+            self.threshold = threshold
+            self._rows = None
 
     def drops(self, began: float) -> bool:
         late = self._world.now() - began > self.threshold
@@ -87,7 +90,8 @@ class DropCompute(StepHook):
         self._rows.append([end - start for start, end in pairwise(clock)])
         self._waits.append(self._world.now() - clock[0])
         if len(self._rows) == WARM_UP + MEASURED:
-            rows, waits = self._rows[WARM_UP:], self._waits[WARM_UP:]
+            rows = self._rows[WARM_UP:]
+            waits = self._waits[WARM_UP:]
             self._rows = None
             self.threshold = await self._agree(t, rows, waits)
             self._world.event("drop-threshold", step=t, seconds=self.threshold)

@@ -75,7 +75,9 @@ class Federation(LoopHook):
             self._history.exhausted = mixing.exhausted
         if mixing.exhausted:
             training.stopping.last_step = done - 1
-        budget, privacy, period = mixing.budget, mixing.options.privacy, mixing.options.period
+        budget = mixing.budget
+        privacy = mixing.options.privacy
+        period = mixing.options.period
         if budget is None or privacy is None or not mixing.world.numeric:
             return
         steps = mixing.context.steps or done
@@ -119,6 +121,6 @@ def refuse_unfederated_plan(job: Job, plan: Plan, *, pooled: bool) -> None:
             problem = "this run's plan would send activations or gradients of private data to other members"
             raise job.error("data.private", problem, hint='it needs the plan "data-parallel" and mixing "federated"')
     if (pooled or plan.experts) and traits_of(job.mixing.name, job.options.get("mixing")).federated:
-        what = "replicates checkpoints, with local models," if pooled else "sends activations to experts"
+        leak = "replicates checkpoints, with local models," if pooled else "sends activations to experts"
         hint = 'write "data-parallel"'
-        raise job.error("plan.name", f"this plan {what} on other members, which federated training forbids", hint=hint)
+        raise job.error("plan.name", f"this plan {leak} on other members, which federated training forbids", hint=hint)

@@ -91,7 +91,8 @@ def phases_of(job: Job, plan: Plan, parts: Parts, *, adaptive: bool) -> Phases |
     Raises:
         UserError: devices hold parts of the model.
     """
-    adapt, traits = job.model.adapt, parts.mixing.traits
+    adapt = job.model.adapt
+    traits = parts.mixing.traits
     if adapt.name == "none" or adapt.average != "alternate" or traits.replicas_equal or not traits.agrees:
         return None
     if adaptive:

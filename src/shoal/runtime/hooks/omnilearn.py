@@ -42,7 +42,8 @@ class BatchController:
         self, shares: Sequence[int], *, minimum: int = 1, maximum: int | None = None, dead_band: float = DEAD_BAND
     ) -> None:
         self.shares = list(shares)
-        self._least, self._most = minimum, sum(shares) if maximum is None else maximum
+        self._least = minimum
+        self._most = sum(shares) if maximum is None else maximum
         self._band = dead_band
         if not len(shares) * self._least <= sum(shares) <= len(shares) * self._most:
             raise ValueError(f"{len(shares)} shares of {self._least} to {self._most} cannot sum to {sum(shares)}")
@@ -59,7 +60,8 @@ class BatchController:
 
     def _bounded(self, wanted: Sequence[float]) -> list[float]:
         """Scale `wanted` to the total of the shares, clamp it to the bounds, and redistribute the excess."""
-        total, fixed = float(sum(self.shares)), dict[int, float]()
+        total = float(sum(self.shares))
+        fixed = dict[int, float]()
         while True:
             free = [k for k in range(len(wanted)) if k not in fixed]
             rest = total - sum(fixed.values())
@@ -132,7 +134,8 @@ class AdaptiveShares(StepHook):
         self._seconds = []
         if world.me not in self._workers:
             return
-        time, like = torch.tensor([mean_s], dtype=torch.float64), torch.zeros(len(self._workers), dtype=torch.int64)
+        time = torch.tensor([mean_s], dtype=torch.float64)
+        like = torch.zeros(len(self._workers), dtype=torch.int64)
         self._take(
             await decide_at_leader(world, self._workers, Tag(SHARES, t), time, partial(self._decide, t), answer=like)
         )

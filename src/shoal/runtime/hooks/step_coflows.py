@@ -40,7 +40,8 @@ def step_graph(plan: Plan, micro: int) -> tuple[Graph, list[Key]]:
 
 class _Builder:
     def __init__(self, plan: Plan, micro: int) -> None:
-        self._plan, self._micro = plan, micro
+        self._plan = plan
+        self._micro = micro
         self._loads = {} if plan.prediction is None else plan.prediction.loads
         self.nodes: dict[Key, Node] = {}
         self.after: dict[Key, list[Key]] = {}
@@ -48,7 +49,8 @@ class _Builder:
         """(Device, bucket) → the computation that completes its gradient."""
 
     def add_route(self, route: Route) -> None:
-        plan, size = self._plan, min(self._micro, route.share)
+        plan = self._plan
+        size = min(self._micro, route.share)
         schedule = registry.strategy("schedule", plan.schedule or "1f1b")
         for device, actions in schedule(Stages.of_route(route), max(1, -(-route.share // self._micro))).items():
             flops = [plan.work(route.segments[a.stage]).cost(a.kind, size)[0] for a in actions]
@@ -56,7 +58,8 @@ class _Builder:
             seconds_per_flop = load.compute_s / sum(flops) if load and sum(flops) else 1 / ASSUMED_FLOPS
             before: list[Key] = []
             for action, work in zip(actions, flops, strict=True):
-                name, segment = _computation(route, action), route.segments[action.stage]
+                name = _computation(route, action)
+                segment = route.segments[action.stage]
                 self._add(name, before, Node(delay_s=work * seconds_per_flop))
                 before = [name]
                 held = segment.blocks if segment.ops else [spec.name for spec in plan.blocks]
@@ -66,14 +69,16 @@ class _Builder:
 
     def _add_transfers(self, route: Route, m: int, samples: int) -> None:
         for edge in (edge for edge in route.edges if not edge.per_step):
-            source, readers = route.segments[edge.source].device, {k: route.segments[k].device for k in edge.targets}
+            source = route.segments[edge.source].device
+            readers = {k: route.segments[k].device for k in edge.targets}
             name = (VALUE, route.name, m, edge.value)
             flows = [(source, to, edge.nbytes(samples, self._plan.codec(source, to))) for to in {*readers.values()}]
             self._add(name, [(route.name, "F", edge.source, m)], self._coflow(sorted(flows)))
             for k, reader in readers.items():
                 self.after[route.name, "F", k, m].append(name)
                 if edge.gradient:
-                    back, nbytes = (GRADIENT, *name[1:], k), edge.nbytes(samples, self._plan.codec(reader, source))
+                    back = (GRADIENT, *name[1:], k)
+                    nbytes = edge.nbytes(samples, self._plan.codec(reader, source))
                     self._add(back, [(route.name, "B", k, m)], self._coflow([(reader, source, nbytes)]))
                     self.after[route.name, "B", edge.source, m].append(back)
 
@@ -93,7 +98,8 @@ class _Builder:
         self._add((REDUCE, spec.name, "down"), [(REDUCE, spec.name, "up")], phase)
 
     def _add(self, name: Key, after: Iterable[Key], node: Node) -> None:
-        self.nodes[name], self.after[name] = node, list(after)
+        self.nodes[name] = node
+        self.after[name] = list(after)
 
     def _coflow(self, flows: Iterable[tuple[Peer, Peer, float]]) -> Node:
         """The node of these (source, target, bytes)."""

@@ -38,7 +38,9 @@ class OrderedWorld:
     else is delegated to `world`."""
 
     def __init__(self, world: World, priorities: Mapping[Key, int], route: str) -> None:
-        self._world, self._priorities, self._route = world, priorities, route
+        self._world = world
+        self._priorities = priorities
+        self._route = route
         self._unsent = Counter[int]()
         self._turns: dict[int, asyncio.Event] = {}
 
@@ -54,10 +56,10 @@ class OrderedWorld:
         async with self._turn(ranked):
             await self._world.send(to, tag, body, priority=ranked)
 
-    async def collective(self, op: Literal["sum"], x: Tensor, peers: Sequence[Peer], tag: Tag, **more: Any) -> None:
+    async def collective(self, op: Literal["sum"], x: Tensor, peers: Sequence[Peer], tag: Tag, **options: Any) -> None:
         """As `World.collective`. A bucket is summed in two hops, because a ring's messages cannot be ordered here."""
         if self._priority(tag) is None or x.ndim != 1:
-            await self._world.collective(op, x, peers, tag, **more)
+            await self._world.collective(op, x, peers, tag, **options)
         else:
             await ordered_sum(cast(World, self), x, sorted(peers), tag)
 

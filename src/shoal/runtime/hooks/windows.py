@@ -89,7 +89,8 @@ class _WindowedStep(Step):
     async def _compute(
         self, stage: Stage, compute: Callable[[], T], work: Work, timing: T, *, ends: bool, from_hooks: bool = False
     ) -> T:
-        pending, self.pending = self.pending, {}
+        pending = self.pending
+        self.pending = {}
         waits = {block: wait for block, task in pending.items() if (wait := self.world.waiter(task)) is not None}
         if waits and self.micros[0]:
             self._waits = waits
@@ -100,7 +101,8 @@ class _WindowedStep(Step):
     def _compute_forward(
         self, stage: Stage, m: int, values: Mapping[str, Message | Tensor | None]
     ) -> tuple[dict[str, Tensor], dict[tuple[str, Peer], Payload]]:
-        waits, self._waits = self._waits, {}
+        waits = self._waits
+        self._waits = {}
         if not waits:
             return super()._compute_forward(stage, m, values)
         with BeforeFirstUse({id(p): wait for block, wait in waits.items() for p in block.params}):

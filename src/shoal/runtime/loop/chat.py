@@ -18,8 +18,8 @@ from shoal.core.world import Message, Peer, Tag, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
 from shoal.models.decoding import Prompt
-from shoal.runtime.loop import sampling
 from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.generation import can_generate, generate
 from shoal.runtime.step.pipeline import Pipeline
 
 REQUEST, REPLY, CANCEL, ROUND, PASS = "chat-request", "chat-reply", "chat-cancel", "chat-round", "chat-pass"
@@ -64,7 +64,7 @@ class Mailbox(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Request:
+class _ChatRequest:
     asker: Peer
     number: int
     prompt: Prompt
@@ -74,7 +74,7 @@ class _Request:
 class _Round:
     """The leader's decision: answer `request`; or else serving is `over`, or there is nothing to do."""
 
-    request: _Request | None = None
+    request: _ChatRequest | None = None
     over: bool = False
 
 
@@ -91,12 +91,18 @@ class Chat:
     """
 
     def __init__(self, world: World, job: Job, mailbox: Mailbox, leader: Callable[[], tuple[Peer | None, str]]) -> None:
-        self._world, self._job, self._mailbox, self._leader = world, job, mailbox, leader
+        self._world = world
+        self._job = job
+        self._mailbox = mailbox
+        self._leader = leader
         self.stopping: Stopping | None = None
         """That of the current epoch, in which this member trains."""
         self._prompt: Prompt | None = None  # this member's own
-        self._number, self._sent_to, self._begun, self._waiting = 0, None, False, ""
-        self._requests: dict[Peer, _Request] = {}  # at the leader
+        self._number = 0
+        self._sent_to = None
+        self._begun = False
+        self._waiting = ""
+        self._requests: dict[Peer, _ChatRequest] = {}  # at the leader
         self._rounds = self._epoch = 0
         self._paused = False
 
@@ -113,7 +119,8 @@ class Chat:
 
     def interrupted(self, error: PeerError) -> None:
         """A member's failure has ended all work in progress."""
-        self.stopping, self._requests = None, {}
+        self.stopping = None
+        self._requests = {}
         if self._prompt is not None and self._sent_to is not None:
             self._pass_on(Reply(error=f"{error.peer} failed during the answer ({error.why})"))
 
@@ -129,7 +136,10 @@ class Chat:
     async def _ask(self) -> None:
         """Send the user's prompt to the leader, and again if the leader changes before the answer begins."""
         if self._prompt is None or not self._mailbox.wanted():
-            self._prompt, self._sent_to, self._begun, self._waiting = self._mailbox.take(), None, False, ""
+            self._prompt = self._mailbox.take()
+            self._sent_to = None
+            self._begun = False
+            self._waiting = ""
         if self._prompt is None or self._begun:
             return
         leader, why = self._leader()
@@ -137,8 +147,9 @@ class Chat:
             self._waiting = why
             self._mailbox.reply(Reply(waiting=why))
         elif leader not in (None, self._sent_to):
-            self._number, self._sent_to = self._number + 1, leader
-            request = _Request(asker=self._world.me, number=self._number, prompt=self._prompt)
+            self._number = self._number + 1
+            self._sent_to = leader
+            request = _ChatRequest(asker=self._world.me, number=self._number, prompt=self._prompt)
             if leader == self._world.me:
                 self._requests[leader] = request
             else:
@@ -146,7 +157,9 @@ class Chat:
 
     async def _receive(self) -> None:
         for message in await self._arrived(REQUEST):
-            request = validated(message.source, message.tag, _Request, {**read(message, {}), "asker": message.source})
+            request = validated(
+                message.source, message.tag, _ChatRequest, {**read(message, {}), "asker": message.source}
+            )
             self._requests[message.source] = request
         for message in await self._arrived(REPLY):
             reply = validated(message.source, message.tag, Reply, read(message, {}))
@@ -165,7 +178,8 @@ class Chat:
 
     def _pass_on(self, reply: Reply) -> None:
         self._mailbox.reply(reply)
-        self._begun, self._prompt = True, None if reply.ending or reply.error else self._prompt
+        self._begun = True
+        self._prompt = None if reply.ending or reply.error else self._prompt
 
     async def _send(self, to: Peer, tag: Tag, body: Mapping[str, Any]) -> None:
         with suppress(PeerLost):  # it may have left or finished; the membership protocol notices failures
@@ -178,8 +192,8 @@ class Chat:
         until = self._world.now() + PAUSE_SHARE * self._job.run.wait_deadline
         self._paused = True
         try:
-            while (found := await self._round(pipeline.world, False, lambda _: self._world.now() > until)).request:
-                await self._answer(pipeline, found.request, step)
+            while (decision := await self._round(pipeline.world, False, lambda _: self._world.now() > until)).request:
+                await self._answer(pipeline, decision.request, step)
         finally:
             self._paused = False
 
@@ -190,20 +204,22 @@ class Chat:
             stop: this peer was asked to stop.
             over: whether serving ends if these peers were.
         """
-        found = await self._round(pipeline.world, stop, over)
-        if found.request is not None:
-            await self._answer(pipeline, found.request, step)
-        return not found.over
+        decision = await self._round(pipeline.world, stop, over)
+        if decision.request is not None:
+            await self._answer(pipeline, decision.request, step)
+        return not decision.over
 
     async def _round(self, among: World, stop: bool, over: Callable[[set[Peer]], bool]) -> _Round:
-        world, peers = self._world, among.peers
+        world = self._world
+        peers = among.peers
         self._rounds = self._rounds + 1 if world.members.epoch == self._epoch else 0
-        self._epoch, until = world.members.epoch, world.now() + LINGER_S
+        self._epoch = world.members.epoch
+        until = world.now() + LINGER_S
         while world.me == peers[0] and not self._requests and not stop and world.now() < until:
             await world.sleep(STREAMING_POLL_S)
 
-        def decide(told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-            if over({peer for peer, one in zip(peers, told, strict=True) if one.get("stop")}):
+        def decide(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+            if over({peer for peer, report in zip(peers, reports, strict=True) if report.get("stop")}):
                 return asdict(_Round(over=True))
             oldest = next(iter(self._requests), "")
             return asdict(_Round(request=self._requests.pop(oldest, None)))
@@ -212,8 +228,10 @@ class Chat:
         decided = await decide_at_leader(among, peers, tag, {"stop": bool(stop)}, decide, counted=False)
         return validated(peers[0], tag, _Round, decided)
 
-    async def _answer(self, pipeline: Pipeline, request: _Request, step: int) -> None:
-        world, route, prompt = self._world, pipeline.routes[0], request.prompt
+    async def _answer(self, pipeline: Pipeline, request: _ChatRequest, step: int) -> None:
+        world = self._world
+        route = pipeline.routes[0]
+        prompt = request.prompt
         assert pipeline.loaded is not None
         if refusal := self._refusal(pipeline, prompt):
             if world.me == pipeline.world.peers[0]:
@@ -227,16 +245,15 @@ class Chat:
             cancelled = {(message.source, message.tag.step) for message in await self._arrived(CANCEL)}
             return wanted and not ending and (request.asker, request.number) not in cancelled
 
-        tag, peers = Tag(PASS, step, (self._epoch, self._rounds)), pipeline.world.peers
-        found = await sampling.generate(
-            pipeline, pipeline.loaded.model, prompt, tag, route=route, peers=peers, drawn=drawn
-        )
-        if found.problem:
-            await self._reply(request, Reply(error=f"the model failed on {world.me} ({found.problem})"))
+        tag = Tag(PASS, step, (self._epoch, self._rounds))
+        peers = pipeline.world.peers
+        completion = await generate(pipeline, pipeline.loaded.model, prompt, tag, route=route, peers=peers, drawn=drawn)
+        if completion.problem:
+            await self._reply(request, Reply(error=f"the model failed on {world.me} ({completion.problem})"))
 
     def _refusal(self, pipeline: Pipeline, prompt: Prompt) -> str:
         assert pipeline.loaded is not None
-        if not sampling.can_generate(pipeline.routes[0]):
+        if not can_generate(pipeline.routes[0]):
             return OPERATOR_GRAPH
         if prompt.base and self._job.model.adapt.name == "none":
             return "the run trains all weights, so its workers do not hold the base model"
@@ -246,7 +263,7 @@ class Chat:
             return "the prompt has tokens that are not in the run's vocabulary"  # on a GPU they would be fatal
         return ""
 
-    async def _reply(self, request: _Request, reply: Reply) -> bool:
+    async def _reply(self, request: _ChatRequest, reply: Reply) -> bool:
         """Returns false if the answer is known to be unwanted."""
         if request.asker == self._world.me:
             return self._deliver(request.number, reply)

@@ -52,14 +52,21 @@ class Saver:
         on_problem: Callable[[int, str], None],
     ) -> None:
         assert parts.loaded is not None
-        self._world, self._job, self._model, self._blocks = world, job, parts.loaded.model, parts.trainer.blocks
+        self._world = world
+        self._job = job
+        self._model = parts.loaded.model
+        self._blocks = parts.trainer.blocks
         self.peers = world.peers
         """The peers that commit a checkpoint together."""
-        self._mixing, self._folder, self._on_whole, self._trainer = parts.mixing, folder, on_whole, parts.trainer
-        self._on_problem, self.problem = on_problem, ""
+        self._mixing = parts.mixing
+        self._folder = folder
+        self._on_whole = on_whole
+        self._trainer = parts.trainer
+        self._on_problem = on_problem
+        self.problem = ""
         self._corpus = parts.corpus
         self._frozen = parts.loaded.frozen
-        self.more: Callable[[int], Mapping[str, Any]] = lambda step: {}
+        self.extra_meta: Callable[[int], Mapping[str, Any]] = lambda step: {}
         """Step → extra shard metadata, which `load_alone` returns."""
         self.settles = True
         """Whether communication is drained before saving, which makes workers wait for each other."""
@@ -72,14 +79,14 @@ class Saver:
         Raises:
             DamagedError: checkpoints exist, but none is usable.
         """
-        found = checkpoint.offers(self._folder, peers=self._world.peers, mine=self._world.me)
-        if not found and checkpoint.committed(self._folder):
+        steps = checkpoint.offers(self._folder, peers=self._world.peers, mine=self._world.me)
+        if not steps and checkpoint.committed(self._folder):
             why = "; ".join(checkpoint.damages(self._folder))
             hint = "restore the missing files, or start a new run without --resume"
             raise checkpoint.DamagedError(
                 f"no complete checkpoint to resume from: {why}", file=str(self._folder), hint=hint
             )
-        return found
+        return steps
 
     def notes(self, step: int) -> list[str]:
         """Warnings for a user who resumes from the checkpoint of `step`."""
@@ -99,11 +106,13 @@ class Saver:
             await self._mixing.settle()
         try:
             async with self._trainer.still():
-                mine = await self._world.run(lambda: self._write(step), Work("checkpoint", lane="to_host", slow=True))
+                own_report = await self._world.run(
+                    lambda: self._write(step), Work("checkpoint", lane="to_host", slow=True)
+                )
         except OSError as error:
-            mine = self._failed(error)
+            own_report = self._failed(error)
         self._saved = step
-        self._pending = self._world.spawn(self._confirm(step, mine, counted, self._pending), "checkpoint")
+        self._pending = self._world.spawn(self._confirm(step, own_report, counted, self._pending), "checkpoint")
 
     @property
     def interrupted(self) -> bool:
@@ -123,22 +132,23 @@ class Saver:
         Raises:
             UserError: the checkpoint is of another model or job; names the first difference.
         """
-        found, me = checkpoint.find(self._folder, step), self._world.me
-        refuse_other_base(found.meta, self._frozen, self._job)
-        shard = checkpoint.read_shard(found, me if me in found.shards else min(found.shards))
-        mine = merge.names_of(snapshot.capture(self._model, self._blocks)[0])
+        stored = checkpoint.find(self._folder, step)
+        me = self._world.me
+        refuse_other_base(stored.meta, self._frozen, self._job)
+        shard = checkpoint.read_shard(stored, me if me in stored.shards else min(stored.shards))
+        names = merge.names_of(snapshot.capture(self._model, self._blocks)[0])
         same_way = refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
-        same_devices = sorted(found.shards) == sorted(self._world.peers)
+        same_devices = sorted(stored.shards) == sorted(self._world.peers)
         if same_devices:
             self._trainer.keep(shard.meta.get("learned", {}))
         same_way = same_way and shard.meta.get("elsewhere", []) == self._remote_state()
-        if same_way and same_devices and mine == merge.names_of(shard.tensors):
+        if same_way and same_devices and names == merge.names_of(shard.tensors):
             snapshot.restore(self._model, self._blocks, shard.tensors, shard.scalars)
             return
         global_model = ("mixing", "mixing-number") if self._mixing.traits.has_global_model else ()
-        tensors, scalars = merge.merged(found, mine, fields=(*merge.KEPT, *global_model))
+        tensors, scalars = merge.merged(stored, names, fields=(*merge.KEPT, *global_model))
         snapshot.restore(self._model, self._blocks, tensors, scalars)
-        self._world.event("merged", step=step, shards=len(found.shards))
+        self._world.event("merged", step=step, shards=len(stored.shards))
 
     def load_alone(self) -> tuple[int, Mapping[str, Any]] | None:
         """Restore the newest shard on this disk, preferably this peer's. Other members supply any newer state.
@@ -151,11 +161,11 @@ class Saver:
         """
         me = self._world.me
         for step in reversed(checkpoint.committed(self._folder)):
-            found = checkpoint.find(self._folder, step)
-            refuse_other_base(found.meta, self._frozen, self._job)
-            for peer in sorted(found.shards, key=lambda peer: (peer != me, peer)):
+            stored = checkpoint.find(self._folder, step)
+            refuse_other_base(stored.meta, self._frozen, self._job)
+            for peer in sorted(stored.shards, key=lambda peer: (peer != me, peer)):
                 with suppress(checkpoint.DamagedError):  # or on another peer's disk
-                    shard = checkpoint.read_shard(found, peer)
+                    shard = checkpoint.read_shard(stored, peer)
                     refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
                     self._trainer.hold(merge.names_of(shard.tensors))
                     snapshot.restore(self._model, self._trainer.blocks, shard.tensors, shard.scalars)
@@ -181,8 +191,9 @@ class Saver:
                 tensors[key] = value
             else:
                 scalars[key] = value
-        meta = {"job": trained_by(self._job), "learned": self._trainer.learned(), **self.more(step)}
-        meta |= {"elsewhere": names} if (names := self._remote_state()) else {}
+        meta = {"job": trained_by(self._job), "learned": self._trainer.learned(), **self.extra_meta(step)}
+        if names := self._remote_state():
+            meta["elsewhere"] = names
         return tensors, scalars, meta
 
     def _remote_state(self) -> list[str]:
@@ -192,38 +203,42 @@ class Saver:
     def _failed(self, error: OSError) -> dict[str, Any]:
         return {"problem": cannot_write(self._world.me, error)}
 
-    async def _confirm(self, step: int, mine: dict[str, Any], counted: bool, before: Task[None] | None) -> None:
+    async def _confirm(self, step: int, own_report: dict[str, Any], counted: bool, before: Task[None] | None) -> None:
         if before is not None:
             await before
-        result = await self._commit_all(step, mine, counted)
-        self._confirmed, self.problem = step, "" if isinstance(result, Path) else result
+        result = await self._commit_all(step, own_report, counted)
+        self._confirmed = step
+        self.problem = "" if isinstance(result, Path) else result
         if isinstance(result, Path):
             self._on_whole(step, result)
         else:
             self._on_problem(step, result)
 
-    async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+    async def _commit_all(self, step: int, own_report: dict[str, Any], counted: bool) -> Path | str:
         """Returns the checkpoint's folder, or why there is none."""
-        peers, committed = self.peers, False
+        peers = self.peers
+        committed = False
 
-        def decide(told: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        def decide(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             nonlocal committed
-            if failed := [report for report in told if "problem" in report]:
+            if failed := [report for report in reports if "problem" in report]:
                 return {**failed[0], "oldest": checkpoint.committed(self._folder)[:-1][:1]}
-            infos = [shard for peer, report in zip(peers, told, strict=True) for shard in _shards(report, peer, step)]
+            infos = [
+                shard for peer, report in zip(peers, reports, strict=True) for shard in _shards(report, peer, step)
+            ]
             try:
                 committed = self._commit(step, infos)
             except OSError as error:
                 return self._failed(error)
             return {"shards": [asdict(shard) for shard in infos]}
 
-        told = await decide_at_leader(self._world, peers, Tag(WHOLE, step), mine, decide, counted=counted)
-        if problem := str(told.get("problem", "")):
-            for gone in (step, *told.get("oldest", ())):
+        decision = await decide_at_leader(self._world, peers, Tag(WHOLE, step), own_report, decide, counted=counted)
+        if problem := str(decision.get("problem", "")):
+            for gone in (step, *decision.get("oldest", ())):
                 checkpoint.withdraw(self._folder, gone)
             return problem
         with suppress(OSError):  # only the local disk is affected; the other peers have the checkpoint
-            if committed or self._commit(step, _shards(told, peers[0], step)):
+            if committed or self._commit(step, _shards(decision, peers[0], step)):
                 await self._prune()
         return checkpoint.step_folder(self._folder, step)
 
@@ -251,15 +266,16 @@ class ReplicaSaver(Saver):
     def _write(self, step: int) -> dict[str, Any]:
         return checkpoint.with_room(self._folder, partial(super()._write, step))
 
-    async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
-        peers, path = self.peers, checkpoint.step_folder(self._folder, step)
+    async def _commit_all(self, step: int, own_report: dict[str, Any], counted: bool) -> Path | str:
+        peers = self.peers
+        path = checkpoint.step_folder(self._folder, step)
 
         def decide(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             written = {peer: report for peer, report in zip(peers, reports, strict=True) if "problem" not in report}
             return {"shards": [asdict(info) for peer in written for info in _shards(written[peer], peer, step)]}
 
-        decision = await decide_at_leader(self._world, peers, Tag(WHOLE, step), mine, decide, counted=counted)
-        problem = str(mine.get("problem", ""))
+        decision = await decide_at_leader(self._world, peers, Tag(WHOLE, step), own_report, decide, counted=counted)
+        problem = str(own_report.get("problem", ""))
         try:
             commit = partial(self._commit, step, _shards(decision, peers[0], step))
             if not problem and checkpoint.with_room(self._folder, commit):

@@ -60,10 +60,14 @@ class MeanValues:
         idle: Sequence[Peer] = (),
         known: Callable[[Block], Tensor] | None = None,
     ) -> None:
-        self._world, self._model, self._blocks = world, model, blocks
+        self._world = world
+        self._model = model
+        self._blocks = blocks
         self._replicas = tuple(world.peers if replicas is None else replicas)
-        self._idle, self._known = frozenset(idle), known
-        self.average_parameters, self._average_buffers = average_parameters, average_buffers
+        self._idle = frozenset(idle)
+        self._known = known
+        self.average_parameters = average_parameters
+        self._average_buffers = average_buffers
         self.parameters = parameters
         self.buffers: dict[str, Tensor] = {}
         self.unlike: dict[str, float] = {}
@@ -78,20 +82,23 @@ class MeanValues:
         distance = norm = 0.0
         for block in self._blocks:
             apart, size = await self._mean_of(block, step)
-            distance, norm = distance + apart, norm + size
+            distance += apart
+            norm += size
         if self._average_buffers:
             apart, size = await self._mean_of_buffers(step)
-            distance, norm = distance + apart, norm + size
+            distance += apart
+            norm += size
         return distance, norm
 
     def _begin(self) -> None:
         """Copy the local values of everything that is not averaged."""
         for name in self._fixed:  # the model may update these itself, as with a moving average
-            mine, mean = held(self._model.get_parameter(name)), self.parameters[name]
-            if is_dense(mine):
-                mean.data.copy_(mine)
+            local = held(self._model.get_parameter(name))
+            mean = self.parameters[name]
+            if is_dense(local):
+                mean.data.copy_(local)
             else:
-                mean.data = mine.clone()
+                mean.data = local.clone()
         self._copy_buffers()
 
     def _copy_buffers(self) -> None:
@@ -111,8 +118,9 @@ class MeanValues:
             distance = norm = 0.0
             if known:  # the distance would be the size of a private update
                 return distance, norm
-            for mine, part in zip(block.x.detach().split(CHUNK), mean.split(CHUNK), strict=True):
-                distance, norm = distance + _square(mine - part), norm + _square(part)
+            for local, part in zip(block.x.detach().split(CHUNK), mean.split(CHUNK), strict=True):
+                distance += _square(local - part)
+                norm += _square(part)
             return distance, norm
 
         return await self._world.run(place, work, timing=(0.0, 0.0))
@@ -133,23 +141,24 @@ class MeanValues:
         return await self._world.run(partial(self._compare, counted), Work("mean", lane="serve"))
 
     async def _agree(
-        self, mine: Mapping[str, Tensor], dtype: torch.dtype, agree: Callable[[Tensor], Awaitable[Tensor]]
+        self, local: Mapping[str, Tensor], dtype: torch.dtype, agree: Callable[[Tensor], Awaitable[Tensor]]
     ) -> None:
-        """Flatten the buffers `mine`, reduce them with `agree`, and store the result in `buffers`.
+        """Flatten the buffers `local`, reduce them with `agree`, and store the result in `buffers`.
 
         Raises:
             UserError: another worker's have other sizes.
         """
-        if not mine:
+        if not local:
             return
-        work, device = Work("mean", lane="serve"), device_for(dtype, self._world.device)  # some may be on the host
+        work = Work("mean", lane="serve")
+        device = device_for(dtype, self._world.device)  # some may be on the host
         flat = await self._world.run(
-            lambda: torch.cat([real(b).to(device).to(dtype).reshape(-1) for b in mine.values()]), work
+            lambda: torch.cat([real(b).to(device).to(dtype).reshape(-1) for b in local.values()]), work
         )
         try:
             flat = await agree(flat)
         except BadMessage as error:
-            grown = [f"{name!r} of {tuple(b.shape)}" for name, b in mine.items() if b.shape != self._begun.get(name)]
+            grown = [f"{name!r} of {tuple(b.shape)}" for name, b in local.items() if b.shape != self._begun.get(name)]
             if not grown:
                 raise
             problem = f"buffer {' or '.join(grown)} has another shape at {error.peer!r}, so it cannot be averaged"
@@ -157,7 +166,7 @@ class MeanValues:
             raise UserError(problem, hint=hint) from error
 
         def place() -> None:
-            parts = {name: real(buffer) for name, buffer in mine.items()}
+            parts = {name: real(buffer) for name, buffer in local.items()}
             pieces = flat.split([part.numel() for part in parts.values()])
             for (name, part), piece in zip(parts.items(), pieces, strict=True):
                 write_real(self.buffers[name], piece.reshape(part.shape))
@@ -174,12 +183,15 @@ class MeanValues:
         """Find those of `counted` that are further from their mean than rounding moves them."""
         distance = norm = 0.0
         for name, buffer in counted.items():
-            mine, mean = in_float64(real(buffer)), in_float64(real(self.buffers[name]))
-            apart = torch.where(mine == mean, 0.0, mine - mean)  # a mask's infinities are equal
-            square, size = _square(apart), _square(mean)
+            local = in_float64(real(buffer))
+            mean = in_float64(real(self.buffers[name]))
+            apart = torch.where(local == mean, 0.0, local - mean)  # a mask's infinities are equal
+            square = _square(apart)
+            size = _square(mean)
             if square > torch.finfo(buffer.dtype).eps * size and math.isfinite(square):
                 self.unlike[name] = math.sqrt(square / size) if size else math.inf
-                distance, norm = distance + square, norm + size
+                distance += square
+                norm += size
         return distance, norm
 
 
@@ -187,7 +199,7 @@ class MeanModel(MeanValues):
     """A second model that holds the mean over workers. `settings` are passed to `MeanValues`.
 
     Args:
-        there: passed to `make_evaluation_copy`.
+        copies: passed to `make_evaluation_copy`.
         in_place: share the trained parameters instead of copying them. They must equal the mean, and must not change
             while the copy is in use.
     """
@@ -198,18 +210,21 @@ class MeanModel(MeanValues):
         model: nn.Module,
         blocks: Sequence[Block],
         *,
-        there: Mapping[int, nn.Parameter] | None = None,
+        copies: Mapping[int, nn.Parameter] | None = None,
         in_place: bool = False,
         **settings: Any,
     ) -> None:
         renormed = {m.weight for m in model.modules() if getattr(m, "max_norm", None) and hasattr(m, "weight")}
         self._shared = set[Block]()
-        for block in blocks if in_place and not there else ():
-            parameters = [model.get_parameter(piece.name) for piece in block.spec.slices]
-            if renormed.isdisjoint(parameters):  # a lookup writes to such an embedding
-                self._shared.add(block)
-                there = {**(there or {}), **{id(p): p for p in parameters}}
-        self.copy = make_evaluation_copy(model, there)
+        if in_place and not copies:
+            shared: dict[int, nn.Parameter] = {}
+            for block in blocks:
+                parameters = [model.get_parameter(piece.name) for piece in block.spec.slices]
+                if renormed.isdisjoint(parameters):  # a lookup writes to such an embedding
+                    self._shared.add(block)
+                    shared |= {id(p): p for p in parameters}
+            copies = shared
+        self.copy = make_evaluation_copy(model, copies)
         super().__init__(world, model, blocks, parameters=dict(self.copy.named_parameters()), **settings)
 
     def adopt(self) -> None:
@@ -276,9 +291,9 @@ def drifted(share: float, unlike: Mapping[str, float], *, alarm: float) -> str |
     """
     far = [name for name, apart in unlike.items() if apart > alarm]
     if far:
-        more = f" and {len(far) - 1} more" if len(far) > 1 else ""
+        rest = f" and {len(far) - 1} more" if len(far) > 1 else ""
         return (
-            f"workers hold different values in buffer {far[0]!r}{more}, so its mean may be meaningless: set it before "
+            f"workers hold different values in buffer {far[0]!r}{rest}, so its mean may be meaningless: set it before "
             "training or from the same data everywhere, or keep per-worker values in a plain attribute"
         )
     hint = "lower the learning rate, or choose a topology that mixes faster (`shoal list topology`) or all-reduce"
@@ -290,7 +305,7 @@ def _square(x: torch.Tensor) -> float:
     return norm * norm
 
 
-def make_evaluation_copy(model: nn.Module, there: Mapping[int, nn.Parameter] | None = None) -> nn.Module:
+def make_evaluation_copy(model: nn.Module, copies: Mapping[int, nn.Parameter] | None = None) -> nn.Module:
     """A deep copy, in evaluation mode.
 
     Tensors that a forward pass left in the model (a normalised weight, an auxiliary loss) and sparse buffers are
@@ -298,21 +313,22 @@ def make_evaluation_copy(model: nn.Module, there: Mapping[int, nn.Parameter] | N
     `shoal.utils.tensors.mark_base_weight`) never change, so they are shared.
 
     Args:
-        there: existing copies to use, by the `id` of the parameter.
+        copies: existing copies to use, by the `id` of the parameter.
     """
-    left: dict[int, Tensor] = {**(there or {})}
-    left |= {id(t): t.detach().clone() for module in model.modules() for t in _results(vars(module))}
-    left |= {id(b): b.detach().clone() for b in model.buffers() if not is_dense(b)}
-    left |= {id(p): p for p in model.parameters() if is_base_weight(p)}
-    made = deep_copy(model, left).eval()
-    for module in filter(is_graphed, made.modules()):
+    memo: dict[int, Tensor] = {**(copies or {})}
+    memo |= {id(t): t.detach().clone() for module in model.modules() for t in _results(vars(module))}
+    memo |= {id(b): b.detach().clone() for b in model.buffers() if not is_dense(b)}
+    memo |= {id(p): p for p in model.parameters() if is_base_weight(p)}
+    twin = deep_copy(model, memo).eval()
+    for module in filter(is_graphed, twin.modules()):
         del module.forward  # it would compute with the parameters of `model`
-    return made
+    return twin
 
 
 def follow(model: nn.Module, twin: nn.Module) -> None:
     """Give `twin` the buffers, plain attributes (a temperature, a count), loose tensors and extra state of `model`."""
-    others, made = dict(twin.named_modules()), dict[int, Tensor]()
+    others = dict(twin.named_modules())
+    copies = dict[int, Tensor]()
     for name, module in model.named_modules():
         other = others.get(name)
         if other is None:
@@ -320,16 +336,16 @@ def follow(model: nn.Module, twin: nn.Module) -> None:
         for key in [key for key in own_buffers(other) if key not in own_buffers(module)]:
             del own_buffers(other)[key]
         for key, buffer in own_buffers(module).items():  # aliased buffers stay aliased
-            if buffer is not None and id(buffer) not in made:
-                made[id(buffer)] = copied(buffer, own_buffers(other).get(key))
-            own_buffers(other)[key] = None if buffer is None else made[id(buffer)]
+            if buffer is not None and id(buffer) not in copies:
+                copies[id(buffer)] = copied(buffer, own_buffers(other).get(key))
+            own_buffers(other)[key] = None if buffer is None else copies[id(buffer)]
         set_non_persistent_buffers(other, non_persistent_buffers(module))
-        theirs = vars(other)
+        attributes = vars(other)
         for key, value in vars(module).items():
             if isinstance(value, Tensor):
-                theirs[key] = value if is_stand_in(value) else value.detach().clone()
-            elif key != "training" and isinstance(value, _PLAIN) and theirs.get(key) != value:
-                theirs[key] = value
+                attributes[key] = value if is_stand_in(value) else value.detach().clone()
+            elif key != "training" and isinstance(value, _PLAIN) and attributes.get(key) != value:
+                attributes[key] = value
         if type(module).get_extra_state is not nn.Module.get_extra_state:
             other.set_extra_state(copy.deepcopy(module.get_extra_state()))
 
@@ -348,6 +364,8 @@ def _results(value: Any) -> Iterator[Tensor]:
     if isinstance(value, Tensor):
         if not value.is_leaf:
             yield value
-    elif isinstance(value, Mapping | list | tuple):
-        for each in value.values() if isinstance(value, Mapping) else value:
+    elif isinstance(value, Mapping):
+        yield from _results(list(value.values()))
+    elif isinstance(value, list | tuple):
+        for each in value:
             yield from _results(each)

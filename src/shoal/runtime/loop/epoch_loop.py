@@ -11,7 +11,6 @@ from torch import Tensor, nn
 
 from shoal.core import loading
 from shoal.core.state import Block, transfer
-from shoal.core.tasks import task_of
 from shoal.core.world import Peer, Tag, Work
 from shoal.errors import UserError
 from shoal.job import Job
@@ -23,6 +22,7 @@ from shoal.runtime.loop.gathering import gather, small
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.generation import SAMPLE, can_generate, generate
 from shoal.runtime.step.meter import Meter, Tally
 from shoal.runtime.step.predictions import accuracy_field
 from shoal.runtime.step.setup import Parts
@@ -73,9 +73,14 @@ class Training:
         before: Stopping | None,
         hooks: Callable[[Training], Sequence[LoopHook]],
     ) -> None:
-        self.job, self._epoch, self._membership = job, epoch, membership
-        self.run_options, self.history = run_options, history
-        self.world, self.plan, self.parts = epoch.world, epoch.plan, epoch.parts
+        self.job = job
+        self._epoch = epoch
+        self._membership = membership
+        self.run_options = run_options
+        self.history = history
+        self.world = epoch.world
+        self.plan = epoch.plan
+        self.parts = epoch.parts
         self._reports_to_user = self.world.open or self.world.me == self.world.members.leader
         """Whether this worker reports to a user. In an elastic run every member does."""
         self.meter = Meter(self.world, everyone=self.world.open)
@@ -102,7 +107,8 @@ class Training:
 
     async def begin(self) -> None:
         """Do the work that is due before the epoch's first step."""
-        epoch, done = self._epoch, self.history.done
+        epoch = self._epoch
+        done = self.history.done
         if epoch.note:
             self.tell(Report(kind="note", fields={"step": done, "text": epoch.note}))
         for hook in self._hooks:
@@ -240,7 +246,8 @@ class Training:
 
     async def _after_step(self, done: int) -> None:
         """The periodic work after `done` steps: reports, evaluation, checkpoints."""
-        run, loaded = self.job.run, self.parts.loaded
+        run = self.job.run
+        loaded = self.parts.loaded
         self._warn_refused(done)
         if done % run.log_every == 0 or done == run.steps:
             self._report(done)
@@ -258,7 +265,8 @@ class Training:
         await saver.save(done)
         await saver.flush()
         if saver.problem:
-            folder, hint = self.run_options.folder, "free disk space there, and continue with --resume"
+            folder = self.run_options.folder
+            hint = "free disk space there, and continue with --resume"
             where = str(folder and folder.checkpoints)
             raise UserError(f"the last checkpoint could not be saved: {saver.problem}", file=where, hint=hint)
 
@@ -277,9 +285,9 @@ class Training:
         wanted = {name for name, p in model.named_parameters() if p.requires_grad and name not in trained}
         if new := sorted(wanted - self.history.thawed):
             self.history.thawed |= wanted
-            more = f" and {len(new) - 1} more" if len(new) > 1 else ""
+            rest = f" and {len(new) - 1} more" if len(new) > 1 else ""
             text = (
-                f"{new[0]}{more} were frozen when the run began, and nothing trains them; to train them from here on,"
+                f"{new[0]}{rest} were frozen when the run began, and nothing trains them; to train them from here on,"
                 " let the factory leave requires_grad on, and the model's forward switch it off until then"
             )
             self.tell(Report(kind="untrained", fields={"step": done, "text": text}))
@@ -291,15 +299,18 @@ class Training:
         await self.meter.flush()
 
     def _report(self, done: int) -> None:
-        world, since = self.world, self.history.since
-        began, self.history.reported_at = self.history.reported_at, world.now()
+        world = self.world
+        since = self.history.since
+        began = self.history.reported_at
+        self.history.reported_at = world.now()
         since.seconds += world.now() - began
         values = [since.loss, since.weight, float(world.sent_bytes), float(world.received_bytes)]
         if world.open:  # members may be steps apart, so each measures its own throughput
             values.append(since.weight / since.seconds if since.seconds > 0 else 0.0)
         predictions = self.parts.trainer.pipeline.trained.take()
         self.history.train_loss = since.mean()
-        self.history.since, self.history.reporting = Tally(), since
+        self.history.since = Tally()
+        self.history.reporting = since
 
         def then(rows: list[list[float]]) -> None:
             self.history.reporting = Tally()
@@ -322,19 +333,23 @@ class Training:
 
     async def _evaluate(self, done: int) -> None:
         """Held-out loss of the mean model and the workers' distance from it; once per step at most."""
-        loaded, private, peers = self.parts.loaded, self.job.data.private, self.world.peers
+        loaded = self.parts.loaded
+        private = self.job.data.private
+        peers = self.world.peers
         if self.history.evaluated == done or loaded is None or not (private or len(loaded.corpus.held_out)):
             return
         self.history.evaluated = done
         mean = await self._mean_model(done)
-        apart, unlike = self._distance, mean.unlike
+        apart = self._distance
+        unlike = mean.unlike
         agrees = self.parts.mixing.traits.agrees
         loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=private or not agrees)
         agrees = agrees and self._global_model is None  # distances from the global model are private
 
         def then(rows: list[list[float]]) -> None:
             losses, weights, distances, norms, *predictions = zip(*rows, strict=True)
-            loss, weight = sum(losses), sum(weights)
+            loss = sum(losses)
+            weight = sum(weights)
             if private and not weight:  # no member holds anything out
                 return
             self.history.eval_loss = loss / weight if weight else None
@@ -375,13 +390,14 @@ class Training:
         if self.parts.mixing.traits.lags:
             await self.parts.mixing.settle()
         if self._mean is None:
-            traits, offload = self.parts.mixing.traits, self.parts.offload
+            traits = self.parts.mixing.traits
+            offload = self.parts.offload
             averages = traits.agrees and self._global_model is None
             self._mean = MeanModel(
                 self.world,
                 self.parts.loaded.model,
                 self.parts.blocks,
-                there=None if offload is None else offload.copies(self.parts.loaded.model),
+                copies=None if offload is None else offload.copies(self.parts.loaded.model),
                 in_place=traits.replicas_equal and not traits.asynchronous,
                 begun=self._initial_sizes,
                 average_parameters=averages and not traits.replicas_equal,
@@ -411,22 +427,28 @@ class Training:
 
     async def _show_sample(self, done: int) -> None:
         """Generate text with the mean model, through the leader's pipeline or gathered at the leader."""
-        loaded, mean, world, plan = self.parts.loaded, self._mean, self.world, self.plan
+        loaded = self.parts.loaded
+        mean = self._mean
+        world = self.world
+        plan = self.plan
         if not self.job.run.sample or loaded is None or mean is None or loaded.corpus.vocab is None:
             return
-        if task_of(self.job) not in ("causal-lm", "custom"):
+        if not loaded.task.continues_text:
             return
-        leader, pipeline, corpus = world.peers[0], self.parts.trainer.pipeline, loaded.corpus
+        leader = world.peers[0]
+        pipeline = self.parts.trainer.pipeline
+        corpus = loaded.corpus
         if self.job.data.private and world.open:  # the prompt is private, so each member makes its own sample
             leader = world.me
-        devices, answer = self.parts.trainer.holders(leader), None
+        devices = self.parts.trainer.holders(leader)
+        answer = None
         prompt = sampling.prompt_of(world, self.job, corpus)
         if world.me not in devices:
             return
         stages_hold_model = plan.pipelined or self.parts.trainer.holds_whole_model
-        if stages_hold_model and sampling.can_generate(pipeline.route):
-            tag = Tag(sampling.SAMPLE, done)
-            answer = await sampling.generate(pipeline, mean.copy, prompt, tag, route=pipeline.route, peers=devices)
+        if stages_hold_model and can_generate(pipeline.route):
+            tag = Tag(SAMPLE, done)
+            answer = await generate(pipeline, mean.copy, prompt, tag, route=pipeline.route, peers=devices)
         elif not small(self.job, plan, devices, pipeline.captured):
             text = 'no sample: the model is too large for one worker; set plan.execution = "modules" to get one'
             self.tell(Report(kind="note", fields={"step": done, "text": text}))

@@ -45,23 +45,24 @@ async def gather(
     Raises:
         BadMessage: a device sends anything but its part of this model.
     """
-    mine = _state(mean)
+    local = _state(mean)
     if not plan.pipelined and world.me != devices[0]:  # the leader has the replicated parameters of an uncut model
-        mine = {name: mine[name] for name in _names(plan, world.me)}
-    leader, tag = devices[0], Tag("whole", step)
-    reports = await collect(world, devices, tag, {"names": sorted(mine)})
+        local = {name: local[name] for name in _names(plan, world.me)}
+    leader = devices[0]
+    tag = Tag("whole", step)
+    reports = await collect(world, devices, tag, {"names": sorted(local)})
 
     def source(move: Move) -> Packed:
-        return pack({name: mine[name] for name in move.names})
+        return pack({name: local[name] for name in move.names})
 
     if reports is None:
-        await transfer(world, _moves(leader, world.me, sorted(mine)), source, no_install, tag=tag)
+        await transfer(world, _moves(leader, world.me, sorted(local)), source, no_install, tag=tag)
         return None
     # In host memory, since the device may be full, and off the event loop, which must keep sending heartbeats.
     work = Work("load", lane="to_device", slow=True)
     whole = await world.run(lambda: loading.load(job).model, work)
     state = _state(whole)
-    for name, tensor in mine.items():
+    for name, tensor in local.items():
         place = _place(state, name)
         assert place is not None, f"the local model has {name}"
         place.copy_(tensor)

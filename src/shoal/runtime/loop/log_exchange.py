@@ -38,10 +38,10 @@ async def send_logs(world: World, logs: SharedLogs) -> None:
     """To all other members, spares included."""
     if len(world.peers) == 1:
         return
-    mine = torch.frombuffer(bytearray(await world.run(logs.pack, _DISK)), dtype=torch.uint8)
+    packed = torch.frombuffer(bytearray(await world.run(logs.pack, _DISK)), dtype=torch.uint8)
     for peer in world.peers:
         if peer != world.me:
-            await world.send(peer, _tag(world), Payload((mine,), 0))
+            await world.send(peer, _tag(world), Payload((packed,), 0))
 
 
 async def receive_logs(
@@ -76,7 +76,8 @@ async def _from_each(
     world: World, tag: Tag, senders: Iterable[Peer], on_wait: Callable[[Peer], None]
 ) -> AsyncIterator[Message]:
     """The messages of the other `senders` that arrive in time."""
-    began, awaited = world.now(), [peer for peer in senders if peer != world.me]
+    began = world.now()
+    awaited = [peer for peer in senders if peer != world.me]
     reported: list[Peer] = []
     while awaited and world.now() < began + DEADLINE_S:
         arrived = [message.source for message in world.inbox(tag.kind) if message.tag == tag]

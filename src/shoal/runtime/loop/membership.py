@@ -38,7 +38,11 @@ class Membership(ABC):
     """Whether a worker may hold other parts of the model in the next epoch."""
 
     def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
-        self._world, self._job, self._plan, self._run_options, self._history = world, job, plan, run_options, history
+        self._world = world
+        self._job = job
+        self._plan = plan
+        self._run_options = run_options
+        self._history = history
         self._departing = False
 
     @abstractmethod
@@ -148,7 +152,8 @@ class Membership(ABC):
 
     async def _preload(self, plan: Plan) -> LocalModel | None:
         """Load pretrained weights off the event loop: that takes minutes, and peers expect heartbeats."""
-        world, job = self._world, self._job
+        world = self._world
+        job = self._job
         if world.numeric and (job.model.pretrained or job.model.weights):
             return await world.run(self._executor(plan).load, Work("load", slow=True))
         return None
@@ -167,7 +172,8 @@ class Fixed(Membership):
         self._first = self._executor(self._plan).assemble(preloaded=await self._preload(self._plan))
 
     async def regroup(self) -> Members:
-        before, members = self._plan.peers, await super().regroup()
+        before = self._plan.peers
+        members = await super().regroup()
         if members.peers != before:
             for peer in sorted({*before} - {*members.peers}):
                 self._first.trainer.check_departure(peer, self._history.done)
@@ -175,10 +181,12 @@ class Fixed(Membership):
         return members
 
     async def enter(self, last: Parts | None) -> Epoch:
-        world, plan = self._world, self._plan
+        world = self._world
+        plan = self._plan
         if last is not None:
             return Epoch(world=world, plan=plan, parts=self._executor(plan).assemble(before=last))
-        parts, fields = self._first, {}
+        parts = self._first
+        fields = {}
         if parts.loaded is not None:
             reader = self._reader(parts)
             step = await agree(world, hello(plan, parts, reader.offers() if reader else []))

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.core.state import checkpoint
-from shoal.core.tasks import with_task
+from shoal.core.tasks import load_task, with_task
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.paths import without_local_keys
@@ -32,8 +32,8 @@ def trained_by(job: Job) -> dict[str, Any]:
     job = with_task(job)
     tables = job.model_dump(mode="json", include={"model", "data", "batch", "optimizer", "mixing"})
     del tables["data"]["min_members"]
-    if job.model.task != "dpo":
-        del tables["model"]["dpo_beta"]
+    for key in load_task(job).ignored_keys:
+        del tables["model"][key]
     if job.model.adapt.name == "none":
         del tables["model"]["adapt"]
     else:
@@ -55,8 +55,10 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     """
     saved = {**with_implied(saved), "run": saved.get("run", {})}  # the state depends on no other key of that table
     saved = without_local_keys(saved)  # older checkpoints have the paths of the machine that wrote them
-    before, after = saved.get("mixing", {}), now.get("mixing", {})
-    name, alike = after.get("name"), all(before.get(key) == after.get(key) for key in {*before, *after})
+    before = saved.get("mixing", {})
+    after = now.get("mixing", {})
+    name = after.get("name")
+    alike = all(before.get(key) == after.get(key) for key in {*before, *after})
     if before.get("name") != name and traits_of(name, None).owns_optimizer:
         hint = f"restore {before.get('name')!r}, or start a new run without --resume"
         raise UserError(
@@ -68,7 +70,8 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
     }
     defaults = trained_by(Job())  # an older checkpoint does not know every key
     for table in sorted({*saved, *now}):
-        before, after = ({**defaults.get(table, {}), **told.get(table, {})} for told in (saved, now))
+        before = {**defaults.get(table, {}), **saved.get(table, {})}
+        after = {**defaults.get(table, {}), **now.get(table, {})}
         for key in sorted({*before, *after} - free.get(table, set())):
             if _given(before.get(key)) != _given(after.get(key)):
                 raise UserError(
@@ -97,15 +100,15 @@ def refuse_to_resume(folder: Path, job: Job, *, if_finished: str | None = "raise
         UserError: the checkpoint is of another job, or no step is left to do.
     """
     try:
-        found = checkpoint.newest(folder)
+        newest = checkpoint.newest(folder)
     except checkpoint.DamagedError:
         return  # the workers look for an older one
-    if found is None:
+    if newest is None:
         return
-    if "trained_by" in found.meta:
-        refuse_other_job(found.meta["trained_by"], trained_by(job), where=str(folder))
-    if found.step >= job.run.steps and not job.run.serve and if_finished is not None:
-        problem = f"the run has done {found.step} steps already"
+    if "trained_by" in newest.meta:
+        refuse_other_job(newest.meta["trained_by"], trained_by(job), where=str(folder))
+    if newest.step >= job.run.steps and not job.run.serve and if_finished is not None:
+        problem = f"the run has done {newest.step} steps already"
         raise UserError(problem, key="run.steps", value=job.run.steps, hint=if_finished)
 
 

@@ -45,7 +45,9 @@ class Run:
         membership: Membership,
         hooks: Callable[[Training], Sequence[LoopHook]],
     ) -> None:
-        self._world, self._job, self._run_options = world, job, run_options
+        self._world = world
+        self._job = job
+        self._run_options = run_options
         self._history = history
         self._membership = membership
         self._hooks = hooks
@@ -73,7 +75,8 @@ class Run:
 
     def _refuse_unsaved(self, outcome: Outcome) -> None:
         """Fail if this member's last checkpoint has. That is left until the others no longer need this member."""
-        folder, problem = self._run_options.folder, self._history.save_problem
+        folder = self._run_options.folder
+        problem = self._history.save_problem
         if folder is None or not problem:
             return
         hint = "free disk space there, and continue with --resume"
@@ -85,7 +88,8 @@ class Run:
 
     async def _run_elastic(self) -> Outcome:
         """`_run_epochs`, again after each failure of another member."""
-        world, history = self._world, self._history
+        world = self._world
+        history = self._history
         while world.me in (await self._membership.regroup()).peers:
             try:
                 return await world.attempt(self._run_epochs())
@@ -150,7 +154,8 @@ class Run:
 
     async def _run_epoch(self, epoch: Epoch) -> bool:
         """Train, wait for members or serve the final model. True if the run has ended for this worker."""
-        training, history = self._training, self._history
+        training = self._training
+        history = self._history
         assert training is not None
         if epoch.idle:
             await training.release()
@@ -205,7 +210,8 @@ class Run:
 
     async def _learn_results(self) -> None:
         """Count another member as having the final model only once it says so."""
-        world, history = self._world, self._history
+        world = self._world
+        history = self._history
         history.attendance.add_results(history.done, (), unsaved={*world.peers} - {world.me})
         await exchange_results(
             world,
@@ -226,13 +232,16 @@ class Run:
 
     async def _serve(self, training: Training) -> bool:
         """Answer prompts after the last step, if that is wanted. False if the members have changed meanwhile."""
-        membership, chat, done = self._membership, self._chat, self._history.done
+        membership = self._membership
+        chat = self._chat
+        done = self._history.done
         if chat is None or not membership.serves():
             if self._run_options.serve and not membership.stays() and not self._run_options.should_stop():
                 text = "run.serve has no effect: it keeps up a model in stages, or a finished run of `shoal host`"
                 training.tell(Report(kind="note", fields={"step": done, "text": text}))
             return True
-        pipeline, should_stop = training.parts.trainer.pipeline, self._run_options.should_stop
+        pipeline = training.parts.trainer.pipeline
+        should_stop = self._run_options.should_stop
         if not should_stop():
             training.tell(Report(kind="serving", fields={"step": done, "chat": True}))
         while await chat.serve(pipeline, done, stop=should_stop(), over=membership.ends_serving):
@@ -246,8 +255,10 @@ class Run:
         return None if self._training is None else self._training.parts
 
     def _announce(self, training: Training, epoch: Epoch) -> None:
-        world, done = self._world, self._history.done
-        before, self._members = self._members, world.members
+        world = self._world
+        done = self._history.done
+        before = self._members
+        self._members = world.members
         if before is None:
             self._history.first = done
             world.event("start", step=done)
@@ -263,8 +274,11 @@ class Run:
         world.event("members", **fields, **epoch.fields)
 
     def _start_fields(self, epoch: Epoch) -> dict[str, Any]:
-        job, plan, loaded = self._job, epoch.plan, epoch.parts.loaded
-        task, accounting = task_of(job), None if loaded is None else accounting_of(loaded.corpus)
+        job = self._job
+        plan = epoch.plan
+        loaded = epoch.parts.loaded
+        task = task_of(job)
+        accounting = None if loaded is None else accounting_of(loaded.corpus)
         tokens = plan.tokens_per_sample if loaded is None else loaded.corpus.tokens_per_sample
         return {
             "peers": list(plan.peers),
@@ -302,7 +316,9 @@ class Run:
         return str(checkpoint.step_folder(folder.checkpoints, steps[-1])) if steps else None
 
     async def _close(self) -> Outcome:
-        world, history, training = self._world, self._history, self._training
+        world = self._world
+        history = self._history
+        training = self._training
         digest = "" if training is None else await training.digest(history.done)
         if world.open or world.me == world.members.leader:
             fields = {"step": history.done, "seconds": world.now(), "loss": history.eval_loss}

@@ -44,7 +44,9 @@ class Stopping:
         save_every: float = math.inf,
         saves: Collection[int] = (),
     ) -> None:
-        self._world, self._should_stop, self._every = world, should_stop, save_every
+        self._world = world
+        self._should_stop = should_stop
+        self._every = save_every
         self._leader = world.peers[0]
         self._others = world.peers[1:] if world.numeric else ()  # numbers do not travel in timing mode
         self._doing = -1  # the step in progress, or the last one done
@@ -52,7 +54,8 @@ class Stopping:
         self._saving = False  # after a step that is yet to come
         self._pauses = set[int]()  # steps after which to pause; the leader may be one pause ahead of this peer
         self._agreeing = asyncio.Lock()  # held while an agreement is being made
-        self.last_step, self._saves = last_step, set(saves)
+        self.last_step = last_step
+        self._saves = set(saves)
         self._given = last_step, tuple(saves)
         self.saved()
         self._server = world.spawn(self._serve(), "stopping") if self._others else None
@@ -91,7 +94,8 @@ class Stopping:
 
     def saved(self) -> None:
         """Restart the checkpoint timer after any checkpoint."""
-        self._due, self._saving = self._world.now() + self._every, False
+        self._due = self._world.now() + self._every
+        self._saving = False
 
     def save_in(self, seconds: float) -> None:
         """Schedule the next timed checkpoint."""
@@ -123,7 +127,8 @@ class Stopping:
         new = Stopping(self._world, self._should_stop, last, save_every=self._every, saves=saves)
         new._due = self._due
         if not forget:
-            new._asked, new._saving = self._asked, self._saving
+            new._asked = self._asked
+            new._saving = self._saving
         return new
 
     def cancel(self) -> None:
@@ -136,34 +141,34 @@ class Stopping:
             await patiently(lambda: self._world.recv_any(ASK))
             await self._agree(STOP)
             return
-        what = None
-        while what != STOP:
-            what = _read(await patiently(lambda: self._world.recv(Tag(WHEN), source=self._leader)))
-            if what == OVER:
+        subject = None
+        while subject != STOP:
+            subject = _read(await patiently(lambda: self._world.recv(Tag(WHEN), source=self._leader)))
+            if subject == OVER:
                 return
             async with self._agreeing:
-                await self._world.send(self._leader, Tag(AT), _number(self._doing, what))
-                self._decide(what, _read(await self._world.recv(Tag(AFTER), source=self._leader)))
+                await self._world.send(self._leader, Tag(AT), _number(self._doing, subject))
+                self._decide(subject, _read(await self._world.recv(Tag(AFTER), source=self._leader)))
 
-    async def _agree(self, what: int) -> None:
+    async def _agree(self, subject: int) -> None:
         """Run an agreement as the leader, unless a stop is already agreed."""
         async with self._agreeing:
             if self._agreed:
                 return
-            self._agreed = what == STOP
+            self._agreed = subject == STOP
             for peer in self._others:
-                await self._world.send(peer, Tag(WHEN), _number(what, what))
+                await self._world.send(peer, Tag(WHEN), _number(subject, subject))
             doing = [_read(await self._world.recv(Tag(AT), source=peer)) for peer in self._others]
             last = max([self._doing, *doing])
             for peer in self._others:
-                await self._world.send(peer, Tag(AFTER), _number(last, what))
-            self._decide(what, last)
+                await self._world.send(peer, Tag(AFTER), _number(last, subject))
+            self._decide(subject, last)
 
-    def _decide(self, what: int, last: int) -> None:
-        if what == STOP:
+    def _decide(self, subject: int, last: int) -> None:
+        if subject == STOP:
             self.last_step = last
             self._world.event("stopping", step=last)
-        elif what == PAUSE:
+        elif subject == PAUSE:
             self._pauses.add(last)
         else:
             self._saves.add(last)

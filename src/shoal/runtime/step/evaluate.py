@@ -34,7 +34,8 @@ async def held_out_loss(pipeline: Pipeline, t: int, mean: nn.Module, *, own: boo
     lent = None if pipeline.job.plan.execution == "graph" else dict[str, Tensor]()  # older runs keep their traffic
     for k, samples in enumerate(batches(pipeline, own=own)):
         result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, lent=lent)
-        results += [] if result is None else [result]
+        if result is not None:
+            results.append(result)
         if k == 0:
             pipeline.first_evaluated = t, samples, result
     await send.done()
@@ -66,11 +67,11 @@ async def forward_loss(
         with precision(pipeline.job, pipeline.world.device), counting:
             return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
 
-    made = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)
-    if made is None:
+    outputs = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)
+    if outputs is None:
         return None
     last = pipeline.stages[len(pipeline.devices) - 1]
-    return Number(made[last.loss]), Number(made[last.weight])
+    return Number(outputs[last.loss]), Number(outputs[last.weight])
 
 
 async def forward(
@@ -90,9 +91,12 @@ async def forward(
         samples: the micro-batch size.
         lent: a cache of the tied parameters that earlier passes exchanged; new ones are added.
     """
-    world, devices, parameters = pipeline.world, pipeline.devices, dict(model.named_parameters())
+    world = pipeline.world
+    devices = pipeline.devices
+    parameters = dict(model.named_parameters())
     lent = {} if lent is None else lent
-    values, result = dict(lent), None
+    values = dict(lent)
+    result = None
     for stage in (stage for place, stage in pipeline.stages.items() if devices[place] == world.me):
         for edge in (*stage.takes, *stage.borrows):
             if edge.value not in values:
@@ -100,10 +104,10 @@ async def forward(
                 values[edge.value] = pipeline.unpacked(message, edge, samples)[0]
         flops, touched = stage.cost("F", samples)
         work = Work("evaluate", flops=flops, touched_bytes=touched, slow=True)  # generation has no modelled cost
-        made = await world.run(partial(compute, stage, values), work)
-        result = made if stage.last else result
+        outputs = await world.run(partial(compute, stage, values), work)
+        result = outputs if stage.last else result
         lends = [edge for edge in stage.lends if edge.value not in lent]
-        values |= made | {edge.value: parameters[edge.value] for edge in lends}
+        values |= outputs | {edge.value: parameters[edge.value] for edge in lends}
         lent |= {edge.value: values[edge.value] for edge in (*stage.borrows, *lends)}
         for edge in (*stage.gives, *lends):
             value = values[edge.value].detach()
@@ -121,18 +125,20 @@ async def forward(
 def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
     """The held-out batches that this pipeline replica evaluates."""
     assert pipeline.loaded is not None
-    held_out, job = pipeline.loaded.corpus.held_out, pipeline.job
-    micro, routes = job.batch.micro, pipeline.routes
+    held_out = pipeline.loaded.corpus.held_out
+    job = pipeline.job
+    micro = job.batch.micro
+    routes = pipeline.routes
     count = min(job.run.eval_batches, -(-len(held_out) // micro))
     if pipeline.route not in routes:
         return []
-    mine = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
+    numbers = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
     if pipeline.world.open and not own and any(route.share for route in routes):
-        mine = _assigned(count, [route.share for route in routes], routes.index(pipeline.route))
-    found: list[Sequence[int]] = [range(k * micro, min((k + 1) * micro, len(held_out))) for k in mine]
+        numbers = _assigned(count, [route.share for route in routes], routes.index(pipeline.route))
+    assigned: list[Sequence[int]] = [range(k * micro, min((k + 1) * micro, len(held_out))) for k in numbers]
     if pipeline.route.segments[0].ops:
-        return found
-    return [part for batch in found for part in micro_batches(batch, pipeline.micro)]  # a joiner's may be smaller
+        return assigned
+    return [part for batch in assigned for part in micro_batches(batch, pipeline.micro)]  # a joiner's may be smaller
 
 
 def _assigned(count: int, shares: Sequence[int], me: int) -> list[int]:

@@ -57,12 +57,12 @@ def brief(hello: Hello) -> dict[str, str]:
     """Name → digest of what all members of an elastic run must share. Weights must match only at the start."""
     reported = {"version": hello.engine, "plan": hello.plan, "data": hello.corpus}
     for name, kind in ((PRETRAINED, GIVEN), (UNTRAINED, FIXED)):
-        if some := [one for one in hello.model if kind_of(one[1]) == kind]:
-            reported[name] = summary(some)
+        if tensors := [entry for entry in hello.model if kind_of(entry[1]) == kind]:
+            reported[name] = summary(tensors)
     return reported | {WEIGHTS: summary(hello.model)}
 
 
-def refuse_mismatch(mine: Mapping[str, str], others: Mapping[str, str], peer: Peer) -> None:
+def refuse_mismatch(own: Mapping[str, str], others: Mapping[str, str], peer: Peer) -> None:
     """Compare this member's `brief` with that of `peer`, which is already in the run.
 
     Raises:
@@ -77,13 +77,15 @@ def refuse_mismatch(mine: Mapping[str, str], others: Mapping[str, str], peer: Pe
         UNTRAINED: "build the model from the job's seed alone",
         PRETRAINED: "copy the files of model.pretrained or model.weights from another member",
     }
-    for name, here in mine.items():
-        if name in others and not alike(others[name], here):
-            raise UserError(f"{peer!r} trains with another {name}: {others[name]} there, {here} here", hint=hints[name])
+    for name, digest in own.items():
+        if name in others and not alike(others[name], digest):
+            raise UserError(
+                f"{peer!r} trains with another {name}: {others[name]} there, {digest} here", hint=hints[name]
+            )
 
 
 async def align_members(
-    world: World, briefs: Mapping[Peer, Mapping[str, str]], example: Peer, mine: Callable[[], Hello]
+    world: World, briefs: Mapping[Peer, Mapping[str, str]], example: Peer, own_hello: Callable[[], Hello]
 ) -> bool:
     """In an elastic run, after `refuse_mismatch`: replace initial values that differ by rounding with `example`'s.
 
@@ -92,15 +94,19 @@ async def align_members(
     Returns:
         Whether there was such a difference, so that `brief` may have changed.
     """
-    there = briefs[example]
-    pairs = [(reported[name], there[name]) for reported in briefs.values() for name in reported.keys() & there.keys()]
+    reference = briefs[example]
+    pairs = [
+        (reported[name], reference[name]) for reported in briefs.values() for name in reported.keys() & reference.keys()
+    ]
     if all(a == b for a, b in pairs) or not all(alike(a, b) for a, b in pairs):
         return False  # a member with another model refuses, and the others then meet again
-    await align(world, mine().held, first=example, trained=all(WEIGHTS in reported for reported in briefs.values()))
+    await align(
+        world, own_hello().held, first=example, trained=all(WEIGHTS in reported for reported in briefs.values())
+    )
     return True
 
 
-async def agree(world: World, mine: Hello) -> int | None:
+async def agree(world: World, own: Hello) -> int | None:
     """Compare with all peers, and make initial values equal: call it before any trained state is loaded.
 
     Returns:
@@ -113,26 +119,26 @@ async def agree(world: World, mine: Hello) -> int | None:
 
     def decide(reported: list[dict[str, Any]]) -> dict[str, Any]:
         hellos = {peer: _hello(peer, raw) for peer, raw in zip(peers, reported, strict=True)}
-        return judge(hellos) | ({"rounded": True} if any(one.model != mine.model for one in hellos.values()) else {})
+        return judge(hellos) | ({"rounded": True} if any(hello.model != own.model for hello in hellos.values()) else {})
 
-    told = {each.name: getattr(mine, each.name) for each in fields(mine) if each.name != "held"}
-    verdict = await decide_at_leader(world, peers, Tag(HELLO), told, decide)
+    payload = {each.name: getattr(own, each.name) for each in fields(own) if each.name != "held"}
+    verdict = await decide_at_leader(world, peers, Tag(HELLO), payload, decide)
     if verdict["problem"]:
         raise UserError(verdict["problem"], hint=verdict[_HINT])
     if verdict.get("rounded"):
-        await align(world, mine.held, first=peers[0], trained=verdict["resume"] is None)
+        await align(world, own.held, first=peers[0], trained=verdict["resume"] is None)
     return verdict["resume"]
 
 
 def judge(hellos: Mapping[str, Hello]) -> dict[str, Any]:
     """The leader's verdict: the first difference from its own hello (or "") and the step to resume from."""
     leader = min(hellos)
-    mine = hellos[leader]
+    reference = hellos[leader]
     for peer in sorted(hellos):
-        problem, hint = _difference(leader, mine, peer, hellos[peer])
+        problem, hint = _difference(leader, reference, peer, hellos[peer])
         if problem:
             return {"problem": problem, _HINT: hint, "resume": None}
-    common = set(mine.checkpoints).intersection(*(h.checkpoints for h in hellos.values()))
+    common = set(reference.checkpoints).intersection(*(h.checkpoints for h in hellos.values()))
     if not common and any(hello.checkpoints for hello in hellos.values()):
         newest = ", ".join(f"{peer}: {max(hello.checkpoints, default='none')}" for peer, hello in hellos.items())
         hint = "copy the run's checkpoints to the machines that lack them, or start a new run without --resume"
@@ -140,21 +146,24 @@ def judge(hellos: Mapping[str, Hello]) -> dict[str, Any]:
     return {"problem": "", _HINT: "", "resume": max(common, default=None)}
 
 
-def _difference(leader: str, mine: Hello, peer: str, other: Hello) -> tuple[str, str]:
+def _difference(leader: str, reference: Hello, peer: str, other: Hello) -> tuple[str, str]:
     who = f"peers {leader!r} and {peer!r}"
-    if mine.engine != other.engine:  # first, since it may cause any other difference
-        return f"{who} run {mine.engine} and {other.engine}", "install the same versions of Shoal and torch everywhere"
-    for (name, here), (their_name, there) in zip(mine.model, other.model, strict=False):
+    if reference.engine != other.engine:  # first, since it may cause any other difference
+        return (
+            f"{who} run {reference.engine} and {other.engine}",
+            "install the same versions of Shoal and torch everywhere",
+        )
+    for (name, description), (their_name, their_description) in zip(reference.model, other.model, strict=False):
         if name != their_name:
             return f"{who} hold different models: {name!r} here, {their_name!r} there", "start all peers from one job"
-        if not alike(here, there):
+        if not alike(description, their_description):
             hint = "give all peers the same weights, and draw initial values from torch's default generator alone"
-            return f"{who} differ in {name!r}: {here} here, {there} there", hint
-    if len(mine.model) != len(other.model):
-        return f"{who} hold {len(mine.model)} and {len(other.model)} tensors", "start all peers from one job"
-    if mine.plan != other.plan:
+            return f"{who} differ in {name!r}: {description} here, {their_description} there", hint
+    if len(reference.model) != len(other.model):
+        return f"{who} hold {len(reference.model)} and {len(other.model)} tensors", "start all peers from one job"
+    if reference.plan != other.plan:
         return f"{who} were handed different plans", "give all peers the same job and cluster files"
-    if mine.corpus != other.corpus:
+    if reference.corpus != other.corpus:
         return f"{who} read different data", "give all peers the same files"
     return "", ""
 

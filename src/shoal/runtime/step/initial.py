@@ -46,20 +46,22 @@ def kind_of(description: str) -> str:
     return next((word for word in description.split() if word in (GIVEN, FIXED)), "")
 
 
-def alike(one: str, other: str) -> bool:
+def alike(first: str, second: str) -> bool:
     """Whether two descriptions, or two summaries, are of values that differ at most by rounding."""
-    if one == other:
+    if first == second:
         return True
-    a, b = _SKETCHED.fullmatch(one), _SKETCHED.fullmatch(other)
+    a = _SKETCHED.fullmatch(first)
+    b = _SKETCHED.fullmatch(second)
     return bool(a and b and a[1] == b[1] and abs(float(a[2]) - float(b[2])) <= min(float(a[3]), float(b[3])))
 
 
 def summary(described: Sequence[tuple[str, str]]) -> str:
     """One description for many tensors."""
-    found = [(name, text, _SKETCHED.fullmatch(text)) for name, text in described]
-    exact = [(name, match[1] if match else text) for name, text, match in found]
-    sketches = [match for _, _, match in found if match]
-    projection, tolerance = sum(float(match[2]) for match in sketches), math.hypot(*(float(m[3]) for m in sketches))
+    matched = [(name, text, _SKETCHED.fullmatch(text)) for name, text in described]
+    exact = [(name, match[1] if match else text) for name, text, match in matched]
+    sketches = [match for _, _, match in matched if match]
+    projection = sum(float(match[2]) for match in sketches)
+    tolerance = math.hypot(*(float(m[3]) for m in sketches))
     return f"{_digest(exact)} ~{projection:.9g}±{tolerance:.2g} {_digest(described)}"
 
 
@@ -78,22 +80,25 @@ async def align(world: World, held: LocalTensors | None, *, first: Peer, trained
         BadMessage: a peer's data does not match this model.
     """
     assert held is not None, "only descriptions of tensors can differ by rounding"
-    members, described = world.members, dict(held.described)
+    members = world.members
+    described = dict(held.described)
     tensors = dict([*held.model.named_parameters(), *held.model.named_buffers()])
-    mine = {name: described.get(slices.whole(name), "") for name in tensors}
-    mine = {name: text for name, text in mine.items() if _SKETCHED.fullmatch(text) and (trained or kind_of(text))}
+    sketched = {name: described.get(slices.whole(name), "") for name in tensors}
+    sketched = {
+        name: text for name, text in sketched.items() if _SKETCHED.fullmatch(text) and (trained or kind_of(text))
+    }
 
     def decide(reports: list[dict[str, str]]) -> dict[str, Any]:
         return _copies(dict(sorted(zip(members.peers, reports, strict=True), key=lambda pair: pair[0] != first)))
 
-    copies = await decide_at_leader(world, members.peers, Tag(HOLDS, members.since, (members.epoch,)), mine, decide)
+    copies = await decide_at_leader(world, members.peers, Tag(HOLDS, members.since, (members.epoch,)), sketched, decide)
     moves = [
         Move(to=receiver, senders={sender: 1.0}, names=(name,))
         for name, (sender, _, receivers) in copies.items()
         for receiver in receivers
     ]
     for move in moves:
-        if world.me in (move.to, *move.senders) and move.names[0] not in mine:
+        if world.me in (move.to, *move.senders) and move.names[0] not in sketched:
             raise BadMessage(members.peers[0], members.since, f"{HOLDS}: {move.names[0]!r} is not held here")
 
     def source(move: Move) -> Packed:
@@ -112,13 +117,13 @@ async def align(world: World, held: LocalTensors | None, *, first: Peer, trained
 
 def _copies(reports: Mapping[Peer, Mapping[str, str]]) -> dict[str, tuple[Peer, str, list[Peer]]]:
     """Tensor name → its first holder, that holder's description, and the holders that differ."""
-    found: dict[str, tuple[Peer, str, list[Peer]]] = {}
+    copies: dict[str, tuple[Peer, str, list[Peer]]] = {}
     for peer, holds in reports.items():
         for name, text in holds.items():
-            _, there, receivers = found.setdefault(name, (peer, text, []))
-            if text != there:
+            _, reference, receivers = copies.setdefault(name, (peer, text, []))
+            if text != reference:
                 receivers.append(peer)
-    return {name: move for name, move in found.items() if move[2]}
+    return {name: move for name, move in copies.items() if move[2]}
 
 
 def _write(held: LocalTensors, tensor: Tensor, values: Tensor) -> None:

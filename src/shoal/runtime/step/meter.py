@@ -42,7 +42,9 @@ class Meter:
     """
 
     def __init__(self, world: World, *, everyone: bool = False) -> None:
-        self._world, self._peers, self._everyone = world, world.peers, everyone
+        self._world = world
+        self._peers = world.peers
+        self._everyone = everyone
         self._pending: list[Task[None]] = []
 
     def gather(self, kind: str, step: int, values: Sequence[float], then: Callable[[list[list[float]]], None]) -> None:
@@ -57,13 +59,13 @@ class Meter:
         self._pending.clear()
 
     async def _collect(self, tag: Tag, values: list[float], then: Callable[[list[list[float]]], None]) -> None:
-        mine = torch.tensor(values, dtype=torch.float64)
+        own_row = torch.tensor(values, dtype=torch.float64)
         if self._everyone:
-            like = mine.new_zeros(len(self._peers), len(values))
+            like = own_row.new_zeros(len(self._peers), len(values))
             rows = [
-                *await decide_at_leader(self._world, self._peers, tag, mine, torch.stack, answer=like, patient=True)
+                *await decide_at_leader(self._world, self._peers, tag, own_row, torch.stack, answer=like, patient=True)
             ]
         else:
-            rows = await collect(self._world, self._peers, tag, mine)
+            rows = await collect(self._world, self._peers, tag, own_row)
         if rows is not None:
             then([row.tolist() for row in rows])

@@ -27,15 +27,16 @@ class OffloadManager:
         def beside(fn: Callable[[], Any], label: str, lane: Any, nbytes: float) -> Callable[[], Any]:
             return world.beside(fn, Work(label, touched_bytes=nbytes, lane=lane))
 
-        self._device, made = world.device, dict[str, Keeper]()
+        self._device = world.device
+        keepers = dict[str, Keeper]()
         for segment in segments:
             if (problem := refusal(job, segment.memory, world.device.type)) is not None:
                 raise problem
-            if repr(segment.memory) not in made:
-                made[repr(segment.memory)] = memory.make(segment.memory).keeper(world.device, job.base, beside)
-        self._of = {segment.name: made[repr(segment.memory)] for segment in segments}
+            if repr(segment.memory) not in keepers:
+                keepers[repr(segment.memory)] = memory.make(segment.memory).keeper(world.device, job.base, beside)
+        self._of = {segment.name: keepers[repr(segment.memory)] for segment in segments}
         self._of_block = {name: self._of[segment.name] for segment in reversed(segments) for name in segment.blocks}
-        self._keepers = tuple(made.values())
+        self._keepers = tuple(keepers.values())
         self._offloaded = [(keeper, keeper.place) for keeper in self._keepers if keeper.place is not None]
         self._names: dict[Keeper, set[str]] = {keeper: set() for keeper, _ in self._offloaded}
 
@@ -69,12 +70,13 @@ class OffloadManager:
         for spec in specs:
             if (keeper := self._keeper(spec)) in self._names:
                 self._names[keeper].update(piece.name for piece in spec.slices)
-        there, (first, place) = set[str]().union(*self._names.values()), self._offloaded[0]
+        offloaded = set[str]().union(*self._names.values())
+        (first, place) = self._offloaded[0]
         for name, p in model.named_parameters():
             if not p.requires_grad and memory.is_large(p):
                 p.data = place.keep_for_transfers(p.data)
                 self._names[first].add(name)
-            elif name not in there:
+            elif name not in offloaded:
                 p.data = p.data.to(self._device)
         for keeper, names in self._names.items():
             keeper.take(model, names)
@@ -96,12 +98,12 @@ class OffloadManager:
 
     def copies(self, model: nn.Module) -> dict[int, nn.Parameter]:
         """Copies of the offloaded parameters of `model`, by the `id` of the parameter."""
-        found = {}
+        copies = {}
         for keeper, place in self._offloaded:
             for name, p in model.named_parameters():
                 if name in self._names[keeper] and not is_base_weight(p):  # those are shared
-                    found[id(p)] = nn.Parameter(place.copy(p.detach()), p.requires_grad)
-        return found
+                    copies[id(p)] = nn.Parameter(place.copy(p.detach()), p.requires_grad)
+        return copies
 
     def _keeper(self, spec: BlockSpec) -> Keeper:
         return self._of_block.get(spec.name, self._keepers[0])

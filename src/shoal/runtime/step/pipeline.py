@@ -61,9 +61,13 @@ class Pipeline:
         batch_parts: int | None = None,
         stages: dict[int, Stage] | None = None,
     ) -> None:
-        self.world, self.job, self.loaded, self.captured = world, job, loaded, captured
+        self.world = world
+        self.job = job
+        self.loaded = loaded
+        self.captured = captured
         self.offload = offload
-        self.route, self.routes = plan.route_of(world.me), plan.whole_routes
+        self.route = plan.route_of(world.me)
+        self.routes = plan.whole_routes
         self.any_shape = self.route.segments[0].span is not None or job.plan.layers is not None
         """Whether stages run modules, which take batches of any shape."""
         self._parameter_shapes = {piece.name: piece.shape for spec in plan.blocks for piece in spec.slices}
@@ -155,7 +159,8 @@ class Pipeline:
         self, stage: Stage, t: int, m: int, samples: Sequence[int], gradients: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
         """The backward pass from the stage's losses and its outputs' `gradients`; returns its inputs' gradients."""
-        dtype, device = DTYPES[self.job.run.precision], self.world.device
+        dtype = DTYPES[self.job.run.precision]
+        device = self.world.device
         if isinstance(stage, Whole):
             stage.loss_scale = self.loss_scale
         seeds = {loss: torch.full((), self.loss_scale / self.norm, dtype=dtype, device=device) for loss in stage.losses}
@@ -189,7 +194,8 @@ class Pipeline:
             label = "forward-backward"
             place = ()
         else:
-            label, place = LABELS[kind], (stage.place,)
+            label = LABELS[kind]
+            place = (stage.place,)
         moves = self._passes.moves(stage.segment, "FB" if stage.fused else kind, samples, t)
         return Work(
             label, flops=flops, touched_bytes=touched, seed=("compute", self._seed_key, t, m, *place), moves=moves
@@ -213,7 +219,8 @@ class Sending:
     """
 
     def __init__(self, world: World, on_sent: Callable[[Peer, int, float], None] | None = None) -> None:
-        self._world, self._on_sent = world, on_sent
+        self._world = world
+        self._on_sent = on_sent
         self._tasks: list[Task[None]] = []
 
     def __call__(self, to: Peer, tag: Tag, body: Payload, *, needed: bool = True) -> None:
@@ -249,8 +256,10 @@ class Paths:
     """
 
     def __init__(self, plan: Plan, me: Peer, micro: int) -> None:
-        self._me, route = me, plan.route_of(me)
-        self._routes = [Stages.of_route(each) for each in (plan.routes if plan.shared else [route])]
+        self._me = me
+        route = plan.route_of(me)
+        routes = plan.routes if plan.shared else [route]
+        self._routes = [Stages.of_route(each) for each in routes]
         self._part = route.part_of(me)
         self.turns = in_turns([-(-each.share // micro) for each in plan.routes]) if plan.shared else ()
         self.partners = tuple(sorted({each[k] for each in self._routes if me in each for k in self._part}))
@@ -309,7 +318,9 @@ class Queues:
     """
 
     def __init__(self, world: World, devices: Sequence[Peer], room: int) -> None:
-        self._world, self._devices, self._room = world, devices, room
+        self._world = world
+        self._devices = devices
+        self._room = room
         self._once = len(set(devices)) == len(devices)
         self._waiting: dict[tuple[str, Peer], deque[Tag]] = {}
 

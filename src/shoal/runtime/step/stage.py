@@ -167,7 +167,8 @@ class Stage(ABC):
             if roots:
                 torch.autograd.backward([value for value, _ in roots], [gradient for _, gradient in roots])
         leaves = kept.leaves
-        kept.outputs, kept.leaves = {}, {}  # what may still wait for `weights` needs neither
+        kept.outputs = {}  # what may still wait for `weights` needs neither
+        kept.leaves = {}
         if kept.later is None:
             del self._kept[m]
         return {edge.value: _gradient(leaves[edge.value]) for edge in self.takes if edge.gradient}

@@ -31,7 +31,9 @@ from shoal.utils.text import size
 
 WINDOW_BYTES = 8 << 20
 """Enough for 200 MB/s at a round trip of 40 ms."""
-MIN_PIECE_BYTES, MAX_PIECE_BYTES, PIECE_S = 1 << 12, 1 << 18, 0.1
+MIN_PIECE_BYTES = 1 << 12
+MAX_PIECE_BYTES = 1 << 18
+PIECE_S = 0.1
 """A piece should take about `PIECE_S` to send, so that progress shows on any link and other messages wait little."""
 RECEIPT_S = 0.25
 """The time after which the next piece is acknowledged, even if the window is almost empty."""
@@ -149,7 +151,10 @@ class _Sender(Generic[M]):
     """Sends moves to one receiver, and follows its receipts until it has finished."""
 
     def __init__(self, channel: _Channel, receiver: Peer, source: Callable[[M], Packed]) -> None:
-        self._channel, self._world, self._receiver, self._source = channel, channel.world, receiver, source
+        self._channel = channel
+        self._world = channel.world
+        self._receiver = receiver
+        self._source = source
         self._sent = self._acknowledged = 0
         self._piece_bytes = MIN_PIECE_BYTES
         self._receipt = asyncio.Event()
@@ -186,7 +191,8 @@ class _Sender(Generic[M]):
 
     async def _send_piece(self, reader: Reader, left: int) -> int:
         """Send the next piece of a state that has `left` more bytes. Returns the bytes that remain."""
-        world, channel = self._world, self._channel
+        world = self._world
+        channel = self._channel
         while self._sent - self._acknowledged >= WINDOW_BYTES and not self._finished:
             self._receipt.clear()
             await self._receipt.wait()  # `_follow_receipts` has the deadline
@@ -210,7 +216,9 @@ class _Receiver(Generic[M]):
     """Receives and installs this peer's moves in order."""
 
     def __init__(self, channel: _Channel, moves: Sequence[M], watchers: Collection[Peer]) -> None:
-        self._channel, self._world, self._moves = channel, channel.world, moves
+        self._channel = channel
+        self._world = channel.world
+        self._moves = moves
         senders = {sender for move in moves for sender in move.senders}
         self._audience = sorted({*senders, *watchers} - {channel.world.me})
         self._taken = Counter[Peer]()
@@ -229,7 +237,8 @@ class _Receiver(Generic[M]):
 
     async def _receive(self, sender: Peer) -> Tensor:
         """The bytes of the next state from `sender`."""
-        world, tag = self._world, self._channel.tag
+        world = self._world
+        tag = self._channel.tag
         raw: Tensor | None = None
         start = 0
         while True:
@@ -267,7 +276,8 @@ class _Receiver(Generic[M]):
             raise BadMessage(next(iter(states)), tag.step, f"{tag.kind}: {error}") from error
 
     def _acknowledge_if_due(self) -> None:
-        world, tag = self._world, self._channel.receipts
+        world = self._world
+        tag = self._channel.receipts
         nbytes = self._taken.total()
         finished = self._done == len(self._moves)
         due = nbytes - self._acknowledged >= WINDOW_BYTES / 4 or world.now() - self._acknowledged_at >= RECEIPT_S
@@ -299,18 +309,22 @@ class ProgressText:
     """An `on_progress` that occasionally gives `show` a line for the user, once the transfer has taken a while.
 
     Args:
-        what: what the receivers get, such as ``"the model"``.
+        subject: what the receivers get, such as ``"the model"``.
     """
 
-    def __init__(self, world: World, what: str, show: Callable[[str], None]) -> None:
-        self._world, self._what, self._show = world, what, show
+    def __init__(self, world: World, subject: str, show: Callable[[str], None]) -> None:
+        self._world = world
+        self._subject = subject
+        self._show = show
         self._due = world.now() + FIRST_REPORT_S
 
     def __call__(self, progress: Progress) -> None:
         if self._world.now() < self._due:
             return
         self._due = self._world.now() + REPORT_S
-        text = f"receiving {self._what}: part {progress.done + 1} of {progress.moves}, {size(progress.nbytes)} so far"
+        text = (
+            f"receiving {self._subject}: part {progress.done + 1} of {progress.moves}, {size(progress.nbytes)} so far"
+        )
         if progress.receiver != self._world.me:
             text = f"waiting for {progress.receiver}, which is {text}"
         self._show(text)

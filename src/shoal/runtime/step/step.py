@@ -70,8 +70,13 @@ class Step:
         on_sent: Callable[[Peer, int, float], None],
     ) -> None:
         self._drops = drops
-        self.pipeline, self.t, self.micros, self.ready = pipeline, t, micros, ready
-        self.world, self.wire, self.me = pipeline.world, pipeline.wire, pipeline.world.me
+        self.pipeline = pipeline
+        self.t = t
+        self.micros = micros
+        self.ready = ready
+        self.world = pipeline.world
+        self.wire = pipeline.wire
+        self.me = pipeline.world.me
         self.order = pipeline.order(len(micros))
         self.split = any(action.kind == "W" for action in self.order)
         self.values: dict[tuple[str, int], Tensor] = {}  # activations, kept until their last reader
@@ -101,7 +106,8 @@ class Step:
         await self.variables.share()
         last = {action.stage: n for n, action in enumerate(self.order)}
         for n, action in enumerate(self.order):
-            stage, m = self.pipeline.stages[action.stage], action.microbatch
+            stage = self.pipeline.stages[action.stage]
+            m = action.microbatch
             self._drop_if_late(m)
             if not self.micros[m] and n != last[stage.place]:
                 continue
@@ -179,7 +185,8 @@ class Step:
         for edge in stage.gives:
             local_readers = sum(self._at(k, m) == self.me for k in edge.targets)
             if local_readers and self.world.numeric:
-                self.values[edge.value, m], self.readers[edge.value, m] = outputs[edge.value], local_readers
+                self.values[edge.value, m] = outputs[edge.value]
+                self.readers[edge.value, m] = local_readers
             for to in self.pipeline.receivers(edge, m):
                 body = self.pipeline.collectives.value(bodies[edge.value, to], edge, m, to)
                 self.send(to, Tag(VALUE, self.t, (m, edge.value)), body)
@@ -227,7 +234,8 @@ class Step:
 
     async def _value(self, edge: Edge, m: int) -> Message | Tensor | None:
         """Another stage's activation: computed locally, already received, or received now."""
-        source, key = self._at(edge.source, m), (edge.value, m)
+        source = self._at(edge.source, m)
+        key = (edge.value, m)
         if source == self.me or key in self.values:
             return self.values.get(key)
         if key in self.readers:
@@ -334,7 +342,8 @@ class Step:
                     self.send(to, Tag(WEIGHT, self.t, lot), dense(torch.tensor([weight], dtype=torch.float64)))
 
     async def _receive_weight(self, stage: Stage) -> None:
-        lot, judges = self.pipeline.paths.lot(stage.place), self.pipeline.paths.loss_devices(stage.place)
+        lot = self.pipeline.paths.lot(stage.place)
+        judges = self.pipeline.paths.loss_devices(stage.place)
         if lot not in self.remote_targets and self.world.numeric:
             messages = [await self.world.recv(Tag(WEIGHT, self.t, lot), source=judge) for judge in judges]
             self.remote_targets[lot] = sum(

@@ -23,21 +23,24 @@ class TiedParameters:
     """The exchange of tied parameters and their gradients in step `t`."""
 
     def __init__(self, pipeline: Pipeline, t: int, send: Sending) -> None:
-        self._p, self._t, self._send = pipeline, t, send
-        self._numeric, self._me = pipeline.world.numeric, pipeline.world.me
+        self._pipeline = pipeline
+        self._t = t
+        self._send = send
+        self._numeric = pipeline.world.numeric
+        self._me = pipeline.world.me
         self._arrived: dict[str, Tensor | None] = {}
         self._local: dict[str, dict[int, Tensor]] = {}  # gradients from local stages for local parameters
 
     async def share(self) -> None:
         """Send the tied parameters that this device owns, and receive the others."""
-        for stage in self._p.stages.values():
+        for stage in self._pipeline.stages.values():
             for edge in stage.lends:
                 for to in sorted(
-                    {peer for k in edge.targets for peer in self._p.paths.borrowers(edge, k)} - {self._me}
+                    {peer for k in edge.targets for peer in self._pipeline.paths.borrowers(edge, k)} - {self._me}
                 ):
                     body = dense(stage.variable(edge)) if self._numeric else only_bytes(edge.nbytes(0))
                     self._send(to, Tag(LENT, self._t, (WHOLE_STEP, edge.value)), body)
-        for stage in self._p.stages.values():
+        for stage in self._pipeline.stages.values():
             for edge in stage.borrows:
                 value = await self._value(edge)
                 if value is not None:
@@ -45,36 +48,36 @@ class TiedParameters:
 
     async def _value(self, edge: Edge) -> Tensor | None:
         """None in timing mode."""
-        source = self._p.paths.lender(edge, self._me)
+        source = self._pipeline.paths.lender(edge, self._me)
         if source == self._me:
-            return self._p.stages[edge.source].variable(edge) if self._numeric else None
+            return self._pipeline.stages[edge.source].variable(edge) if self._numeric else None
         if edge.value not in self._arrived:
-            message = await self._p.world.recv(Tag(LENT, self._t, (WHOLE_STEP, edge.value)), source=source)
-            self._arrived[edge.value] = self._p.unpacked(message, edge, 1)[0] if self._numeric else None
+            message = await self._pipeline.world.recv(Tag(LENT, self._t, (WHOLE_STEP, edge.value)), source=source)
+            self._arrived[edge.value] = self._pipeline.unpacked(message, edge, 1)[0] if self._numeric else None
         return self._arrived[edge.value]
 
     def give_back(self, stage: Stage) -> None:
         """After the last backward pass of `stage`, return its gradients of borrowed parameters to their owners."""
-        found = stage.variable_gradients() if self._numeric else {}
+        gradients = stage.variable_gradients() if self._numeric else {}
         for edge in stage.borrows:
             if not edge.gradient:
                 continue
-            to = self._p.paths.lender(edge, self._me)
+            to = self._pipeline.paths.lender(edge, self._me)
             if to != self._me:
-                body = dense(found[edge.value]) if self._numeric else only_bytes(edge.nbytes(0))
+                body = dense(gradients[edge.value]) if self._numeric else only_bytes(edge.nbytes(0))
                 self._send(to, Tag(RETURNED, self._t, (WHOLE_STEP, edge.value, stage.place)), body)
             elif self._numeric:
-                self._local.setdefault(edge.value, {})[stage.place] = found[edge.value]
+                self._local.setdefault(edge.value, {})[stage.place] = gradients[edge.value]
 
     async def returned(self, stage: Stage) -> dict[tuple[str, int, Peer], Message]:
         """Receive other devices' gradients of the parameters that `stage` has lent, by parameter and reader."""
         return {
-            (edge.value, k, peer): await self._p.world.recv(
+            (edge.value, k, peer): await self._pipeline.world.recv(
                 Tag(RETURNED, self._t, (WHOLE_STEP, edge.value, k)), source=peer
             )
             for edge in stage.awaits
             for k in edge.targets
-            for peer in self._p.paths.borrowers(edge, k)
+            for peer in self._pipeline.paths.borrowers(edge, k)
             if peer != self._me
         }
 
@@ -83,7 +86,9 @@ class TiedParameters:
         for edge in stage.awaits:
             local = self._local.pop(edge.value, {})
             for k in edge.targets:
-                for peer in self._p.paths.borrowers(edge, k):
-                    mine = peer == self._me
-                    one = local[k] if mine else self._p.unpacked(messages[edge.value, k, peer], edge, 1)[0]
-                    stage.add_to_variable(edge, one)
+                for peer in self._pipeline.paths.borrowers(edge, k):
+                    is_local = peer == self._me
+                    gradient = (
+                        local[k] if is_local else self._pipeline.unpacked(messages[edge.value, k, peer], edge, 1)[0]
+                    )
+                    stage.add_to_variable(edge, gradient)

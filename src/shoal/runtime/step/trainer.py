@@ -20,6 +20,7 @@ from shoal.mixing import Mixing, Traits, mixing_of
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.evaluate import held_out_loss
+from shoal.runtime.step.generation import with_batches
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.step import Computation, Ready, Step
@@ -123,7 +124,7 @@ class Trainer:
         def ready(key: Hashable) -> None:
             updates[key] = self.world.spawn(self.mixing.update(self._blocks[key], t), "update")  # type: ignore[index]
 
-        micros = self._micros(t)
+        micros = await with_batches(self.pipeline, t, self._micros(t))
         count = sum(map(len, micros))
         step = self._begin(t, micros or [()], ready)  # without samples, blocks are still sealed and updated
         with self.world.undisturbed() if self.mixing.traits.alone else nullcontext():

@@ -56,7 +56,9 @@ class Wire:
     """
 
     def __init__(self, world: World, codecs: Mapping[Peer, Codec], incoming: Mapping[Peer, Codec]) -> None:
-        self._world, self.codecs, self._incoming = world, dict(codecs), dict(incoming)
+        self._world = world
+        self.codecs = dict(codecs)
+        self._incoming = dict(incoming)
 
     def codec(self, to: Peer, edge: Edge) -> Codec | None:
         """None: dense."""
@@ -103,7 +105,9 @@ class Wire:
 
     def gradient_size(self, to: Peer, edge: Edge, samples: int) -> Payload:
         """What `pack_gradient` would cost, for timing mode."""
-        codec, numel, item = self._incoming.get(to), edge.numel(samples), ITEM_BYTES[edge.dtype]
+        codec = self._incoming.get(to)
+        numel = edge.numel(samples)
+        item = ITEM_BYTES[edge.dtype]
         k = codec.sent(numel, getattr(torch, edge.dtype)) if isinstance(codec, TopK) else numel
         if edge.per_step or not isinstance(codec, TopK) or k == numel:
             return self.size(to, edge, samples)
@@ -121,7 +125,9 @@ class Wire:
         Raises:
             BadMessage: it has another shape or kind than the plan says, or cannot be decoded.
         """
-        body, dtype, device = message.body, getattr(torch, edge.dtype), self._world.device
+        body = message.body
+        dtype = getattr(torch, edge.dtype)
+        device = self._world.device
         if body.codec == DENSE:
             tensor = body.tensors[0] if len(body.tensors) == 1 else None
             if tensor is None or shape not in (None, tuple(tensor.shape)) or not _same_kind(tensor, dtype):
@@ -137,7 +143,8 @@ class Wire:
                 like = torch.empty(mask.index.numel(), dtype=dtype, device=device)
                 part = compress.parse(name.removeprefix(MASKED)).decode(packet, like)
                 return part.new_zeros(math.prod(shape)).index_copy_(0, mask.index, part).view(shape), mask
-            codec, like = compress.parse(name), torch.empty(shape, dtype=dtype, device=device)
+            codec = compress.parse(name)
+            like = torch.empty(shape, dtype=dtype, device=device)
             if not isinstance(codec, TopK):
                 return codec.decode(packet, like), None
             value, index = codec.decode_sparse(packet, like)
@@ -234,9 +241,10 @@ class TeamCollectives:
             if all(edge.gradient for edge in parts):
                 self._gradients |= {(edge.value, reader): broadcast for edge in parts}
 
-    def _are_partners(self, one: int, other: int) -> bool:
+    def _are_partners(self, stage: int, other: int) -> bool:
         """Whether two stages are on different devices of one group."""
-        a, b = self._segments[one], self._segments[other]
+        a = self._segments[stage]
+        b = self._segments[other]
         return a.team is not None and a.team == b.team and a.device != b.device
 
     def _distinct_devices(self, stages: Sequence[int]) -> tuple[Peer, ...]:
