@@ -61,7 +61,7 @@ from shoal.runtime.loop.resume_checks import manifest_meta
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.loop.weights import LocalWeights, download
 from shoal.runtime.step.handshake import agree, brief, refuse_mismatch
-from shoal.runtime.step.setup import Executor, LocalModel, Parts, hello
+from shoal.runtime.step.setup import Executor, ModelPart, Parts, hello
 from shoal.runtime.step.state_transfer import ProgressText
 from shoal.utils import registry
 from shoal.utils.text import size
@@ -559,7 +559,7 @@ def _parameter_names(job: Job) -> list[str]:
     return [name for name, _ in loading.skeleton(job).model.named_parameters()]
 
 
-def _load_part(executor: Executor) -> LocalModel:
+def _load_part(executor: Executor) -> ModelPart:
     trained = sum(piece.numel for spec in executor.plan.blocks for piece in spec.slices)
     if executor.job.model.pretrained or trained >= LARGE_MODEL:
         gc.collect()  # modules and their hooks form cycles, which keep the former stage in memory

@@ -372,7 +372,7 @@ class ReplicatingSaver(Saver):
         tensors, scalars, meta = self._shard(step)
         return self._replicator.write(step, {**tensors, **scalars}, meta)
 
-    async def _commit_all(self, step: int, mine: dict[str, Any], counted: bool) -> Path | str:
+    async def _commit_all(self, step: int, own_report: dict[str, Any], counted: bool) -> Path | str:
         self._on_begin(step, self._began)
         meta = manifest_meta(self._job, self._corpus, self._frozen)
-        return await self._replicator.replicate(step, mine | {"meta": meta})
+        return await self._replicator.replicate(step, own_report | {"meta": meta})

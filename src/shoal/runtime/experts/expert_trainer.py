@@ -27,7 +27,7 @@ from shoal.runtime.step.evaluate import batches
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.pipeline import Pipeline
-from shoal.runtime.step.setup import Executor, LocalModel, Parts, make_optimizer
+from shoal.runtime.step.setup import Executor, ModelPart, Parts, make_optimizer
 from shoal.runtime.step.state_transfer import transfer
 from shoal.runtime.step.step import Ready
 from shoal.runtime.step.trainer import Trainer
@@ -64,7 +64,7 @@ class ExpertExecutor(Executor):
             free_parameters(expert)
         return whole, None
 
-    def _trainer(self, pipeline: Pipeline, local: LocalModel, before: Parts | None, **components: Any) -> Trainer:
+    def _trainer(self, pipeline: Pipeline, local: ModelPart, before: Parts | None, **components: Any) -> Trainer:
         if before is None:
             blocks = [block for block in local.blocks if self.plan.expert_of(block.spec) is not None]
             model = None if local.loaded is None else local.loaded.model

@@ -16,7 +16,7 @@ from shoal.runtime.flows.stage_replicas import FlowPaths, crossing, plain, pools
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
-from shoal.runtime.step.setup import Executor, LocalModel, Parts
+from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.step import Ready
 from shoal.runtime.step.trainer import Trainer
 
@@ -33,7 +33,7 @@ class FlowExecutor(Executor):
         stages = None if before is None else before.trainer.pipeline.stages  # they may hold an interrupted step
         return super()._pipeline(world, before, batch_parts=1, stages=stages, **components)
 
-    def _trainer(self, pipeline: Pipeline, local: LocalModel, before: Parts | None, **components: Any) -> Trainer:
+    def _trainer(self, pipeline: Pipeline, local: ModelPart, before: Parts | None, **components: Any) -> Trainer:
         return FlowTrainer(self.world, self.plan, pipeline, **components)
 
 

@@ -23,7 +23,7 @@ from shoal.job import Job
 from shoal.mixing import Mixing
 from shoal.mixing._protocol import Windowed
 from shoal.runtime.step.pipeline import Pipeline
-from shoal.runtime.step.setup import Executor, LocalModel, Parts
+from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.stage import Stage
 from shoal.runtime.step.step import Computation, Ready, Step
 from shoal.runtime.step.trainer import Trainer
@@ -34,7 +34,7 @@ T = TypeVar("T")
 class WindowedExecutor(Executor):
     """Lets updates outlast their step if the job allows that."""
 
-    def _trainer(self, pipeline: Pipeline, local: LocalModel, before: Parts | None, **components: Any) -> Trainer:
+    def _trainer(self, pipeline: Pipeline, local: ModelPart, before: Parts | None, **components: Any) -> Trainer:
         if _has_windows(self.world, self.job, self.plan, components["mixing"], local.loaded):
             return WindowedTrainer(self.world, self.plan, pipeline, **components)
         return super()._trainer(pipeline, local, before, **components)

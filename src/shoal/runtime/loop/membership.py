@@ -22,7 +22,7 @@ from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.handshake import agree
-from shoal.runtime.step.setup import Executor, LocalModel, Parts, hello
+from shoal.runtime.step.setup import Executor, ModelPart, Parts, hello
 
 LOAD = Work("load", lane="to_device", slow=True)
 
@@ -150,7 +150,7 @@ class Membership(ABC):
     def _executor(self, plan: Plan) -> Executor:
         return self._run_options.executor(self._world, self._job, plan)
 
-    async def _preload(self, plan: Plan) -> LocalModel | None:
+    async def _preload(self, plan: Plan) -> ModelPart | None:
         """Load pretrained weights off the event loop: that takes minutes, and peers expect heartbeats."""
         world = self._world
         job = self._job

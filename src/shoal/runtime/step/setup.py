@@ -62,7 +62,7 @@ class Parts:
     replicas: tuple[Peer, ...]
 
 
-class LocalModel(NamedTuple):
+class ModelPart(NamedTuple):
     """This worker's part of the model, as in `Parts`. `captured` is the operator graph, if its stages run one."""
 
     offload: OffloadManager | None
@@ -90,7 +90,7 @@ class Executor:
     transfer_world: Callable[[World, Job, Plan], World]
 
     def assemble(
-        self, *, before: Parts | None = None, preloaded: LocalModel | None = None, clients: Sequence[Peer] = ()
+        self, *, before: Parts | None = None, preloaded: ModelPart | None = None, clients: Sequence[Peer] = ()
     ) -> Parts:
         """Build this peer's part of the plan.
 
@@ -147,7 +147,7 @@ class Executor:
             replicas=_replicas(plan, world.me) if route.segments[0].ops else world.peers,
         )
 
-    def load(self) -> LocalModel:
+    def load(self) -> ModelPart:
         """The slow part of `assemble`, which may run inside a computation. Errors as there."""
         self._check_peers()
         try:
@@ -159,7 +159,7 @@ class Executor:
 
     # ------------------------------------------------------------------------------------------------- for subclasses
 
-    def _trainer(self, pipeline: Pipeline, local: LocalModel, before: Parts | None, **components: Any) -> Trainer:
+    def _trainer(self, pipeline: Pipeline, local: ModelPart, before: Parts | None, **components: Any) -> Trainer:
         return Trainer(self.world, self.plan, pipeline, **components)
 
     def _pipeline(self, world: World, before: Parts | None, **components: Any) -> Pipeline:
@@ -202,7 +202,7 @@ class Executor:
         if self.plan.peers != self.world.peers:
             raise UserError("the plan is for other devices", value=list(self.plan.peers), hint="make a new plan")
 
-    def _load(self) -> LocalModel:
+    def _load(self) -> ModelPart:
         """Build a skeleton, prune it, read the remaining weights, and group them into buckets."""
         job = self.job
         specs = self._specs()
@@ -210,7 +210,7 @@ class Executor:
         cost = self.plan.costs.update_bytes_per_element
         if not self.world.numeric:
             shapes = [Block.shape_only(spec, owners[spec.owners], update_bytes_per_element=cost) for spec in specs]
-            return LocalModel(None, None, [], None, shapes)
+            return ModelPart(None, None, [], None, shapes)
         offload = OffloadManager(self.world, job, self.plan.segments_of(self.world.me))
         spills = self._prunes() and not offload.on_disk
         loaded = loading.unloaded(job) if spills else loading.skeleton(job, within=offload.building())
@@ -224,16 +224,16 @@ class Executor:
         offload.arrange(loaded.model, specs)
         optimizer = partial(make_optimizer, job)
         blocks = make_blocks(loaded.model, specs, owners, optimizer, update_bytes_per_element=cost, home=offload.home)
-        return LocalModel(offload, loaded, described, captured, blocks)
+        return ModelPart(offload, loaded, described, captured, blocks)
 
-    def _reused(self, before: Parts) -> LocalModel:
+    def _reused(self, before: Parts) -> ModelPart:
         """The model of `before`, whose buckets get their owners under this plan."""
         owners = self._owners(self.plan.blocks)
         specs = {spec.name: spec for spec in self.plan.blocks}
         for block in before.blocks:
             block.owners = owners[specs[block.spec.name].owners]
         captured = before.trainer.pipeline.captured
-        return LocalModel(before.offload, before.loaded, before.described, captured, before.blocks)
+        return ModelPart(before.offload, before.loaded, before.described, captured, before.blocks)
 
     def _owners(self, specs: Sequence[BlockSpec]) -> dict[tuple[Peer, ...] | None, Owners]:
         """`BlockSpec.owners` → `Owners`. Buckets with the same owners share the object."""
