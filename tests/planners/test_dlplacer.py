@@ -23,37 +23,40 @@ from soak import some
 pytestmark = pytest.mark.system
 
 
-def planned(made: Problem, ways: int | None = None) -> Draft:
-    score = Estimator(made)
-    draft = dlplacer(made, Options(ways=ways), score)
-    check(made.graph, made.cluster, draft, batch=made.batch, memory=score(draft).memory)
+def planned(problem: Problem, ways: int | None = None) -> Draft:
+    score = Estimator(problem)
+    draft = dlplacer(problem, Options(ways=ways), score)
+    check(problem.graph, problem.cluster, draft, batch=problem.batch, memory=score(draft).memory)
     return draft
 
 
-def seconds(made: Problem, draft: Draft) -> float:
-    return Estimator(made)(draft).step_s
+def seconds(problem: Problem, draft: Draft) -> float:
+    return Estimator(problem)(draft).step_s
 
 
 @pytest.mark.quick_cases("0")
 @pytest.mark.parametrize("seed", some(range(40), 5))
-def test_as_good_as_trying_all_pipelines(seed: int) -> None:
-    made = instance(seed, largest=3, layers=6)
-    score = Estimator(made)
-    best = min((found.step_s for draft in all_pipelines(made) if not (found := score(draft)).overfull), default=inf)
-    placing = Placing(score, made.cluster.peers, units(score.chain, 12), made.batch, made.micro)
+def test_the_placement_is_as_fast_as_the_best_pipeline(seed: int) -> None:
+    problem = instance(seed, largest=3, layers=6)
+    score = Estimator(problem)
+    best = min(
+        (estimate.step_s for draft in all_pipelines(problem) if not (estimate := score(draft)).overfull), default=inf
+    )
+    placing = Placing(score, problem.cluster.peers, units(score.chain, 12), problem.batch, problem.micro)
     least = inf
     for placed in placing.best():
         if placed.least_s >= least:
             break
-        found = score(Draft(routes=((made.batch, placed.stages),), micro=min(made.micro, made.batch)))
-        assert found.step_s >= placed.least_s * (1 - 1e-6)  # nothing better is passed over
-        least = min(least, inf if found.overfull else found.step_s)
+        estimate = score(Draft(routes=((problem.batch, placed.stages),), micro=min(problem.micro, problem.batch)))
+        assert estimate.step_s >= placed.least_s * (1 - 1e-6)  # nothing better is passed over
+        least = min(least, inf if estimate.overfull else estimate.step_s)
     assert least == pytest.approx(best)
 
 
 def diamond(work: list[float], *, out: float = 1.0) -> OpGraph:
     """Layer 0, then as many side by side as there are in between, and a last one that reads them all."""
-    graph, last = chain(work, out=out), len(work) - 1
+    graph = chain(work, out=out)
+    last = len(work) - 1
     reads = {f"op{k}": ("op0",) for k in range(1, last)} | {f"op{last}": tuple(f"op{k}" for k in range(1, last))}
     ops = tuple(replace(op, inputs=reads.get(op.name, op.inputs)) for op in graph.ops)
     layers = tuple(group([op], op.module) for op in ops if op.kind != "placeholder")
@@ -62,24 +65,24 @@ def diamond(work: list[float], *, out: float = 1.0) -> OpGraph:
 
 def test_branches_are_computed_side_by_side() -> None:
     """Forward 1 + 4 + 1 instead of 1 + 4 + 4 + 1 s, and twice that back."""
-    made = Problem(graph=diamond([1.0, 4.0, 4.0, 1.0]), cluster=cluster([1.0, 1.0]), batch=1, micro=1)
-    draft = planned(made)
-    assert seconds(made, draft) == pytest.approx(3 * 6)
+    problem = Problem(graph=diamond([1.0, 4.0, 4.0, 1.0]), cluster=cluster([1.0, 1.0]), batch=1, micro=1)
+    draft = planned(problem)
+    assert seconds(problem, draft) == pytest.approx(3 * 6)
     ((_, stages),) = draft.routes
     assert {stage.device for stage in stages if set(stage.layers) & {1, 2}} == {"d00", "d01"}
 
 
 def test_branches_stay_together_where_the_link_is_slow() -> None:
-    made = Problem(
+    problem = Problem(
         graph=diamond([1.0, 4.0, 4.0, 1.0], out=1.0), cluster=cluster([1.0, 1.0], latency=3.0), batch=1, micro=1
     )
-    assert seconds(made, planned(made)) == pytest.approx(3 * 10)
+    assert seconds(problem, planned(problem)) == pytest.approx(3 * 10)
 
 
 def test_the_best_order_of_branches_is_found() -> None:
     """Three branches of 1, 2 and 3 s on two devices: 3 s beside 1 + 2."""
-    made = Problem(graph=diamond([0.0, 1.0, 2.0, 3.0, 0.0]), cluster=cluster([1.0, 1.0]), batch=1, micro=1)
-    ((_, stages),) = planned(made).routes
+    problem = Problem(graph=diamond([0.0, 1.0, 2.0, 3.0, 0.0]), cluster=cluster([1.0, 1.0]), batch=1, micro=1)
+    ((_, stages),) = planned(problem).routes
     side = [{layer for stage in stages if stage.device == name for layer in stage.layers} for name in ("d00", "d01")]
     assert {frozenset(layers & {1, 2, 3}) for layers in side} == {frozenset({3}), frozenset({1, 2})}
 
@@ -87,16 +90,16 @@ def test_the_best_order_of_branches_is_found() -> None:
 @pytest.mark.parametrize("bandwidth", [1e4, 1e9])
 def test_more_devices_a_copy_pay_by_pals_rule(bandwidth: float) -> None:
     """With M = 2, N = 2: the speed-up of two devices a copy against 2 × SE(4) / SE(2)."""
-    made = Problem(
+    problem = Problem(
         graph=chain([1e9] * 8, out=1e3, parameters=20_000),
         cluster=cluster([1e9] * 4, inside=bandwidth),
         batch=32,
         micro=1,
     )
-    one = seconds(replace(made, cluster=cluster([1e9])), planned(replace(made, cluster=cluster([1e9]))))
-    two = replace(made, cluster=cluster([1e9] * 2, inside=bandwidth))
-    copies = {2: seconds(two, planned(two, 1)), 4: seconds(made, planned(made, 1))}
-    hybrid = seconds(made, planned(made, 2))
+    one = seconds(replace(problem, cluster=cluster([1e9])), planned(replace(problem, cluster=cluster([1e9]))))
+    two = replace(problem, cluster=cluster([1e9] * 2, inside=bandwidth))
+    copies = {2: seconds(two, planned(two, 1)), 4: seconds(problem, planned(problem, 1))}
+    hybrid = seconds(problem, planned(problem, 2))
     speed_up = copies[2] / hybrid
     efficiency = {n: one / (n * step_s) for n, step_s in copies.items()}
     pays = speed_up > 2 * efficiency[4] / efficiency[2]
@@ -105,13 +108,15 @@ def test_more_devices_a_copy_pay_by_pals_rule(bandwidth: float) -> None:
 
 def test_a_long_model_is_placed_in_units() -> None:
     random = Random(3)
-    made = Problem(graph=random_chain(random, 30), cluster=random_cluster(random, 3), batch=8, micro=2)
-    found = units(Chain(made), 12)
-    assert len(found) == 12 and [layer for unit in found for layer in unit] == list(range(30))
-    assert planned(made).routes
+    problem = Problem(graph=random_chain(random, 30), cluster=random_cluster(random, 3), batch=8, micro=2)
+    groups = units(Chain(problem), 12)
+    assert len(groups) == 12 and [layer for unit in groups for layer in unit] == list(range(30))
+    assert planned(problem).routes
 
 
-def test_what_fits_nowhere_is_refused() -> None:
-    made = Problem(graph=chain([1.0] * 4, parameters=1000), cluster=cluster([1.0] * 3, memory=20e3), batch=4, micro=1)
+def test_a_model_that_fits_no_placement_is_refused() -> None:
+    problem = Problem(
+        graph=chain([1.0] * 4, parameters=1000), cluster=cluster([1.0] * 3, memory=20e3), batch=4, micro=1
+    )
     with pytest.raises(UserError, match="would hold"):
-        planned(made)
+        planned(problem)

@@ -34,7 +34,10 @@ pytestmark = pytest.mark.system
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
-LAYERS, WIDTH, SEQUENCE, VOCAB = 8, 32, 16, 4096
+LAYERS = 8
+WIDTH = 32
+SEQUENCE = 16
+VOCAB = 4096
 LORA = "model.adapt.name=lora"
 Load = Callable[..., Job]
 
@@ -76,7 +79,8 @@ def test_a_frozen_tied_embedding_is_held_twice_and_never_sent(load: Load) -> Non
 
 def test_a_stage_that_checkpoints_holds_one_block_and_does_not_repeat_the_head(load: Load) -> None:
     job = partial(load, LORA, "plan.name=even")
-    plain, again = planning.plan(job(), pair()), planning.plan(job("plan.recompute=true"), pair())
+    plain = planning.plan(job(), pair())
+    again = planning.plan(job("plan.recompute=true"), pair())
     first, last = (segment.work for segment in again.routes[0].segments)
     assert first is not None and last is not None
     assert first.recomputed == 1.0 and 0.0 < last.recomputed < 0.5
@@ -87,16 +91,18 @@ def test_a_stage_that_checkpoints_holds_one_block_and_does_not_repeat_the_head(l
 @pytest.mark.parametrize(
     ("settings", "how"), [((LORA,), {}), ((LORA,), {"recompute": True}), ((), {}), ((), {"saved_below": True})]
 )
-def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...], how: dict[str, bool]) -> None:
+def test_a_profile_extrapolated_from_three_blocks_matches_the_whole_model(
+    load: Load, settings: tuple[str, ...], how: dict[str, bool]
+) -> None:
     def both(loaded: loading.LoadedJob) -> list[costs.Profile]:
         assert fake_tensors.has_fake_parameters(loaded.model)
         calls = list[int]()
         last = next(m for name, m in loaded.model.named_modules() if name.endswith(f"layers.{LAYERS - 1}"))
         last.register_forward_pre_hook(lambda *_: calls.append(1))
         run = partial(costs.profile, loaded.model, loaded.loss, loaded.corpus.train.batch([0, 1]), **how)
-        found = [run(shorten=True), run()]
+        profiles = [run(shorten=True), run()]
         assert len(calls) == 1
-        return found
+        return profiles
 
     short, whole = loading.inspect_job(load(*settings), both)
     assert short.pass_bytes == pytest.approx(whole.pass_bytes, rel=0.01)
@@ -104,7 +110,7 @@ def test_three_blocks_tell_the_cost_of_all(load: Load, settings: tuple[str, ...]
 
 
 @pytest.mark.parametrize("settings", [(LORA,), ()])
-def test_three_blocks_tell_the_graph_of_all(load: Load, settings: tuple[str, ...]) -> None:
+def test_a_graph_extrapolated_from_three_blocks_matches_the_whole_model(load: Load, settings: tuple[str, ...]) -> None:
     def both(loaded: loading.LoadedJob) -> list[OpGraph]:
         lengths = list[int]()
 
@@ -112,16 +118,17 @@ def test_three_blocks_tell_the_graph_of_all(load: Load, settings: tuple[str, ...
             lengths.append(len(repeated(loaded.model)))
             return boundaries.trace(loaded.model, loaded.loss, loaded.corpus.train.batch([0, 1]))
 
-        found = [module_graph(traced, loaded.model).graph for traced in (traced_quickly(loaded.model, trace), trace())]
+        graphs = [module_graph(traced, loaded.model).graph for traced in (traced_quickly(loaded.model, trace), trace())]
         assert lengths == [3, LAYERS]
-        return found
+        return graphs
 
     short, whole = loading.inspect_job(load(*settings), both)
     assert (short.ops, short.cuts) == (whole.ops, whole.cuts)
 
 
-def test_timing_reads_two_blocks_and_tells_all(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
-    read, values = list[int](), placeholders.values
+def test_timing_reads_two_blocks_and_covers_every_layer(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = list[int]()
+    values = placeholders.values
     monkeypatch.setattr(placeholders, "values", lambda p: read.append(p.numel()) or values(p))
     timed = blocks.time_modules(load(LORA), torch.device("cpu"), repeats=2)
     block = 4 * WIDTH**2 + 3 * 64 * WIDTH + 2 * WIDTH
@@ -140,8 +147,10 @@ def test_predictions_go_by_the_times_of_this_machine(load: Load, planner: str, m
         monkeypatch.setattr(f"{module}.time_modules", lambda *_, **__: timed)
     (job.base / "profile.json").unlink(missing_ok=True)
     save(Profile.of(profile(job, device=torch.device("cpu"), repeats=1)), job.base / "profile.json")
-    took, here = timed.of(timed.layers), pair(host_name(), "0.1 GFLOP/s")
-    plan, profiled = planning.plan(job, here), load(LORA, f"plan.name={planner}", "plan.profile=profile.json")
+    took = timed.of(timed.layers)
+    here = pair(host_name(), "0.1 GFLOP/s")
+    plan = planning.plan(job, here)
+    profiled = load(LORA, f"plan.name={planner}", "plan.profile=profile.json")
     assert not retime.devices_to_time(job, pair("elsewhere"), plan)
     for each in (retime.retimed(job, plan, retime.devices_to_time(job, here, plan)), planning.plan(profiled, here)):
         assert each is not None
@@ -157,7 +166,7 @@ def test_the_last_stage_keeps_no_logits(load: Load) -> None:
 
 
 @pytest.mark.parametrize("settings", [(LORA,), ()])
-def test_the_head_costs_what_its_labelled_positions_do(
+def test_the_flops_of_the_head_count_only_labelled_positions(
     load: Load, monkeypatch: pytest.MonkeyPatch, settings: tuple[str, ...]
 ) -> None:
     """Also where a pass without values runs only two of the vocabulary's slices."""
@@ -184,7 +193,7 @@ def test_only_activations_in_the_heap_leave_holes(monkeypatch: pytest.MonkeyPatc
     assert 0.9 < share(64 * 100 * 4) < 1.0
 
 
-def test_phases_are_named(load: Load) -> None:
+def test_planning_reports_its_phases(load: Load) -> None:
     phases = list[str]()
     planning.fit(load(LORA, "plan.name=metainf"), pair(), progress=phases.append)
     assert "measuring" in phases[0] and "micro-batches of 1: searching with" in phases[-1]

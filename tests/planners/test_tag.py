@@ -20,14 +20,14 @@ pytestmark = pytest.mark.system
 
 
 @pytest.mark.quick
-def test_a_small_tree_is_seen_whole_and_once() -> None:
+def test_every_node_of_a_small_tree_is_evaluated_once() -> None:
     seen = []
     explore(3, lambda _: np.full(3, 1 / 3), lambda decided: seen.append(decided) or 0.0, 1000)
     assert sorted(seen) == sorted(each for depth in (1, 2, 3) for each in product(range(3), repeat=depth))
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_search_follows_what_is_good(seed: int) -> None:
+def test_the_search_prefers_branches_with_high_values(seed: int) -> None:
     """One leaf of 100,000."""
     best = tuple(Random(seed).choices(range(10), k=5))
 
@@ -40,10 +40,11 @@ def test_the_search_follows_what_is_good(seed: int) -> None:
 @pytest.mark.parametrize("seed", some(range(30), 4))
 def test_three_groups_on_two_machines_are_placed_at_their_best(seed: int) -> None:
     random = Random(seed)
-    made = Problem(graph=random_chain(random, 6), cluster=random_cluster(random, 2), batch=8, micro=2)
-    tree, score = Tree(made, Options(groups=3)), Estimator(made)
+    problem = Problem(graph=random_chain(random, 6), cluster=random_cluster(random, 2), batch=8, micro=2)
+    tree = Tree(problem, Options(groups=3))
+    score = Estimator(problem)
     least = min(tree.pooling.cost(tree.pooled(each))[1] for each in product(range(len(tree.actions)), repeat=3))
-    assert score(tag(made, Options(groups=3), score)).step_s <= least
+    assert score(tag(problem, Options(groups=3), score)).step_s <= least
 
 
 @pytest.mark.parametrize("memory", [1.5e6, 2.5e6, 4e6])
@@ -51,8 +52,10 @@ def test_skipping_candidates_that_are_too_large_keeps_the_ranking(memory: float)
     graph = chain([1e8] * 6, parameters=40_000, saved=1e4)  # 3.84 MB of state
     where = cluster([1e9, 2e9, 3e9], memory=[memory, memory, 1e6])
     tree = Tree(Problem(graph=graph, cluster=where, batch=4, micro=2), Options(groups=2))
-    pooling, every = tree.pooling, [tree.pooled(each) for each in product(range(len(tree.actions)), repeat=2)]
-    leading, skipped = pooling.leading(every, 3), [each for each in every if pooling.too_large(each)]
+    pooling = tree.pooling
+    every = [tree.pooled(each) for each in product(range(len(tree.actions)), repeat=2)]
+    leading = pooling.leading(every, 3)
+    skipped = [each for each in every if pooling.too_large(each)]
     assert skipped and all(pooling.cost(each)[0] > 0 for each in skipped)
     assert leading == sorted(every, key=pooling.cost)[:3]
 
@@ -75,10 +78,11 @@ def test_maps_that_share_an_input_are_worth_it_for_longer(batch: int, chosen: st
     """Of 100 × 100 the factors are smaller below 100 samples; of two with one input below 133."""
     sizes = {"layer": 0, "rows": 1, "inputs": 100, "outputs": 100, "item_bytes": 4}
     linear = tuple(LinearMap(op=name, weight=name, reads=reads, **sizes) for name, reads in ("ax", "bx", "cy"))
-    graph, where = chain([1.0, 1.0], parameters=[30_000, 0]), cluster([1e15] * 2, inside=1e6)
+    graph = chain([1.0, 1.0], parameters=[30_000, 0])
+    where = cluster([1e15] * 2, inside=1e6)
     score = Estimator(Problem(graph=graph, cluster=where, batch=batch, micro=10, linear=linear))
     draft = Draft(routes=tuple((batch // 2, (Stage(name, (0, 1)),)) for name in where.peers), micro=10)
-    found = with_factors(score, draft)
-    assert "".join(one.op for one in found.factors) == chosen
+    factored = with_factors(score, draft)
+    assert "".join(one.op for one in factored.factors) == chosen
     others = (replace(draft, factors=tuple(compress(linear, flags))) for flags in product((0, 1), repeat=3))
-    assert score(found).step_s == min(score(each).step_s for each in others)
+    assert score(factored).step_s == min(score(each).step_s for each in others)

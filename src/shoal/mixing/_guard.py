@@ -83,20 +83,21 @@ class Guard:
     """
 
     def __init__(self, world: World, mean: str, report: Callable[[Peer, int, str], None]) -> None:
-        self._world, self._report = world, report
+        self._world = world
+        self._report = report
         self._name, _, number = mean.partition("/")
         self._number = float(number) if number else MEANS[self._name]
         self.on = mean != "plain" or (world is not None and world.open)
         self.robust = self._name in ("centred-clipping", "trimmed-mean")
         """Whether the mean needs individual contributions, which rules out summing them in transit."""
-        self._found: deque[tuple[Peer, int, str]] = deque()
+        self._exclusions: deque[tuple[Peer, int, str]] = deque()
 
     def near(self, t: int, own: Tensor, others: Mapping[Peer, Read]) -> dict[Peer, Tensor]:
         """The parameters of `others` that are usable next to `own`, in peer order."""
         usual = max(length(own), SMALL * math.sqrt(own.numel()))
-        found = self._read(t, others)
+        vectors = self._read(t, others)
         return self._filter_by_norm(
-            t, found, {peer: length(x) for peer, x in found.items()}, dict.fromkeys(found, usual)
+            t, vectors, {peer: length(x) for peer, x in vectors.items()}, dict.fromkeys(vectors, usual)
         )
 
     def row(self, own: Tensor, others: Mapping[Peer, Tensor], weights: Mapping[Peer, float]) -> Tensor:
@@ -124,42 +125,42 @@ class Guard:
 
     def usable(self, t: int, all_: Mapping[Peer, Read], weights: Mapping[Peer, float]) -> dict[Peer, Tensor]:
         """The usable contributions to a global mean, in peer order."""
-        found = self._read(t, all_)
-        lengths = {peer: length(x) for peer, x in found.items()}
-        usual = median([lengths[peer] for peer in found if math.isfinite(lengths[peer])] or [0.0])
-        work = median([weights[peer] for peer in found] or [0.0])
-        most = {p: usual * max(1.0, weights[p] / work) if usual and work else math.inf for p in found}
-        return self._filter_by_norm(t, found, lengths, most)
+        vectors = self._read(t, all_)
+        lengths = {peer: length(x) for peer, x in vectors.items()}
+        usual = median([lengths[peer] for peer in vectors if math.isfinite(lengths[peer])] or [0.0])
+        work = median([weights[peer] for peer in vectors] or [0.0])
+        most = {p: usual * max(1.0, weights[p] / work) if usual and work else math.inf for p in vectors}
+        return self._filter_by_norm(t, vectors, lengths, most)
 
     def finite(self, t: int, all_: Mapping[Peer, Read]) -> dict[Peer, Tensor]:
         """`usable` without the norm check, for terms of a sum, whose norms grow with their sample counts."""
-        found = self._read(t, all_)
-        lengths = {peer: 0.0 if finite(x) else math.inf for peer, x in found.items()}
-        return self._filter_by_norm(t, found, lengths, dict.fromkeys(found, 0.0))
+        vectors = self._read(t, all_)
+        lengths = {peer: 0.0 if finite(x) else math.inf for peer, x in vectors.items()}
+        return self._filter_by_norm(t, vectors, lengths, dict.fromkeys(vectors, 0.0))
 
     def refuse(self, peer: Peer, t: int, why: str) -> None:
         """Record that the contribution of `peer` to step `t` is excluded."""
-        self._found.append((peer, t, why))
+        self._exclusions.append((peer, t, why))
 
     def flush(self) -> None:
         """Report the recorded exclusions. Call it on the event loop; computations may run in other threads."""
-        while self._found:
-            self._report(*self._found.popleft())
+        while self._exclusions:
+            self._report(*self._exclusions.popleft())
 
     def _read(self, t: int, reads: Mapping[Peer, Read]) -> dict[Peer, Tensor]:
-        found: dict[Peer, Tensor] = {}
+        vectors: dict[Peer, Tensor] = {}
         for peer in sorted(reads):
             try:
-                found[peer] = reads[peer]()
+                vectors[peer] = reads[peer]()
             except BadMessage as error:
                 self.refuse(peer, t, error.why)
-        return found
+        return vectors
 
     def _filter_by_norm(
-        self, t: int, found: Mapping[Peer, Tensor], lengths: Mapping[Peer, float], usual: Mapping[Peer, float]
+        self, t: int, vectors: Mapping[Peer, Tensor], lengths: Mapping[Peer, float], usual: Mapping[Peer, float]
     ) -> dict[Peer, Tensor]:
         good: dict[Peer, Tensor] = {}
-        for peer, x in found.items():
+        for peer, x in vectors.items():
             if math.isfinite(lengths[peer]) and lengths[peer] <= EXPLODED * usual[peer]:
                 good[peer] = x
             elif bool(x.isfinite().all()):
@@ -169,9 +170,10 @@ class Guard:
                 self.refuse(peer, t, "not finite")
         return good
 
-    def _mean(self, found: Mapping[Peer, Tensor], weights: Mapping[Peer, float], centre: Tensor) -> Tensor:
-        peers = sorted(found)
-        xs, shares = [found[peer] for peer in peers], [weights[peer] for peer in peers]
+    def _mean(self, vectors: Mapping[Peer, Tensor], weights: Mapping[Peer, float], centre: Tensor) -> Tensor:
+        peers = sorted(vectors)
+        xs = [vectors[peer] for peer in peers]
+        shares = [weights[peer] for peer in peers]
         if self._name == "trimmed-mean":
             assert self._number is not None
             return trimmed_mean(xs, shares, self._number)
@@ -200,10 +202,11 @@ def centred_clipping(
     away = [x.to(centre.dtype) - centre for x in xs]
     distances = [length(d) for d in away]
     radius = median(distances) if radius is None else radius
-    found, total = centre.clone(), sum(weights)
+    mean = centre.clone()
+    total = sum(weights)
     for d, distance, weight in zip(away, distances, weights, strict=True):
-        found.add_(d, alpha=weight / total * min(1.0, radius / distance if distance else 1.0))
-    return found
+        mean.add_(d, alpha=weight / total * min(1.0, radius / distance if distance else 1.0))
+    return mean
 
 
 def trimmed_mean(xs: Sequence[Tensor], weights: Sequence[float], share: float) -> Tensor:

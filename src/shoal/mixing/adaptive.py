@@ -61,9 +61,11 @@ class Adaptive(Base):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         options = chosen(context, Options)
-        codec, self.traits = parse(options.codec), replace(self.traits, lags=options.late)
+        codec = parse(options.codec)
+        self.traits = replace(self.traits, lags=options.late)
         received = sum(codec.nbytes(block.numel, block.g.element_size()) for block in self.blocks)
-        received *= len(self.world.peers) - len(context.idle) if options.hops == 1 else 1
+        if options.hops == 1:
+            received *= len(self.world.peers) - len(context.idle)
         self._spares = Spares(self.world, context.idle, window=window_of(received))
         self._sum = (OneHopSum if options.hops == 1 else CodedSum)(
             self.world, codec, feedback=True, spares=self._spares
@@ -82,7 +84,9 @@ class Adaptive(Base):
         """The latest clipping factor; no step ahead is taken before there is one."""
 
     async def begin(self, t: int) -> int:
-        self._first, self._last = t if self._first is None else self._first, t
+        if self._first is None:
+            self._first = t
+        self._last = t
         return t
 
     async def update(self, block: Block, t: int) -> None:
@@ -92,8 +96,10 @@ class Adaptive(Base):
             return
         flight = self._flight.pop(block.key, None)
         total = None if flight is None else await flight
-        mine = await self.compute("swap", partial(self._copy, block), 2.0 * block.wire_nbytes, timing=block.wire)
-        self._flight[block.key] = self.world.spawn(self._reduce(block, mine, t), "reduce")
+        local_gradient = await self.compute(
+            "swap", partial(self._copy, block), 2.0 * block.wire_nbytes, timing=block.wire
+        )
+        self._flight[block.key] = self.world.spawn(self._reduce(block, local_gradient, t), "reduce")
         if total is not None:
             await self._clip(block, total, t - 1)
         await self.compute("update", partial(self._step_ahead, block), 2.0 * block.update_bytes + 4.0 * block.nbytes)
@@ -113,7 +119,9 @@ class Adaptive(Base):
 
     async def rewind(self, t: int) -> int:
         decided = self.gate.decided
-        done = decided[0] + 1 if decided else t if self._first is None else self._first
+        done = t if self._first is None else self._first
+        if decided:
+            done = decided[0] + 1
 
         def back(block: Block) -> None:
             if decided is not None and block.key in self._arrived and self._arrived[block.key][0] == decided[0]:
@@ -145,16 +153,20 @@ class Adaptive(Base):
 
     def _apply(self, block: Block, scale: float) -> Tensor:
         """Step from y(t) to y(t + 1) with the sum that has arrived. Returns the memory that held y(t)."""
-        (_, total), agreed = self._arrived.pop(block.key), self._agreed.pop(block.key)
-        rate, block.lr = block.lr, self._rate.pop(block.key)
+        _, total = self._arrived.pop(block.key)
+        agreed = self._agreed.pop(block.key)
+        rate = block.lr
+        block.lr = self._rate.pop(block.key)
         block.step_with(total, agreed, scale)
-        block.lr, self._free[block.key] = rate, total
+        block.lr = rate
+        self._free[block.key] = total
         return agreed
 
     def _step_ahead(self, block: Block) -> None:
         agreed = self._apply(block, self._scale) if block.key in self._arrived else torch.empty_like(block.x)
         with torch.no_grad():
-            self._agreed[block.key], self._rate[block.key] = agreed.copy_(block.x), block.lr
+            self._agreed[block.key] = agreed.copy_(block.x)
+            self._rate[block.key] = block.lr
         block.try_step(self._scale if finite(block.wire) else 0.0)
 
 

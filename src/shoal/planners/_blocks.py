@@ -111,7 +111,8 @@ def _with_smaller_buckets(job: Job, blocks: Sequence[BlockSpec], mixing: Mapping
                 held[mixing[block.slices[0].name], owner].append(block)
     sizes = []
     for (index, _), own in held.items():
-        wanted, divisible = _fragments(job.by_mixing[index]), [block for block in own if len(block.slices) > 1]
+        wanted = _fragments(job.by_mixing[index])
+        divisible = [block for block in own if len(block.slices) > 1]
         if len(own) < wanted and divisible:
             sizes.append(min(sum(map(block_bytes, own)) // wanted, max(map(block_bytes, divisible)) // 2))
     if not sizes or job.mixing.bucket == 1:
@@ -122,5 +123,5 @@ def _with_smaller_buckets(job: Job, blocks: Sequence[BlockSpec], mixing: Mapping
 def _fragments(job: Job) -> int:
     """The number of fragments that the job's algorithm uses, itself or between islands."""
     between = job.mixing.extra.get("between")
-    asked = (between if isinstance(between, dict) else job.mixing.extra).get("fragments")
-    return asked if isinstance(asked, int) else 1
+    count = (between if isinstance(between, dict) else job.mixing.extra).get("fragments")
+    return count if isinstance(count, int) else 1

@@ -66,8 +66,12 @@ class Placing:
     def __init__(
         self, estimator: Estimator, devices: Sequence[str], units: Sequence[Unit], share: int, micro: int
     ) -> None:
-        self.estimator, self.devices, self.units, self.micro = estimator, devices, units, min(share, micro)
-        self.problem, self.count = estimator.problem, share / self.micro
+        self.estimator = estimator
+        self.devices = devices
+        self.units = units
+        self.micro = min(share, micro)
+        self.problem = estimator.problem
+        self.count = share / self.micro
         self.values = self._values()
         self.edges = sorted({(value.maker, reader) for value in self.values for reader in value.readers})
         self.after = _after(len(units), self.edges)
@@ -77,9 +81,9 @@ class Placing:
     def best(self) -> Iterator[Placed]:
         """Yield placements until none is feasible."""
         while (solved := self.program.solve()) is not None:
-            found, least_s = solved
-            where = [max(self.places, key=lambda d, u=u: found[self.x[u, d]]) for u in self.numbers]
-            order = self._order([float(found[at]) for at in self.starts])
+            solution, least_s = solved
+            where = [max(self.places, key=lambda d, u=u: solution[self.x[u, d]]) for u in self.numbers]
+            order = self._order([float(solution[at]) for at in self.starts])
             yield Placed(self._stages(where, order), least_s)
             self.program.row([(self.x[u, d], 1.0) for u, d in enumerate(where)], 0.0, len(where) - 1.0)
 
@@ -89,14 +93,14 @@ class Placing:
 
     def _values(self) -> list[_Value]:
         unit_of = {layer: u for u, unit in enumerate(self.units) for layer in unit}
-        found = []
+        values = []
         for value in self.estimator.chain.travellers:
             maker = unit_of[value.maker]
             readers = tuple(sorted({unit_of[reader] for reader in value.readers} - {maker}))
             if readers and not value.per_step:
                 saved_by = None if value.saved_at is None else unit_of[value.saved_at]
-                found.append(_Value(maker, readers, value.nbytes(self.micro), value.gradient, saved_by))
-        return found
+                values.append(_Value(maker, readers, value.nbytes(self.micro), value.gradient, saved_by))
+        return values
 
     def _order(self, starts: Sequence[float]) -> list[int]:
         """Units by start time, each after its producers."""
@@ -127,7 +131,8 @@ class Placing:
         return tuple(Stage(self.devices[d], own) for (d, _), own in zip(stages, layers, strict=True))
 
     def _build(self) -> None:
-        self.numbers, self.places = range(len(self.units)), range(len(self.devices))
+        self.numbers = range(len(self.units))
+        self.places = range(len(self.devices))
         self.pairs = list(permutations(self.places, 2))
         self.x = {(u, d): self.program.variable(most=1.0, whole=True) for u in self.numbers for d in self.places}
         self.parts = {(u, d): self.estimator.part(Stage(self.devices[d], self.units[u])) for u, d in self.x}
@@ -153,7 +158,8 @@ class Placing:
         return parts and first.memory_bytes == second.memory_bytes and far[0] == far[1]
 
     def _build_edges(self) -> None:
-        make, row = self.program.variable, self.program.row
+        make = self.program.variable
+        row = self.program.row
         self.z: dict[Pair, dict[Pair, int]] = {}
         for a, b in self.edges:
             both = self.z[a, b] = {(c, d): make(most=1.0) for c in self.places for d in self.places}
@@ -193,14 +199,16 @@ class Placing:
 
     def _build_ways(self) -> None:
         """Constrain the units' start times for a single micro-batch, forward and backward."""
-        make, row = self.program.variable, self.program.row
+        make = self.program.variable
+        row = self.program.row
         # For two independent units: whether the second runs first. The backward pass reverses that order.
         turns = {(a, b): make(most=1.0, whole=True) for a, b in combinations(self.numbers, 2) if b not in self.after[a]}
         if not turns and self.problem.schedule != "interleaved":
             self._visit_once()
         ways = sum(max([0.0, *(self._way(p, 0).seconds(v.nbytes) for p in self.pairs)]) for v in self.values)
         for back in range(2):
-            starts, end = [make() for _ in self.numbers], make(1.0)
+            starts = [make() for _ in self.numbers]
+            end = make(1.0)
             done = [[(self.x[u, d], -self._seconds(u, d)[back]) for d in self.places] for u in self.numbers]
             for u in self.numbers:
                 row([(end, 1.0), (starts[u], -1.0), *done[u]], 0.0)
@@ -228,11 +236,12 @@ class Placing:
 
     def _wait(self, free: Terms, edge: Pair, back: int) -> None:
         """Require the gap `free` between two units to cover the transfer of their edge and all sent along with it."""
-        mine = [v for v in self.values if v.maker == edge[0] and edge[1] in v.readers and (v.gradient or not back)]
+        carried = [v for v in self.values if v.maker == edge[0] and edge[1] in v.readers and (v.gradient or not back)]
         alone = []
-        for pair in self.pairs if mine else ():
+        pairs = self.pairs if carried else []
+        for pair in pairs:
             way = self._way(pair, back)
-            alone.append((self.z[edge][pair], -way.seconds(sum(value.nbytes for value in mine))))
+            alone.append((self.z[edge][pair], -way.seconds(sum(value.nbytes for value in carried))))
             sizes = [
                 (self.sent[n, *pair], v.nbytes / way.rate) for n, v in enumerate(self.values) if v.gradient or not back
             ]
@@ -244,21 +253,22 @@ class Placing:
     def _build_memory(self) -> None:
         """Constrain state, the largest gradient and the activations of micro-batches in flight: under 1F1B, one more
         for each downstream device."""
-        make, row, count = self.program.variable, self.program.row, math.ceil(self.count)
+        make = self.program.variable
+        row = self.program.row
+        count = math.ceil(self.count)
         flying = count if self.problem.schedule in ALL_AT_A_TIME else 1
         more = min(1.0, (count - 1.0) / max(1, len(self.places) - 1)) if flying == 1 else 0.0
         later = {pair: make(most=1.0, whole=True) for pair in self.pairs if more}
         for edge in self.z.values():
             for pair, at in later.items():
                 row([(at, 1.0), (edge[pair], -1.0)], 0.0)
-        for a, b, c in permutations(self.places, 3) if more else ():
-            row([(later[a, c], 1.0), (later[a, b], -1.0), (later[b, c], -1.0)], -1.0)
+        if more:
+            for a, b, c in permutations(self.places, 3):
+                row([(later[a, c], 1.0), (later[a, b], -1.0), (later[b, c], -1.0)], -1.0)
         for d in self.places:
-            largest, held, room = (
-                make(),
-                list[tuple[int, float]](),
-                self.estimator.memory.capacity(self.devices[d]),
-            )
+            largest = make()
+            held = list[tuple[int, float]]()
+            room = self.estimator.memory.capacity(self.devices[d])
             for u in self.numbers:
                 kept = self.parts[u, d].kept
                 row([(largest, 1.0), (self.x[u, d], -kept.largest / room)], 0.0)
@@ -270,8 +280,10 @@ class Placing:
                         row([(both, 1.0), (self.x[u, d], -1.0), (at, -1.0)], -1.0)
                         held.append((both, more * saved / room))
             for n, value in enumerate(self.values):
-                kept = flying * value.nbytes * (not self.problem.recompute) / room
-                arriving = value.nbytes / room + kept * (value.saved_by in (None, value.maker))
+                kept = 0.0 if self.problem.recompute else flying * value.nbytes / room
+                arriving = value.nbytes / room
+                if value.saved_by in (None, value.maker):
+                    arriving += kept
                 held += [(self.sent[n, c, d], arriving) for c in self.places if c != d]
                 if value.saved_by is None:
                     handed = make(most=1.0)
@@ -325,14 +337,14 @@ class _Program:
         lines, columns, factors = zip(*entries, strict=True)
         matrix = sparse.csr_array((factors, (lines, columns)), shape=(len(self.rows), len(self.cost)))
         low, high = np.array(self.bounds).T
-        found = optimize.milp(
+        result = optimize.milp(
             self.cost,
             integrality=np.array(self.whole, dtype=int),
             bounds=optimize.Bounds(0.0, np.array(self.most)),  # type: ignore[arg-type]
             constraints=optimize.LinearConstraint(matrix, low, high),
             options={"node_limit": NODES, "mip_rel_gap": GAP},
         )
-        return None if found.x is None else (found.x, float(found.mip_dual_bound))
+        return None if result.x is None else (result.x, float(result.mip_dual_bound))
 
 
 def _after(count: int, edges: Sequence[Pair]) -> list[set[int]]:

@@ -39,7 +39,9 @@ def write_out(
         UserError: it cannot be run; says what to change.
     """
     problem = over(problem, draft.splits, draft.schedule)
-    graph, cluster, digest = problem.graph, problem.cluster, digest or loading.model_digest(model)
+    graph = problem.graph
+    cluster = problem.cluster
+    digest = digest or loading.model_digest(model)
     if graph.splits:
         model = sliced(model, [name for op in graph.ops for name in op.parameters])
     check(graph, cluster, draft, batch=problem.batch, memory={})
@@ -54,7 +56,7 @@ def write_out(
         routes = tuple(with_pages(problem, route, blocks, model) for route in routes)
     check_job(job, graph, draft)
     sync.check_batch(job, routes)
-    made = Plan(
+    plan = Plan(
         routes=routes,
         blocks=blocks,
         sync=sync.syncs(job, cluster, [b for b in blocks if experts is None or b.owners is None]),
@@ -69,13 +71,13 @@ def write_out(
         experts=experts,
         splits=graph.splits,
     )
-    if patterns := fused_patterns(job, made):
-        made = fused(made, graph.ops[0].parameters, regions_of(model, patterns), job.plan.fuse_gain)
-    made = _late.settled(job, cluster, made)
+    if patterns := fused_patterns(job, plan):
+        plan = fused(plan, graph.ops[0].parameters, regions_of(model, patterns), job.plan.fuse_gain)
+    plan = _late.settled(job, cluster, plan)
     if graph.whole:
-        return made
+        return plan
     return replace(
-        made,
+        plan,
         schedule=problem.schedule,
         micro=draft.micro,
         codecs=link_codecs.codecs(job, cluster, routes, draft.micro, graph),
@@ -86,7 +88,8 @@ def write_out(
 
 
 def check_job(job: Job, graph: OpGraph, draft: Draft) -> None:
-    pooled, experts = draft.flows or draft.shared, draft.experts is not None
+    pooled = draft.flows or draft.shared
+    experts = draft.experts is not None
     sync.check(job, whole=graph.whole, flows=pooled, experts=experts, split=bool(draft.splits))
     if job.run.precision == "float16" and (draft.flows or experts):
         work = "experts add up gradients from several workers" if experts else "micro-batches outlive a failed step"
@@ -121,8 +124,11 @@ def _with_spans(graph: OpGraph, draft: Draft, routes: tuple[Route, ...]) -> tupl
     spans = None if draft.splits or draft.factors else [_spans(graph, graph.cuts, route) for route in routes]
     if spans is not None and all(spans):
         return tuple(
-            replace(route, segments=tuple(replace(s, span=span) for s, span in zip(route.segments, found, strict=True)))
-            for route, found in zip(routes, spans, strict=True)
+            replace(
+                route,
+                segments=tuple(replace(s, span=span) for s, span in zip(route.segments, route_spans, strict=True)),
+            )
+            for route, route_spans in zip(routes, spans, strict=True)
         )
     if graph.of_modules:
         problem = "this model can only be cut into stages of consecutive layers"
@@ -131,7 +137,9 @@ def _with_spans(graph: OpGraph, draft: Draft, routes: tuple[Route, ...]) -> tupl
 
 
 def _check_micro_batches(cuts: Cuts, draft: Draft) -> None:
-    for share, _ in draft.routes if cuts.single_sample_error else ():
+    if not cuts.single_sample_error:
+        return
+    for share, _ in draft.routes:
         if share and 1 in (draft.micro, share % draft.micro):
             problem = (
                 f"{share} samples in micro-batches of {draft.micro} leave a single sample: {cuts.single_sample_error}"

@@ -84,16 +84,16 @@ def fit(
         job, attempts.loaded.model, micro_size(job, cluster) if attempts.whole else job.batch.micro
     )
     again = [] if attempts.spreads else [each for size in sizes for each in _fitting.checkpointed(size)]
-    found, made = attempts.first_to_fit([*sizes, *again], sizes, progress)
+    fitting_job, fitting_plan = attempts.first_to_fit([*sizes, *again], sizes, progress)
     policy = [f'mixing.policy = "{job.mixing.policy}": {job.mixing.reason}'] if job.mixing.reason else []
     return Fitted(
-        found,
-        made,
+        fitting_job,
+        fitting_plan,
         (
             *policy,
-            *fusion_notes(found, made),
-            *_fitting.chosen(job, found),
-            *_faster_alone(attempts.posed(found), made),
+            *fusion_notes(fitting_job, fitting_plan),
+            *_fitting.chosen(job, fitting_job),
+            *_faster_alone(attempts.posed(fitting_job), fitting_plan),
         ),
     )
 
@@ -102,12 +102,16 @@ class _Attempts:
     """Plans of one job with different memory settings; the model is built once."""
 
     def __init__(self, job: Job, cluster: Cluster, loaded: LoadedJob | None, judge: Judge | None) -> None:
-        self.whole, self.spreads = has_flag(job, "whole"), has_flag(job, "spreads")
+        self.whole = has_flag(job, "whole")
+        self.spreads = has_flag(job, "spreads")
         sync.check(job, whole=self.whole)
-        for kind in {device.kind for device in cluster.devices} if job.memory.name != AUTO else ():
-            if (refused := refusal(job, job.memory.chosen, kind)) is not None:
-                raise refused
-        self._job, self._cluster, self._judge = job, cluster, None if self.whole else judge
+        if job.memory.name != AUTO:
+            for kind in {device.kind for device in cluster.devices}:
+                if (refused := refusal(job, job.memory.chosen, kind)) is not None:
+                    raise refused
+        self._job = job
+        self._cluster = cluster
+        self._judge = None if self.whole else judge
         self._pose = pose_whole if self.whole else pose_cut
         pose_it = partial(self._pose, job, cluster)
         seen, problem = loading.inspect_job(job, pose_it) if loaded is None else pose_it(loaded)
@@ -132,16 +136,19 @@ class _Attempts:
             offloading = ()
         refused = None
         for job, problem in self._worth_trying(jobs, offloading):
-            how = " with offloading" if problem.memory == AUTO else " with checkpointing" * problem.recompute
-            phase = f"planning micro-batches of {job.batch.micro}{how}"
+            phase = f"planning micro-batches of {job.batch.micro}"
+            if problem.memory == AUTO:
+                phase += " with offloading"
+            elif problem.recompute:
+                phase += " with checkpointing"
             progress(phase)
-            told = replace(problem, progress=lambda doing, phase=phase: progress(f"{phase}: {doing}"))
+            reporting = replace(problem, progress=lambda doing, phase=phase: progress(f"{phase}: {doing}"))
             try:
-                made = _best(job, told, self.loaded.model, self._judge)
+                best = _best(job, reporting, self.loaded.model, self._judge)
             except DoesNotFit as error:
                 refused = error, job, problem
             else:
-                return job, replace(made, tokens_per_sample=self.loaded.corpus.tokens_per_sample)
+                return job, replace(best, tokens_per_sample=self.loaded.corpus.tokens_per_sample)
         assert refused is not None
         raise _explained(*refused)
 
@@ -153,8 +160,9 @@ class _Attempts:
             last = job is jobs[-1] and not offloading
             if last or (possible and ((job is jobs[0] and not screened) or self._may_fit(job, jobs))):
                 yield job, self.posed(job)
-        possible = bool(offloading) and _fitting.state_fits(replace(self.posed(self._job), memory=AUTO))
-        for job in offloading if possible else offloading[-1:]:
+        if offloading and not _fitting.state_fits(replace(self.posed(self._job), memory=AUTO)):
+            offloading = offloading[-1:]
+        for job in offloading:
             yield job, with_memory(job, self._cluster, self.loaded, self.posed(job), AUTO)
 
     def _may_fit(self, job: Job, jobs: Sequence[Job]) -> bool:
@@ -178,7 +186,8 @@ def under(job: Job, cluster: Cluster, plan: Plan) -> Plan:
     """
     sync.check(job, whole=True)
     sync.check_optimizer(job)
-    routes, servers = plan.routes, sync.servers(job, cluster.peers)
+    routes = plan.routes
+    servers = sync.servers(job, cluster.peers)
     if servers:
         shares = data_parallel.shares(job.batch.size, cluster.peers, servers)
         routes = tuple(replace(route, share=shares[route.name]) for route in routes)
@@ -192,20 +201,22 @@ def with_blocks(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSp
     of = {piece.name: block.name for block in plan.blocks for piece in block.slices}
 
     def holding(segment: Segment) -> Segment:
-        mine = [block.name for block in blocks if of[block.slices[0].name] in segment.blocks]
-        return replace(segment, blocks=tuple(mine))
+        held = [block.name for block in blocks if of[block.slices[0].name] in segment.blocks]
+        return replace(segment, blocks=tuple(held))
 
     routes = tuple(replace(route, segments=tuple(map(holding, route.segments))) for route in plan.routes)
     mixed = [block for block in blocks if plan.expert_of(block) is None]
-    made = replace(plan, routes=routes, blocks=tuple(blocks), sync=sync.syncs(job, cluster, mixed))
-    return _late.settled(job, cluster, made)
+    regrouped = replace(plan, routes=routes, blocks=tuple(blocks), sync=sync.syncs(job, cluster, mixed))
+    return _late.settled(job, cluster, regrouped)
 
 
 class _Scoring:
     """Scores candidates: memory by the cost model, and step time by `judge` if there is one."""
 
     def __init__(self, job: Job, problem: Problem, model: nn.Module, judge: Judge | None) -> None:
-        self._job, self._problem, self._judge = job, problem, judge
+        self._job = job
+        self._problem = problem
+        self._judge = judge
         self._write_out = partial(write_out, job, problem, model=model, digest=loading.model_digest(model))
         self._as_run = cache(partial(as_run, Estimator(problem)))
         self._known: dict[Draft, tuple[Score, Plan]] = {}
@@ -225,29 +236,31 @@ class _Scoring:
         if draft not in self._known:
             assert self._judge is not None
             written, score = self._as_run(draft)
-            made = self._judge(self._job, self._problem.cluster, self._write_out(written, score))
-            assert made.prediction is not None
-            self._known[draft] = replace(score, step_s=made.prediction.step_s), made
+            judged = self._judge(self._job, self._problem.cluster, self._write_out(written, score))
+            assert judged.prediction is not None
+            self._known[draft] = replace(score, step_s=judged.prediction.step_s), judged
         return self._known[draft]
 
 
 def _explained(error: DoesNotFit, job: Job, problem: Problem) -> DoesNotFit:
     """`error`, raised while planning `problem`, with the total and with fixes that apply to `job`."""
-    worst, cluster = error.shortage, problem.cluster
+    worst = error.shortage
+    cluster = problem.cluster
     lacking = sum(error.memory.values()) - sum(device.memory_bytes for device in cluster.devices)
-    told = f"{size(worst.lacking)} too little memory: {error.problem}"
+    message = f"{size(worst.lacking)} too little memory: {error.problem}"
     if worst.what == "device" and lacking > 0.0 and len(cluster.devices) > 1 and not problem.graph.whole:
-        told = f"all {len(cluster.devices)} devices together lack {size(lacking)}: {error.problem}"
+        message = f"all {len(cluster.devices)} devices together lack {size(lacking)}: {error.problem}"
     elif worst.what != "device":
-        told = f"weights, gradients and optimizer state take {size(_fitting.state_bytes(problem))} in all; {told}"
+        message = f"weights, gradients and optimizer state take {size(_fitting.state_bytes(problem))} in all; {message}"
     *first, last = _fixes(error, job, problem, short=lacking > 0.0)
     hint = f"{', '.join(first)}, or {last}" if first else last
-    return DoesNotFit(told, hint=hint, shortage=worst, memory=error.memory)
+    return DoesNotFit(message, hint=hint, shortage=worst, memory=error.memory)
 
 
 def _fixes(error: DoesNotFit, job: Job, problem: Problem, *, short: bool) -> Iterator[str]:
     """The applicable fixes. `short` means that the total memory is too small, so no other cut can fit."""
-    planner, worst = registry.load("planners", job.plan.name), error.shortage
+    planner = registry.load("planners", job.plan.name)
+    worst = error.shortage
     spreads = getattr(planner, "spreads", False)
     if _fitting.state_fits(problem) or (worst.what == "device" and _fitting.offloads_state(problem)):
         if problem.micro > 1:
@@ -277,15 +290,16 @@ def _faster_alone(problem: Problem, plan: Plan) -> list[str]:
     """A note for the user if a single device that offloads would be faster than `plan`."""
     if plan.prediction is None or len(plan.peers) < 2 or problem.graph.whole:
         return []
-    estimator, layers = Estimator(replace(problem, memory=AUTO)), tuple(range(len(problem.graph.layers)))
-    found = []
+    estimator = Estimator(replace(problem, memory=AUTO))
+    layers = tuple(range(len(problem.graph.layers)))
+    candidates = []
     for name in dict.fromkeys(estimator.alike.device.values()):
         score = estimator(Draft(routes=((problem.batch, (Stage(name, layers),)),), micro=problem.micro))
         if not score.overfull and (how := registry.split(score.stays[name].memory)[0]) != "resident":
-            found.append((score.step_s, name, how))
-    if not found or min(found)[0] > CLEARLY * plan.prediction.step_s:
+            candidates.append((score.step_s, name, how))
+    if not candidates or min(candidates)[0] > CLEARLY * plan.prediction.step_s:
         return []
-    step_s, name, how = min(found)
+    step_s, name, how = min(candidates)
     return [
         f"one machine with offloading is faster than this plan: {name} alone takes about {clock(step_s)} a step"
         f' instead of {clock(plan.prediction.step_s)}; train there with memory.name = "{how}" and a cluster of that'

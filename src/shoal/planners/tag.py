@@ -34,7 +34,8 @@ from shoal.utils import registry
 
 most_devices = 16
 
-MACHINES, PLAYOUTS = 4, 300
+PLAYOUTS = 300
+MACHINES = 4
 """Neighbouring machines are merged down to `MACHINES`, because a group may go to any subset of them."""
 Decided = tuple[int, ...]
 """The choices made so far."""
@@ -54,10 +55,10 @@ class Options(registry.Options):
 
 def tag(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
     tree = Tree(problem, options)
-    found = explore(len(tree.groups), tree.prior, tree.value, options.playouts or tree.pooling.affords(PLAYOUTS))
+    explored = explore(len(tree.groups), tree.prior, tree.value, options.playouts or tree.pooling.affords(PLAYOUTS))
     row = [(name,) for name in tree.actions[0][0]][: len(problem.graph.layers)]
     roomy = Pooled.of(tree.pooling.roomy(row))  # the tree cuts by speed, so none of its candidates may fit
-    return best_plan(tree.pooling, [*map(tree.pooled, found), roomy], score)
+    return best_plan(tree.pooling, [*map(tree.pooled, explored), roomy], score)
 
 
 class Tree:
@@ -70,7 +71,8 @@ class Tree:
 
     def __init__(self, problem: Problem, options: Options) -> None:
         estimator = Estimator(problem)
-        search, chain = Search(estimator), estimator.chain
+        search = Search(estimator)
+        chain = estimator.chain
         self.pooling = Pooling(search, partial(with_factors, estimator)) if options.factors else Pooling(search)
         weight = np.sum([np.diff(sums) / (sums[-1] or 1.0) for sums in (chain.flops, chain.trainable)], axis=0)
         self.groups = sorted(units(chain, options.groups, weight.tolist()), key=lambda own: -weight[[*own]].sum())
@@ -97,18 +99,24 @@ class Tree:
 
     def chosen(self, decided: Decided) -> list[int]:
         """The action of each layer. Between decided groups it changes where the fewest bytes cross, else halfway."""
-        known, found = sorted(zip(self.groups, decided, strict=False)), list[int]()
+        known = sorted(zip(self.groups, decided, strict=False))
+        actions = list[int]()
         for (before, action), (after, _) in pairwise(known):
-            first, last = before[-1] + 1, after[0]
+            first = before[-1] + 1
+            last = after[0]
             *_, cut = min((self._crossing[k], abs(2 * k - first - last), k) for k in range(first, last + 1))
-            found += [action] * (cut - len(found))
-        return found + [known[-1][1]] * (self.pooling.search.layers - len(found))
+            actions += [action] * (cut - len(actions))
+        return actions + [known[-1][1]] * (self.pooling.search.layers - len(actions))
 
     def pooled(self, decided: Decided) -> Pooled:
         layers: list[Pool] = []
         for action, same in groupby(self.chosen(decided)):
-            (pool, copied), count = self.actions[action], len(list(same))
-            layers += [pool] * count if copied else self._spread(pool, len(layers), len(layers) + count)
+            pool, copied = self.actions[action]
+            count = len(list(same))
+            if copied:
+                layers += [pool] * count
+            else:
+                layers += self._spread(pool, len(layers), len(layers) + count)
         return Pooled.of(layers)
 
     def _make_spread(self, pool: Pool, first: int, end: int) -> list[Pool]:
@@ -130,25 +138,28 @@ def explore(
         value: between -1 and 1; larger is better.
     """
     nodes: dict[Decided, _Node] = {(): _Node(prior(()), 0.0)}
-    found: dict[Decided, float] = {}
-    while len(found) < playouts and nodes[()].open.any():
+    values: dict[Decided, float] = {}
+    while len(values) < playouts and nodes[()].open.any():
         path: Decided = ()
-        while not path or path in found:
+        while not path or path in values:
             if path not in nodes:
-                nodes[path] = _Node(prior(path), found[path])
+                nodes[path] = _Node(prior(path), values[path])
             path = (*path, nodes[path].next())
-        found[path], whole = value(path), len(path) == depth
+        values[path] = value(path)
+        whole = len(path) == depth
         for at in reversed(range(len(path))):
-            whole = nodes[path[:at]].learn(path[at], found[path], whole=whole)
-    return found
+            whole = nodes[path[:at]].learn(path[at], values[path], whole=whole)
+    return values
 
 
 class _Node:
     """A search node. Untried choices have the value `expected`."""
 
     def __init__(self, prior: np.ndarray, expected: float) -> None:
-        self.prior, self.best = prior, np.full(len(prior), expected)
-        self.visits, self.open = np.zeros(len(prior)), np.ones(len(prior), dtype=bool)
+        self.prior = prior
+        self.best = np.full(len(prior), expected)
+        self.visits = np.zeros(len(prior))
+        self.open = np.ones(len(prior), dtype=bool)
 
     def next(self) -> int:
         curious = math.sqrt(len(self.prior) / 10.0 * (1.0 + self.visits.sum()))

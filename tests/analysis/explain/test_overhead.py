@@ -17,10 +17,10 @@ def test_pauses_and_late_messages_are_found_and_queues_are_not() -> None:
     ]
     starts = [*(at + 0.0003 for at in arrivals), 9.0]
     passes = [Computation(peer="b", lane="compute", name="forward", start=at, stop=at + 0.1) for at in starts]
-    found = Handling.of(Graph({"b": passes}, sent), lambda *_: 0.1)
-    assert (found.computation_s, found.message_s) == pytest.approx((0.0003, 0.002))
+    handling = Handling.of(Graph({"b": passes}, sent), lambda *_: 0.1)
+    assert (handling.computation_s, handling.message_s) == pytest.approx((0.0003, 0.002))
 
 
-def test_links_that_are_faster_than_written_lose_nothing() -> None:
+def test_links_faster_than_the_cluster_file_have_no_overhead() -> None:
     sent = Transfer(source="a", target="b", name="x", step=0, nbytes=8, start=0.0, left=0.0, arrived=0.01)
     assert Handling.of(Graph({}, [sent]), lambda *_: 0.1) == Handling()

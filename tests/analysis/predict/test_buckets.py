@@ -36,14 +36,14 @@ def free(ready: Sequence[float], seconds: Sequence[float], begins: Sequence[int]
 
 
 @pytest.mark.parametrize("seed", some(range(40), 8))
-def test_on_one_line_no_other_groups_are_sooner(seed: int) -> None:
+def test_groupings_are_optimal_for_a_sequential_link(seed: int) -> None:
     random = Random(seed)
     m = random.randint(1, 9)
     ready = sorted(random.uniform(0, 10) for _ in range(m))
     seconds = [random.choice([0.01, 0.5, 3.0]) * random.random() for _ in range(m)]
-    found = groupings(ready, seconds, most=m + 3)
-    assert [len(begins) for begins in found] == list(range(1, m + 1))
-    for count, begins in enumerate(found, start=1):
+    optimal = groupings(ready, seconds, most=m + 3)
+    assert [len(begins) for begins in optimal] == list(range(1, m + 1))
+    for count, begins in enumerate(optimal, start=1):
         all_ = [(0, *rest) for rest in combinations(range(1, m), count - 1)]
         assert begins in all_
         assert free(ready, seconds, begins) == pytest.approx(min(free(ready, seconds, each) for each in all_))
@@ -101,11 +101,13 @@ def gpt(folder: Path, *overrides: str) -> Job:
         pytest.param('plan.name="even"', (0.4,), marks=pytest.mark.slow),
     ],
 )
-def test_the_planner_makes_the_blocks_that_were_looked_at(
+def test_the_planner_builds_the_buckets_that_the_search_evaluated(
     tmp_path: Path, setting: str, shares: Sequence[float]
 ) -> None:
     """Kinds of parameters that are never together share one list of sizes."""
-    job, on, random = gpt(tmp_path, setting, "model.args.layers=2"), clusters.parse(FAR), Random(3)
+    job = gpt(tmp_path, setting, "model.args.layers=2")
+    on = clusters.parse(FAR)
+    random = Random(3)
     plan = planning.plan(with_bucket(job, 1), on)
     groups = Groups(plan)
     assert sum(map(len, groups.lines)) == len(plan.blocks)
@@ -114,22 +116,23 @@ def test_the_planner_makes_the_blocks_that_were_looked_at(
         begins = frozenset(place for place in free if random.random() < share)
         sizes = groups.sizes(begins)
         assert groups.begins(sizes) == begins
-        found = planning.plan(with_bucket(job, sizes), on)
+        planned = planning.plan(with_bucket(job, sizes), on)
         again = planning.with_blocks(job, on, plan, groups.blocks(sizes))
-        assert replace(again, prediction=None) == replace(found, prediction=None)
-        assert len(found.blocks) == len(sizes)
+        assert replace(again, prediction=None) == replace(planned, prediction=None)
+        assert len(planned.blocks) == len(sizes)
 
 
 @pytest.mark.parametrize("mixing", some(["all-reduce", "far-all-reduce", "gossip"], 2))
-def test_what_is_found_takes_no_longer_than_the_usual_size(tmp_path: Path, mixing: str) -> None:
+def test_searched_buckets_are_no_slower_than_the_default_size(tmp_path: Path, mixing: str) -> None:
     ring = ', topology="ring"' if mixing == "gossip" else ""
-    job, on = gpt(tmp_path, f'mixing={{name="{mixing}", bucket="auto"{ring}}}'), clusters.parse(FAR)
-    found = settle(job, on)
-    assert found.mixing.bucket != "auto"
+    job = gpt(tmp_path, f'mixing={{name="{mixing}", bucket="auto"{ring}}}')
+    on = clusters.parse(FAR)
+    settled = settle(job, on)
+    assert settled.mixing.bucket != "auto"
     usual, best = (
-        step_time(each, on, planning.plan(each, on), "rehearsal").step_s for each in (with_bucket(job, USUAL), found)
+        step_time(each, on, planning.plan(each, on), "rehearsal").step_s for each in (with_bucket(job, USUAL), settled)
     )
     assert best <= usual
     if mixing == "all-reduce":
-        assert settle(job, on) == found, "every host finds the same"
-        assert isinstance(found.mixing.bucket, list) and best < 0.95 * usual
+        assert settle(job, on) == settled, "every host finds the same"
+        assert isinstance(settled.mixing.bucket, list) and best < 0.95 * usual

@@ -65,7 +65,9 @@ def test_tensors_with_time_to_travel_stay_exact(tmp_path: Path) -> None:
 @pytest.mark.parametrize("grouped", [False, True], ids=["whole", "grouped"])
 def test_without_a_codec_every_policy_trains_as_one_process(job_file: Path, method: Method, grouped: bool) -> None:
     apart = frozenset({"blocks.0.feed.down.weight", "norm.weight"} if grouped else ())
-    policy, job, cluster = Policy(method, 4096, apart, FACTORS), load(job_file, WIDE), clusters.local(3)
+    policy = Policy(method, 4096, apart, FACTORS)
+    job = load(job_file, WIDE)
+    cluster = clusters.local(3)
     plan = check_exact(policy.job(job), cluster)
     simulated = search_of(job, cluster).plan_of(policy)
     assert (plan.blocks, plan.sync) == (simulated.blocks, simulated.sync)

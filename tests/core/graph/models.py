@@ -30,7 +30,9 @@ class Residual(nn.Module):
 class _Block(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.conv, self.norm, self.relu = nn.Conv2d(4, 4, 3, padding=1), nn.BatchNorm2d(4), nn.ReLU(inplace=True)
+        self.conv = nn.Conv2d(4, 4, 3, padding=1)
+        self.norm = nn.BatchNorm2d(4)
+        self.relu = nn.ReLU(inplace=True)
 
     def forward(self, x: Tensor) -> Tensor:
         return self.relu(self.norm(self.conv(x)) + x)
@@ -42,8 +44,11 @@ class Odd(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.frozen, self.twice = nn.Linear(6, 6), nn.Parameter(torch.randn(6, 6))
-        self.a, self.b, self.out = nn.Linear(3, 5), nn.Linear(3, 5), nn.Linear(5, 2)
+        self.frozen = nn.Linear(6, 6)
+        self.twice = nn.Parameter(torch.randn(6, 6))
+        self.a = nn.Linear(3, 5)
+        self.b = nn.Linear(3, 5)
+        self.out = nn.Linear(5, 2)
         self.frozen.requires_grad_(False)
 
     def forward(self, x: Tensor) -> Tensor:

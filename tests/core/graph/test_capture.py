@@ -27,7 +27,7 @@ def graph_of(name: str) -> OpGraph:
 
 @pytest.mark.quick
 @pytest.mark.smoke
-def test_a_gpt_falls_into_its_blocks() -> None:
+def test_a_gpt_has_one_layer_per_block() -> None:
     graph = graph_of("gpt")
     names = [layer.name for layer in graph.layers]
     assert names[0] == "embed" and names[-1] == "loss" and {"blocks.0", "blocks.1", "norm"} <= set(names)
@@ -50,7 +50,7 @@ def test_every_operator_is_in_one_layer_and_every_cut_is_valid(name: str) -> Non
     assert sorted(parameters) == sorted(name for name, _ in MODELS[name]()[0].named_parameters())
 
 
-def test_what_needs_no_gradient_is_marked() -> None:
+def test_values_without_a_gradient_are_marked() -> None:
     model, loss, batch = odd()
     graph = capture(model, loss, batch(3)).graph
     frozen = next(op for op in graph.ops if "frozen.weight" in op.parameters)
@@ -60,7 +60,7 @@ def test_what_needs_no_gradient_is_marked() -> None:
 
 
 @pytest.mark.smoke
-def test_flops_and_saved_bytes_by_hand() -> None:
+def test_flops_and_saved_bytes_match_closed_forms() -> None:
     model, loss, batch = mlp()
     graph = capture(model, loss, batch(3)).graph
     linears = [op for op in graph.ops if op.target == "aten.linear.default"]
@@ -89,7 +89,8 @@ def test_a_module_that_is_called_twice_is_two_layers() -> None:
     class Twice(nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            self.a, self.b = nn.Linear(4, 4), nn.Linear(4, 4)
+            self.a = nn.Linear(4, 4)
+            self.b = nn.Linear(4, 4)
 
         def forward(self, x: torch.Tensor) -> torch.Tensor:
             return self.a(torch.relu(self.b(self.a(x))))
@@ -133,10 +134,13 @@ class _Angles(nn.Module):
 
 
 def test_an_inner_graph_runs_on_another_device_and_under_autocast() -> None:
-    model, meta = _Angles(), torch.device("meta")
+    model = _Angles()
+    meta = torch.device("meta")
     batch = torch.ones(2, 4), torch.zeros(2, dtype=torch.int64)
-    found = capture(model, losses.classification, batch, autocast=True)
-    program = found.program([op.name for op in found.graph.ops], [found.graph.loss], device=meta)
+    captured_pass = capture(model, losses.classification, batch, autocast=True)
+    program = captured_pass.program(
+        [op.name for op in captured_pass.graph.ops], [captured_pass.graph.loss], device=meta
+    )
     parameters = {name: p.to(meta) for name, p in model.named_parameters()}
     how = Pass(samples=2, seed=lambda name: None)
     (loss,) = program(how, values={}, parameters=parameters, buffers={}, batch=[t.to(meta) for t in batch]).values()

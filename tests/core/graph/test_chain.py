@@ -25,8 +25,10 @@ class Block(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.map, self.norm = nn.Linear(8, 8), nn.BatchNorm1d(8)
-        self.relu, self.drop = nn.ReLU(inplace=True), nn.Dropout(0.3)
+        self.map = nn.Linear(8, 8)
+        self.norm = nn.BatchNorm1d(8)
+        self.relu = nn.ReLU(inplace=True)
+        self.drop = nn.Dropout(0.3)
 
     def forward(self, x: Tensor) -> Tensor:
         y = self.relu(self.norm(self.map(x)))
@@ -38,7 +40,8 @@ class Deep(nn.Module):
 
     def __init__(self, extra: str = "") -> None:
         super().__init__()
-        self.embed, self.head = nn.Linear(6, 8), nn.Linear(8, 2)
+        self.embed = nn.Linear(6, 8)
+        self.head = nn.Linear(8, 2)
         self.blocks = nn.ModuleList(Block() for _ in range(3))
         self.blocks[2].map = self.blocks[0].map  # tied
         self.blocks[1].map.weight.requires_grad_(False)  # type: ignore[union-attr]
@@ -85,7 +88,7 @@ def test_every_module_is_a_layer_with_its_costs() -> None:
 
 @settings(deadline=None, max_examples=15)
 @given(st.data())
-def test_cut_anywhere_they_give_the_plain_gradients(data: st.DataObject) -> None:
+def test_modules_cut_anywhere_give_the_plain_gradients(data: st.DataObject) -> None:
     model, captured = made()
     for module in model.modules():
         if isinstance(module, nn.Dropout):
@@ -94,7 +97,8 @@ def test_cut_anywhere_they_give_the_plain_gradients(data: st.DataObject) -> None
     count = len(captured.graph.layers)
     cuts = sorted(data.draw(st.sets(st.integers(1, count - 1))))
     parts = [captured.graph.ops_of(range(a, z)) for a, z in zip([0, *cuts], [*cuts, count], strict=True)]
-    here, there = copy.deepcopy(model), copy.deepcopy(model)
+    here = copy.deepcopy(model)
+    there = copy.deepcopy(model)
     one = batch(data.draw(st.integers(2, 5)))
     expected = plainly(there, losses.regression, one)
     assert by_parts(captured, parts, here, one) == pytest.approx(expected, abs=1e-10)
@@ -105,7 +109,9 @@ def test_an_evaluation_has_no_dropout_and_leaves_statistics_alone() -> None:
     from shoal.core.graph.operators.program import Pass
 
     model, captured = made()
-    graph, one, before = captured.graph, batch(4), copy.deepcopy(model)
+    graph = captured.graph
+    one = batch(4)
+    before = copy.deepcopy(model)
     program = captured.program(graph.ops_of(range(len(graph.layers))), [graph.loss], device=torch.device("cpu"))
     how = Pass(samples=4, seed=lambda name: None, training=False)
     with torch.no_grad():
@@ -128,10 +134,10 @@ def test_an_evaluation_has_no_dropout_and_leaves_statistics_alone() -> None:
         ("", ["embed", "blocks", "head"], "cannot be run in sequence"),
     ],
 )
-def test_what_is_not_the_model_is_refused(extra: str, layers: list[str], words: str) -> None:
-    with pytest.raises(UserError) as told:
+def test_layers_that_do_not_compute_the_model_are_refused(extra: str, layers: list[str], words: str) -> None:
+    with pytest.raises(UserError) as raised:
         made(extra, layers)
-    assert words in str(told.value) and "plan.layers" in str(told.value)
+    assert words in str(raised.value) and "plan.layers" in str(raised.value)
 
 
 class Forked(nn.Module):
@@ -139,7 +145,9 @@ class Forked(nn.Module):
 
     def __init__(self, pair: bool) -> None:
         super().__init__()
-        self.split, self.blocks, self.pair = Split(), nn.ModuleList(Coupled() for _ in range(3)), pair
+        self.split = Split()
+        self.blocks = nn.ModuleList(Coupled() for _ in range(3))
+        self.pair = pair
         self.join = Joined(pair)
 
     def forward(self, x: Tensor) -> Tensor | tuple[Tensor, Tensor]:
@@ -152,7 +160,8 @@ class Forked(nn.Module):
 class Split(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.left, self.right = nn.Linear(6, 4), nn.Linear(6, 4)
+        self.left = nn.Linear(6, 4)
+        self.right = nn.Linear(6, 4)
 
     def forward(self, x: Tensor) -> tuple[Tensor, Tensor]:
         return self.left(x), self.right(x)
@@ -161,7 +170,8 @@ class Split(nn.Module):
 class Coupled(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.one, self.other = nn.Linear(4, 4), nn.Linear(4, 4)
+        self.one = nn.Linear(4, 4)
+        self.other = nn.Linear(4, 4)
 
     def forward(self, left: Tensor, right: Tensor) -> tuple[Tensor, Tensor]:
         left = left + torch.tanh(self.one(right))
@@ -171,7 +181,8 @@ class Coupled(nn.Module):
 class Joined(nn.Module):
     def __init__(self, pair: bool) -> None:
         super().__init__()
-        self.map, self.pair = nn.Linear(8, 2), pair
+        self.map = nn.Linear(8, 2)
+        self.pair = pair
 
     def forward(self, left: Tensor, right: Tensor) -> Tensor | tuple[Tensor, Tensor]:
         y = self.map(torch.cat([left, right], 1))
@@ -187,7 +198,8 @@ def pair_loss(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tens
 @given(st.data(), st.booleans())
 def test_modules_may_hand_on_several_tensors(data: st.DataObject, pair: bool) -> None:
     torch.manual_seed(0)
-    model, loss = Forked(pair).double(), pair_loss if pair else losses.regression
+    model = Forked(pair).double()
+    loss = pair_loss if pair else losses.regression
     captured = capture(model, loss, batch(3), in_a_row=["split", "blocks.*", "join"])
     assert [layer.name for layer in captured.graph.layers] == [
         "split", "blocks.0", "blocks.1", "blocks.2", "join", "loss",
@@ -195,7 +207,8 @@ def test_modules_may_hand_on_several_tensors(data: st.DataObject, pair: bool) ->
     assert [len(captured.graph.crossing(k)) for k in range(1, 5)] == [2, 2, 2, 2]
     cuts = sorted(data.draw(st.sets(st.integers(1, 5))))
     parts = [captured.graph.ops_of(range(a, z)) for a, z in zip([0, *cuts], [*cuts, 6], strict=True)]
-    here, there = copy.deepcopy(model), copy.deepcopy(model)
+    here = copy.deepcopy(model)
+    there = copy.deepcopy(model)
     one = batch(data.draw(st.integers(2, 5)))
     expected = plainly(there, loss, one)
     assert by_parts(captured, parts, here, one) == pytest.approx(expected, abs=1e-10)

@@ -48,8 +48,9 @@ def by_parts(
     """Forward and backward of `model` in parts that know only what is handed to them; gradients end in the model."""
     graph = captured.graph
     home = {op: k for k, part in enumerate(parts) for op in part}
-    parameters, buffers = dict(model.named_parameters()), dict(model.named_buffers())
-    made: dict[str, Tensor] = {}
+    parameters = dict(model.named_parameters())
+    buffers = dict(model.named_buffers())
+    results: dict[str, Tensor] = {}
     runs: list[tuple[Mapping[str, Tensor], Mapping[str, Tensor], Pass]] = []
     for k, part in enumerate(parts):
         outputs = [op for op in part if any(home.get(user) != k for user in graph.users[op])]
@@ -57,13 +58,13 @@ def by_parts(
         program: Program = captured.program(part, outputs, device=CPU)
         how = Pass(samples=batch[0].shape[0], seed=seed, later=[] if later else None)
         leaves = {
-            name: made[name].detach().requires_grad_(graph.by_name[name].value.gradient) for name in program.inputs
+            name: results[name].detach().requires_grad_(graph.by_name[name].value.gradient) for name in program.inputs
         }
         for name, leaf in leaves.items():
             assert captured.shape(name, how.samples) == leaf.shape
             assert graph.by_name[name].value.numel(how.samples) == leaf.numel()
         out = program(how, values=leaves, parameters=parameters, buffers=buffers, batch=batch)
-        made |= out
+        results |= out
         runs.append((leaves, out, how))
     gradients: dict[str, Tensor] = {graph.loss: torch.ones((), dtype=torch.float64)}
     for leaves, out, how in reversed(runs):
@@ -75,7 +76,7 @@ def by_parts(
         for name, leaf in leaves.items():
             if leaf.grad is not None:
                 gradients[name] = gradients[name] + leaf.grad if name in gradients else leaf.grad
-    return float(made[graph.loss].detach()), float(made[graph.weight])
+    return float(results[graph.loss].detach()), float(results[graph.weight])
 
 
 def plainly(
@@ -104,11 +105,13 @@ def test_layers_cut_anywhere_give_the_plain_gradients(name: str, data: st.DataOb
     (model, loss, batch), captured = made(name)
     count = len(captured.graph.layers)
     cuts = sorted(data.draw(st.sets(st.integers(1, count - 1))))
-    samples, later = data.draw(st.integers(1, 5)), data.draw(st.booleans())
+    samples = data.draw(st.integers(1, 5))
+    later = data.draw(st.booleans())
     if name == "residual":
         samples = max(2, samples)  # one value per channel has no variance
     parts = [captured.graph.ops_of(range(a, z)) for a, z in zip([0, *cuts], [*cuts, count], strict=True)]
-    here, there = copy.deepcopy(model), copy.deepcopy(model)
+    here = copy.deepcopy(model)
+    there = copy.deepcopy(model)
     torch.manual_seed(samples)
     one = doubles(batch(samples))
     assert by_parts(captured, parts, here, one, later=later) == pytest.approx(plainly(there, loss, one), abs=1e-10)
@@ -116,7 +119,7 @@ def test_layers_cut_anywhere_give_the_plain_gradients(name: str, data: st.DataOb
 
 
 @pytest.mark.parametrize("name", ["gpt", "odd", "mlp"])
-def test_single_operators_do_too(name: str) -> None:
+def test_cuts_between_operators_give_the_plain_gradients(name: str) -> None:
     """Every operator a part of its own, but for those that must stay together."""
     (model, loss, batch), captured = made(name)
     layers = captured.graph.layers
@@ -125,8 +128,12 @@ def test_single_operators_do_too(name: str) -> None:
         pure = (
             not any(op.startswith(("getitem", "unbind", "chunk", "split")) for op in layer.ops) and layer.name != "loss"
         )
-        parts += [(op,) for op in layer.ops] if pure else [layer.ops]
-    here, there = copy.deepcopy(model), copy.deepcopy(model)
+        if pure:
+            parts += [(op,) for op in layer.ops]
+        else:
+            parts.append(layer.ops)
+    here = copy.deepcopy(model)
+    there = copy.deepcopy(model)
     one = doubles(batch(4))
     by_parts(captured, parts, here, one)
     plainly(there, loss, one)
@@ -139,7 +146,8 @@ def test_dropout_is_drawn_by_operator() -> None:
     one = batch(3)
     captured = capture(model, loss, one)
     count = len(captured.graph.layers)
-    whole, cut = copy.deepcopy(model), copy.deepcopy(model)
+    whole = copy.deepcopy(model)
+    cut = copy.deepcopy(model)
     first = by_parts(captured, [captured.graph.ops_of(range(count))], whole, one)
     second = by_parts(captured, [captured.graph.ops_of([k]) for k in range(count)], cut, one)
     assert first == second and captured.random

@@ -24,7 +24,8 @@ pytestmark = pytest.mark.system
 
 pytest.importorskip("transformers", reason="needs shoal[hf]")
 
-VOCAB, LENGTH = 40, 12
+VOCAB = 40
+LENGTH = 12
 SMALL: dict[str, dict[str, Any]] = {
     "gpt2": {"n_layer": 2, "n_embd": 16, "n_head": 2},
     "llama": {"num_hidden_layers": 2, "hidden_size": 16, "num_attention_heads": 4, "num_key_value_heads": 2},
@@ -66,27 +67,31 @@ def captured(kind: str) -> tuple[nn.Module, Captured]:
 @settings(deadline=None, max_examples=3)
 @given(st.data())
 @pytest.mark.parametrize("kind", sorted(SMALL))
-def test_cut_anywhere_it_gives_the_plain_gradients(kind: str, data: st.DataObject) -> None:
+def test_a_model_cut_anywhere_gives_the_plain_gradients(kind: str, data: st.DataObject) -> None:
     """Tied embeddings (GPT-2, BERT), shared heads (Llama), and micro-batches of any size, one included."""
-    model, found = captured(kind)
-    count = len(found.graph.layers)
+    model, captured_pass = captured(kind)
+    count = len(captured_pass.graph.layers)
     cuts = sorted(data.draw(st.sets(st.integers(1, count - 1))))
     samples = data.draw(st.integers(1, 5))
-    parts = [found.graph.ops_of(range(a, z)) for a, z in zip([0, *cuts], [*cuts, count], strict=True)]
-    here, there, one = copy.deepcopy(model), copy.deepcopy(model), batch(samples)
-    assert by_parts(found, parts, here, one) == pytest.approx(plainly(there, LOSS[kind], one), abs=1e-10)
+    parts = [captured_pass.graph.ops_of(range(a, z)) for a, z in zip([0, *cuts], [*cuts, count], strict=True)]
+    here = copy.deepcopy(model)
+    there = copy.deepcopy(model)
+    one = batch(samples)
+    assert by_parts(captured_pass, parts, here, one) == pytest.approx(plainly(there, LOSS[kind], one), abs=1e-10)
     same(here, there)
 
 
 @pytest.mark.parametrize("kind", some(["gpt2", "bert"], 1))
 def test_dropout_stays_and_does_not_depend_on_the_cut(kind: str) -> None:
     model = made(kind)
-    found = capture(model, LOSS[kind], batch(2))
-    assert len(found.random) >= 5
-    count = len(found.graph.layers)
-    whole, cut, without = copy.deepcopy(model), copy.deepcopy(model), captured(kind)[0]
-    first = by_parts(found, [found.graph.ops_of(range(count))], whole, batch(3))
-    second = by_parts(found, [found.graph.ops_of((k,)) for k in range(count)], cut, batch(3))
+    captured_pass = capture(model, LOSS[kind], batch(2))
+    assert len(captured_pass.random) >= 5
+    count = len(captured_pass.graph.layers)
+    whole = copy.deepcopy(model)
+    cut = copy.deepcopy(model)
+    without = captured(kind)[0]
+    first = by_parts(captured_pass, [captured_pass.graph.ops_of(range(count))], whole, batch(3))
+    second = by_parts(captured_pass, [captured_pass.graph.ops_of((k,)) for k in range(count)], cut, batch(3))
     same(whole, cut)
     assert first == second != plainly(copy.deepcopy(without), LOSS[kind], batch(3))
 
@@ -123,12 +128,12 @@ class _Guess(nn.Module):
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
         ({"kind": "gpt5"}, r"model\.args\.kind.*no such architecture"),
         ({"kind": "gpt2", "layers": 3}, r"model\.args\.layers.*gpt2 has no such key"),
     ],
 )
-def test_what_the_library_does_not_know_is_refused(args: dict[str, Any], said: str) -> None:
-    with pytest.raises(UserError, match=said):
+def test_arguments_unknown_to_transformers_are_refused(args: dict[str, Any], message: str) -> None:
+    with pytest.raises(UserError, match=message):
         build("shoal.models.hugging_face:causal", args, seed=0)

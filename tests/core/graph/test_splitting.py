@@ -37,29 +37,31 @@ def some_splits(regions: tuple[Region, ...], rng: random.Random) -> Splits:
 
 def gradients(model: nn.Module) -> dict[str, Tensor]:
     """By whole parameter, put together of those of its slices."""
-    found: dict[str, Tensor] = {}
+    joined: dict[str, Tensor] = {}
     named = {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
     for name, pieces in slices.by_whole(named).items():
-        found[name] = torch.cat([named.pop(piece.name) for piece in pieces], pieces[0].dim)
-    return found | named
+        joined[name] = torch.cat([named.pop(piece.name) for piece in pieces], pieces[0].dim)
+    return joined | named
 
 
-def check(captured: Captured, model: nn.Module, made: Made, splits: Splits, samples: int, rng: random.Random) -> None:
+def check(captured: Captured, model: nn.Module, case: Made, splits: Splits, samples: int, rng: random.Random) -> None:
     """Layers of the rewritten graph on devices of their own, or several together."""
-    _, loss, batch = made
+    _, loss, batch = case
     parted = captured.split(splits)
     assert parted.graph.digest() == split(captured.graph, splits).digest()
     graph = parted.graph
     here = sliced(copy.deepcopy(model), [name for op in graph.ops for name in op.parameters])
-    there, one = copy.deepcopy(model), doubles(batch(samples))
+    there = copy.deepcopy(model)
+    one = doubles(batch(samples))
     count = len(graph.layers)
     cuts = sorted(rng.sample(range(1, count), rng.randint(1, count - 1)))
     parts = [graph.ops_of(range(a, z)) for a, z in zip([0, *cuts], [*cuts, count], strict=True)]
     assert by_parts(parted, parts, here, one) == pytest.approx(plainly(there, loss, one), abs=1e-10)
-    mine, plain = gradients(here), gradients(there)
-    assert mine.keys() == plain.keys()
+    actual = gradients(here)
+    plain = gradients(there)
+    assert actual.keys() == plain.keys()
     for name, gradient in plain.items():
-        assert torch.allclose(mine[name], gradient, rtol=0, atol=1e-10), name
+        assert torch.allclose(actual[name], gradient, rtol=0, atol=1e-10), name
 
 
 def convolutions() -> Made:
@@ -94,19 +96,19 @@ KINDS = {
 @pytest.mark.parametrize("name", some(KINDS, 4))
 def test_any_split_gives_the_plain_gradients(name: str) -> None:
     torch.manual_seed(0)
-    made = KINDS[name]()
-    model, _, batch = made
-    captured = capture(model.double(), made[1], doubles(batch(3)))
+    case = KINDS[name]()
+    model, _, batch = case
+    captured = capture(model.double(), case[1], doubles(batch(3)))
     assert captured.graph.regions
     for seed in some(range(12), 3):
         rng = random.Random(seed)
-        check(captured, model, made, some_splits(captured.graph.regions, rng), rng.randint(2, 4), rng)
+        check(captured, model, case, some_splits(captured.graph.regions, rng), rng.randint(2, 4), rng)
 
 
 @pytest.mark.parametrize("name", ["gpt", "gpt2"])
 def test_a_dropout_mask_does_not_depend_on_the_split(name: str) -> None:
-    made = gpt(dropout=0.3) if name == "gpt" else library("gpt2")
-    model, loss, batch = made
+    case = gpt(dropout=0.3) if name == "gpt" else library("gpt2")
+    model, loss, batch = case
     one = doubles(batch(3))
     captured = capture(model.double(), loss, one)
     whole = copy.deepcopy(model)
@@ -114,7 +116,9 @@ def test_a_dropout_mask_does_not_depend_on_the_split(name: str) -> None:
     parted = captured.split(
         {r.name: shares(r.units, min(3, r.units), random.Random(0)) for r in captured.graph.regions}
     )
-    graph, here = parted.graph, sliced(model, [name for op in parted.graph.ops for name in op.parameters])
+    graph = parted.graph
+    here = sliced(model, [name for op in parted.graph.ops for name in op.parameters])
     assert by_parts(parted, [graph.ops_of([k]) for k in range(len(graph.layers))], here, one) == pytest.approx(plain)
-    mine, theirs = gradients(here), gradients(whole)
-    assert all(torch.allclose(mine[name], gradient, rtol=0, atol=1e-10) for name, gradient in theirs.items())
+    actual = gradients(here)
+    theirs = gradients(whole)
+    assert all(torch.allclose(actual[name], gradient, rtol=0, atol=1e-10) for name, gradient in theirs.items())

@@ -82,13 +82,15 @@ class Replayer:
 
     def __init__(self, recorded: Recorded) -> None:
         self.recorded = recorded
-        prepared, elastic = recorded.prepared, recorded.epoch is not None
+        prepared = recorded.prepared
+        elastic = recorded.epoch is not None
         measured = prepared.open or (recorded.epoch is not None and recorded.epoch.placement is not None)
         self.as_it_was = Case(
             job=prepared.job, cluster=prepared.cluster, plan=prepared.plan, elastic=elastic, measured=measured
         )
         self._durations = {peer: self._durations_of(peer) for peer in recorded.spans}
-        self._graph, self._handling = graph_of(recorded), Handling()
+        self._graph = graph_of(recorded)
+        self._handling = Handling()
         self._sums: dict[tuple[Peer, Key], list[float]] = defaultdict(lambda: [0.0, 0.0])
         self._by_name: float | None = None
         self.step_s = self._replay_on(prepared.cluster)
@@ -153,12 +155,13 @@ class Replayer:
 
     def _durations_of(self, peer: Peer) -> Mapping[Key, Sequence[float]]:
         """The durations of `peer`'s computations, from the replay's first step on."""
-        ends, found = self.recorded.ends[peer], defaultdict[Key, list[float]](list)
+        ends = self.recorded.ends[peer]
+        durations = defaultdict[Key, list[float]](list)
         since = ends.get(self.recorded.first - 1, 0.0)
         for span in sorted(self.recorded.spans[peer], key=lambda s: s.start):
             if span.start >= since and span.lane not in ("send", "wait"):
-                found[span.lane, span.name].append(span.stop - span.start)
-        return found
+                durations[span.lane, span.name].append(span.stop - span.start)
+        return durations
 
     def _pace_of(self, peer: Peer, key: Key) -> float:
         """`pace`, also for a computation that the run did not have, such as one half of a split backward pass.
@@ -166,27 +169,33 @@ class Replayer:
         It gets the pace of those most like it. Its predicted time would credit the change with a faster device.
         """
         if (peer, key) not in self._paces:
-            lane, stem = key[0], key[1].partition("-")[0]
+            lane = key[0]
+            stem = key[1].partition("-")[0]
             in_lane = {name: sums for (who, (at, name)), sums in self._sums.items() if who == peer and at == lane}
             alike = [sums for name, sums in in_lane.items() if name.partition("-")[0] == stem] or in_lane.values()
-            measured, predicted = sum(sums[0] for sums in alike if sums[1]), sum(sums[1] for sums in alike)
+            measured = sum(sums[0] for sums in alike if sums[1])
+            predicted = sum(sums[1] for sums in alike)
             self._paces[peer, key] = measured / predicted if predicted else 1.0
         return self._paces[peer, key]
 
     def _paced(self, peer: Peer, case: Case) -> Callable[[Seconds], Seconds]:
-        durations, faster = self._durations.get(peer, {}), case.faster.get(peer, 1.0)
+        durations = self._durations.get(peer, {})
+        faster = case.faster.get(peer, 1.0)
         counts = defaultdict[Key, int](int)
 
         def pace(seconds: Seconds) -> Seconds:
             def one_by_one(work: Work, start: float) -> float:
-                key, predicted = (work.lane, work.label), seconds(work, start)
-                known, n = durations.get(key), counts[key]
+                key = (work.lane, work.label)
+                predicted = seconds(work, start)
+                known = durations.get(key)
+                n = counts[key]
                 counts[key] += 1
                 if not known:
                     return predicted / faster
                 measured = known[n] if n < len(known) else fmean(known)
                 sums = self._sums[peer, key]
-                sums[0], sums[1] = sums[0] + measured, sums[1] + predicted
+                sums[0] += measured
+                sums[1] += predicted
                 return measured / faster
 
             def by_name(work: Work, start: float) -> float:
@@ -202,7 +211,8 @@ def with_links(cluster: Cluster, factor: Callable[[str, str], tuple[float, float
     """`cluster` with each link's (bandwidth, latency) multiplied by `factor` of its hosts, and `later_s` added."""
     links = {}
     for pair in cluster.links:
-        link, (bandwidth, latency) = cluster.links[pair], factor(*pair)
+        link = cluster.links[pair]
+        bandwidth, latency = factor(*pair)
         links[pair] = replace(
             link,
             bandwidth_bytes_per_s=link.bandwidth_bytes_per_s * bandwidth,

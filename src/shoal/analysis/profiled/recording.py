@@ -77,7 +77,8 @@ class Launches:
     """
 
     def __init__(self) -> None:
-        self._calls, self._work = array("d"), array("d")
+        self._calls = array("d")
+        self._work = array("d")
         self.any_kernel = False
         """Whether the host launched a kernel."""
 
@@ -95,18 +96,18 @@ class Launches:
         begins with its first kernel.
         """
         launched, returned, started, stopped = self._pairs()
-        found: list[Interval] = []
+        intervals: list[Interval] = []
         for start, stop in sorted(steps):
             first, last = np.searchsorted(launched, (start, stop))
-            follows_a_step = bool(found) and found[-1][1] >= start
+            follows_a_step = bool(intervals) and intervals[-1][1] >= start
             if first < last:
                 earliest = first + started[first:last].argmin()
                 if started[earliest] - returned[earliest] > QUEUED_S:
                     start = float(started[earliest])
                 stop = max(stop, float(stopped[first:last].max()))
-            start = found[-1][1] if follows_a_step else start
-            found.append((start, max(start, stop)))
-        return union(found)
+            start = intervals[-1][1] if follows_a_step else start
+            intervals.append((start, max(start, stop)))
+        return union(intervals)
 
     def _pairs(self) -> np.ndarray:
         """Four rows: the start and stop of a launch and of its work, ordered by launch."""
@@ -153,7 +154,10 @@ class Recording:
         self.rank, self.world_size = distributed_info(path)
 
     def _add(self, event: Timed) -> None:
-        category, name, start, stop = event.category, event.name, event.start, event.stop
+        category = event.category
+        name = event.name
+        start = event.start
+        stop = event.stop
         if category in _NO_WORK:
             return
         if (step := _STEP.search(name)) and category in _ON_HOST:
@@ -183,7 +187,8 @@ class Recording:
         self.processes.add(event.process)
         self._calls[event.process].append(event.start)
         self.host["computing"].add(event.start, event.stop)
-        callers, seconds = self._callers[event.thread], event.seconds
+        callers = self._callers[event.thread]
+        seconds = event.seconds
         while callers and callers[-1][1] <= event.start:
             callers.pop()
         if callers:

@@ -25,7 +25,8 @@ class FlopCount(DispatchMode):
 
     def __init__(self, most: float = math.inf) -> None:
         super().__init__()
-        self.flops, self._most = 0.0, most
+        self.flops = 0.0
+        self._most = most
         self.touched_bytes = 0.0  # read and written by operators that are not mere views
         self.most_bytes = 0.0  # the most that a single operator touched
 
@@ -33,7 +34,8 @@ class FlopCount(DispatchMode):
         out = func(*args, **(kwargs or {}))
         if func.namespace == "prim":  # fake tensors ask for their device all the time
             return out
-        packet, times = func.overloadpacket, multiplicity.get()
+        packet = func.overloadpacket
+        times = multiplicity.get()
         formula = _ATTENTION.get(packet)
         if formula is not None:
             self.flops += times * formula(*args)

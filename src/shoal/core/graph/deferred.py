@@ -30,8 +30,10 @@ class Weights:
 
     def add(self) -> None:
         """Compute the gradients and let autograd add them to the parameters, hooks included."""
-        x, grad = self.x.reshape(-1, self.x.shape[-1]), self.grad.reshape(-1, self.grad.shape[-1])
-        roots, gradients = [], []
+        x = self.x.reshape(-1, self.x.shape[-1])
+        grad = self.grad.reshape(-1, self.grad.shape[-1])
+        roots = []
+        gradients = []
         if self.weight.requires_grad:
             roots.append(self.weight.view_as(self.weight))
             gradients.append((grad.t() @ x).to(self.weight.dtype))
@@ -54,7 +56,8 @@ class _Linear(torch.autograd.Function):
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, owners: Any, later: list[Weights]) -> Tensor:
         out = F.linear(x, weight, bias)
         ctx.save_for_backward(x, weight)
-        ctx.owners, ctx.later = owners, later
+        ctx.owners = owners
+        ctx.later = later
         return out
 
     @staticmethod
@@ -64,8 +67,8 @@ class _Linear(torch.autograd.Function):
         grad = grad.to(weight.dtype) if grad.dtype != weight.dtype else grad
         # Detach: the history holds this node, which holds `later`, and that reference cycle would never be freed.
         ctx.later.append(Weights(x.detach().to(weight.dtype), grad.detach(), *ctx.owners))
-        made = (grad @ weight).to(x.dtype) if ctx.needs_input_grad[0] else None
-        return made, None, None, None, None
+        input_gradient = (grad @ weight).to(x.dtype) if ctx.needs_input_grad[0] else None
+        return input_gradient, None, None, None, None
 
 
 class Deferring(TorchFunctionMode):
@@ -76,11 +79,14 @@ class Deferring(TorchFunctionMode):
 
     def __init__(self, later: list[Weights]) -> None:
         super().__init__()
-        self._later, self._hooks = later, saved_tensor_hooks()
+        self._later = later
+        self._hooks = saved_tensor_hooks()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is F.linear and not kwargs and saved_tensor_hooks() == self._hooks:
-            x, weight, bias = args[0], args[1], args[2] if len(args) > 2 else None
+            x = args[0]
+            weight = args[1]
+            bias = args[2] if len(args) > 2 else None
             if weight.requires_grad and weight.ndim == 2 and weight.is_leaf and (bias is None or bias.is_leaf):
                 return linear(x, weight, bias, self._later)
         return func(*args, **(kwargs or {}))

@@ -32,7 +32,8 @@ class TooLarge(BaseException):
 @contextmanager
 def only_small() -> Iterator[None]:
     """Raise `TooLarge` if the model built in this context exceeds `LARGE_BYTES`."""
-    seen, total = set[Tensor](), 0
+    seen = set[Tensor]()
+    total = 0
 
     def count(module: nn.Module, name: str, parameter: Any) -> None:
         nonlocal total

@@ -62,7 +62,8 @@ def _state(model: nn.Module) -> dict[str, Any]:
 
 def _own_backward(total: Tensor) -> str | None:
     """The name of an ``autograd.Function`` behind `total`. Those with ``shoal_exact`` only save time or memory."""
-    seen, pending = set[Any](), [total.grad_fn]
+    seen = set[Any]()
+    pending = [total.grad_fn]
     while pending:
         node: Any = pending.pop()
         if node is None or node in seen:

@@ -19,9 +19,9 @@ LOSS = "loss"
 
 def module_layers(model: nn.Module) -> tuple[str, ...]:
     """Paths of the modules that are layers, in the model's order."""
-    found: list[str] = []
-    _open("", model, found, root=True)
-    return tuple(found)
+    paths: list[str] = []
+    _open("", model, paths, root=True)
+    return tuple(paths)
 
 
 def repeated(model: nn.Module) -> list[nn.Module]:
@@ -54,15 +54,15 @@ def split_layers(
     return grouped(_named(runs), ops)
 
 
-def _open(path: str, module: nn.Module, found: list[str], *, root: bool = False) -> None:
+def _open(path: str, module: nn.Module, paths: list[str], *, root: bool = False) -> None:
     children = [(f"{path}.{name}".removeprefix("."), child) for name, child in module.named_children()]
     if _repeated(module):
-        found += [name for name, _ in children]
+        paths += [name for name, _ in children]
     elif children and (root or _is_container(module) or any(_repeated(m) for m in module.modules())):
         for name, child in children:
-            _open(name, child, found)
+            _open(name, child, paths)
     else:
-        found.append(path)
+        paths.append(path)
 
 
 def _is_container(module: nn.Module) -> bool:

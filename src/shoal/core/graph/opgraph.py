@@ -79,7 +79,8 @@ class Passes:
             "W": (self.weight_flops, self.touched_bytes),
         }[kind]
         if kind in "BI":
-            flops, touched = flops + recompute * self.forward_flops, touched + recompute * self.touched_bytes
+            flops = flops + recompute * self.forward_flops
+            touched = touched + recompute * self.touched_bytes
         return samples * flops, samples * touched
 
 
@@ -299,11 +300,11 @@ class OpGraph:
     @cached_property
     def users(self) -> Mapping[str, tuple[str, ...]]:
         """Operator → operators that read its value, in order."""
-        found: dict[str, list[str]] = {op.name: [] for op in self.ops}
+        by_op: dict[str, list[str]] = {op.name: [] for op in self.ops}
         for op in self.ops:
             for name in op.inputs:
-                found[name].append(op.name)
-        return {name: tuple(users) for name, users in found.items()}
+                by_op[name].append(op.name)
+        return {name: tuple(users) for name, users in by_op.items()}
 
     @cached_property
     def layer_of(self) -> Mapping[str, int]:
@@ -336,8 +337,15 @@ class OpGraph:
         return hashlib.sha256(json.dumps(self.to_dict(), sort_keys=True).encode()).hexdigest()[:16]
 
     def to_dict(self) -> dict[str, Any]:
-        told = {"ops": [asdict(op) for op in self.ops], "loss": self.loss, "weight": self.weight}
-        return told | ({"ends": [asdict(end) for end in self.ends]} if self.ends else {})
+        table = {"ops": [asdict(op) for op in self.ops], "loss": self.loss, "weight": self.weight}
+        return table | ({"ends": [asdict(end) for end in self.ends]} if self.ends else {})
+
+
+def kind_of(parameters: Sequence[str], *, loss: bool) -> Kind:
+    """The kind of a computing operator with these own parameters."""
+    if loss:
+        return "loss"
+    return "parametric" if parameters else "non-parametric"
 
 
 def group(ops: Iterable[Op], name: str) -> Layer:

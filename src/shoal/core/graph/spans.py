@@ -78,7 +78,9 @@ class Cuts:
         self, start: int, stop: int, *, parameters: Sequence[str], borrowed: Iterable[str], by_block: bool
     ) -> Span:
         """The span of the intervals from `start` up to `stop`."""
-        before, own, after = self.intervals[:start], self.intervals[start:stop], self.intervals[stop:]
+        before = self.intervals[:start]
+        own = self.intervals[start:stop]
+        after = self.intervals[stop:]
         return Span(
             cuts=tuple(interval.cut for interval in self.intervals[1:]),
             before=_modules(before),

@@ -148,10 +148,10 @@ def _write(self: Any, value: Any) -> None:
 
 def _copied(builder: Any) -> bytes:
     """Self-test: write one byte and `_TRIAL` to a buffer, and read back everything after that byte."""
-    made = builder()
-    made.write(b"x")
-    made.write(memoryview(_TRIAL))
-    whole = made.finalize()
+    buffer = builder()
+    buffer.write(b"x")
+    buffer.write(memoryview(_TRIAL))
+    whole = buffer.finalize()
     try:
         return bytes(whole.data[1 : whole.len])
     finally:

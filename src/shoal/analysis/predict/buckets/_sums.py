@@ -21,7 +21,8 @@ from shoal.job import Job
 
 COUNTS = (1, 2, 3, 4, 6, 8, 11, 16, 23, 32, 45)
 """The bucket counts that seed the search."""
-TRIES, FLOWS = 150, 3000
+TRIES = 150
+FLOWS = 3000
 """The search evaluates `TRIES` bucketings, or `FLOWS` / workers if that is fewer. It takes a few seconds."""
 
 
@@ -29,9 +30,13 @@ class Sums:
     """The search for one job. `plan` has one bucket per parameter, as in `groups`."""
 
     def __init__(self, job: Job, cluster: Cluster, plan: Plan, groups: Groups) -> None:
-        self._mixing, self._seed, self._groups = job.mixing.name, job.run.seed, groups
-        self._roads, self._work = TransferModel(cluster), Workload.of(job, cluster, plan)
-        self._owners, self._each = Owners(0, plan.peers, island=plan.island), plan.costs.update_bytes_per_element
+        self._mixing = job.mixing.name
+        self._seed = job.run.seed
+        self._groups = groups
+        self._roads = TransferModel(cluster)
+        self._work = Workload.of(job, cluster, plan)
+        self._owners = Owners(0, plan.peers, island=plan.island)
+        self._each = plan.costs.update_bytes_per_element
         self._parts: dict[tuple[str, int], Part] = {}
 
     def estimated(self, bucket: int | Sequence[int]) -> float:
@@ -58,15 +63,16 @@ class Sums:
     def _chained(self) -> Iterator[State]:
         """The optimal bucketings for sequential all-reduces. Each count appears twice: with all lines cut at the same
         times, and with only the largest line cut."""
-        lines, singles = self._groups.lines, self._groups.singles
+        lines = self._groups.lines
+        singles = self._groups.singles
         parts = list(map(self._part, self._groups.blocks(sum(part.x_bytes for part in self._work.parts))))
         once, twice = (self._step_s(parts * times, idle=True) for times in (1, 2))
         second = (twice - once) / sum(part.x_bytes for part in self._work.parts)
         *before, last = max(self._work.micros.values(), key=sum)
         ready = [sum(before) + single.ready * last for single in singles]
-        found = groupings(ready, [second * part.x_bytes for part in self._work.parts], max(COUNTS))
+        optimal = groupings(ready, [second * part.x_bytes for part in self._work.parts], max(COUNTS))
         largest = max(lines, key=lambda line: sum(self._work.parts[place].x_bytes for place in line))
-        for cuts in (found[count - 1] for count in COUNTS if count <= len(found)):
+        for cuts in (optimal[count - 1] for count in COUNTS if count <= len(optimal)):
             for cut in (lines, [largest]):
                 yield self._groups.cut(cuts, cut)
 
@@ -102,25 +108,28 @@ def groupings(ready: Sequence[float], seconds: Sequence[float], most: int) -> li
         seconds: how long each occupies the link.
     """
     m = len(ready)
-    there, sent = np.asarray(ready, dtype=np.float64), np.concatenate(([0.0], np.cumsum(seconds)))
+    there = np.asarray(ready, dtype=np.float64)
+    sent = np.concatenate(([0.0], np.cumsum(seconds)))
     free = np.full(m + 1, np.inf)  # free[j]: when the link has carried the first j gradients
     free[0] = 0.0
     begins = list[np.ndarray]()
-    found = list[tuple[int, ...]]()
+    optimal = list[tuple[int, ...]]()
     for _ in range(min(most, m)):
-        after, begin = np.full(m + 1, np.inf), np.zeros(m + 1, dtype=np.int64)
+        after = np.full(m + 1, np.inf)
+        begin = np.zeros(m + 1, dtype=np.int64)
         for j in range(1, m + 1):
             ends = np.maximum(free[:j], there[j - 1]) + (sent[j] - sent[:j])
             begin[j] = j - 1 - int(np.argmin(ends[::-1]))  # ties go to the shortest last bucket
             after[j] = ends[begin[j]]
         free = after
         begins.append(begin)
-        found.append(_traced(begins, m))
-    return found
+        optimal.append(_traced(begins, m))
+    return optimal
 
 
 def _traced(begins: Sequence[np.ndarray], m: int) -> tuple[int, ...]:
-    places, j = list[int](), m
+    places = list[int]()
+    j = m
     for begin in reversed(begins):
         j = int(begin[j])
         places.append(j)

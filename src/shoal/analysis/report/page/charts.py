@@ -20,37 +20,37 @@ PARTS = 400
 """A long curve is thinned to the extremes of this many parts, which is more than a screen can resolve."""
 
 
-def loss_chart(told: Told) -> dict[str, Any] | None:
+def loss_chart(content: Told) -> dict[str, Any] | None:
     """Training and held-out loss; None in timing mode. Of earlier sessions, only the reported means are known."""
-    logged = {step + 1: told.steps.loss(step) for step in told.steps.with_loss}
+    logged = {step + 1: content.steps.loss(step) for step in content.steps.with_loss}
     first = min(logged, default=math.inf)
-    earlier = {done: loss for done, loss in told.reported.training.items() if done < first}
-    task = described_task(told.prepared.job.model.task, told.prepared.job.base)
+    earlier = {done: loss for done, loss in content.reported.training.items() if done < first}
+    task = described_task(content.prepared.job.model.task, content.prepared.job.base)
     unit = f"{task.loss_unit} per {task.sample_name or 'token'}"
-    return _chart(told, {"training": earlier | logged, "held-out": told.held_out}, unit)
+    return _chart(content, {"training": earlier | logged, "held-out": content.held_out}, unit)
 
 
-def accuracy_chart(told: Told) -> dict[str, Any] | None:
+def accuracy_chart(content: Told) -> dict[str, Any] | None:
     """None if the run's task has no accuracy."""
-    shares = {"training": told.reported.training_accuracy, "held-out": told.reported.held_out_accuracy}
+    shares = {"training": content.reported.training_accuracy, "held-out": content.reported.held_out_accuracy}
     percentages = {name: {done: 100 * share for done, share in each.items()} for name, each in shares.items()}
-    chart = _chart(told, percentages, "%")
+    chart = _chart(content, percentages, "%")
     return chart and chart | {"range": [0, 100]}
 
 
-def step_chart(told: Told) -> dict[str, Any] | None:
+def step_chart(content: Told) -> dict[str, Any] | None:
     """Step times of the median and the slowest worker, and the prediction."""
-    taken = {step + 1: told.steps.taken(step) for step in told.steps.timed}
+    taken = {step + 1: content.steps.taken(step) for step in content.steps.timed}
     curves = {"median worker": {done: median for done, (median, _) in taken.items()}}
-    if len(told.measured.peers) > 1:
+    if len(content.measured.peers) > 1:
         curves["slowest worker"] = {done: most for done, (_, most) in taken.items()}
-    if told.prediction is not None:
-        curves["predicted"] = {done: told.prediction.step_s for done in taken if done > told.epochs.first_step}
-    chart = _chart(told, curves, "seconds")
+    if content.prediction is not None:
+        curves["predicted"] = {done: content.prediction.step_s for done in taken if done > content.epochs.first_step}
+    chart = _chart(content, curves, "seconds")
     return chart and chart | {"from_zero": True}
 
 
-def _chart(told: Told, points: Mapping[str, Points], unit: str) -> dict[str, Any] | None:
+def _chart(content: Told, points: Mapping[str, Points], unit: str) -> dict[str, Any] | None:
     steps = sorted({done for each in points.values() for done in each})
     if not steps:
         return None
@@ -59,9 +59,9 @@ def _chart(told: Told, points: Mapping[str, Points], unit: str) -> dict[str, Any
     return {
         "unit": unit,
         "steps": [steps[n] for n in places],
-        "seconds": [told.steps.ended.get(steps[n] - 1) for n in places],
+        "seconds": [content.steps.ended.get(steps[n] - 1) for n in places],
         "curves": [{"name": name, "values": [curve[n] for n in places]} for name, curve in curves.items()],
-        "marks": [change.step for change in told.changes[-MOST_MARKS:]],
+        "marks": [change.step for change in content.changes[-MOST_MARKS:]],
     }
 
 
@@ -75,11 +75,11 @@ def kept(curves: Mapping[str, Curve], parts: int = PARTS) -> list[int]:
     if count <= 2 * parts:
         return list(range(count))
     length = 1 << math.ceil(math.log2(count / parts))
-    found = {0, count - 1}
+    indices = {0, count - 1}
     for curve in curves.values():
         for begin in range(0, count, length):
             places = range(begin, min(begin + length, count))
             numbers = [(value, n) for n in places if (value := curve[n]) is not None and math.isfinite(value)]
             if numbers:
-                found |= {min(numbers)[1], max(numbers)[1]}
-    return sorted(found)
+                indices |= {min(numbers)[1], max(numbers)[1]}
+    return sorted(indices)

@@ -54,14 +54,16 @@ def trace(
         UserError: the pass fails.
     """
     fake = fake_tensors.has_fake_parameters(model)
-    most_flops, errors = math.inf if fake else most_flops, dict[int, Exception]()
+    most_flops = math.inf if fake else most_flops
+    errors = dict[int, Exception]()
+    fake_batches = (True, False) if fake else (False,)  # masks and positions may branch on the batch's values
     for samples in (1, 2):
-        for fake_batch in (True, False) if fake else (False,):  # masks and positions may branch on the batch's values
+        for fake_batch in fake_batches:
             part = tuple(tensor[:samples].clone() for tensor in batch)
             part = fake_tensors.like(part, model) if fake_batch else part
             try:
                 with restored(model), fake_tensors.mode_of(model) if fake_batch else nullcontext():
-                    found = _trace(
+                    traced = _trace(
                         model, loss, part, torch.autocast("cpu", torch.bfloat16, enabled=autocast), most_flops
                     )
             except UserError:
@@ -70,7 +72,7 @@ def trace(
                 errors[samples] = error
             else:
                 alone = _first_line(errors[1]) if samples > 1 else ""
-                return replace(found, cuts=replace(found.cuts, single_sample_error=alone))
+                return replace(traced, cuts=replace(traced.cuts, single_sample_error=alone))
     hint = "check that the model, loss and data are compatible; `shoal --debug` shows the traceback"
     raise UserError(f"a pass on the job's data fails: {_first_line(errors[2])}", key="model", hint=hint) from errors[2]
 
@@ -96,7 +98,8 @@ def _trace(
     most_flops: float,
 ) -> Traced:
     layers = [path for path in module_layers(model) if path]
-    recording, buffers = Recording(model, batch, most_flops), _persistent(model)
+    recording = Recording(model, batch, most_flops)
+    buffers = _persistent(model)
     trained = [p for p in model.parameters() if p.requires_grad]
     for p in trained:
         p.grad = None
@@ -104,9 +107,7 @@ def _trace(
         with precision:
             total, weight = total_and_weight(loss, model, batch)
         recording.finish_forward(value for value in (total, weight) if isinstance(value, Tensor))
-        if fake_tensors.has_fake_parameters(
-            model
-        ):  # adapters may be real tensors, which cannot accumulate a fake gradient
+        if fake_tensors.has_fake_parameters(model):  # real adapters cannot accumulate a fake gradient
             torch.autograd.grad(total, trained, allow_unused=True)
         else:
             total.backward()
@@ -131,7 +132,9 @@ class _Analysis:
     def __init__(
         self, model: nn.Module, recording: Recording, buffers: Mapping[str, Tensor], replaced: Sequence[str]
     ) -> None:
-        self._model, self._recording, self._buffers = model, recording, buffers
+        self._model = model
+        self._recording = recording
+        self._buffers = buffers
         self._parameters = dict(model.named_parameters())
         self._storage = {
             name: number
@@ -160,7 +163,9 @@ class _Analysis:
                 derived = derived or number in sources or number in self._lifetime
             if not event.inside and ((derived and event.escapes) or not self._hidden.isdisjoint(event.reads)):
                 self._last_cut = min(self._last_cut, event.section)  # no later stage could get past this operator
-            for number in event.writes if derived or event.inside else ():
+            if not (derived or event.inside):
+                continue
+            for number in event.writes:
                 if number not in self._used and number not in self._lifetime:
                     self._lifetime[number] = [event.section, event.section]
                     if event.inside and number not in recording.visible:
@@ -181,7 +186,7 @@ class _Analysis:
     def traced(self, layers: Sequence[str], samples: int) -> Traced:
         sections = self._recording.sections
         self._lifetime = {number: life for number, life in self._lifetime.items() if life[0] < life[1]}
-        crossing = {0: ()} | {k: found for k in range(1, len(sections)) if (found := self._crossing(k))}
+        crossing = {0: ()} | {k: arguments for k in range(1, len(sections)) if (arguments := self._crossing(k))}
         bounds = list(pairwise([*crossing, len(sections)]))
         modules = [[section.module for section in sections[a:z] if section.module] for a, z in bounds]
         _add_uncalled(modules, layers)
@@ -238,4 +243,4 @@ def _aliases(model: nn.Module) -> dict[str, tuple[str, ...]]:
     names: dict[Tensor, list[str]] = {}
     for name, p in model.named_parameters(remove_duplicate=False):
         names.setdefault(p, []).append(name)
-    return {found[0]: tuple(found) for found in names.values() if len(found) > 1}
+    return {aliases[0]: tuple(aliases) for aliases in names.values() if len(aliases) > 1}

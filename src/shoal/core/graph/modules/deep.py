@@ -33,10 +33,12 @@ def _is_plain_decoder(model: nn.Module) -> bool:
 
 def _extended(short: Traced, run: Run) -> Traced | None:
     """The whole model's trace; None unless each kept block is one interval, and the last two have equal inputs."""
-    intervals, at = short.cuts.intervals, short.cuts.place(run.kept[0])
+    intervals = short.cuts.intervals
+    at = short.cuts.place(run.kept[0])
     if at is None or [each.modules for each in intervals[at : at + KEPT]] != [(path,) for path in run.kept]:
         return None
-    middle, last = at + 1, at + 2
+    middle = at + 1
+    last = at + 2
     alone = all(
         name.startswith(f"{each.cut}.")
         for each in intervals[middle : last + 1]

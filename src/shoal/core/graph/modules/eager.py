@@ -84,7 +84,8 @@ def borrowing(model: nn.Module, span: Span, values: Mapping[str, Tensor]) -> Ite
 def _attribute(module: nn.Module, name: str, value: Any) -> Iterator[None]:
     """Temporarily set an instance attribute, which hides a parameter or a method of that name."""
     attributes = vars(module)
-    before, attributes[name] = attributes.get(name, _MISSING), value
+    before = attributes.get(name, _MISSING)
+    attributes[name] = value
     try:
         yield
     finally:
@@ -98,7 +99,8 @@ class Runner:
     """Runs `span` of a model, or of copies of it."""
 
     def __init__(self, span: Span) -> None:
-        self._span, self._signatures = span, dict[str, int | None]()
+        self._span = span
+        self._signatures = dict[str, int | None]()
         self._kinds: dict[Hashable, int] = {}
         self._outputs: dict[Hashable, Any] = {}
 
@@ -126,8 +128,11 @@ class Runner:
             WrongShape: one of `taken` does not fit this batch.
             UserError: the model takes another path through its layers than when it was planned.
         """
-        span, given, calls = self._span, list[Tensor](), Counter[str]()
-        begun, depth = not span.takes, 0
+        span = self._span
+        given = list[Tensor]()
+        calls = Counter[str]()
+        begun = not span.takes
+        depth = 0
 
         def hooks(path: str) -> tuple[Callable[..., None], Callable[..., None]]:
             def enter(_: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -157,7 +162,8 @@ class Runner:
 
         with ExitStack() as stack, ExitStack() as skipping:
             for path in (*span.before, *span.own, *span.after):
-                module, (enter, leave) = model.get_submodule(path), hooks(path)
+                module = model.get_submodule(path)
+                enter, leave = hooks(path)
                 if path in span.before and self._signature(path, module) is not None:
                     skipping.enter_context(_attribute(module, "forward", self._stub(path, module)))
                 stack.enter_context(module.register_forward_pre_hook(enter, with_kwargs=True, prepend=True))
@@ -185,14 +191,19 @@ class Runner:
 
         def stub(*args: Any, **kwargs: Any) -> Any:
             leaves, layout = tree_flatten((args, kwargs))
-            told = tuple(map(_described, leaves))
-            key = (self._signatures[path], module.training, torch.is_autocast_enabled(_device(leaves).type), told)
+            descriptions = tuple(map(_described, leaves))
+            key = (
+                self._signatures[path],
+                module.training,
+                torch.is_autocast_enabled(_device(leaves).type),
+                descriptions,
+            )
             if key not in self._outputs:
                 if len(self._outputs) >= _KEPT_SHAPES:
                     self._outputs.clear()
                 self._outputs[key] = _output_like(module, forward, leaves, layout)
-            found, layout = self._outputs[key]
-            return tree_unflatten([leaf() if isinstance(leaf, _Blank) else leaf for leaf in found], layout)
+            outputs, layout = self._outputs[key]
+            return tree_unflatten([leaf() if isinstance(leaf, _Blank) else leaf for leaf in outputs], layout)
 
         return stub
 
@@ -202,13 +213,14 @@ class _Blank:
 
     def __init__(self, like: Tensor) -> None:
         self._layout = tuple(like.shape), tuple(like.stride())
-        self._dtype, self._device = like.dtype, like.device
+        self._dtype = like.dtype
+        self._device = like.device
 
     def __call__(self) -> Tensor:
         shape, stride = self._layout
         options: dict[str, Any] = {"dtype": self._dtype, "device": self._device}
-        made = torch.empty(shape, **options) if 0 in stride else torch.empty_strided(shape, stride, **options)
-        return made.fill_(torch.nan if made.is_floating_point() else 0)
+        tensor = torch.empty(shape, **options) if 0 in stride else torch.empty_strided(shape, stride, **options)
+        return tensor.fill_(torch.nan if tensor.is_floating_point() else 0)
 
 
 def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout: Any) -> tuple[list[Any], Any]:
@@ -222,20 +234,22 @@ def _output_like(module: nn.Module, forward: Any, leaves: Sequence[Any], layout:
 
     def run() -> tuple[list[Any], Any]:
         args, kwargs = tree_unflatten(tree_map_only(Tensor, torch.zeros_like, list(leaves)), layout)
-        found, structure = tree_flatten(copy.forward(*args, **kwargs))
-        return [_Blank(leaf) if isinstance(leaf, Tensor) else leaf for leaf in found], structure
+        outputs, structure = tree_flatten(copy.forward(*args, **kwargs))
+        return [_Blank(leaf) if isinstance(leaf, Tensor) else leaf for leaf in outputs], structure
 
     def copied() -> nn.Module:
         with _attribute(module, "forward", None if forward is _MISSING else forward):
             weights = [weight for part in module.modules() for weight in _weights(part).values()]
-            made = deep_copy(module, {id(w): nn.Parameter(stand_in(w, device), requires_grad=False) for w in weights})
-        for part, other in zip(module.modules(), made.modules(), strict=True):
+            replica = deep_copy(
+                module, {id(w): nn.Parameter(stand_in(w, device), requires_grad=False) for w in weights}
+            )
+        for part, other in zip(module.modules(), replica.modules(), strict=True):
             own_parameters(other).update(
                 {name: vars(other).pop(name) for name in _weights(part) if name in vars(other)}
             )
         if forward is _MISSING:
-            del vars(made)["forward"]
-        return made
+            del vars(replica)["forward"]
+        return replica
 
     with in_turn(device), without_dispatch_modes(), torch.no_grad():
         copy = copied()
@@ -285,11 +299,11 @@ def _device(leaves: Sequence[Any]) -> torch.device:
 def _arguments(path: str, args: tuple[Any, ...], kwargs: dict[str, Any], positions: Sequence[int]) -> list[Tensor]:
     """The activations that cross a cut."""
     leaves = tree_leaves((args, kwargs))
-    found = [leaves[k] for k in positions if k < len(leaves) and isinstance(leaves[k], Tensor)]
-    if len(found) != len(positions):
+    tensors = [leaves[k] for k in positions if k < len(leaves) and isinstance(leaves[k], Tensor)]
+    if len(tensors) != len(positions):
         problem = f"the model calls {path} with other arguments than when the run was planned"
         raise UserError(problem, key="plan.name", hint=_OTHER_PATH)
-    return found
+    return tensors
 
 
 def _fill(arguments: Sequence[Tensor], taken: Sequence[Tensor]) -> None:

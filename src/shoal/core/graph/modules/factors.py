@@ -62,7 +62,8 @@ def linear_maps(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], op: str
     Args:
         op: the name of the operator that stands for the whole model.
     """
-    calls, rows = Counter[int](), Counter[int]()
+    calls = Counter[int]()
+    rows = Counter[int]()
 
     def count(layer: Any, args: tuple[Tensor, ...], output: Tensor) -> None:
         if args:
@@ -70,7 +71,8 @@ def linear_maps(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], op: str
             rows[id(layer.weight)] += output.numel() // max(1, output.shape[-1])
 
     hooks = [layer.register_forward_hook(count) for layer in linear_layers(model) if layer.weight.requires_grad]
-    fake, state = fake_tensors.has_fake_parameters(model), torch.get_rng_state()
+    fake = fake_tensors.has_fake_parameters(model)
+    state = torch.get_rng_state()
     try:
         with fake_tensors.mode_of(model), nullcontext() if fake else unchanged(model):
             uses = _uses(total_and_weight(loss, model, fake_tensors.like(batch, model) if fake else batch)[0])
@@ -96,7 +98,8 @@ def linear_maps(model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], op: str
 
 def _uses(total: Tensor) -> Counter[int]:
     """``id`` of a parameter → the number of operators that contribute to its gradient of `total`."""
-    uses, seen = Counter[int](), set[Any]()
+    uses = Counter[int]()
+    seen = set[Any]()
     waiting: list[Any] = [] if total.grad_fn is None else [total.grad_fn]
     while waiting:
         for node, _ in waiting.pop().next_functions:

@@ -17,10 +17,11 @@ from torch import nn
 from shoal.core.graph.layers import held_by
 from shoal.core.graph.modules.boundaries import Traced
 from shoal.core.graph.modules.recording import Argument, Section
-from shoal.core.graph.opgraph import LinearMap, Op, OpGraph, Value, grouped
+from shoal.core.graph.opgraph import LinearMap, Op, OpGraph, Value, grouped, kind_of
 from shoal.core.graph.spans import Cuts, Interval
 
-LOSS, WEIGHT = "loss", "loss:targets"
+LOSS = "loss"
+WEIGHT = "loss:targets"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,11 +51,14 @@ class ModuleGraph:
 def module_graph(traced: Traced, model: nn.Module) -> ModuleGraph:
     """The graph of `traced`. A cut before a layer without parameters is left out: there is nothing to balance."""
     traced = _merged(traced, model)
-    intervals, parameters = traced.cuts.intervals, dict(model.named_parameters())
+    intervals = traced.cuts.intervals
+    parameters = dict(model.named_parameters())
     needs = _needs(intervals, model)
     shared = [name for name, users in Counter(name for names in needs for name in names).items() if users > 1]
     shapes = {name: tuple(parameters[name].shape) for name in shared}
-    ops, runs, taken = [_variable(name, parameters[name]) for name in shared], [], tuple[str, ...]()
+    ops = [_variable(name, parameters[name]) for name in shared]
+    runs = []
+    taken = tuple[str, ...]()
     for k, interval in enumerate(intervals):
         last = k == len(intervals) - 1
         layer = interval.cut or next(iter(interval.modules), "input")
@@ -63,11 +67,12 @@ def module_graph(traced: Traced, model: nn.Module) -> ModuleGraph:
         values = [_value(argument, traced.samples) for argument in given]
         values = values or [Value(per_sample=0.0, fixed=1.0), Value(per_sample=0.0, fixed=1.0, gradient=False)]
         own = tuple(name for name in needs[k] if name not in shared)
-        costs, held = _costs(traced.sections[k], traced.samples), held_by([parameters[name] for name in own])
+        costs = _costs(traced.sections[k], traced.samples)
+        held = held_by([parameters[name] for name in own])
         held["largest_bytes"] = max(held["largest_bytes"], costs.pop("largest_bytes"))
         main = Op(
             name=names[0],
-            kind="loss" if last else "parametric" if own else "non-parametric",
+            kind=kind_of(own, loss=last),
             target=type(model.get_submodule(layer)).__name__ if interval.modules else "",
             module=layer,
             inputs=(*(name for name in needs[k] if name in shared), *taken),
@@ -83,7 +88,8 @@ def module_graph(traced: Traced, model: nn.Module) -> ModuleGraph:
             for name, value in zip(names[1:], values[1:], strict=True)
         ]
         shapes |= {name: argument.shape for name, argument in zip(names, given, strict=False)}
-        ops, taken = [*ops, main, *more], tuple(names)
+        ops = [*ops, main, *more]
+        taken = tuple(names)
         runs.append((layer, [main, *more]))
     graph = OpGraph(
         ops=tuple(ops), loss=LOSS, weight=WEIGHT, layers=grouped(runs, ops), cuts=traced.cuts, of_modules=True
@@ -92,7 +98,9 @@ def module_graph(traced: Traced, model: nn.Module) -> ModuleGraph:
 
 
 def _merged(traced: Traced, model: nn.Module) -> Traced:
-    intervals, sections, crossing = list[Interval](), list[tuple[Section, ...]](), list[tuple[Argument, ...]]()
+    intervals = list[Interval]()
+    sections = list[tuple[Section, ...]]()
+    crossing = list[tuple[Argument, ...]]()
     for interval, measured, entering in zip(traced.cuts.intervals, traced.sections, traced.crossing, strict=True):
         if not intervals or next(model.get_submodule(interval.cut).parameters(), None) is not None:
             intervals.append(interval)

@@ -169,7 +169,8 @@ class Recording(FlopCount):
             self._live.release(number)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        flops, touched = self.flops, self.touched_bytes
+        flops = self.flops
+        touched = self.touched_bytes
         out = super().__torch_dispatch__(func, types, args, kwargs)
         outputs = list(tensors_in(out))
         if func.is_view:

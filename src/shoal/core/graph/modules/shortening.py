@@ -32,7 +32,8 @@ class Run:
 def shortened(model: nn.Module, keep: int) -> Iterator[list[Run]]:
     """In this context `model` has only the first `keep` blocks of each run, under their own names. Yields the runs that
     were longer. A model that indexes its blocks by number cannot run like this."""
-    blocks, runs = {*repeated(model)}, list[Run]()
+    blocks = {*repeated(model)}
+    runs = list[Run]()
     parents = {path: m for path, m in model.named_modules() if any(child in blocks for child in m.children())}
     before = {parent: dict(own_children(parent)) for parent in parents.values()}
     for path, parent in parents.items():

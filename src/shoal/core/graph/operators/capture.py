@@ -19,7 +19,7 @@ from shoal.core.graph.operators.program import Compiler, Program
 from shoal.core.graph.operators.regions import Regions
 from shoal.core.graph.operators.splitting import split
 from shoal.core.graph.operators.trace import Trace
-from shoal.core.graph.opgraph import End, Kind, LinearMap, Op, OpGraph, Value
+from shoal.core.graph.opgraph import End, LinearMap, Op, OpGraph, Value, kind_of
 from shoal.errors import UserError
 
 
@@ -43,7 +43,8 @@ class Captured:
 
     def behind(self, outputs: Iterable[str], ops: Sequence[str]) -> list[str]:
         """Those of `ops` that `outputs` need."""
-        trace, needed = self._trace, set(outputs)
+        trace = self._trace
+        needed = set(outputs)
         for name in reversed(list(trace.nodes)):
             if name in needed:
                 needed.update(node.name for node in trace.nodes[name].all_input_nodes)
@@ -62,7 +63,7 @@ class Captured:
         if key not in self._split:
             graph = split(self.graph, splits)
             assert isinstance(self.graph.regions, Regions)
-            traced = in_parts(self._trace, self.graph, self.graph.regions.found, graph)
+            traced = in_parts(self._trace, self.graph, self.graph.regions.traced, graph)
             self._split[key] = Captured(graph=graph, _trace=traced)
         return self._split[key]
 
@@ -77,26 +78,28 @@ class Captured:
     def check_batch(self, batch: Sequence[Tensor]) -> None:
         """Raise a `UserError` if the samples in `batch` have another shape than those that were captured."""
         for name, place in self._trace.batch.items():
-            captured, found = tuple(map(int, self._trace.nodes[name].meta["val"].shape[1:])), batch[place].shape[1:]
-            if captured != found:
-                problem = f"samples have shape {tuple(found)}, but the operator graph was captured for {captured}"
+            captured = tuple(map(int, self._trace.nodes[name].meta["val"].shape[1:]))
+            actual = batch[place].shape[1:]
+            if captured != actual:
+                problem = f"samples have shape {tuple(actual)}, but the operator graph was captured for {captured}"
                 hint = 'pad all samples to one length, or write plan.execution = "modules"'
                 raise UserError(problem, key="data", hint=hint)
 
     def tables(self) -> dict[str, int]:
         """Embedding that looks up the token ids (the batch's first tensor) → its number of rows."""
-        found = {}
+        rows = {}
         for node in self._trace.nodes.values():
             if str(node.target) == "aten.embedding.default":
                 table, ids = (argument.name for argument in node.args[:2] if isinstance(argument, fx.Node))
                 if self._trace.batch.get(ids) == 0 and table in self._trace.parameters:
                     name = self._trace.parameters[table].removesuffix(".weight")
-                    found[name] = int(self._trace.nodes[table].meta["val"].shape[0])
-        return found
+                    rows[name] = int(self._trace.nodes[table].meta["val"].shape[0])
+        return rows
 
     def linear_maps(self) -> tuple[LinearMap, ...]:
         """The trainable linear layers that contribute to the loss and have a fixed number of rows per sample."""
-        found, learning = [], {self.graph.loss}
+        maps = []
+        learning = {self.graph.loss}
         for op in reversed(self.graph.ops):
             if op.name not in learning or not op.value.gradient:
                 continue
@@ -105,13 +108,14 @@ class Captured:
                 continue
             x, weight = self._trace.nodes[op.name].args[:2]
             assert isinstance(x, fx.Node) and isinstance(weight, fx.Node)
-            name, held = self._trace.parameters.get(weight.name, ""), weight.meta["val"]
+            name = self._trace.parameters.get(weight.name, "")
+            held = weight.meta["val"]
             rows = [math.prod(self.shape(op.name, samples)[:-1]) for samples in (1, 2)]
             if name in op.parameters and len(weight.users) == 1 and held.ndim == 2 and rows[1] == 2 * rows[0]:
                 sizes = {"outputs": int(held.shape[0]), "inputs": int(held.shape[1]), "item_bytes": held.element_size()}
                 layer = self.graph.layer_of[op.name]
-                found.append(LinearMap(op=op.name, layer=layer, weight=name, reads=x.name, rows=rows[0], **sizes))
-        return tuple(found[::-1])
+                maps.append(LinearMap(op=op.name, layer=layer, weight=name, reads=x.name, rows=rows[0], **sizes))
+        return tuple(maps[::-1])
 
     def parameters(self, ops: Iterable[str]) -> set[str]:
         """The names of the parameters that belong to these operators; a variable's is its own."""
@@ -152,7 +156,8 @@ def capture(
         raise UserError(problem, key="plan.layers", value=list(in_a_row), hint="leave it out, or model.local")
     if in_a_row is None:
         traced = trace.sort_nodes(export(model, loss, batch), model)
-        costs, modules = measure.measure(traced, model, autocast=autocast), layers.module_layers(model)
+        costs = measure.measure(traced, model, autocast=autocast)
+        modules = layers.module_layers(model)
     else:
         modules = chain.expand(model, in_a_row)
         traced, costs = chain.compose(model, loss, batch, modules, autocast=autocast)
@@ -160,15 +165,16 @@ def capture(
     ops = maker.ops()
     outside = {name for name in traced.ops if not trace.in_model(traced.nodes[name])}
     together = maker.together()
-    found = layers.split_layers(ops, modules, together, outside=outside)
+    graph_layers = layers.split_layers(ops, modules, together, outside=outside)
     ends = tuple(End(*end) for end in traced.ends)
-    graph = OpGraph(ops=ops, loss=traced.loss, weight=traced.weight, layers=found, ends=ends)
+    graph = OpGraph(ops=ops, loss=traced.loss, weight=traced.weight, layers=graph_layers, ends=ends)
     return Captured(graph=replace(graph, regions=Regions(traced, graph, model, together)), _trace=traced)
 
 
 class _GraphMaker:
     def __init__(self, traced: Trace, costs: dict[str, measure.Cost], model: nn.Module) -> None:
-        self._trace, self._costs = traced, costs
+        self._trace = traced
+        self._costs = costs
         self._parameters = dict(model.named_parameters())
         self._buffers = dict(model.named_buffers())
         self._users = self._parameter_users()
@@ -212,7 +218,8 @@ class _GraphMaker:
         )
 
     def _op(self, name: str) -> Op:
-        t, node = self._trace, self._trace.nodes[name]
+        t = self._trace
+        node = self._trace.nodes[name]
         cost = self._costs.get(name, measure.Cost())
         lifted = dict.fromkeys(self._lifted(name, t.parameters))
         own = tuple(p for p in lifted if len(self._users[p]) == 1)
@@ -222,10 +229,9 @@ class _GraphMaker:
         losses = {t.loss, *(loss for loss, *_ in t.ends)}
         needing = sum(self._costs[other].gradient for other in t.direct_ops(name) if other in self._costs)
         weights = any(self._parameters[p].requires_grad and self._parameters[p].ndim > 1 for p in lifted)
-        kind: Kind = "loss" if name in losses else "parametric" if own else "non-parametric"
         return Op(
             name=name,
-            kind=kind,
+            kind=kind_of(own, loss=name in losses),
             target=str(node.target),
             module=trace.module_of(node),
             inputs=tuple(dict.fromkeys((*batch, *variables, *t.direct_ops(name)))),
@@ -274,6 +280,7 @@ class _GraphMaker:
 
 
 def _placeholder(name: str, t: Trace) -> Op:
-    found = t.nodes[name].meta["val"]
-    numel, dtype = math.prod(map(int, found.shape[1:])), str(found.dtype).removeprefix("torch.")
+    example = t.nodes[name].meta["val"]
+    numel = math.prod(map(int, example.shape[1:]))
+    dtype = str(example.dtype).removeprefix("torch.")
     return Op(name=name, kind="placeholder", value=Value(per_sample=float(numel), dtype=dtype, gradient=False))

@@ -59,18 +59,19 @@ def expand(model: nn.Module, patterns: Sequence[str]) -> tuple[str, ...]:
         UserError: a pattern fits no module.
     """
     known = [path for path, _ in model.named_modules() if path]
-    found = []
+    expanded = []
     for pattern in patterns:
         fitting = [path for path in known if _fits(path, pattern)]
         if not fitting:
             near = difflib.get_close_matches(pattern, known, n=1) or known[:1]
             raise UserError("no such module", key=KEY, value=pattern, hint=f"did you mean {', '.join(near)}?")
-        found += fitting
-    return tuple(found)
+        expanded += fitting
+    return tuple(expanded)
 
 
 def _fits(path: str, pattern: str) -> bool:
-    parts, wanted = path.split("."), pattern.split(".")
+    parts = path.split(".")
+    wanted = pattern.split(".")
     return len(parts) == len(wanted) and all(map(fnmatchcase, parts, wanted))
 
 
@@ -114,7 +115,10 @@ class _Composer:
     """Builds the graph as ``torch.export`` would: parameters, buffers and the batch are its inputs."""
 
     def __init__(self, model: nn.Module, loss: Loss, batch: tuple[Tensor, ...], paths: Sequence[str]) -> None:
-        self._model, self._loss, self._batch, self._paths = model, loss, batch, paths
+        self._model = model
+        self._loss = loss
+        self._batch = batch
+        self._paths = paths
         self._graph = fx.Graph()
         self._nodes: dict[str, fx.Node] = {}
         self._parameters: dict[str, str] = {}
@@ -164,16 +168,17 @@ class _Composer:
 
     def _outputs(self, inputs: Sequence[tuple[str | None, int]]) -> list[int | None]:
         """Run the modules to find the length of the tuple that each returns; None for a single tensor."""
-        found: list[int | None] = []
+        counts: list[int | None] = []
         values = tuple(self._batch[place] for key, place in inputs if key is None)
         named = {key: self._batch[place] for key, place in inputs if key is not None}
         with torch.no_grad(), _running():
             for path in self._paths:
                 out = deep_copy(self._model.get_submodule(path)).eval()(*values, **named)
                 several = isinstance(out, tuple | list)
-                found.append(len(out) if several else None)
-                values, named = tuple(out) if several else (out,), {}
-        return found
+                counts.append(len(out) if several else None)
+                values = tuple(out) if several else (out,)
+                named = {}
+        return counts
 
     def _module(
         self, path: str, keywords: tuple[str | None, ...], values: Sequence[fx.Node], outputs: int | None
@@ -185,10 +190,10 @@ class _Composer:
             raise UserError(f"module {path} cannot be copied: {error}", key=KEY) from error
         tensors = [self._lifted[t] for t in (*module.parameters(), *module.buffers())]
         node = self._add(target, (*values, *tensors))
-        made = [node] if outputs is None else [self._add(operator.getitem, (node, k)) for k in range(outputs)]
-        for each in (node, *made):
+        nodes = [node] if outputs is None else [self._add(operator.getitem, (node, k)) for k in range(outputs)]
+        for each in (node, *nodes):
             each.meta["nn_module_stack"] = {path: (PREFIX + path, type(module))}
-        return made
+        return nodes
 
     def _add(self, target: Any, args: tuple[Any, ...]) -> fx.Node:
         node = self._graph.call_function(target, args)
@@ -222,10 +227,10 @@ def _check_equal(traced: Trace, model: nn.Module, loss: Loss, batch: tuple[Tenso
         torch.default_generator.manual_seed(0)
         expected, _ = loss(reference, batch)
         torch.default_generator.manual_seed(0)
-        found, _ = _Trial(traced.root).run(*tensors.values(), enable_io_processing=False)
-    if not torch.allclose(found, expected.to(found.dtype), rtol=TOLERANCE, equal_nan=True):
+        actual, _ = _Trial(traced.root).run(*tensors.values(), enable_io_processing=False)
+    if not torch.allclose(actual, expected.to(actual.dtype), rtol=TOLERANCE, equal_nan=True):
         raise UserError(
-            f"these modules in sequence give a loss of {float(found):g}, the model one of {float(expected):g}",
+            f"these modules in sequence give a loss of {float(actual):g}, the model one of {float(expected):g}",
             key=KEY,
             hint="name modules between which the model does nothing else",
         )

@@ -30,8 +30,10 @@ class Cut(NamedTuple):
     inner: int = 1
 
 
-SUM, LOSS = Cut(-1), Cut(-2)
-"""The cuts of a tensor that is a sum over parts, and of a cross entropy that is combined from all parts."""
+SUM = Cut(-1)
+"""The cut of a tensor that is a sum over parts."""
+LOSS = Cut(-2)
+"""The cut of a cross entropy that is combined from all parts."""
 
 
 class Whole(Exception):
@@ -95,7 +97,8 @@ def resized(node: fx.Node, cuts: Mapping[str, Cut], part: Callable[[int], int]) 
         cuts: the cut of each node of the region.
         part: maps a whole size to the part's.
     """
-    name, args = trace.base_name(node), _args(node)
+    name = trace.base_name(node)
+    args = _args(node)
     read = next((cuts[n.name] for n in node.all_input_nodes if n.name in cuts), None)
     cut = cuts.get(node.name)
     if cut is None or read is None or cut.dim < 0:
@@ -144,7 +147,8 @@ def _moved(cut: Cut, units: int, source: Sequence[int], target: Sequence[int]) -
 
 
 def _reshaped(node: fx.Node, units: int) -> Related:
-    (read, *_), shape = node.all_input_nodes, shape_of(node)
+    read, *_ = node.all_input_nodes
+    shape = shape_of(node)
     before = shape_of(read)
 
     def down(_: fx.Node, cut: Cut) -> tuple[Cut, Mapping[fx.Node, Cut]]:
@@ -155,10 +159,14 @@ def _reshaped(node: fx.Node, units: int) -> Related:
 
 def _in_pieces(node: fx.Node, units: int) -> Related:
     """``chunk``, ``split`` and ``slice``: the value is one of several equal pieces."""
-    read, name, args = node.all_input_nodes[0], trace.base_name(node), _args(node)
+    read = node.all_input_nodes[0]
+    name = trace.base_name(node)
+    args = _args(node)
     one = name in ("slice", "narrow")
-    dim = _dim(args[1] if one else args[2] if len(args) > 2 else 0, read)
-    whole, size = shape_of(read)[dim], shape_of(node)[dim]
+    position = 1 if one else 2
+    dim = _dim(args[position] if one or len(args) > 2 else 0, read)
+    whole = shape_of(read)[dim]
+    size = shape_of(node)[dim]
     start = args[2] or 0 if one and len(args) > 2 else 0
     equal = size > 0 and whole % size == 0 and isinstance(start, int) and start % size == 0
     if name == "slice" and len(args) > 4:
@@ -188,17 +196,17 @@ def _pieces(
             raise Whole
         if before < after:  # a piece → all
             return Cut(dim, cut.outer * (after // before), cut.inner)
-        found = _moved(Cut(0, cut.outer, cut.inner), units, (before,), (before // after, after))
-        if found.dim != 1:
+        output_cut = _moved(Cut(0, cut.outer, cut.inner), units, (before,), (before // after, after))
+        if output_cut.dim != 1:
             raise Whole
-        return Cut(dim, found.outer, found.inner)
+        return Cut(dim, output_cut.outer, output_cut.inner)
 
     def up(cut: Cut) -> Mapping[fx.Node, Cut]:
         return {n: moved(cut, after, before) for n, (before, after) in sizes.items()}
 
     def down(read: fx.Node, cut: Cut) -> tuple[Cut, Mapping[fx.Node, Cut]]:
-        found = moved(cut, *sizes[read])
-        return found, {read: cut} if apart else up(found)
+        output_cut = moved(cut, *sizes[read])
+        return output_cut, {read: cut} if apart else up(output_cut)
 
     return Related(up, down)
 
@@ -215,12 +223,12 @@ Summed = tuple[fx.Node, int, fx.Node, int]
 
 def _aligned(node: fx.Node, dims: Mapping[fx.Node, Dims], summed: Summed | None = None) -> Related:
     def up(cut: Cut) -> Mapping[fx.Node, Cut]:
-        found = {}
+        output_cut = {}
         for read, same in dims.items():
             dim = next((dim for dim, other in same.items() if other == cut.dim), None)
             if dim is not None:
-                found[read] = Cut(dim, cut.outer, cut.inner)
-        return found
+                output_cut[read] = Cut(dim, cut.outer, cut.inner)
+        return output_cut
 
     def down(read: fx.Node, cut: Cut) -> tuple[Cut, Mapping[fx.Node, Cut]]:
         if summed is not None and (read, cut.dim) in (summed[:2], summed[2:]):
@@ -228,39 +236,39 @@ def _aligned(node: fx.Node, dims: Mapping[fx.Node, Dims], summed: Summed | None 
             return SUM, {a: Cut(m, cut.outer, cut.inner), b: Cut(n, cut.outer, cut.inner)}
         if read not in dims or cut.dim not in dims[read]:
             raise Whole
-        found = Cut(dims[read][cut.dim], cut.outer, cut.inner)
-        return found, up(found)
+        output_cut = Cut(dims[read][cut.dim], cut.outer, cut.inner)
+        return output_cut, up(output_cut)
 
     return Related(up, down)
 
 
 def _broadcast(reads: Sequence[fx.Node], shape: Sequence[int]) -> dict[fx.Node, Dims]:
     """Align dimensions from the last; those of size 1 are broadcast."""
-    found = {}
+    aligned = {}
     for read in reads:
         if "val" in read.meta and not trace.is_number(read.meta["val"]):
             own = shape_of(read)
             more = len(shape) - len(own)
-            found[read] = {dim: dim + more for dim, size in enumerate(own) if size == shape[dim + more] and size > 1}
-    return found
+            aligned[read] = {dim: dim + more for dim, size in enumerate(own) if size == shape[dim + more] and size > 1}
+    return aligned
 
 
 def _tensors(node: fx.Node, *places: int) -> list[fx.Node | None]:
-    found = [node.args[place] if place < len(node.args) else None for place in places]
-    return [each if isinstance(each, fx.Node) else None for each in found]
+    arguments = [node.args[place] if place < len(node.args) else None for place in places]
+    return [each if isinstance(each, fx.Node) else None for each in arguments]
 
 
 Aligning = tuple[dict[fx.Node, Dims], Summed | None]
 
 
 def _present(dims: Sequence[tuple[fx.Node | None, Dims]]) -> dict[fx.Node, Dims]:
-    found: dict[fx.Node, Dims] = {}
+    present: dict[fx.Node, Dims] = {}
     for read, same in dims:
         if read is not None:
-            if read in found:  # one value in two roles
+            if read in present:  # one value in two roles
                 raise Whole
-            found[read] = same
-    return found
+            present[read] = same
+    return present
 
 
 def _linear(node: fx.Node) -> Aligning:
@@ -283,7 +291,8 @@ def _product(node: fx.Node) -> Aligning:
     a, b = _tensors(node, 0, 1)
     if a is None or b is None or min(len(shape_of(a)), len(shape_of(b))) < 2:
         raise Whole
-    shape, last = shape_of(node), len(shape_of(node)) - 1
+    shape = shape_of(node)
+    last = len(shape_of(node)) - 1
     if len(shape_of(b)) == 2:
         return _present([(a, {}), (b, {1: last})]), (a, last, b, 0)
     both = _broadcast([a, b], (*shape[:-2], 0, 0))
@@ -316,14 +325,16 @@ def _but(place: int) -> Callable[[fx.Node], Aligning]:
     """Every dimension can be cut, except the one named by argument `place`."""
 
     def but(node: fx.Node) -> Aligning:
-        (read, *_), dim = node.all_input_nodes, _dim(node.args[place], node)
+        read, *_ = node.all_input_nodes
+        dim = _dim(node.args[place], node)
         return {read: {d: d for d in range(len(shape_of(node))) if d != dim}}, None
 
     return but
 
 
 def _normalised(node: fx.Node) -> Aligning:
-    read, count = node.args[0], len(node.args[1])  # type: ignore[arg-type]
+    read = node.args[0]
+    count = len(node.args[1])  # type: ignore[arg-type]
     return {read: {d: d for d in range(len(shape_of(node)) - count)}}, None  # type: ignore[dict-item]
 
 
@@ -331,7 +342,9 @@ def _reduced(node: fx.Node) -> Aligning:
     read = node.all_input_nodes[0]
     count = len(shape_of(read))
     dims = node.args[1] if len(node.args) > 1 and node.args[1] else range(count)
-    gone = {_dim(dim, read) for dim in (dims if isinstance(dims, Sequence) else [dims])}
+    if not isinstance(dims, Sequence):
+        dims = [dims]
+    gone = {_dim(dim, read) for dim in dims}
     stay = [dim for dim in range(count) if dim not in gone]
     keep = len(node.args) > 2 and node.args[2]
     return {read: {dim: dim if keep else at for at, dim in enumerate(stay)}}, None
@@ -343,7 +356,8 @@ def _pooled(node: fx.Node) -> Aligning:
 
 
 def _permuted(node: fx.Node) -> Aligning:
-    read, name = node.all_input_nodes[0], trace.base_name(node)
+    read = node.all_input_nodes[0]
+    name = trace.base_name(node)
     order = list(range(len(shape_of(read))))
     if name == "permute":
         order = [_dim(dim, read) for dim in node.args[1]]  # type: ignore[union-attr]

@@ -31,7 +31,8 @@ class _WithLoss(nn.Module):
 
     def __init__(self, model: nn.Module, loss: Loss) -> None:
         super().__init__()
-        self.model, self._loss = model, loss
+        self.model = model
+        self._loss = loss
 
     def forward(self, *batch: Tensor) -> tuple[Tensor, ...]:
         apart = getattr(self._loss, "apart", None)
@@ -39,8 +40,8 @@ class _WithLoss(nn.Module):
             total, weight = total_and_weight(self._loss, self.model, batch)
             return total, weight_tensor(weight)
         total, weight, ends = apart(self.model, batch)
-        told = [(own, weight_tensor(count), value) for own, count, value in ends]
-        return total, weight_tensor(weight), *(tensor for end in told for tensor in end)
+        end_outputs = [(own, weight_tensor(count), value) for own, count, value in ends]
+        return total, weight_tensor(weight), *(tensor for end in end_outputs for tensor in end)
 
 
 def weight_tensor(weight: Any) -> Tensor:

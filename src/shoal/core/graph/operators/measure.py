@@ -86,13 +86,16 @@ class _Pass(fx.Interpreter):
     ) -> None:
         super().__init__(traced.root)
         self._nodes = list(traced.root.graph.nodes)
-        self._trace, self._model, self._samples, self._autocast = traced, model, samples, autocast
+        self._trace = traced
+        self._model = model
+        self._samples = samples
+        self._autocast = autocast
         self._batch = batch
         self._fake = FakeTensorMode(allow_non_fake_inputs=True) if batch is None else nullcontext()
         self._current = ""
         self._lasting: set[Any] = set()  # storages of parameters and of the batch, which exist anyway
         self._saved: dict[Any, str] = {}  # storage → the node that saved it first
-        self._made: dict[str, Tensor] = {}  # kept alive, so that no storage's address is reused
+        self._results: dict[str, Tensor] = {}  # kept alive, so that no storage's address is reused
         self.costs: dict[str, Cost] = {}
 
     def go(self) -> None:
@@ -102,11 +105,12 @@ class _Pass(fx.Interpreter):
         precision = torch.autocast("cpu", torch.bfloat16, enabled=self._autocast)
         with self._fake, hooks, precision, torch.enable_grad():
             self.run(*inputs, enable_io_processing=False)
-        for name, made in self._made.items():
-            self.costs[name].saved_at = self._saved.get(_memory(made), "")
+        for name, output in self._results.items():
+            self.costs[name].saved_at = self._saved.get(_memory(output), "")
 
     def _input(self, node: fx.Node) -> Tensor:
-        t, name = self._trace, node.name
+        t = self._trace
+        name = node.name
         if name in t.batch:
             if self._batch is None:
                 value = node.meta["val"]
@@ -114,12 +118,12 @@ class _Pass(fx.Interpreter):
             rows = self._batch[t.batch[name]]
             return rows[torch.arange(self._samples) % len(rows)]
         if name in t.parameters:
-            found: Tensor = self._model.get_parameter(t.parameters[name])
+            tensor: Tensor = self._model.get_parameter(t.parameters[name])
         else:
-            found = t.constants[name] if name in t.constants else self._model.get_buffer(t.buffers[name])
+            tensor = t.constants[name] if name in t.constants else self._model.get_buffer(t.buffers[name])
         if self._batch is None:
-            return self._empty(found.shape, found.dtype).requires_grad_(found.requires_grad)
-        return found.clone() if name in t.buffers else found
+            return self._empty(tensor.shape, tensor.dtype).requires_grad_(tensor.requires_grad)
+        return tensor.clone() if name in t.buffers else tensor
 
     def _empty(self, shape: Any, dtype: torch.dtype) -> Tensor:
         with self._fake:
@@ -133,31 +137,32 @@ class _Pass(fx.Interpreter):
         with FlopCount() as counter:
             out = super().run_node(n)
         cost.flops = counter.flops
-        made = list(tensors_in(out))
-        if made:
+        outputs = list(tensors_in(out))
+        if outputs:
             inputs = [t for a in n.all_input_nodes for t in tensors_in(self.env.get(a))]
             known = {_memory(t) for t in inputs}
-            new = [t for t in made if _memory(t) not in known]
+            new = [t for t in outputs if _memory(t) not in known]
             moved = [*new, *(inputs if new or written_by(n) else ())]
             cost.touched_bytes = _bytes(moved)
             differentiated = [t for t in inputs if t.requires_grad and _memory(t) not in self._lasting]
             cost.passing_bytes = _bytes(new) + _bytes(differentiated) if new else 0.0
-            cost.deferred_bytes = self._deferred(n, made[0])
+            cost.deferred_bytes = self._deferred(n, outputs[0])
             if isinstance(n.target, Opaque):
-                cost.touched_bytes, cost.passing_bytes = counter.touched_bytes, counter.most_bytes
-            cost.gradient = any(t.requires_grad for t in made)
-            cost.elements = (float(made[0].numel()), 0.0)
-            cost.dtype = str(made[0].dtype).removeprefix("torch.")
-            cost.shape = tuple(made[0].shape)
-            self._made[n.name] = made[0]
+                cost.touched_bytes = counter.touched_bytes
+                cost.passing_bytes = counter.most_bytes
+            cost.gradient = any(t.requires_grad for t in outputs)
+            cost.elements = (float(outputs[0].numel()), 0.0)
+            cost.dtype = str(outputs[0].dtype).removeprefix("torch.")
+            cost.shape = tuple(outputs[0].shape)
+            self._results[n.name] = outputs[0]
         return out
 
-    def _deferred(self, n: fx.Node, made: Tensor) -> float:
+    def _deferred(self, n: fx.Node, output: Tensor) -> float:
         """Bytes that a linear layer keeps for a deferred weight gradient: its input and its output gradient."""
         if base_name(n) != LINEAR:
             return 0.0
         x, weight = (self.env[a] for a in n.args[:2])  # type: ignore[index]
-        return _bytes([x, made]) if weight.requires_grad else 0.0
+        return _bytes([x, output]) if weight.requires_grad else 0.0
 
     def _pack(self, tensor: Tensor) -> Tensor:
         memory = _memory(tensor)

@@ -45,7 +45,8 @@ class WholeModule(Opaque):
 
     def __init__(self, path: str, module: nn.Module, keywords: tuple[str | None, ...] = (None,)) -> None:
         super().__init__(type(module).__name__)
-        self._path, self._keywords = path, keywords
+        self._path = path
+        self._keywords = keywords
         self.parameters = tuple(name for name, _ in module.named_parameters())
         self.buffers = tuple(name for name, _ in module.named_buffers())
         self._structure = _structure(module)
@@ -86,7 +87,8 @@ class WholeLoss(Opaque):
 
     def __init__(self, loss: Loss, outputs: int | None = None) -> None:
         super().__init__("loss")
-        self._loss, self._outputs = loss, outputs
+        self._loss = loss
+        self._outputs = outputs
 
     def __call__(self, *args: Any, training: bool = True) -> Any:
         count = self._outputs

@@ -13,25 +13,29 @@ from torch.fx.node import map_arg
 
 from shoal.core.graph.operators import sharing, trace
 from shoal.core.graph.operators.cuts import SUM, Cut, resized, shape_of
-from shoal.core.graph.operators.regions import Found, bias_of
+from shoal.core.graph.operators.regions import TracedRegion, bias_of
 from shoal.core.graph.operators.sharing import Piece
 from shoal.core.graph.operators.splitting import Sliced, parts, slices, strips
 from shoal.core.graph.operators.trace import Shaped, Size, Trace
 from shoal.core.graph.opgraph import OpGraph, Region, Shared
 
 
-def in_parts(traced: Trace, graph: OpGraph, found: Mapping[str, Found], split: OpGraph) -> Trace:
+def in_parts(traced: Trace, graph: OpGraph, regions: Mapping[str, TracedRegion], split: OpGraph) -> Trace:
     """Rewrite `traced`, whose graph is `graph`, to match `split`.
 
     Args:
-        found: the regions of `graph`, by name.
+        regions: the regions of `graph`, by name.
     """
-    return _Writer(traced, slices(graph, split.splits), [found[name] for name in split.splits], split).trace()
+    return _Writer(traced, slices(graph, split.splits), [regions[name] for name in split.splits], split).trace()
 
 
 class _Writer:
-    def __init__(self, traced: Trace, sliced: Mapping[str, Sliced], regions: list[Found], split: OpGraph) -> None:
-        self._trace, self._sliced, self._split = traced, sliced, split
+    def __init__(
+        self, traced: Trace, sliced: Mapping[str, Sliced], regions: list[TracedRegion], split: OpGraph
+    ) -> None:
+        self._trace = traced
+        self._sliced = sliced
+        self._split = split
         self._fx = fx.Graph()
         self._fx.owning_module = traced.root
         self._nodes: dict[str, fx.Node] = {}
@@ -73,7 +77,8 @@ class _Writer:
         return node
 
     def _prepare(self, node: fx.Node) -> None:
-        t, name = self._trace, node.name
+        t = self._trace
+        name = node.name
         sliced = self._sliced.get(t.parameters.get(name, ""))
         if sliced is not None:
             for piece in sliced.parameters():
@@ -100,37 +105,50 @@ class _Writer:
         args, kwargs = (map_arg(x, lambda n: self._nodes[n.name]) for x in (node.args, dict(node.kwargs)))
         self._add(node.name, node.op, node.target, args, kwargs, **node.meta)
 
-    def _part(self, found: Found, k: int, op: str) -> None:
+    def _part(self, traced_region: TracedRegion, k: int, op: str) -> None:
         """Part `k` of a node of the region."""
-        region, cuts, t = found.region, found.cuts, self._trace
-        node, name = t.nodes[op], f"{op}/{k}"
+        region = traced_region.region
+        cuts = traced_region.cuts
+        t = self._trace
+        node = t.nodes[op]
+        name = f"{op}/{k}"
         if op not in region.ops:
             name = f"{op}/{region.name}/{k}"  # several regions may need parts of one prepared node
         which = self._piece(region, k)
         share = partial(_share, which)
-        take = partial(self._taken, found, k)
-        target, cut = node.target, cuts[op]
-        args, kwargs = resized(node, cuts, share), dict(node.kwargs)
+        take = partial(self._taken, traced_region, k)
+        target = node.target
+        cut = cuts[op]
+        args = resized(node, cuts, share)
+        kwargs = dict(node.kwargs)
         first = which.first
         bias = bias_of(node)
         if cut == SUM and trace.base_name(node) == "embedding":
-            target, args, kwargs = sharing.rows, (*args[:2], first, args[2] if len(args) > 2 else -1), {}
+            target = sharing.rows
+            args = (*args[:2], first, args[2] if len(args) > 2 else -1)
+            kwargs = {}
         elif op == region.value and region.join == "log-sum-exp":
-            target, args, kwargs = sharing.loss_share, (*args[:2], first), {}
+            target = sharing.loss_share
+            args = (*args[:2], first)
+            kwargs = {}
         elif cut == SUM and bias is not None and k > 0:
             if trace.base_name(node) == "addmm":
-                target, args = torch.ops.aten.mm.default, args[1:]
+                target = torch.ops.aten.mm.default
+                args = args[1:]
             else:
                 args = (*args[:2], None, *args[3:])
         elif trace.is_random(node):
             target, args, kwargs = _drawing(node, args, which, cut)
-        args, kwargs = map_arg(args, take), map_arg(kwargs, take)
+        args = map_arg(args, take)
+        kwargs = map_arg(kwargs, take)
         self._add(name, node.op, target, args, kwargs, val=_shaped(node, region, cut, which))
 
-    def _taken(self, found: Found, k: int, node: fx.Node) -> fx.Node:
+    def _taken(self, traced_region: TracedRegion, k: int, node: fx.Node) -> fx.Node:
         """What part `k` reads where the whole operator reads `node`."""
-        name, region, t = node.name, found.region, self._trace
-        cut = found.cuts.get(name)
+        name = node.name
+        region = traced_region.region
+        t = self._trace
+        cut = traced_region.cuts.get(name)
         if cut is None:
             return self._nodes[name]
         if name in t.ops:
@@ -148,23 +166,28 @@ class _Writer:
                 return pieces[0]
             return self._add(own, "call_function", torch.cat, (pieces, cut.dim))
         if t.prepared_for[name] & t.parameters.keys():
-            self._part(found, k, name)
+            self._part(traced_region, k, name)
             return self._nodes[own]
         return self._add(own, "call_function", sharing.piece, (self._nodes[name], self._piece(region, k), cut))
 
     def _piece(self, region: Region, k: int) -> Piece:
         return Piece(region.units, *parts(self._split.splits[region.name])[k])
 
-    def _join(self, found: Found) -> None:
-        region, node = found.region, self._trace.nodes[found.region.value]
-        made = [self._nodes[f"{region.value}/{k}"] for k in range(len(self._split.splits[region.name]))]
-        target, first = sharing.add, ()
+    def _join(self, traced_region: TracedRegion) -> None:
+        region = traced_region.region
+        node = self._trace.nodes[traced_region.region.value]
+        part_nodes = [self._nodes[f"{region.value}/{k}"] for k in range(len(self._split.splits[region.name]))]
+        target = sharing.add
+        first = ()
         if region.join == "concatenate":
-            target, first = sharing.beside, (found.cuts[region.value],)
+            target = sharing.beside
+            first = (traced_region.cuts[region.value],)
         elif region.join == "log-sum-exp":
-            targets, ignored = node.args[1], node.args[4] if len(node.args) > 4 else -100
-            target, first = sharing.loss, (self._nodes[targets.name], ignored)  # type: ignore[union-attr]
-        self._add(region.value, "call_function", target, (*first, *made), **node.meta)
+            targets = node.args[1]
+            ignored = node.args[4] if len(node.args) > 4 else -100
+            target = sharing.loss
+            first = (self._nodes[targets.name], ignored)  # type: ignore[union-attr]
+        self._add(region.value, "call_function", target, (*first, *part_nodes), **node.meta)
 
 
 def _parts(region: Region, split: OpGraph) -> list[tuple[int, str]]:

@@ -77,7 +77,7 @@ class Program:
         batch: Sequence[Tensor],
     ) -> dict[str, Tensor]:
         """The values of `outputs`. Gradients flow to `values` and `parameters`."""
-        found = self._module(
+        results = self._module(
             how,
             *(values[name] for name in self.inputs),
             *(parameters[name] for name in self.parameters),
@@ -86,7 +86,7 @@ class Program:
             *self._constants,
             *(trace.evaluate(size, how.samples) for size in self._sizes),
         )
-        return dict(zip(self.outputs, found, strict=True))
+        return dict(zip(self.outputs, results, strict=True))
 
 
 class Compiler:
@@ -99,14 +99,16 @@ class Compiler:
     def __init__(
         self, traced: Trace, graph: OpGraph, ops: Sequence[str], outputs: Sequence[str], device: torch.device
     ) -> None:
-        self._trace, self._graph, self._device = traced, graph, device
+        self._trace = traced
+        self._graph = graph
+        self._device = device
         self._outputs = tuple(outputs)
         self._variables = {op.name: op.parameters[0] for op in graph.ops if op.kind == "variable"}
         self._own_variables = {name for name in ops if name in self._variables}
         self._inside = {name for name in ops if name in traced.ops}
         self._needed = self._closure()
         self._fx = fx.Graph()
-        self._made: dict[str, fx.Node] = {}
+        self._nodes: dict[str, fx.Node] = {}
         self._run: fx.Node | None = None
 
     def _closure(self) -> list[str]:
@@ -138,17 +140,17 @@ class Compiler:
         taken = {name: self._fx.placeholder(f"value_{k}") for k, name in enumerate(inputs)}
         held = {name: self._fx.placeholder(f"parameter_{k}") for k, name in enumerate(parameters)}
         for n in (*buffers, *batch, *constants, *sizes):
-            self._made[n] = self._fx.placeholder(n)
-        self._made |= {n: taken[variable_of[t.parameters[n]]] for n in foreign}
-        self._made |= {n: held[t.parameters[n]] for n in own}
-        self._made |= {n: node for n, node in taken.items() if n in t.ops}
+            self._nodes[n] = self._fx.placeholder(n)
+        self._nodes |= {n: taken[variable_of[t.parameters[n]]] for n in foreign}
+        self._nodes |= {n: held[t.parameters[n]] for n in own}
+        self._nodes |= {n: node for n, node in taken.items() if n in t.ops}
         root = nn.Module()
         for name in self._needed:
-            if name not in self._made:
+            if name not in self._nodes:
                 self._copy(t.nodes[name], root)
         for name in self._own_variables & set(self._outputs):
-            self._made[name] = held[self._variables[name]]
-        self._fx.output(tuple(self._made[name] for name in self._outputs))
+            self._nodes[name] = held[self._variables[name]]
+        self._fx.output(tuple(self._nodes[name] for name in self._outputs))
         return Program(
             inputs=inputs,
             outputs=self._outputs,
@@ -172,14 +174,14 @@ class Compiler:
         if node.op == "get_attr":
             target = str(node.target)
             setattr(root, target, self._moved(getattr(self._trace.root, target)))
-            self._made[node.name] = self._fx.get_attr(target)
+            self._nodes[node.name] = self._fx.get_attr(target)
             return
-        args = map_arg(node.args, lambda n: self._made[n.name])
-        kwargs = map_arg(dict(node.kwargs), lambda n: self._made[n.name])
+        args = map_arg(node.args, lambda n: self._nodes[n.name])
+        kwargs = map_arg(dict(node.kwargs), lambda n: self._nodes[n.name])
         args, kwargs = self._placed_arguments(node, args, kwargs)
         if isinstance(node.target, Opaque):
             seeded = node.target.seeded or node.name
-            self._made[node.name] = self._fx.call_function(Whole(node.target), (self._run, seeded, *args))
+            self._nodes[node.name] = self._fx.call_function(Whole(node.target), (self._run, seeded, *args))
             return
         wrapper = self._wrapper(node)
         if wrapper is not None:
@@ -187,7 +189,7 @@ class Compiler:
         elif node.kwargs.get("enable_gqa") and self._device.type != "cpu":
             wrapper = grouped_attention
         call = self._fx.call_function(wrapper or node.target, args, kwargs)  # type: ignore[arg-type]
-        self._made[node.name] = call
+        self._nodes[node.name] = call
 
     def _moved(self, attribute: Any) -> Any:
         """An inner graph (a ``no_grad`` or autocast region) for this device."""
@@ -276,8 +278,8 @@ def write(how: Pass, _: str, target: Callable[..., Any], *args: Any, **kwargs: A
 def linear(how: Pass, _: str, target: Callable[..., Any], x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Any:
     """A linear layer that may defer its weight gradient, and may report its gradient factors."""
     later = how.later if how.training else None
-    made = target(x, weight, bias) if later is None else deferred.linear(x, weight, bias, later)
-    if id(weight) not in how.factors or not made.requires_grad:
-        return made
-    made.register_hook(partial(how.factors[id(weight)], x.detach()))
-    return made.clone()  # it may be a view, which loses its hooks when it is written in place
+    output = target(x, weight, bias) if later is None else deferred.linear(x, weight, bias, later)
+    if id(weight) not in how.factors or not output.requires_grad:
+        return output
+    output.register_hook(partial(how.factors[id(weight)], x.detach()))
+    return output.clone()  # it may be a view, which loses its hooks when it is written in place

@@ -33,7 +33,7 @@ _LINEAR = ("to", "neg", "view", "reshape", "flatten", "unflatten", "transpose", 
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class TracedRegion:
     """A region, and the cuts of its operators and of their prepared nodes."""
 
     region: Region
@@ -59,12 +59,12 @@ class Regions(Sequence[Region]):
         self._finder = _Finder(traced, graph, parameters, together)
 
     @cached_property
-    def found(self) -> Mapping[str, Found]:
+    def traced(self) -> Mapping[str, TracedRegion]:
         return {each.region.name: each for each in self._finder.all()}
 
     @cached_property
     def _all(self) -> tuple[Region, ...]:
-        return tuple(each.region for each in self.found.values())
+        return tuple(each.region for each in self.traced.values())
 
     @overload
     def __getitem__(self, at: int) -> Region: ...
@@ -100,25 +100,27 @@ class _Finder:
         parameters: Mapping[str, Shared],
         together: Sequence[tuple[str, str]],
     ) -> None:
-        self._trace, self._graph, self._together = traced, graph, together
+        self._trace = traced
+        self._graph = graph
+        self._together = together
         self._parameters = parameters
         self._place = {name: at for at, name in enumerate(traced.nodes)}
         self._taken: set[str] = set()
         self._names: dict[str, int] = {}
 
-    def all(self) -> Iterator[Found]:
+    def all(self) -> Iterator[TracedRegion]:
         for name, node in self._trace.nodes.items():
             known = isinstance(node.target, OpOverload) and trace.base_name(node) in _SEEDS
             if not known or name not in self._trace.ops or name in self._taken:
                 continue
             best = max(self._from(node), key=self._worth, default=None)
             if best is not None:
-                found = self._described(*best)
-                self._taken.update(found.region.ops)
-                yield found
+                traced_region = self._described(*best)
+                self._taken.update(traced_region.region.ops)
+                yield traced_region
 
-    def _worth(self, found: tuple[_Grown, str]) -> tuple[float, int]:
-        grown, _ = found
+    def _worth(self, candidate: tuple[_Grown, str]) -> tuple[float, int]:
+        grown, _ = candidate
         return sum(self._graph.by_name[op].forward_flops for op in self._ops(grown)), grown.units
 
     def _from(self, seed: fx.Node) -> Iterator[tuple[_Grown, str]]:
@@ -137,7 +139,8 @@ class _Finder:
             return
         shape = shape_of(seed)
         dim = 1 if trace.base_name(seed).startswith("conv") else len(shape) - 1
-        waiting, tried = [(shape[dim], Cut(dim))], set[tuple[int, Cut]]()
+        waiting = [(shape[dim], Cut(dim))]
+        tried = set[tuple[int, Cut]]()
         while waiting:
             units, cut = waiting.pop()
             if units < 2 or (units, cut) in tried:
@@ -158,7 +161,9 @@ class _Finder:
     def _grow(self, grown: _Grown) -> tuple[tuple[_Grown, str] | None, set[int]]:
         """Add consumers one by one. Returns the last state in which only one value is read outside, and the `Coarser`
         counts that would let it grow further."""
-        last, coarser, refused = None, set[int](), set[str]()
+        last = None
+        coarser = set[int]()
+        refused = set[str]()
         while True:
             open_ = self._open(grown)
             if len(open_) == 1 and self._apart(grown, open_[0]):
@@ -205,16 +210,18 @@ class _Finder:
         cuts = set[Cut]()
         needs: dict[fx.Node, Cut] = {}
         if any(cut.dim < 0 for cut in known.values()):
-            cuts, needs = {SUM}, dict.fromkeys(self._added(node, known), SUM)
+            cuts = {SUM}
+            needs = dict.fromkeys(self._added(node, known), SUM)
         elif trace.base_name(node) == "cross_entropy_loss":
-            cuts, needs = {LOSS}, dict(known)
+            cuts = {LOSS}
+            needs = dict(known)
             if not _is_plain_loss(node, known):
                 raise Whole
         else:
             relation = related(node, grown.units)
             for read, cut in known.items():
-                made, wanted = relation.down(read, cut)
-                cuts.add(made)
+                output_cut, wanted = relation.down(read, cut)
+                cuts.add(output_cut)
                 if any(needs.get(other, each) != each for other, each in wanted.items()):
                     raise Whole
                 needs |= wanted
@@ -243,7 +250,8 @@ class _Finder:
         self._member(grown, node, cut, related(node, grown.units).up(cut))
 
     def _member(self, grown: _Grown, node: fx.Node, cut: Cut, needs: Mapping[fx.Node, Cut]) -> None:
-        t, name = self._trace, node.name
+        t = self._trace
+        name = node.name
         if name in self._taken or (trace.is_random(node) and trace.base_name(node) not in _DRAWING):
             raise Whole
         grown.cuts[name] = cut
@@ -261,7 +269,8 @@ class _Finder:
 
     def _want(self, grown: _Grown, node: fx.Node, cut: Cut) -> None:
         """Require `node` to have this `cut`."""
-        t, name = self._trace, node.name
+        t = self._trace
+        name = node.name
         if name in grown.cuts:
             if grown.cuts[name] != cut:
                 raise Whole
@@ -282,7 +291,8 @@ class _Finder:
         """Whether the region can be separated from the operators before and after it in its layers."""
         if isinstance(self._trace.nodes[value].meta["val"], list | tuple):
             return False
-        graph, ops = self._graph, set(self._ops(grown))
+        graph = self._graph
+        ops = set(self._ops(grown))
         places = sorted({graph.layer_of[op] for op in ops})
         inside = {op for layer in graph.layers[places[0] : places[-1] + 1] for op in layer.ops}
         if any(not ops.issuperset(graph.layers[k].ops) for k in range(places[0] + 1, places[-1])):
@@ -292,12 +302,14 @@ class _Finder:
         sides = [["inside" if op in ops and op != value else op in before for op in pair] for pair in pairs]
         return all(a == b for a, b in sides)
 
-    def _described(self, grown: _Grown, value: str) -> Found:
-        graph, ops = self._graph, self._ops(grown)
+    def _described(self, grown: _Grown, value: str) -> TracedRegion:
+        graph = self._graph
+        ops = self._ops(grown)
         members = [graph.by_name[op] for op in ops]
         inputs = {name for op in members for name in op.inputs}
         cut = grown.cuts[value]
-        join: Join = "sum" if cut == SUM else "log-sum-exp" if cut == LOSS else "concatenate"
+        joins: dict[Cut, Join] = {SUM: "sum", LOSS: "log-sum-exp"}
+        join = joins.get(cut, "concatenate")
         region = Region(
             name=self._named(ops),
             layer=graph.layer_of[ops[0]],
@@ -315,7 +327,7 @@ class _Finder:
             parameters=self._shared(grown, ops),
             **{each.name: sum(getattr(op, each.name) for op in members) for each in fields(Cost)},
         )
-        return Found(region, grown.cuts)
+        return TracedRegion(region, grown.cuts)
 
     def _named(self, ops: Sequence[str]) -> str:
         """The innermost module of all parameters; else the layer that computes most."""
@@ -337,21 +349,22 @@ class _Finder:
 
     def _shared(self, grown: _Grown, ops: Sequence[str]) -> tuple[Shared, ...]:
         """The parameters of `ops`, and what each part needs of them."""
-        t, found = self._trace, dict[str, Shared]()
+        t = self._trace
+        by_name = dict[str, Shared]()
         for op in ops:
             for lifted in sorted(t.prepared_for[op] & t.parameters.keys(), key=self._place.__getitem__):
                 name = t.parameters[lifted]
                 cut = grown.cuts.get(lifted)
                 once = grown.cuts[op] == SUM and lifted == bias_of(t.nodes[op])
-                if name in found and not (cut or once == found[name].once):
+                if name in by_name and not (cut or once == by_name[name].once):
                     once = False
-                found[name] = replace(
+                by_name[name] = replace(
                     self._parameters[name],
                     dim=None if cut is None else cut.dim,
                     strips=1 if cut is None else cut.outer,
                     once=once,
                 )
-        return tuple(found.values())
+        return tuple(by_name.values())
 
 
 def bias_of(node: fx.Node) -> str | None:

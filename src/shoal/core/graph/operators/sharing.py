@@ -54,8 +54,8 @@ def rows(table: Tensor, ids: Tensor, first: int, padding: int) -> Tensor:
     """Look up `ids` in `table`, the rows of a larger one from `first` on; zeros for ids outside it."""
     own = (ids >= first) & (ids < first + len(table))
     padding = padding - first if first <= padding < first + len(table) else -1
-    found = torch.embedding(table, torch.where(own, ids - first, 0), padding)
-    return found.masked_fill(~own[..., None], 0.0)
+    embedded = torch.embedding(table, torch.where(own, ids - first, 0), padding)
+    return embedded.masked_fill(~own[..., None], 0.0)
 
 
 def loss_share(logits: Tensor, targets: Tensor, first: int) -> Tensor:
@@ -83,7 +83,9 @@ class Dropout(Opaque):
 
     def __init__(self, seeded: str, which: Piece, cut: Cut) -> None:
         super().__init__("dropout")
-        self.seeded, self._which, self._cut = seeded, which, cut
+        self.seeded = seeded
+        self._which = which
+        self._cut = cut
 
     def __call__(self, *args: Any, training: bool = True) -> Any:
         x, p, *_ = args
@@ -95,7 +97,10 @@ class Attention(Opaque):
 
     def __init__(self, seeded: str, which: Piece, cut: Cut, scale: float | None) -> None:
         super().__init__("scaled_dot_product_attention")
-        self.seeded, self._which, self._cut, self._scale = seeded, which, cut, scale
+        self.seeded = seeded
+        self._which = which
+        self._cut = cut
+        self._scale = scale
 
     def __call__(self, *args: Any, training: bool = True) -> Any:
         q, k, v, mask, p, causal = args

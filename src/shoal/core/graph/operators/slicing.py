@@ -27,13 +27,13 @@ def sliced(model: M, names: Collection[str]) -> M:
     return _copied(model, cut, {}) if cut else model
 
 
-def _copied(module: M, cut: dict[int, tuple[Slice, ...]], made: dict[int, nn.Module]) -> M:
+def _copied(module: M, cut: dict[int, tuple[Slice, ...]], copies: dict[int, nn.Module]) -> M:
     """A shallow copy of `module` and its submodules, with slices for the parameters in `cut`."""
-    other = made.get(id(module))
+    other = copies.get(id(module))
     if other is not None:
         return other  # type: ignore[return-value]
     other = object.__new__(type(module))
-    made[id(module)] = other
+    copies[id(module)] = other
     vars(other).update(vars(module))
     parameters: dict[str, nn.Parameter | None] = {}
     for leaf, p in own_parameters(module).items():
@@ -45,7 +45,7 @@ def _copied(module: M, cut: dict[int, tuple[Slice, ...]], made: dict[int, nn.Mod
             parameters[piece.name.rpartition(".")[2]] = _slice(p, piece)
         cut[id(p)] = ()
     children = {
-        name: None if child is None else _copied(child, cut, made) for name, child in own_children(module).items()
+        name: None if child is None else _copied(child, cut, copies) for name, child in own_children(module).items()
     }
     set_own_tables(other, parameters, children)
     return other
@@ -55,11 +55,11 @@ def _slice(p: nn.Parameter, piece: Slice) -> nn.Parameter:
     where = (piece.dim, piece.start, piece.stop - piece.start)
     part = p.detach().narrow(*where)
     if placeholders.is_placeholder(p):
-        found = placeholders.placeholder(
+        parameter = placeholders.placeholder(
             part.shape, p.dtype, lambda: placeholders.values(p).narrow(*where).clone(), requires_grad=p.requires_grad
         )
     else:
-        found = nn.Parameter(part if p.requires_grad else part.clone(), requires_grad=p.requires_grad)
+        parameter = nn.Parameter(part if p.requires_grad else part.clone(), requires_grad=p.requires_grad)
     if is_base_weight(p):
-        mark_base_weight(found)
-    return found
+        mark_base_weight(parameter)
+    return parameter

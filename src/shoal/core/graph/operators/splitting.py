@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from typing import Any
 
-from shoal.core.graph.opgraph import ITEM_BYTES, Kind, Op, OpGraph, Region, Shared, Value, grouped
+from shoal.core.graph.opgraph import ITEM_BYTES, Op, OpGraph, Region, Shared, Value, grouped, kind_of
 from shoal.errors import UserError
 from shoal.utils.slices import Slice, whole
 
@@ -59,7 +59,8 @@ class Sliced:
 
     def parameters(self) -> tuple[Shared, ...]:
         """The slices as parameters of their own."""
-        shape, dim = self.whole.shape, self.dim
+        shape = self.whole.shape
+        dim = self.dim
         return tuple(
             replace(self.whole, name=name, shape=(*shape[:dim], b - a, *shape[dim + 1 :]), dim=None)
             for name, (a, b) in zip(self.names(), pairwise(self.bounds), strict=True)
@@ -80,18 +81,18 @@ def slices(graph: OpGraph, splits: Splits) -> dict[str, Sliced]:
     Raises:
         UserError: as `split`.
     """
-    found: dict[str, tuple[Shared, set[int]]] = {}
+    by_name: dict[str, tuple[Shared, set[int]]] = {}
     for region in _regions(graph, splits):
         for shared in region.parameters:
             if shared.dim is None:
                 continue
-            whole, bounds = found.setdefault(shared.name, (shared, set()))
+            whole, bounds = by_name.setdefault(shared.name, (shared, set()))
             if whole.dim != shared.dim:
                 problem = f"parameter {shared.name} would be cut along two dimensions"
                 raise UserError(problem, key=KEY, value=region.name, hint="leave one of its regions whole")
             for part in parts(splits[region.name]):
                 bounds.update(end for strip in strips(shared, region.units, part) for end in strip)
-    return {name: Sliced(w, w.dim or 0, tuple(sorted(bounds))) for name, (w, bounds) in found.items()}
+    return {name: Sliced(w, w.dim or 0, tuple(sorted(bounds))) for name, (w, bounds) in by_name.items()}
 
 
 def parts(sizes: Sequence[int]) -> list[tuple[int, int]]:
@@ -113,13 +114,14 @@ def needed(shared: Shared, sliced: Mapping[str, Sliced], units: int, part: tuple
 
 def needed_by(graph: OpGraph, ops: Collection[str], inside: Collection[str]) -> set[str]:
     """Those of `inside` that `ops` need, directly or through others; without `ops`."""
-    found, waiting = set[str](), list(ops)
+    needed = set[str]()
+    waiting = list(ops)
     while waiting:
         for name in graph.by_name[waiting.pop()].inputs:
-            if name in inside and name not in found and name not in ops:
-                found.add(name)
+            if name in inside and name not in needed and name not in ops:
+                needed.add(name)
                 waiting.append(name)
-    return found
+    return needed
 
 
 def _regions(graph: OpGraph, splits: Splits) -> list[Region]:
@@ -149,14 +151,15 @@ class _Run:
 
 class _Splitter:
     def __init__(self, graph: OpGraph, splits: Splits) -> None:
-        self._graph, self._splits = graph, splits
+        self._graph = graph
+        self._splits = splits
         self._regions = _regions(graph, splits)
         self._sliced = slices(graph, splits)
         self._shared = {(r.name, shared.name): shared for r in self._regions for shared in r.parameters}
         self._known = {name: shared for (_, name), shared in self._shared.items()}
         self._known |= {piece.name: piece for sliced in self._sliced.values() for piece in sliced.parameters()}
         self._region_of = {name: region for region in self._regions for name in region.ops}
-        self._made: dict[str, Op] = {}
+        self._new_ops: dict[str, Op] = {}
         self._uses: dict[str, tuple[str, ...]] = {}  # operator → the names of the parameters that it uses
 
     def graph(self) -> OpGraph:
@@ -171,10 +174,10 @@ class _Splitter:
             runs = self._with_parts(runs, region)
         users = Counter(name for names in self._uses.values() for name in names)
         variables = {name: self._variable(name) for name, times in users.items() if times > 1}
-        made = {name: self._with_parameters(op, variables) for name, op in self._made.items()}
-        batch = [op for op in made.values() if op.kind == "placeholder"]
-        ops = (*batch, *variables.values(), *(made[name] for run in runs for name in run.ops))
-        layers = grouped([(name, [made[op] for op in run.ops]) for name, run in _named(runs)], ops)
+        by_name = {name: self._with_parameters(op, variables) for name, op in self._new_ops.items()}
+        batch = [op for op in by_name.values() if op.kind == "placeholder"]
+        ops = (*batch, *variables.values(), *(by_name[name] for run in runs for name in run.ops))
+        layers = grouped([(name, [by_name[op] for op in run.ops]) for name, run in _named(runs)], ops)
         layers = tuple(
             replace(layer, whole=run.whole if run.cut else "", part=run.part)
             for layer, run in zip(layers, runs, strict=True)
@@ -188,17 +191,17 @@ class _Splitter:
         uses = [name for name in (*op.parameters, *op.inputs) if name in op.parameters or self._is_variable(name)]
         if region is None:
             saver = self._region_of.get(op.saved_at)
-            self._made[op.name] = op if saver is None else replace(op, saved_at=f"{op.saved_at}/0")
+            self._new_ops[op.name] = op if saver is None else replace(op, saved_at=f"{op.saved_at}/0")
             self._uses[op.name] = tuple(n for name in uses for n in self._whole(name))
             return
         for k, part in enumerate(parts(self._splits[region.name])):
-            made = self._part(op, region, k, part)
-            self._made[made.name] = made
-            self._uses[made.name] = tuple(
+            part_op = self._part(op, region, k, part)
+            self._new_ops[part_op.name] = part_op
+            self._uses[part_op.name] = tuple(
                 n for name in uses for n in needed(self._shared[region.name, name], self._sliced, region.units, part)
             )
         if op.name == region.value:
-            self._made[op.name] = self._join(op, region)
+            self._new_ops[op.name] = self._join(op, region)
             self._uses[op.name] = ()
 
     def _is_variable(self, name: str) -> bool:
@@ -277,13 +280,14 @@ class _Splitter:
         inputs = tuple(dict.fromkeys((*batch, *lent, *others)))
         if own == op.parameters:
             return op if inputs == op.inputs else replace(op, inputs=inputs)
-        kind: Kind = op.kind if op.kind == "loss" else "parametric" if own else "non-parametric"
+        kind = kind_of(own, loss=op.kind == "loss")
         return replace(op, kind=kind, inputs=inputs, parameters=own, **held([self._known[name] for name in own]))
 
     def _with_parts(self, runs: Sequence[_Run], region: Region) -> list[_Run]:
         """`runs` with the parts of `region` between what they need and what comes after them."""
         there = [at for at, run in enumerate(runs) if not set(region.ops).isdisjoint(run.ops)]
-        first, last = there[0], there[-1]
+        first = there[0]
+        last = there[-1]
         inside = [name for run in runs[first : last + 1] for name in run.ops]
         before = needed_by(self._graph, region.ops, inside)
         pieces = [_Run(runs[first].whole, tuple(n for n in inside if n in before), cut=True)]
@@ -311,7 +315,8 @@ def held(parameters: Iterable[Shared]) -> dict[str, Any]:
 
 def _named(runs: Sequence[_Run]) -> list[tuple[str, _Run]]:
     """Unique names: pieces of one layer are numbered from the second on."""
-    times, out = Counter[str](), []
+    times = Counter[str]()
+    out = []
     for run in runs:
         name = run.whole if run.part is None else "{}/{}".format(*run.part)
         times[name] += 1

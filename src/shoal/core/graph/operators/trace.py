@@ -81,14 +81,14 @@ class Trace:
     @cached_property
     def prepared_for(self) -> Mapping[str, frozenset[str]]:
         """Node → itself and every prepared node, number and lifted input that it needs, directly or through such."""
-        found: dict[str, frozenset[str]] = {}
+        consumers: dict[str, frozenset[str]] = {}
         for name, node in self.nodes.items():
             needs = {name}
             for other in (*(n.name for n in node.all_input_nodes), *self.after.get(name, ())):
                 if other in self.nodes and other not in self.ops:
-                    needs |= found[other]
-            found[name] = frozenset(needs)
-        return found
+                    needs |= consumers[other]
+            consumers[name] = frozenset(needs)
+        return consumers
 
     def direct_ops(self, name: str) -> list[str]:
         """The operators whose values node `name` reads."""
@@ -105,7 +105,8 @@ def sort_nodes(program: ExportedProgram, model: nn.Module) -> Trace:
     canonical = _canonical(model)
     parameters = {n: canonical[t.removeprefix(PREFIX)] for n, t in signature.inputs_to_parameters.items()}
     own = {name for name, _ in model.named_buffers()}
-    buffers, constants = {}, {}
+    buffers = {}
+    constants = {}
     for name, target in signature.inputs_to_buffers.items():
         if (short := target.removeprefix(PREFIX)) in own:
             buffers[name] = short
@@ -160,7 +161,8 @@ class _Sorter:
         forced: set[str],
     ) -> None:
         self._kind = {**dict.fromkeys(parameters, "parameter"), **dict.fromkeys(batch, "batch")}
-        self._buffers, self._forced = buffers, forced
+        self._buffers = buffers
+        self._forced = forced
         self._needs: dict[str, frozenset[str]] = {}
         self._base: dict[str, str] = {}  # node → the node of which it is a view
         self._writer: dict[str, str] = {}  # base → the last node that wrote it
@@ -174,7 +176,8 @@ class _Sorter:
     def place(self, node: fx.Node) -> None:
         if node.op == "output":
             return
-        name, value = node.name, node.meta.get("val")
+        name = node.name
+        value = node.meta.get("val")
         self._place[name] = len(self._place)
         if node.op == "placeholder":
             self._base[name] = name
@@ -259,8 +262,8 @@ def inner_modules(node: fx.Node) -> list[fx.GraphModule]:
     owner = node.graph.owning_module
     if owner is None:
         return []
-    found = [getattr(owner, str(n.target), None) for n in node.all_input_nodes if n.op == "get_attr"]
-    return [module for module in found if isinstance(module, fx.GraphModule)]
+    attributes = [getattr(owner, str(n.target), None) for n in node.all_input_nodes if n.op == "get_attr"]
+    return [module for module in attributes if isinstance(module, fx.GraphModule)]
 
 
 def _shows_input(node: fx.Node) -> bool:
@@ -296,10 +299,10 @@ def _canonical(model: nn.Module) -> dict[str, str]:
 
 
 def _stored(program: ExportedProgram, target: str) -> Tensor:
-    found = program.constants.get(target, program.state_dict.get(target))
-    if not isinstance(found, Tensor):
+    tensor = program.constants.get(target, program.state_dict.get(target))
+    if not isinstance(tensor, Tensor):
         raise UserError("a constant of the model is not a tensor", value=target, key="model.factory")
-    return found
+    return tensor
 
 
 def module_of(node: fx.Node) -> str:
