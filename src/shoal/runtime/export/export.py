@@ -58,28 +58,30 @@ def newest(folder: Path, step: int | None) -> Found:
     Raises:
         UserError: there is none, or it is damaged.
     """
-    if step is not None and step not in (there := checkpoint.committed(folder)):
-        hint = f"write one of {', '.join(map(str, there))}" if there else "write run.checkpoint_every"
+    if step is not None and step not in (steps := checkpoint.committed(folder)):
+        hint = f"write one of {', '.join(map(str, steps))}" if steps else "write run.checkpoint_every"
         raise UserError("there is no checkpoint of this step", file=str(folder), key="--step", value=step, hint=hint)
-    found = checkpoint.find(folder, step) if step is not None else checkpoint.newest(folder)
-    if found is None:
+    saved = checkpoint.find(folder, step) if step is not None else checkpoint.newest(folder)
+    if saved is None:
         raise UserError("no checkpoint was ever finished", file=str(folder), hint="write run.checkpoint_every")
-    return found
+    return saved
 
 
-def peers_of(job: Job, found: Found, peer: Peer | None) -> tuple[Peer, ...]:
+def peers_of(job: Job, saved: Found, peer: Peer | None) -> tuple[Peer, ...]:
     """The workers whose mean is the model: `peer`, or all; of whole-model replicas, all on this disk.
 
     Raises:
         UserError: there is no such worker, or the workers do not hold one model.
     """
-    if peer is not None and peer not in found.shards:
-        hint = f"name one of {', '.join(sorted(found.shards))}"
+    if peer is not None and peer not in saved.shards:
+        hint = f"name one of {', '.join(sorted(saved.shards))}"
         raise UserError("no worker of that name", key="--peer", value=peer, hint=hint)
-    peers = tuple(sorted(found.shards)) if peer is None else (peer,)
+    peers = tuple(sorted(saved.shards)) if peer is None else (peer,)
     if job.plan.name == "data-parallel":
-        peers = _on_this_disk(job, found, peers)
-    for part in job.by_mixing if len(peers) > 1 else ():
+        peers = _on_this_disk(job, saved, peers)
+    if len(peers) <= 1:
+        return peers
+    for part in job.by_mixing:
         name = part.mixing.name
         if not traits_of(name, part.options.get("mixing")).agrees:
             problem = f"with mixing {name!r} each worker trains a model of its own, so their mean is meaningless"
@@ -90,9 +92,9 @@ def peers_of(job: Job, found: Found, peer: Peer | None) -> tuple[Peer, ...]:
     return peers
 
 
-def _on_this_disk(job: Job, found: Found, peers: tuple[Peer, ...]) -> tuple[Peer, ...]:
+def _on_this_disk(job: Job, saved: Found, peers: tuple[Peer, ...]) -> tuple[Peer, ...]:
     """Those of the whole-model replicas `peers` whose shards are here; others stay on their own machines."""
-    here = tuple(peer for peer in peers if (found.path / found.shards[peer].file).exists()) or peers
+    here = tuple(peer for peer in peers if (saved.path / saved.shards[peer].file).exists()) or peers
     traits = [traits_of(part.mixing.name, part.options.get("mixing")) for part in job.by_mixing]
     if here != peers and not all(each.replicas_equal or each.federated for each in traits):
         absent = ", ".join(peer for peer in peers if peer not in here)
@@ -102,7 +104,7 @@ def _on_this_disk(job: Job, found: Found, peers: tuple[Peer, ...]) -> tuple[Peer
 
 def export(
     job: Job,
-    found: Found,
+    saved: Found,
     out: Path,
     *,
     peer: Peer | None = None,
@@ -125,7 +127,8 @@ def export(
         UserError: the workers do not hold one model, the checkpoint is damaged or of another model, or the model has
             no such layout.
     """
-    peers, adapted = peers_of(job, found, peer), job.model.adapt.name != "none"
+    peers = peers_of(job, saved, peer)
+    adapted = job.model.adapt.name != "none"
     if merge_adapter and not adapted:
         raise UserError("the run trained no adapter", key="--merge", hint="leave it out")
     adapter_only = adapted and layout == "huggingface" and not merge_adapter
@@ -135,15 +138,19 @@ def export(
     embeddings = "vocab_size" in job.model.args and job.model.pretrained is not None
     embeddings |= any(name in saving.EMBEDDINGS for name in job.model.adapt.targets or ())
     job = published.pinned(job, weights=embeddings or not adapter_only)
-    loaded = trained(_unquantised(job), found, peers)
+    loaded = trained(_unquantised(job), saved, peers)
     model = loaded.model
-    download(job, nn.ModuleList([model] if not adapter_only else _embeddings(model) if embeddings else []))
+    if not adapter_only:
+        download(job, model)
+    elif embeddings:
+        download(job, nn.ModuleList(_embeddings(model)))
     model = local.detach(saving.merged(model) if merge_adapter else model)
     out.mkdir(parents=True, exist_ok=True)
-    about, path = {"step": str(found.step), "job": job.name, "peers": " ".join(peers)}, out
+    metadata = {"step": str(saved.step), "job": job.name, "peers": " ".join(peers)}
+    path = out
     export_files.restore_settings(job, model)
     if layout == "plain":
-        path = _plain(model, out, about)
+        path = _plain(model, out, metadata)
     elif adapter_only:
         saving.save_adapter(model, out, embeddings=embeddings, base=_origin(job))
         export_files.write_labels(loaded.corpus, model, out)
@@ -151,12 +158,12 @@ def export(
     else:
         if _holds_an_export(out):
             _remove(out, export_files.GGUF, export_files.MODELFILE)
-        _hugging_face(job, model, out, about, dtype)
+        _hugging_face(job, model, out, metadata, dtype)
     if layout == "huggingface":
         export_files.write_files(job, loaded.corpus, model, out)
     if gguf:
         export_files.write_gguf(job, out)
-    return Exported(path=path, step=found.step, peers=peers, parameters=sum(p.numel() for p in model.parameters()))
+    return Exported(path=path, step=saved.step, peers=peers, parameters=sum(p.numel() for p in model.parameters()))
 
 
 def _remove_whole_export(job: Job, out: Path) -> None:
@@ -199,52 +206,54 @@ def _origin(job: Job) -> tuple[str, str | None] | None:
 
 def _unquantised(job: Job) -> Job:
     """An adapter is merged into the base weights as they were published."""
-    adapt = job.model.adapt.model_copy(update={"frozen": "float32"})
     kernels = "legacy" if job.model.kernels == "legacy" else "plain"  # under "legacy" an adapter has no fresh modules
-    return job.model_copy(update={"model": job.model.model_copy(update={"adapt": adapt, "kernels": kernels})})
+    return job.with_values({"model.adapt.frozen": "float32", "model.kernels": kernels})
 
 
-def trained(job: Job, found: Found, peers: tuple[Peer, ...]) -> LoadedJob:
+def trained(job: Job, saved: Found, peers: tuple[Peer, ...]) -> LoadedJob:
     """The job with the checkpoint's values. Parameters are placeholders, except for those of an adapter."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # the run has shown them
-        loaded, adapt = loading.unloaded(job, weights=False, corpus=loading.outline(job)), job.model.adapt
-    refuse_other_base(found.meta, loaded.frozen, job)
-    _warn_of_changed_classes(job, loaded.corpus, found)
-    model, saved = loaded.model, merge.model_placeholders(found, peers)
+        loaded = loading.unloaded(job, weights=False, corpus=loading.outline(job))
+    adapt = job.model.adapt
+    refuse_other_base(saved.meta, loaded.frozen, job)
+    _warn_of_changed_classes(job, loaded.corpus, saved)
+    model = loaded.model
+    stored = merge.model_placeholders(saved, peers)
     if isinstance(options := job.options.get("mixing"), Options):
-        saved |= _global_model(checkpoint.shard_file(found, peers[0]), saved, options.personal)
+        stored |= _global_model(checkpoint.shard_file(saved, peers[0]), stored, options.personal)
     keys = {p: f"{snapshot.MODEL}/{name}" for name, p in model.named_parameters() if adapt.name == "none"}
-    lazy = {p: saved[key] for p, key in keys.items() if key in saved and _alike(p, saved[key])}
+    lazy = {p: stored[key] for p, key in keys.items() if key in stored and _alike(p, stored[key])}
     unread = {*lazy.values()}
     placeholders.replace(model, lambda p: lazy.get(p, p))
     if adapt.name != "none":  # the rows of added tokens
         placeholders.replace(model, lambda p: nn.Parameter(torch.zeros(p.shape)) if _is_unread(p) else p)
-    tensors = {key: p if p in unread else placeholders.values(p) for key, p in saved.items()}
+    tensors = {key: p if p in unread else placeholders.values(p) for key, p in stored.items()}
     unused = {} if job.plan.name == "data-parallel" else _buffers(model)  # no stage of an operator graph saves them
     snapshot.restore(model, (), unused | tensors, {})
     return loaded
 
 
-def _warn_of_changed_classes(job: Job, corpus: Corpus, found: Found) -> None:
+def _warn_of_changed_classes(job: Job, corpus: Corpus, saved: Found) -> None:
     """A run of an earlier version has not stored its classes."""
     if job.data.labels or not getattr(corpus, "labels", None) or isinstance(corpus, OutlinedCorpus):
         return
-    if not job.data.private and found.meta.get("corpus", corpus.digest()) != corpus.digest():
+    if not job.data.private and saved.meta.get("corpus", corpus.digest()) != corpus.digest():
         problem = "the data has changed since training, and the names of the classes come from it"
         warnings.warn(f"{problem}; restore it if a class was renamed", Notice, stacklevel=2)
 
 
 def _global_model(shard: Path, local: Mapping[str, Tensor], personal: Sequence[str]) -> dict[str, nn.Parameter]:
     """Placeholders for the shared parameters of a federated run, in place of the `local` ones."""
-    stored, found = weight_files.index(shard), {}
+    stored = weight_files.index(shard)
+    shared = {}
     for key, like in local.items():
         name = key.partition("/")[2]
         if (tensor := stored.get(f"mixing.{GLOBAL}/{name}")) is not None and not is_personal(name, personal):
-            found[key] = placeholders.placeholder(
+            shared[key] = placeholders.placeholder(
                 like.shape, like.dtype, lambda t=tensor, to=like.dtype: t.read().to(to)
             )
-    return found
+    return shared
 
 
 def _is_unread(parameter: Tensor) -> bool:
@@ -252,8 +261,8 @@ def _is_unread(parameter: Tensor) -> bool:
 
 
 def _embeddings(model: Any) -> list[nn.Module]:
-    found = [getattr(model, f"get_{end}_embeddings", lambda: None)() for end in ("input", "output")]
-    return [module for module in found if module is not None]
+    modules = [getattr(model, f"get_{end}_embeddings", lambda: None)() for end in ("input", "output")]
+    return [module for module in modules if module is not None]
 
 
 def _buffers(model: nn.Module) -> dict[str, Tensor]:
@@ -266,13 +275,15 @@ def _alike(a: Tensor, b: Tensor) -> bool:
     return (a.shape, a.dtype) == (b.shape, b.dtype)
 
 
-def _plain(model: nn.Module, out: Path, about: Mapping[str, str]) -> Path:
+def _plain(model: nn.Module, out: Path, metadata: Mapping[str, str]) -> Path:
     tensors = {name.replace(COMPILED, ""): tensor for name, tensor in model.state_dict(keep_vars=True).items()}
-    weight_files.write(out / FILE, tensors, placeholders.values, about)
+    weight_files.write(out / FILE, tensors, placeholders.values, metadata)
     return out / FILE
 
 
-def _hugging_face(job: Job, model: nn.Module, out: Path, about: Mapping[str, str], dtype: torch.dtype | None) -> None:
+def _hugging_face(
+    job: Job, model: nn.Module, out: Path, metadata: Mapping[str, str], dtype: torch.dtype | None
+) -> None:
     """The folder that ``from_pretrained`` reads."""
     inner: Any = next((m for m in model.modules() if hasattr(m, "save_pretrained")), None)
     if inner is None:
@@ -282,7 +293,7 @@ def _hugging_face(job: Job, model: nn.Module, out: Path, about: Mapping[str, str
         exact = job.run.precision == "float64" or job.model.kernels == "legacy"  # earlier versions wrote float32
         as_published = dtype is None and job.model.pretrained is not None and not exact
         sources = hugging_face.sources_in(published.model_folder(job)) if as_published else {}
-        saving.save_transformers(inner, out, about, dtype=dtype, like=sources)
+        saving.save_transformers(inner, out, metadata, dtype=dtype, like=sources)
         export_files.keep_spelling(job, out)
     else:
         placeholders.materialize(inner)

@@ -24,8 +24,12 @@ from shoal.utils import hub
 from shoal.utils.files import write_whole
 
 CONFIG = "config.json"
-TEMPLATE, TOKENIZER, GENERATION = "chat_template.jinja", "tokenizer_config.json", "generation_config.json"
-GGUF, MODELFILE, LABELS = "model.gguf", "Modelfile", "classifier_config.json"
+TEMPLATE = "chat_template.jinja"
+TOKENIZER = "tokenizer_config.json"
+GENERATION = "generation_config.json"
+GGUF = "model.gguf"
+MODELFILE = "Modelfile"
+LABELS = "classifier_config.json"
 _PROCESSORS = ("preprocessor_config.json", "processor_config.json")
 
 
@@ -50,16 +54,19 @@ def keep_spelling(job: Job, out: Path) -> None:
         return
     from transformers import AutoConfig
 
-    folder, exported = published.model_folder(job), AutoConfig.from_pretrained(out)
+    folder = published.model_folder(job)
+    exported = AutoConfig.from_pretrained(out)
 
     def meaning(settings: dict[str, Any]) -> dict[str, Any]:
         return json.loads(type(exported).from_dict(deepcopy(settings)).to_json_string(use_diff=False))
 
-    original, wanted = _read(folder / CONFIG), meaning(_read(out / CONFIG))
+    original = _read(folder / CONFIG)
+    wanted = meaning(_read(out / CONFIG))
     with suppress(ValueError, TypeError):  # the file is of another class, or contradicts the changes
         before = meaning(original)
         changed = original | {key: value for key, value in wanted.items() if before.get(key) != value}
-        changed |= {"torch_dtype": wanted["dtype"]} if "torch_dtype" in original else {}
+        if "torch_dtype" in original:
+            changed["torch_dtype"] = wanted["dtype"]
         if meaning(changed) == wanted:
             _edit(out / CONFIG, lambda _: changed)
 
@@ -132,7 +139,8 @@ def write_gguf(job: Job, out: Path) -> None:
 
 
 def _write_tokenizer(job: Job, prompting: Prompting, out: Path) -> None:
-    named, template = job.base / published.tokenizer(job), prompting.template
+    named = job.base / published.tokenizer(job)
+    template = prompting.template
     if named.resolve() != out.resolve():
         (out / TEMPLATE).unlink(missing_ok=True)
     if job.data.tokenizer == "bytes":
@@ -147,7 +155,9 @@ def _write_tokenizer(job: Job, prompting: Prompting, out: Path) -> None:
 
 
 def _copy(folder: Path, names: tuple[str, ...], out: Path) -> None:
-    for name in names if folder.resolve() != out.resolve() else ():
+    if folder.resolve() == out.resolve():
+        return
+    for name in names:
         if (folder / name).is_file():
             shutil.copyfile(folder / name, out / name)
 
