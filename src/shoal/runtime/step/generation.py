@@ -24,9 +24,12 @@ from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Inputs, Stage
 from shoal.utils.imports import explained
+from shoal.utils.text import printable
 
 SAMPLE = "sample"
 ROLLOUT = "rollout"
+_PROBLEM = "rollout-problem"
+_PROBLEM_BYTES = 256
 _FAILED = -1
 """Sent instead of a token."""
 
@@ -64,8 +67,9 @@ async def with_batches(pipeline: Pipeline, step: int, micros: list[Sequence[int]
             tag = Tag(ROLLOUT, step, (next(numbers),))
             route = pipeline.route
             answer = await generate(pipeline, loaded.model, prompt, tag, route=route, peers=route.devices)
-            if answer.problem:
-                raise UserError(f"the model cannot generate: {answer.problem}", key="model.task", value=task.name)
+            if not prompt.ending(answer.tokens):
+                problem = await _first_problem(pipeline, Tag(_PROBLEM, step), answer.problem)
+                raise UserError(f"the model cannot generate: {problem}", key="model.task", value=task.name)
             completions.append(answer.tokens)
         return completions
 
@@ -80,6 +84,23 @@ async def with_batches(pipeline: Pipeline, step: int, micros: list[Sequence[int]
             raise UserError("make_batch must return a tuple of tensors", key="model.task", value=task.name)
         batches.append(MadeBatch(samples, tensors))
     return batches
+
+
+async def _first_problem(pipeline: Pipeline, tag: Tag, own: str) -> str:
+    """Exchange the causes of a failed answer among the replica's devices, so that all report the same one."""
+    world = pipeline.world
+    devices = list(dict.fromkeys(pipeline.route.devices))
+    encoded = torch.tensor([*own.encode()[:_PROBLEM_BYTES].ljust(_PROBLEM_BYTES)], dtype=torch.uint8)
+    send = Sending(world, None)
+    for device in devices:
+        if device != world.me:
+            send(device, tag, dense(encoded))
+    problems = []
+    for device in devices:
+        text = encoded if device == world.me else (await world.recv(tag, source=device)).one(encoded)
+        problems.append(printable(bytes(text.tolist()).decode(errors="replace").strip()))
+    await send.done()
+    return next(filter(None, problems), "")
 
 
 async def generate(
