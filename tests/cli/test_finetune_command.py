@@ -15,6 +15,7 @@ import shoal as package
 from cli.test_joining import machines, started, until
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal import models
 from shoal.core import loading
 from shoal.data import tokens
 from shoal.errors import UserError
@@ -63,6 +64,30 @@ def test_records_are_tokenised_once(tmp_path, monkeypatch, name):
     assert write.call_count == 1
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "empty"))
     assert loading.load_corpus(job).digest() == digest
+
+
+@pytest.mark.parametrize("name", ["texts", "dpo", "answers"])
+def test_choosing_and_planning_share_one_skeleton_and_one_corpus(shoal, home, monkeypatch, name):
+    data = "fish.jsonl"
+    if name in CASES:
+        CASES[name].write(home)
+        data = CASES[name].file
+    assert shoal("finetune", "model", data, "--dry-run").status == 0  # the verdicts on the architecture are cached
+    monkeypatch.setattr("shoal.cli.running.in_processes", lambda *args, **kwargs: 0)
+    with (
+        mock.patch.object(models, "build", wraps=models.build) as build,
+        mock.patch.object(loading, "_open_corpus", wraps=loading._open_corpus) as open_corpus,
+    ):
+        ran = shoal("finetune", "model", data)
+    assert ran.status == 0, ran.err
+    assert build.call_count == 1
+    lengths = [call.args[0].job.data.sequence for call in open_corpus.call_args_list]
+    (run,) = home.glob("runs/*/1")
+    assert lengths[1:] == [jobs.load(run / "job.toml").data.sequence]  # the first opening measures the records
+
+    (file,) = {*home.glob("*.toml")} - {home / "job.toml"}
+    assert shoal("train", file, "--workers", 1).status == 0
+    assert (run.parent / "2/plan.json").read_text() == (run / "plan.json").read_text()
 
 
 def test_the_sequence_holds_the_records_but_not_an_outlier(home):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
@@ -85,11 +86,13 @@ def finetune(
 
     given = {"data.validation": validation, "model.task": task, "run.epochs": epochs, "run.steps": steps}
     flags = [f"{key}={toml.inline(value)}" for key, value in given.items() if value is not None]
-    with ForkServer.started_early(starting(silent=as_json), pretrained_modules()):
+    with ForkServer.started_early(starting(silent=as_json), pretrained_modules()), ExitStack() as stack:
         with starting(silent=as_json):
             from shoal.analysis.report.progress import json_line
+            from shoal.core import resolution
             from shoal.runtime.launch.preparation import finetuning
 
+        stack.enter_context(resolution.resolving())  # planning uses the corpus and the skeleton of the choices
         with waiting("reading the data and the model's configuration", silent=as_json):
             settings = finetuning.choose(
                 model,

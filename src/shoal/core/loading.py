@@ -10,18 +10,20 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 
 from shoal import data, memory, models
-from shoal.core import inputs
+from shoal.core import inputs, resolution
 from shoal.core.costs import Loss
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
 from shoal.core.tasks import load_task
 from shoal.data.packing import Packed
+from shoal.data.sources import as_corpus
 from shoal.data.tokenizer import file_of, has_tokenizer, load_tokenizer
 from shoal.data.tokens import cache_folder
 from shoal.errors import Notice, ShoalError, UserError
@@ -77,9 +79,9 @@ def load(
     Raises:
         UserError: the factory, the loss or the data cannot be used; names the job's key.
     """
-    made = skeleton(job, within=within)
-    placeholders.materialize(made.model, lambda tensor: tensor.to(device))
-    return made if device is None else replace(made, model=made.model.to(device))
+    loaded = skeleton(job, within=within)
+    placeholders.materialize(loaded.model, lambda tensor: tensor.to(device))
+    return loaded if device is None else replace(loaded, model=loaded.model.to(device))
 
 
 def skeleton(
@@ -97,6 +99,19 @@ def skeleton(
     """
     inputs.restore_model(job)
     return _with_model(published.pinned(job, weights=weights), load_corpus(job) if corpus is None else corpus, within)
+
+
+def base_skeleton(job: Job) -> nn.Module:
+    """The job's model before it gets an adapter, to be read only. A `resolution` makes its `preview` from it."""
+    inputs.restore_model(job)
+    job = published.pinned(job, weights=False)
+    return _base(load_task(job), load_corpus(job), keep=_has_placeholders(job))[0]
+
+
+def preview(job: Job) -> LoadedJob:
+    """A `skeleton` whose weights are not downloaded, to be read only. A `resolution` passes it on to `inspect_job`."""
+    inputs.restore_model(job)
+    return _preview(published.pinned(job, weights=False), load_corpus(job), keep=_has_placeholders(job))
 
 
 def unloaded(job: Job, *, weights: bool = True, corpus: data.Corpus | None = None) -> LoadedJob:
@@ -122,11 +137,13 @@ def inspect_job(job: Job, find: Callable[[LoadedJob], T]) -> T:
         UserError: as `load`, and as `find`.
     """
     inputs.restore_model(job)
-    corpus, lazy = load_corpus(job), _has_placeholders(job)
-    seen, nbytes = None, 0
+    corpus = load_corpus(job)
+    lazy = _has_placeholders(job)
+    seen = None
+    nbytes = 0
     with suppress(fake_tensors.TooLarge):
         with fake_tensors.collecting_later():  # imports, too, make many objects that stay
-            first = _with_model(job, corpus, None if lazy else fake_tensors.only_small())
+            first = _preview(job, corpus, keep=False) if lazy else _with_model(job, corpus, fake_tensors.only_small())
         if not lazy or (_bytes_of(first.model) <= fake_tensors.LARGE_BYTES and _has_weights(job)):
             placeholders.materialize(first.model)
             return find(replace(first, most_flops=fake_tensors.LARGE_FLOPS))
@@ -185,42 +202,106 @@ def _has_weights(job: Job) -> bool:
 
 def _with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[object] | None = None) -> LoadedJob:
     task = load_task(job)
-    job = task.job
     loss = task.loss()
-    context: dict[str, Any] = {
-        "vocab": corpus.vocab,
-        "sequence": job.data.sequence,
-        **task.factory_arguments(corpus),
-    }
-    args, begun = dict(job.model.args), job.base / job.model.weights if job.model.weights else None
+    model = _build(task, corpus, within, then=partial(_begin, task.job, corpus, _labelled(corpus)))
+    return _assemble(task, corpus, model, loss)
+
+
+def _preview(job: Job, corpus: data.Corpus, *, keep: bool) -> LoadedJob:
+    """As `_with_model`, in two steps whose results a `resolution` shares."""
+    task = load_task(job)
+    job = task.job
+
+    def key() -> str:
+        tables = job.model_dump(mode="json", include={"model": True, "data": True, "run": {"seed"}})
+        return repr(("skeleton", _base_key(task, corpus), tables, job.run.precision == "float64", _may_slice(job)))
+
+    def make() -> LoadedJob:
+        loss = task.loss()
+        labelled = _labelled(corpus)
+        model, random_state = _base(task, corpus, keep=False)
+        with torch.random.fork_rng(devices=[]), explained(job.model.factory, key="model.factory"):
+            torch.set_rng_state(random_state)
+            model = _begin(job, corpus, labelled, model)
+        return _assemble(task, corpus, model, loss)
+
+    return resolution.shared(key, make, keep=lambda _: keep)
+
+
+def _base(task: Task, corpus: data.Corpus, *, keep: bool) -> tuple[nn.Module, Tensor]:
+    """What the factory returns, and the state of the random generator after it."""
+
+    def make() -> tuple[nn.Module, Tensor]:
+        states: list[Tensor] = []
+
+        def note_state(model: nn.Module) -> nn.Module:
+            states.append(torch.get_rng_state())
+            return model
+
+        model = _build(task, corpus, None, then=note_state)
+        return model, states[0]
+
+    return resolution.shared(partial(_base_key, task, corpus), make, keep=lambda _: keep)
+
+
+def _base_key(task: Task, corpus: data.Corpus) -> str:
+    job = task.job
+    readable = _has_placeholders(job) and _has_weights(job)  # placeholders know only the files that were there
+    return repr(("base", job.folder, job.model.factory, _factory_arguments(task, corpus), job.run.seed, readable))
+
+
+def _factory_arguments(task: Task, corpus: data.Corpus) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The `args` and the `context` of `shoal.models.build`."""
+    job = task.job
+    args = dict(job.model.args)
+    context: dict[str, Any] = {"vocab": corpus.vocab, "sequence": job.data.sequence, **task.factory_arguments(corpus)}
     if job.model.pretrained is not None:
-        _check_tokens(job, corpus)
-        begun = published.model_folder(job, weights=job.model.factory != PRETRAINED)
-        args["folder"], context["fresh"] = begun, job.model.fresh
+        args["folder"] = _initial_weights(job)
+        context["fresh"] = job.model.fresh
         if _has_placeholders(job):
             context["skeleton"] = True
         else:
             context["as_saved"] = job.model.adapt.frozen not in ("published", "float32")
     if job.model.local.wanted:
         context["tied"] = False  # the first part and the last would share the embedding
-    with explained(job.model.factory, key="model.factory"):
-        model = models.build(
-            job.model.factory,
-            args,
-            seed=job.run.seed,
-            base=job.base,
-            context={name: value for name, value in context.items() if value is not None},
-            within=within,
-            then=partial(_begin, job, corpus, _labelled(corpus)),
-        )
-    model = fake_tensors.cast(model, torch.float64) if job.run.precision == "float64" else model
+    return args, {name: value for name, value in context.items() if value is not None}
+
+
+def _initial_weights(job: Job) -> Path | None:
+    if job.model.pretrained is not None:
+        return published.model_folder(job, weights=job.model.factory != PRETRAINED)
+    return job.base / job.model.weights if job.model.weights else None
+
+
+def _build(
+    task: Task,
+    corpus: data.Corpus,
+    within: AbstractContextManager[object] | None,
+    *,
+    then: Callable[[nn.Module], nn.Module],
+) -> nn.Module:
+    job = task.job
+    if job.model.pretrained is not None:
+        _check_tokens(job, corpus)
+    args, context = _factory_arguments(task, corpus)
+    factory = job.model.factory
+    with explained(factory, key="model.factory"):
+        return models.build(factory, args, seed=job.run.seed, base=job.base, context=context, within=within, then=then)
+
+
+def _assemble(task: Task, corpus: data.Corpus, model: nn.Module, loss: Loss) -> LoadedJob:
+    job = task.job
+    if job.run.precision == "float64":
+        model = fake_tensors.cast(model, torch.float64)
     model.train()
     if loss is masked_token and isinstance(corpus.train, Packed):
         problem = "the masked-token loss needs windows full of text, but records are padded"
         hint = 'write loss = "shoal.models.losses:next_token", or source = "files" for plain texts'
         raise UserError(problem, key="model.loss", hint=hint)
-    frozen = digests(begun) if begun and job.model.adapt.name != "none" else {}
-    loss = local.LocalLoss(loss) if job.model.local.wanted else loss
+    initial = _initial_weights(job) if job.model.adapt.name != "none" else None
+    frozen = digests(initial) if initial else {}
+    if job.model.local.wanted:
+        loss = local.LocalLoss(loss)
     return LoadedJob(model=model, loss=loss, corpus=corpus, task=task, frozen=frozen)
 
 
@@ -250,7 +331,8 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
 
 def _new_tokens(job: Job, corpus: data.Corpus, model: nn.Module) -> list[int]:
     """The ids whose embeddings an adapter must learn. Spare tokens that the data never uses need none."""
-    grown, added = vocabulary.new_tokens(model), published.added_ids(job)
+    grown = vocabulary.new_tokens(model)
+    added = published.added_ids(job)
     largest = inputs.largest_token(corpus)
     unused = largest is not None and largest < grown.start and not job.data.private
     return [] if unused and not added else sorted({*grown, *added})
@@ -267,26 +349,27 @@ def _labelled(corpus: data.Corpus) -> float:
 def _may_slice(job: Job) -> bool:
     """Whether the planner divides weights among devices, which it can do only in torch's own float operators."""
     known = job.plan.name in registry.names("planners")
-    said = known and getattr(registry.load("planners", job.plan.name), "slices_weights", False)
-    return bool(said(job.options["planners"]) if callable(said) else said)
+    slices = known and getattr(registry.load("planners", job.plan.name), "slices_weights", False)
+    return bool(slices(job.options["planners"]) if callable(slices) else slices)
 
 
 def _make_heads(job: Job, corpus: data.Corpus, model: nn.Module) -> None:
     """Attach an auxiliary head to each part of `model` that trains with a local loss."""
-    asked = job.model.local
-    make = resolve(asked.head, key="model.local.head", base=job.base)
+    settings = job.model.local
+    make = resolve(settings.head, key="model.local.head", base=job.base)
 
     def head(value: Tensor, output: Tensor) -> nn.Module:
-        made: nn.Module = call(make, {}, key="model.local.head", context={"value": value, "output": output})
-        return made
+        module: nn.Module = call(make, {}, key="model.local.head", context={"value": value, "output": output})
+        return module
 
-    after = asked.after or local.ends(module_layers(model), asked.parts)
+    after = settings.after or local.ends(module_layers(model), settings.parts)
     local.attach(model, load_task(job).loss(), fake_tensors.like(corpus.train.batch([0]), model), after, head)
 
 
 def _check_tokens(job: Job, corpus: data.Corpus) -> None:
     """Refuse data that was tokenised with another tokenizer than the pretrained model's."""
-    folder, named = published.model_folder(job), job.data.tokenizer
+    folder = published.model_folder(job)
+    named = job.data.tokenizer
     if corpus.vocab is None or named == job.model.pretrained:
         return
     if job.data.rendering == 1 and not file_of(folder).is_file():  # such a run was accepted, and may be resumed
@@ -297,7 +380,8 @@ def _check_tokens(job: Job, corpus: data.Corpus) -> None:
             problem = f"bytes mean nothing to a model that was trained with {size} tokens"
             raise UserError(problem, key="data.tokenizer", value=named, hint="name the model's own tokenizer")
         return
-    own, used = load_tokenizer(str(folder), job.base, job.data.rendering), job.base / published.tokenizer(job)
+    own = load_tokenizer(str(folder), job.base, job.data.rendering)
+    used = job.base / published.tokenizer(job)
     if own.vocab != corpus.vocab and "vocab_size" not in job.model.args and not added_tokens.extends(used, folder):
         problem = f"the data's vocabulary has {corpus.vocab} tokens, but the pretrained model's has {own.vocab}"
         raise UserError(problem, key="data.tokenizer", value=named, hint="leave it out, to use the model's own")
@@ -323,9 +407,9 @@ def capture(job: Job, loaded: LoadedJob) -> Graph:
     key = _graph_key(job, loaded, prefer := _preference(job))
     if key not in _captured:
         how = {"autocast": job.run.precision in AUTOCAST, "in_a_row": job.plan.layers, "prefer": prefer}
-        found = graph_of(loaded.model, loaded.loss, _trial_batch(job, loaded), most_flops=loaded.most_flops, **how)
+        graph = graph_of(loaded.model, loaded.loss, _trial_batch(job, loaded), most_flops=loaded.most_flops, **how)
         _captured.clear()
-        _captured[key] = found
+        _captured[key] = graph
     return _captured[key]
 
 
@@ -333,14 +417,16 @@ def capture_operators(job: Job, loaded: LoadedJob) -> Captured:
     """The operator graph, for stages that were planned on it and do not run the model's own modules."""
     from shoal.core.graph.operators import capture as capturing
 
-    planned, key = _captured.get(_graph_key(job, loaded, _preference(job))), _graph_key(job, loaded, "run")
+    planned = _captured.get(_graph_key(job, loaded, _preference(job)))
+    key = _graph_key(job, loaded, "run")
     if isinstance(planned, capturing.Captured):
         return planned
     if key not in _captured:
-        batch, autocast = fake_tensors.like(_trial_batch(job, loaded), loaded.model), job.run.precision in AUTOCAST
-        found = capturing.capture(loaded.model, loaded.loss, batch, autocast=autocast, in_a_row=job.plan.layers)
+        batch = fake_tensors.like(_trial_batch(job, loaded), loaded.model)
+        autocast = job.run.precision in AUTOCAST
+        graph = capturing.capture(loaded.model, loaded.loss, batch, autocast=autocast, in_a_row=job.plan.layers)
         _captured.clear()
-        _captured[key] = found
+        _captured[key] = graph
     return _captured[key]
 
 
@@ -357,8 +443,8 @@ def _preference(job: Job) -> Preference:
 
 
 def _graph_key(job: Job, loaded: LoadedJob, purpose: str) -> str:
-    told = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
-    described = job.model_dump(mode="json", include=told)
+    tables = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
+    described = job.model_dump(mode="json", include=tables)
     how = [fake_tensors.has_fake_parameters(loaded.model), _may_slice(job), lean.attention.planning_for_gpu.get()]
     return json.dumps([*how, purpose, described], sort_keys=True)
 
@@ -391,16 +477,37 @@ def load_corpus(job: Job) -> data.Corpus:
     if (corpus := _shared.get(id(job))) is not None:
         return corpus
     task = load_task(inputs.with_available_data(job))
+    corpus = resolution.shared(partial(_corpus_key, task.job), partial(_open_corpus, task), keep=_is_stateless)
+    if id(job) in _shared and _is_stateless(corpus):
+        _shared[id(job)] = corpus
+    return corpus
+
+
+def _is_stateless(corpus: data.Corpus) -> bool:
+    return not any(getattr(part, "in_order", False) for part in (corpus.train, corpus.held_out))
+
+
+def _corpus_key(job: Job) -> str:
+    """The settings that a corpus may depend on. A branch on the Hub is the same as its commit."""
+    model = job.model.model_dump(exclude={"adapt", "kernels"})
+    if job.model.pretrained is not None:
+        with suppress(UserError):  # loading reports it
+            model["revision"] = published.model_folder(job).name
+    return repr(("corpus", job.folder, model, job.data.model_dump(), job.run.seed))
+
+
+def _open_corpus(task: Task) -> data.Corpus:
+    job = task.job
     has_own_source = ":" in job.data.source
     if job.data.labels is not None and (has_own_source or not task.classifies):
         raise UserError("only a classifier of records or images has classes", key="data.labels", hint="leave it out")
     culprit = "model.task" if ":" in task.name and not has_own_source else "data.source"
-    with explained(value_of(task.job, culprit), key=culprit):
-        corpus = task.corpus()
+    with explained(value_of(job, culprit), key=culprit):
+        corpus: Any = task.corpus()
+    if ":" in task.name:
+        corpus = as_corpus(corpus, task.name, key="model.task", held_out=job.data.held_out)
     if len(corpus.train) == 0:
         raise UserError("no training samples", key="data", hint="give more data or a shorter data.sequence")
-    if id(job) in _shared and not any(getattr(part, "in_order", False) for part in (corpus.train, corpus.held_out)):
-        _shared[id(job)] = corpus
     return corpus
 
 
@@ -449,5 +556,5 @@ def digest_of(tensors: list[Tensor]) -> str:
 def model_digest(model: nn.Module) -> str:
     """A digest of the names, shapes and dtypes of all parameters and buffers, which ties a plan to its model."""
     named = [*model.named_parameters(), *model.named_buffers()]
-    told = [(name, tuple(t.shape), str(t.dtype)) for name, t in named]
-    return hashlib.sha256(repr(told).encode()).hexdigest()[:16]
+    signature = [(name, tuple(t.shape), str(t.dtype)) for name, t in named]
+    return hashlib.sha256(repr(signature).encode()).hexdigest()[:16]

@@ -74,11 +74,9 @@ def load(
     if source not in ("stdlib", "files", "records", "tokens"):
         given = {"files": files, "tokenizer": tokenizer, "sequence": sequence, "held_out": held_out, "base": base}
         corpus = _call_custom(source, args, given | ({} if encoding is None else {"encoding": encoding}), base)
-        if not hasattr(corpus, "train") and samples.is_dataset(corpus):
+        if _is_dataset(corpus) or collate is None:
             joined = default_collate if collate is None else resolve(collate, key="data.collate", base=base)
-            return samples.Samples(corpus, held_out=held_out, collate=joined)
-        if collate is None:
-            return _checked(corpus, source)
+            return as_corpus(corpus, source, key="data.source", held_out=held_out, collate=joined)
     if collate is not None:
         hint = "leave it out, or let data.source return a torch.utils.data.Dataset"
         raise UserError("there is no dataset to collate", key="data.collate", value=collate, hint=hint)
@@ -141,8 +139,20 @@ def _call_custom(source: str, args: Mapping[str, Any], given: Mapping[str, Any],
     return call(resolve(source, key="data.source", base=base), args, key="data.args", context=given)
 
 
-def _checked(corpus: Any, source: str) -> Corpus:
-    """Check that `corpus` implements `Corpus`, and return it."""
+def _is_dataset(given: Any) -> bool:
+    return not hasattr(given, "train") and samples.is_dataset(given)
+
+
+def as_corpus(
+    corpus: Any, source: str, *, key: str, held_out: float, collate: samples.Collate = default_collate
+) -> Corpus:
+    """The corpus for what the user's code `source`, which the job names in `key`, has returned.
+
+    Raises:
+        UserError: it is neither a `Corpus` nor a dataset.
+    """
+    if _is_dataset(corpus):
+        return samples.Samples(corpus, held_out=held_out, collate=collate)
     missing = [
         name for name in ("train", "held_out", "tokens_per_sample", "vocab", "digest") if not hasattr(corpus, name)
     ]
@@ -158,10 +168,7 @@ def _checked(corpus: Any, source: str) -> Corpus:
     if not hasattr(corpus, "baselines"):
         missing.append("baselines")
     if missing:
-        raise UserError(
-            f"it returned a {type(corpus).__name__} without {', '.join(missing)}",
-            key="data.source",
-            value=source,
-            hint="return a shoal.data.Corpus, or a torch.utils.data.Dataset",
-        )
+        problem = f"it returned a {type(corpus).__name__} without {', '.join(missing)}"
+        hint = "return a shoal.data.Corpus, or a torch.utils.data.Dataset"
+        raise UserError(problem, key=key, value=source, hint=hint)
     return corpus

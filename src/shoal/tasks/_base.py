@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
-from shoal import data
 from shoal.data import Corpus
 from shoal.errors import UserError
-from shoal.job import Job, published
+from shoal.job import Job
 from shoal.job.model import NEXT_TOKEN, TASK_KEYS
 from shoal.models import heads, losses
 from shoal.models.build import Loss, load_loss
@@ -113,17 +113,14 @@ class Task:
         """Whether `predictor` can answer for this job."""
         return type(self).predictor is not Task.predictor
 
-    def corpus(self) -> Corpus:
-        """The training and held-out samples. They may depend on ``[model]``, ``[data]`` and ``run.seed``.
+    def corpus(self) -> Corpus | Dataset[Any]:
+        """The training and held-out samples. They may depend on ``[model]``, ``[data]`` and ``run.seed``. Of a torch
+        dataset, the share ``data.held_out`` is held out.
 
         Raises:
             UserError: the data does not suit the task, or cannot be read.
         """
-        job = self.job
-        if job.data.source == "images":
-            return _corpora.images(job)
-        settings: dict[str, Any] = {**dict(job.data), "tokenizer": published.tokenizer(job)}
-        return data.load(**settings, base=job.base)
+        return _corpora.default(self.job)
 
     def loss(self) -> Loss:
         """The loss that the job names, or else `default_loss`.

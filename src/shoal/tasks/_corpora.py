@@ -1,11 +1,11 @@
-"""Loads the corpora of `shoal.data.tasks` with a job's settings."""
+"""Loads the corpora of `shoal.data` with a job's settings."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
 
-from shoal.data import Corpus
+from shoal.data import Corpus, load
 from shoal.data.tasks import load_images, load_sequences
 from shoal.errors import UserError
 from shoal.job import Job, published
@@ -13,13 +13,18 @@ from shoal.job.model import CLIP
 from shoal.models.clip.towers import MINIATURE
 
 
-def has_own_source(job: Job) -> bool:
-    """Whether a callable of the user's provides the samples, whatever the task."""
-    return ":" in job.data.source
+def default(job: Job) -> Corpus:
+    """What ``data.source`` gives by itself: windows of text, images, or the samples of the user's callable."""
+    if job.data.source == "images":
+        return images(job)
+    settings: dict[str, Any] = {**dict(job.data), "tokenizer": published.tokenizer(job)}
+    return load(**settings, base=job.base)
 
 
 def sequences(job: Job, form: str) -> Corpus:
-    """The job's text in one of the forms of `shoal.data.tasks.TEXT_TASKS`."""
+    """The job's text in one of the forms of `shoal.data.tasks.TEXT_TASKS`, unless the user's callable provides it."""
+    if ":" in job.data.source:
+        return default(job)
     refuse_unused_keys(job)
     keys = {"source", "files", "validation", "sequence", "encoding", "fields", "template"}
     settings = job.data.model_dump(include=keys)
@@ -27,7 +32,9 @@ def sequences(job: Job, form: str) -> Corpus:
 
 
 def images(job: Job) -> Corpus:
-    """The job's images, prepared by its model's image processor."""
+    """The job's images, prepared by its model's image processor, unless the user's callable provides them."""
+    if ":" in job.data.source:
+        return default(job)
     refuse_unused_keys(job)
     data = job.data
     if data.source != "images":

@@ -23,7 +23,7 @@ class CausalLM(Generator):
             _corpora.refuse_unused_keys(self.job)
             problem = "this task does not learn from images"
             raise UserError(problem, key="model.task", value=self.name, hint="leave it out")
-        return super().corpus()
+        return _corpora.default(self.job)
 
 
 strategy = CausalLM

@@ -23,8 +23,6 @@ class Classification(Scorer):
     pipeline_name = "text-classification"
 
     def corpus(self) -> Corpus:
-        if _corpora.has_own_source(self.job):
-            return super().corpus()
         return _corpora.sequences(self.job, "classification")
 
     def default_loss(self) -> Loss:

@@ -37,8 +37,6 @@ class Dpo(Generator):
     accuracy_meaning = "of pairs have the higher reward for the chosen answer"
 
     def corpus(self) -> Corpus:
-        if _corpora.has_own_source(self.job):
-            return super().corpus()
         return _corpora.sequences(self.job, "dpo")
 
     def default_loss(self) -> Loss:

@@ -26,8 +26,6 @@ class ImageClassification(Scorer):
     pipeline_name = "image-classification"
 
     def corpus(self) -> Corpus:
-        if _corpora.has_own_source(self.job):
-            return super().corpus()
         return _corpora.images(self.job)
 
     def default_loss(self) -> Loss:

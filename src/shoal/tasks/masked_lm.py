@@ -21,8 +21,6 @@ class MaskedLM(Scorer):
     pipeline_name = "fill-mask"
 
     def corpus(self) -> Corpus:
-        if _corpora.has_own_source(self.job):
-            return super().corpus()
         return _corpora.sequences(self.job, "masked-lm")
 
     def loss(self) -> Loss:

@@ -16,8 +16,6 @@ class Seq2Seq(Generator):
     translates = True
 
     def corpus(self) -> Corpus:
-        if _corpora.has_own_source(self.job):
-            return super().corpus()
         return _corpora.sequences(self.job, "seq2seq")
 
     def default_loss(self) -> Loss:

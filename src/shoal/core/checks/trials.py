@@ -180,7 +180,7 @@ def _architecture(job: Job) -> tuple[Any, Loss, tuple[Tensor, ...] | None]:
             next_token,
             None,
         )
-    loaded = loading.skeleton(job, weights=False)
+    loaded = loading.preview(job)
     batch = loaded.corpus.train.batch([0])
     small = tuple(
         t.float() if t.is_floating_point() else torch.where(t < TOKENS, t, t % TOKENS).to(t.dtype) for t in batch

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from shoal.core import loading
+from shoal.core import loading, resolution
 from shoal.core.checks import with_checked_model
 from shoal.core.epochs import with_steps
 from shoal.core.tasks import load_task
@@ -58,29 +58,28 @@ class _Draft:
     """A job in the making. What the user has set is never replaced."""
 
     def __init__(self, given: Source) -> None:
-        self.source, self.reasons = given, dict[str, str]()
+        self.source = given
+        self.reasons: dict[str, str] = {}
 
     def has(self, *keys: str) -> bool:
         return any(self.source.value(tuple(key.split("."))) is not None for key in keys)
 
     def default(self, key: str, value: Any, reason: str) -> None:
         if not self.has(key):
-            self.source, self.reasons[key] = _with(self.source, key, value), reason
+            self.source = _with(self.source, key, value)
+            self.reasons[key] = reason
 
-    def job(self, **trial: Any) -> Job:
-        """The job so far, with the `trial` value of each ``table__key`` that is not set."""
-        source = self.source
-        for name, value in trial.items():
-            key = name.replace("__", ".")
-            source = source if self.has(key) else _with(source, key, value)
+    def job(self) -> Job:
+        """The job so far."""
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", Notice)
-            return published.pinned(from_source(source), weights=False)
+            return published.pinned(from_source(self.source), weights=False)
 
     def settings(self) -> list[Setting]:
         return [Setting(key, value, self.reasons.get(key, "")) for key, value in _leaves(self.source.raw)]
 
 
+@resolution.resolving()
 def choose(
     model: str,
     data: Sequence[str],
@@ -125,18 +124,18 @@ def choose(
         task = load_task(draft.job())
         draft.default("model.task", task.name, task.purpose)
         _choose_sequence(draft, task)
-        job = draft.job(model__adapt__name="lora") if task.name == "dpo" else draft.job()
-        checked = with_checked_model(job)
-        loaded = loading.skeleton(checked, weights=False)
+        base = loading.base_skeleton(draft.job())
+        parameters = sum(parameter.numel() for parameter in base.parameters())
+        _choose_adapter(draft, task, parameters, pooled=pooled, limit=memory_bytes or math.inf)
+        _choose_learning_rate(draft, task, base)
+        checked = with_checked_model(draft.job())
+        corpus = loading.preview(checked).corpus  # an adapter that does not fit the model is refused here
     if not checked.data.pack:
         draft.default("data.pack", False, "packed records might affect each other in this architecture")
-    parameters = sum(parameter.numel() for parameter in loaded.model.parameters())
-    if private and (labels := getattr(loaded.corpus, "labels", None)):
+    if private and (labels := getattr(corpus, "labels", None)):
         draft.default("data.labels", labels, "sent to all members; add any class that only they have")
-    _choose_adapter(draft, task, parameters, pooled=pooled, limit=memory_bytes or math.inf)
-    _choose_learning_rate(draft, task, loaded.model)
     members = EXPECTED_MEMBERS if pooled or private or draft.has("cluster") else 1
-    _choose_length(draft, task, loaded.corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
+    _choose_length(draft, task, corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
     draft.job()  # checks the chosen values against the given ones
     return draft.settings()
 
@@ -170,13 +169,15 @@ def _choose_sequence(draft: _Draft, task: Task) -> None:
     longest = min([LONGEST, *(value for value in known if isinstance(value, int) and value > 1)])
     accounting = None
     if job.data.source == "records":
-        accounting = accounting_of(loading.load_corpus(draft.job(data__sequence=longest)))
+        accounting = accounting_of(loading.load_corpus(job.with_values({"data.sequence": longest})))
     if accounting is None or not accounting.lengths:
         draft.default("data.sequence", min(TEXT_SEQUENCE, longest), "tokens in a window of text")
         return
-    needed, share = accounting.length(1.0), "every record"
+    needed = accounting.length(1.0)
+    share = "every record"
     if needed > max(1.5 * accounting.length(0.99), 256) and task.defaults.truncates_outliers:
-        needed, share = accounting.length(0.99), "99 % of the records"
+        needed = accounting.length(0.99)
+        share = "99 % of the records"
     sequence = min(longest, 32 * math.ceil(needed / 32))
     reason = f"holds {share}" if needed <= longest else f"the longest record has {accounting.length(1.0):,} tokens"
     draft.default("data.sequence", sequence, reason)
@@ -191,7 +192,8 @@ def _choose_adapter(draft: _Draft, task: Task, parameters: int, *, pooled: bool,
         if draft.job().model.adapt.name == "lora":
             draft.default("model.adapt.rank", 16, "raise it if the model underfits")
             draft.default("model.adapt.alpha", 32.0, "the same learning rate suits any rank")
-    job, here = draft.job(), Slot.here()
+    job = draft.job()
+    here = Slot.here()
     if pooled or job.cluster is not None or job.model.adapt.name != "lora":
         return
     memories = [gpu.memory_bytes for gpu in here.gpus] or [here.memory_bytes or math.inf]
@@ -213,7 +215,8 @@ def _choose_learning_rate(draft: _Draft, task: Task, model: Any) -> None:
 
 
 def _choose_length(draft: _Draft, task: Task, corpus: Corpus, *, least_batch: int) -> None:
-    samples, accounting = len(corpus.train), accounting_of(corpus)
+    samples = len(corpus.train)
+    accounting = accounting_of(corpus)
     counted = accounting is not None and accounting.unit == "record" and TRAINING in accounting.kept
     records = max(samples, accounting.kept[TRAINING].count) if accounting and counted else samples
     per_step = task.defaults.records_per_step * (1 if records < 2_000 else 2)
@@ -221,7 +224,7 @@ def _choose_length(draft: _Draft, task: Task, corpus: Corpus, *, least_batch: in
     about = f"about {batch * records / samples:.0f} records" if records > samples else "samples"
     draft.default("batch.size", batch, f"{about} per step")
     if not draft.has("run.steps"):
-        epochs = 3 if records < 2_000 else 2 if records < 20_000 else 1
+        epochs = _epochs_for(records)
         passes = f"passes over {plural(records, 'record' if counted else 'sample')}"
         if (job := draft.job()).data.private and job.data.split is None:
             steps = max(PRIVATE_STEPS, math.ceil(epochs * job.data.min_members * samples / job.batch.size))
@@ -242,12 +245,19 @@ def _choose_length(draft: _Draft, task: Task, corpus: Corpus, *, least_batch: in
         draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
 
 
+def _epochs_for(records: int) -> int:
+    if records < 2_000:
+        return 3
+    return 2 if records < 20_000 else 1
+
+
 def job_text(settings: Sequence[Setting]) -> str:
     """The job file, with each reason as a comment."""
     lines = ["# Written by `shoal finetune`. To change a value, edit it and run `shoal train` on this file."]
     tables = dict.fromkeys(["", *(setting.key.partition(".")[0] for setting in settings if "." in setting.key)])
     for table in tables:
-        lines += ["", f"[{table}]"] if table else []
+        if table:
+            lines += ["", f"[{table}]"]
         for setting in settings:
             head, _, rest = setting.key.partition(".")
             if (head if rest else "") == table:
@@ -262,7 +272,8 @@ def write_job(settings: Sequence[Setting]) -> Path:
     Raises:
         UserError: the folder cannot be written.
     """
-    text, name = job_text(settings), next(setting.value for setting in settings if setting.key == "name")
+    text = job_text(settings)
+    name = next(setting.value for setting in settings if setting.key == "name")
     for number in itertools.count(1):
         path = Path(f"{name}.toml" if number == 1 else f"{name}-{number}.toml")
         try:

@@ -15,6 +15,7 @@ from typing import Any, Literal, TypeVar
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
+from shoal.core import resolution
 from shoal.core.checks import with_checked_execution, with_checked_model, without_unreachable_losses
 from shoal.core.epochs import with_steps
 from shoal.core.plan import Plan
@@ -81,6 +82,7 @@ class Prepared:
         return self.open and len(self.workers) > 1 and self.job.run.fast_links != "never"
 
 
+@resolution.resolving()
 def prepare(
     job_file: Path | Request,
     *,
@@ -129,109 +131,153 @@ def prepare(
         wanted = job_file
     else:
         wanted = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
-    resume = wanted.folder is not None
     described = _file(wanted.job, cluster_file)
     if wanted.named and wanted.folder is not None and not (cluster_file or workers or slots or names):
         described = described if described is not None and described.is_file() else None
         cluster_file = described or wanted.folder.cluster
-    asked, cluster = _with_cluster(wanted.job, cluster_file, workers, slots, names)
-    if world != "virtual" and not slots and len(cluster.peers) > limits.PROCESSES:
-        problem = f"{len(cluster.peers):,} worker processes would start here, and the limit is {limits.PROCESSES}"
-        raise UserError(problem, hint="use fewer workers, or `shoal simulate`")
-    taken = slots or on_this_machine(len(cluster.peers))
-    if len(taken) != len(cluster.peers):
-        raise UserError(
-            f"{len(taken)} processes were started for a cluster of {len(cluster.peers)} devices",
-            key="WORLD_SIZE",
-            value=len(taken),
-            hint=f"start {len(cluster.peers)}",
-        )
-    taken = numbered(taken, [device.kind for device in cluster.devices])
+    written, cluster = _with_cluster(wanted.job, cluster_file, workers, slots, names)
+    taken = _slots_for(cluster, slots, world)
     gpus = 0
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
         gpus = _gpus(cluster, taken, ours=not (slots or names) and described is not None)
         if gpus < sum(device.kind != "cpu" for device in cluster.devices):
-            cluster = priced(asked, cluster, shared_gpus=True)
-    asked = located(asked, partial(published.pinned, asked, weights=weights))
-    asked = located(asked, partial(with_task, asked))
-    if asked.model.pretrained is not None:
-        progress("checking the model")
-    has_state = wanted.folder is not None and (world == "open" or committed(wanted.folder.checkpoints))
-    earlier = wanted.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
-    job = located(asked, partial(with_checked_model, asked, stored=earlier))
-    job = located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
-    job = with_threads(resources.job(job), taken)
-    if world == "open":
-        cluster = offered(job, cluster, resources)
-    if world in ("processes", "lab"):  # the devices of a simulation, and of future members, are unknown
-        job = with_precision(job, cluster, taken)
-        cluster = cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
-    if world in ("processes", "open"):
-        warn_of_unusable_gpus()
-        check_precision(job, cluster, taken)
+            cluster = priced(written, cluster, shared_gpus=True)
+
+    written = located(written, partial(published.pinned, written, weights=weights))
+    written = located(written, partial(with_task, written))
+    job = _with_checked_model(written, wanted, world, progress)
+    job, cluster = _adapted_to_devices(job, cluster, taken, resources, world)
 
     def fit(job: Job) -> planning.Fitted:
-        job = settle(open_defaults(job) if elastic else job, cluster)
-        if job.run.on_failure == "continue" or world == "open":
-            _check_survivable(job, hosted=world == "open")
-        job = without_unreachable_losses(job)
-        nominal = world == "open" and is_pooled(job)
-        devices = less_launcher(cluster) if world == "open" else cluster
-        if nominal:
-            devices = ample_pool(job)
-        fitted = located(job, partial(planning.fit, job, devices, judge=judge, progress=progress))
-        if not (fitted.plan.pipelined or (nominal and job.plan.name != "data-parallel")):
-            return fitted
-        progress("checking that the stages equal the whole model")
-        checked = located(job, partial(with_checked_execution, job, _execution(fitted.plan)))
-        if checked is job:
-            return fitted
-        return located(job, partial(planning.fit, checked, devices, judge=judge, progress=progress))
+        settled = settle(open_defaults(job) if elastic else job, cluster)
+        return _fit(settled, cluster, hosted=world == "open", judge=judge, progress=progress)
 
-    if world == "open":
-        fitted = whole_or_pooled(job, fit, stored=wanted.stored)
-    else:
-        fitted = fit(job)
-    job, plan = fitted.job, fitted.plan
+    fitted = whole_or_pooled(job, fit, stored=wanted.stored) if world == "open" else fit(job)
     for note in fitted.notes:
         warnings.warn(note, Notice, stacklevel=2)
-    _check_generation(job, plan)
-    if slots and len(slots) != len(plan.peers):
-        raise UserError(
-            f"the plan uses {len(plan.peers)} of {len(slots)} devices",
-            key="--cluster",
-            hint=f"start {len(plan.peers)} processes, with a cluster file of {', '.join(plan.peers)}",
-        )
-    try:
-        place = runs / resuming.run_name(job, world)
-        folder = wanted.folder.make() if wanted.folder else RunFolder.fresh(runs, place.name, after=used(place))
-    except OSError as error:
-        raise cannot_write(error, runs) from error
-    if resume:
-        refuse_to_resume(folder.checkpoints, job)
-        resuming.refuse_other_classes(job, folder)
-        resuming.note_changed_data(job, folder)
-    before = wanted.stored if resume else asked
-    if resume and before is not None and before.mixing == job.mixing:
-        plan = _with_stored_graphs(plan, cluster, folder)
-    if resume and before is not None and world == "open" and _planned_by(before) == _planned_by(job):
-        with suppress(UserError, ValueError):  # members that merge need the same plan
-            plan = read(folder).plan
+    _check_generation(fitted.job, fitted.plan)
+    _check_all_used(fitted.plan, slots)
+
     prepared = Prepared(
-        job=job,
+        job=fitted.job,
         cluster=cluster,
-        plan=plan,
-        folder=folder,
-        resume=resume,
-        before=before,
+        plan=fitted.plan,
+        folder=_run_folder(fitted.job, wanted, runs, world, used),
+        before=written,
         numbers=tuple(slot.local for slot in taken),
         gpus=gpus,
         open=world == "open",
     )
+    if wanted.folder is not None:
+        prepared = _resumed(prepared, wanted.stored)
+    prepared = _stored(prepared, world, with_inputs=weights)
+    resolution.end()
+    return prepared
+
+
+def _slots_for(cluster: Cluster, slots: Sequence[Slot] | None, world: World) -> Sequence[Slot]:
+    """One slot for each device: those of the processes that were launched externally, or else on this machine."""
+    devices = len(cluster.peers)
+    if world != "virtual" and not slots and devices > limits.PROCESSES:
+        problem = f"{devices:,} worker processes would start here, and the limit is {limits.PROCESSES}"
+        raise UserError(problem, hint="use fewer workers, or `shoal simulate`")
+    taken = slots or on_this_machine(devices)
+    if len(taken) != devices:
+        problem = f"{len(taken)} processes were started for a cluster of {devices} devices"
+        raise UserError(problem, key="WORLD_SIZE", value=len(taken), hint=f"start {devices}")
+    return numbered(taken, [device.kind for device in cluster.devices])
+
+
+def _with_checked_model(job: Job, wanted: Request, world: World, progress: Callable[[str], None]) -> Job:
+    """`job` with the settings that its model trains correctly with."""
+    if job.model.pretrained is not None:
+        progress("checking the model")
+    has_state = wanted.folder is not None and (world == "open" or committed(wanted.folder.checkpoints))
+    earlier = wanted.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
+    job = located(job, partial(with_checked_model, job, stored=earlier))
+    return located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
+
+
+def _adapted_to_devices(
+    job: Job, cluster: Cluster, slots: Sequence[Slot], resources: Resources, world: World
+) -> tuple[Job, Cluster]:
+    """The job with its threads and precision, and the cluster with the memory that may be used."""
+    job = with_threads(resources.job(job), slots)
+    if world == "open":
+        cluster = offered(job, cluster, resources)
+    if world in ("processes", "lab"):  # the devices of a simulation, and of future members, are unknown
+        job = with_precision(job, cluster, slots)
+        if job.model.pretrained is not None:
+            cluster = within_limit(cluster, heap.usable_bytes())
+    if world in ("processes", "open"):
+        warn_of_unusable_gpus()
+        check_precision(job, cluster, slots)
+    return job, cluster
+
+
+def _fit(
+    job: Job, cluster: Cluster, *, hosted: bool, judge: planning.Judge | None, progress: Callable[[str], None]
+) -> planning.Fitted:
+    """Plan `job`, and plan it again if its stages must run in another mode to equal the whole model."""
+    if job.run.on_failure == "continue" or hosted:
+        _check_survivable(job, hosted=hosted)
+    job = without_unreachable_losses(job)
+    nominal = hosted and is_pooled(job)
+    if nominal:
+        cluster = ample_pool(job)
+    elif hosted:
+        cluster = less_launcher(cluster)
+    fitted = located(job, partial(planning.fit, job, cluster, judge=judge, progress=progress))
+    if not (fitted.plan.pipelined or (nominal and job.plan.name != "data-parallel")):
+        return fitted
+    progress("checking that the stages equal the whole model")
+    checked = located(job, partial(with_checked_execution, job, _execution(fitted.plan)))
+    if checked is job:
+        return fitted
+    return located(job, partial(planning.fit, checked, cluster, judge=judge, progress=progress))
+
+
+def _check_all_used(plan: Plan, slots: Sequence[Slot] | None) -> None:
+    """Refuse a plan that leaves externally launched processes without work."""
+    if slots and len(slots) != len(plan.peers):
+        hint = f"start {len(plan.peers)} processes, with a cluster file of {', '.join(plan.peers)}"
+        raise UserError(f"the plan uses {len(plan.peers)} of {len(slots)} devices", key="--cluster", hint=hint)
+
+
+def _run_folder(job: Job, wanted: Request, runs: Path, world: World, used: Callable[[Path], int]) -> RunFolder:
+    """The folder of the resumed run, or a new one."""
+    try:
+        if wanted.folder is not None:
+            return wanted.folder.make()
+        place = runs / resuming.run_name(job, world)
+        return RunFolder.fresh(runs, place.name, after=used(place))
+    except OSError as error:
+        raise cannot_write(error, runs) from error
+
+
+def _resumed(prepared: Prepared, stored: Job | None) -> Prepared:
+    """`prepared` as the continuation of the run in its folder, whose job was `stored`."""
+    job = prepared.job
+    folder = prepared.folder
+    refuse_to_resume(folder.checkpoints, job)
+    resuming.refuse_other_classes(job, folder)
+    resuming.note_changed_data(job, folder)
+    plan = prepared.plan
+    if stored is not None and stored.mixing == job.mixing:
+        plan = _with_stored_graphs(plan, prepared.cluster, folder)
+    if stored is not None and prepared.open and _planned_by(stored) == _planned_by(job):
+        with suppress(UserError, ValueError):  # members that merge need the same plan
+            plan = read(folder).plan
+    return replace(prepared, plan=plan, resume=True, before=stored)
+
+
+def _stored(prepared: Prepared, world: World, *, with_inputs: bool) -> Prepared:
+    """Write the run into its folder, and return it with the places of its inputs there."""
+    folder = prepared.folder
     try:
         with folder.claimed():
-            if weights:
-                prepared = replace(prepared, job=relocation.store(job, folder, world))
+            if with_inputs:
+                prepared = replace(prepared, job=relocation.store(prepared.job, folder, world))
             write(folder, texts(prepared))
     except OSError as error:
         raise cannot_write(error, folder.root) from error
@@ -381,8 +427,10 @@ def _gpus(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
 
 def here(names: Sequence[str]) -> Cluster:
     """A cluster of local workers with these names."""
-    found = cluster_for(on_this_machine(len(names)))
-    return replace(found, devices=tuple(replace(d, name=name) for d, name in zip(found.devices, names, strict=True)))
+    cluster = cluster_for(on_this_machine(len(names)))
+    return replace(
+        cluster, devices=tuple(replace(d, name=name) for d, name in zip(cluster.devices, names, strict=True))
+    )
 
 
 def offered(job: Job, cluster: Cluster, resources: Resources) -> Cluster:
@@ -405,7 +453,7 @@ def with_threads(job: Job, slots: Sequence[Slot]) -> Job:
     """`job` with an explicit thread count: results depend on it bitwise, so a replay needs the same."""
     if job.run.threads is not None:
         return job
-    return job.model_copy(update={"run": job.run.model_copy(update={"threads": threads_each(slots)})})
+    return job.with_values({"run.threads": threads_each(slots)})
 
 
 def located(job: Job, make: Callable[[], T]) -> T:
@@ -447,10 +495,10 @@ def interrupted_step(before: RunFolder) -> int:
     saved = committed(before.checkpoints)
     try:
         with before.claimed():  # fails while the run is active
-            told = json.loads(before.summary.read_bytes())["step"] if before.summary.exists() else -1
+            summarised = json.loads(before.summary.read_bytes())["step"] if before.summary.exists() else -1
     except (UserError, OSError, ValueError, LookupError, TypeError):
         return 0
-    return saved[-1] if saved and saved[-1] > told else 0
+    return saved[-1] if saved and saved[-1] > summarised else 0
 
 
 def cannot_write(error: OSError, folder: Path) -> UserError:
