@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal.cli.completion import complete_key, complete_run, complete_seam, complete_toml
+from shoal.cli.completion import complete_key, complete_run, complete_seam, complete_task, complete_toml
 from shoal.utils.registry import names
 
 
@@ -17,6 +17,11 @@ def test_keys_of_a_job_and_the_strategies_they_name() -> None:
     assert "optimizer.lr=" in complete_key("optimizer.") and "name=" in complete_key("")
     assert complete_key("mixing.topology=") == [f"mixing.topology={name}" for name in names("topology")]
     assert complete_key("run.steps=") == []
+
+
+def test_task_names_are_completed() -> None:
+    assert complete_task("c") == ["causal-lm", "classification", "custom"]
+    assert complete_key("model.task=d") == ["model.task=dpo"]
 
 
 def test_files_and_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

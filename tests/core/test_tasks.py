@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from shoal import job as jobs
-from shoal.core.tasks import task_of, with_task
+from shoal.core.tasks import described_task, task_of, with_task
 from shoal.job import Job
 from shoal.job.stored import load_stored, resumed
+from shoal.utils import registry
 
 LLAMA = {"model_type": "llama", "architectures": ["LlamaForCausalLM"]}
 BERT = {"model_type": "bert", "architectures": ["BertForMaskedLM"]}
@@ -51,7 +52,9 @@ def job_of(folder: Path, config: dict[str, Any], fields: str, **keys: Any) -> Jo
         ({"model_type": "dinov2"}, "text", {"data": {"source": "images"}}, "image-classification"),
     ],
 )
-def test_auto(tmp_path: Path, config: dict[str, Any], fields: str, keys: dict[str, Any], task: str) -> None:
+def test_auto_chooses_by_the_saved_class_and_the_fields(
+    tmp_path: Path, config: dict[str, Any], fields: str, keys: dict[str, Any], task: str
+) -> None:
     job = job_of(tmp_path, config, fields, **keys)
     assert task_of(job) == with_task(job).model.task == task
 
@@ -61,3 +64,15 @@ def test_a_run_from_before_there_were_tasks_resumes_as_it_was(tmp_path: Path, lo
     written = jobs.dump(job_of(tmp_path, BERT, "text label", loss=LOSSES + loss))
     (tmp_path / "job.toml").write_text(written.replace('task = "auto"\n', ""))
     assert task_of(resumed(jobs.load(tmp_path / "job.toml"), load_stored(tmp_path / "job.toml"))) == task
+
+
+@pytest.mark.parametrize("name", registry.names("tasks"))
+def test_the_sample_name_can_be_read_without_importing_the_task(name: str) -> None:
+    assert (registry.constant("tasks", name, "sample_name") or "") == described_task(name).sample_name
+
+
+def test_a_task_name_from_a_log_imports_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "logged_task.py").write_text("from shoal.tasks import Task\nclass Own(Task): sample_name = 'row'")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert described_task("logged_task:Own").sample_name == "target"
+    assert described_task("logged_task:Own", tmp_path).sample_name == "row"
