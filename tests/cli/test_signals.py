@@ -7,7 +7,7 @@ import os
 import select
 import signal
 import sys
-import time
+import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,24 +15,39 @@ from typing import Any
 import pytest
 
 import forks
+from offline import unavailable
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")]
 
 Shoal = Callable[..., Any]
 LONG = ("--steps", "100000", "--set", "run.log_every=1", "--set", "run.checkpoint_every=1000", "--json")
 END_SECONDS = 10.0
+NO_NAMESPACE = 77
+WITH_OWN_SHARED_MEMORY = f"""
+import ctypes, sys
+libc = ctypes.CDLL(None)
+NEW_MOUNTS, RECURSIVELY_PRIVATE, BIND = 0x20000, 0x44000, 0x1000
+if libc.unshare(NEW_MOUNTS) or libc.mount(None, b"/", None, RECURSIVELY_PRIVATE, None):
+    sys.exit({NO_NAMESPACE})
+assert not libc.mount(sys.argv.pop(1).encode(), b"/dev/shm", None, BIND, None)
+from shoal.cli.main import main
+main()
+"""
+"""The command line, with its first argument mounted as ``/dev/shm``. Other tests use the machine's."""
 
 
 class Run:
     """``shoal train`` in a process of its own, until its first step is reported."""
 
     def __init__(self, job: Path, *options: str) -> None:
-        argv = [sys.executable, "-m", "shoal", "train", str(job), *LONG, *options]
-        before = set(_shared_memory())
+        self._shared_memory = Path(tempfile.mkdtemp(dir=job.resolve().parent))
+        python = [sys.executable, "-c", WITH_OWN_SHARED_MEMORY, str(self._shared_memory)]
+        argv = [*python, "train", str(job), *LONG, *options]
         self.launcher = forks.Program(argv)
         self.lines: list[dict[str, Any]] = []
-        self._shared_before = before
         self.until("step")
+        if not self.lines and self.end()[0] == NO_NAMESPACE:
+            unavailable("needs a mount namespace")
         self.workers = {peer: pid for pid, peer in _children(self.launcher.pid)}
         self._watched = {pid: os.pidfd_open(pid) for pid in self.workers.values()}
 
@@ -54,10 +69,7 @@ class Run:
             poll = select.poll()
             poll.register(descriptor, select.POLLIN)
             assert poll.poll(1000 * END_SECONDS), "a worker outlives its launcher"
-        until = time.monotonic() + END_SECONDS  # what other tests have there comes and goes
-        while left := set(_shared_memory()) - self._shared_before:
-            assert time.monotonic() < until, left
-            time.sleep(0.1)
+        assert list(self._shared_memory.iterdir()) == []
 
     def close(self) -> None:
         for pid, descriptor in self._watched.items():
@@ -96,11 +108,16 @@ def test_ctrl_c_saves_says_how_to_go_on_and_ends_with_130(start: Callable[..., R
     assert resumed.status == 0 and f"from step {summary['step']}" in resumed.out
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("number", "status"), [(signal.SIGTERM, 143), (signal.SIGHUP, 129), (signal.SIGUSR1, 138), (signal.SIGUSR2, 140)]
+    ("number", "status"),
+    [
+        (signal.SIGTERM, 143),
+        pytest.param(signal.SIGHUP, 129, marks=pytest.mark.slow),
+        pytest.param(signal.SIGUSR1, 138, marks=pytest.mark.slow),
+        pytest.param(signal.SIGUSR2, 140, marks=pytest.mark.slow),
+    ],
 )
-def test_other_signals_do_the_same(start: Callable[..., Run], number: int, status: int) -> None:
+def test_other_signals_also_save_and_stop(start: Callable[..., Run], number: int, status: int) -> None:
     run = start()
     run.launcher.send_signal(number)
     ended, err = run.end()
@@ -127,7 +144,6 @@ def test_second_signal_ends_at_once(start: Callable[..., Run]) -> None:
     run.assert_nothing_is_left()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_signal_to_one_worker_stops_all_after_the_same_step(start: Callable[..., Run], number: int) -> None:
     """Preemption of one machine; everybody saves once, and a resume loses nothing."""
@@ -163,7 +179,6 @@ def test_killed_worker_is_named_and_the_run_replays_to_there(start: Callable[...
     assert "the original run failed: worker-1: killed by signal 9" in ending
 
 
-@pytest.mark.slow
 def test_silent_worker_is_given_up_after_the_jobs_deadline(start: Callable[..., Run]) -> None:
     run = start("--workers", "3", "--set", "run.peer_deadline=3 s")
     os.kill(run.workers["worker-1"], signal.SIGSTOP)
@@ -182,7 +197,3 @@ def _children(parent: int) -> list[tuple[int, str]]:
         except OSError:
             continue
     return found
-
-
-def _shared_memory() -> list[str]:
-    return os.listdir("/dev/shm")
