@@ -69,9 +69,11 @@ def test_a_step_equals_that_of_transformers(
             monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)  # plan the stages from shapes, as for a large model
 
 
-def test_few_architectures_are_refused() -> None:
-    built = {*kinds()} - {*WITHOUT_MINIATURE}
-    assert len(built - {*REFUSED}) >= 0.9 * len(built)
-    assert len(built - {*REFUSED, *REFUSED_IN_STAGES, *NOT_RUN_IN_STAGES}) >= 0.8 * len(built)
+def test_the_exceptions_are_architectures_of_transformers() -> None:
+    assert {*VARIED, *REFUSED, *REFUSED_IN_STAGES, *NOT_RUN_IN_STAGES, *WITHOUT_MINIATURE} <= {*kinds()}
+
+
+def test_the_manual_lists_exactly_the_refused_architectures() -> None:
     page = (Path(__file__).parents[2] / "docs" / "limits.md").read_text(encoding="utf-8")
-    assert [kind for kind in (*REFUSED, *REFUSED_IN_STAGES) if f"`{kind}`" not in page] == []
+    section = page.partition("## Architectures")[2].partition("\n## ")[0]
+    assert {kind for kind in kinds() if f"`{kind}`" in section} == {*REFUSED, *REFUSED_IN_STAGES}

@@ -7,6 +7,7 @@ import io
 import os
 import signal
 import time
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -84,7 +85,7 @@ def test_a_released_checkpoint_stays_on_the_ring(loops: Loops) -> None:
         assert_close(found, expected, atol=0)
 
 
-def failing(rank: int, how: str) -> str:
+def failing(rank: int, how: str, folder: Path) -> str:
     """The last of three processes misbehaves in step 2."""
     model = oracles.model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -96,11 +97,13 @@ def failing(rank: int, how: str) -> str:
             if rank == 2 and how == "finishes":
                 return "finished"
             if rank == 2 and how == "stalls":
-                time.sleep(4.0)
+                while not all((folder / f"failed-{other}").exists() for other in (0, 1)):  # `Loops` has a deadline
+                    time.sleep(0.02)
             if rank == 2 and how == "two passes":
                 oracles.loss(ddp, rank, 0, n=3).backward()
             oracles.steps(ddp, optimizer, rank, range(2, 4), n=3)
     except ShoalError as error:
+        (folder / f"failed-{rank}").touch()
         return f"{type(error).__name__}: {error}"
     return "nothing"
 
@@ -114,8 +117,8 @@ def failing(rank: int, how: str) -> str:
         ("two passes", "added to those of another step"),
     ],
 )
-def test_a_failure_is_named(loops: Loops, how: str, words: str) -> None:
-    for message in loops.run(3, failing, how)[:2]:
+def test_a_failure_is_named(loops: Loops, tmp_path: Path, how: str, words: str) -> None:
+    for message in loops.run(3, failing, how, tmp_path)[:2]:
         assert words in message
 
 

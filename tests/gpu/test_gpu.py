@@ -76,6 +76,5 @@ def test_reading_a_number_does_not_wait_for_later_kernels(gpu: Gpu) -> None:
     x = torch.arange(5.0, device=gpu.device)
     numbers = [Number(value) for value in x]
     torch.cuda._sleep(SLEEP)
-    began = time.monotonic()
     assert total(numbers) == 10.0
-    assert time.monotonic() - began < 0.05  # not for what was asked since
+    assert not torch.cuda.current_stream().query(), "it has waited for the sleeping kernel"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import random
 from collections.abc import Mapping
@@ -20,7 +21,7 @@ from shoal.topology.ring import Ring
 from shoal.utils import registry
 
 NAMES = ["alternating-exponential-ring", "complete", "one-peer-exponential", "ring"]
-CLASSES: list[type[Topology]] = [AlternatingExponentialRing, Complete, OnePeerExponential, Ring]  # pyright checks them
+CLASSES = [AlternatingExponentialRing, Complete, OnePeerExponential, Ring]
 EXACT = 1e-12
 
 
@@ -60,6 +61,14 @@ def product(name: str, island: Mapping[str, int], start: int, steps: int) -> ref
 
 def average(n: int) -> reference.Array:
     return np.full((n, n), 1 / n)
+
+
+@pytest.mark.parametrize("name", registry.names("topology"))
+def test_every_topology_has_the_methods_of_the_protocol(name: str) -> None:
+    strategy = registry.strategy("topology", name)
+    for method in ("period", "takes", "gives", "group"):
+        expected = inspect.signature(getattr(Topology, method)).parameters
+        assert list(inspect.signature(getattr(strategy, method)).parameters) == list(expected), method
 
 
 def test_the_registry_lists_the_topologies_each_with_a_line() -> None:
