@@ -31,7 +31,8 @@ for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHU
         signal.signal(number, usual)
 sys.path.insert(0, str(Path(__file__).parent))
 
-import soak  # noqa: E402 - it is in tests/
+import forks  # noqa: E402 - it is in tests/
+import soak  # noqa: E402
 import tiers  # noqa: E402
 
 CAPTURING = {"graph", "worker"}
@@ -39,6 +40,8 @@ CAPTURING = {"graph", "worker"}
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(tiers)
+    if config.option.markexpr != tiers.QUICK:  # whose real runs have no pretrained model
+        forks.preload_pretrained()
     soak.thorough = "not slow" not in config.option.markexpr
     examples = 100 if soak.thorough else 30
     # A busy machine is not a failure, and the same examples every time leave nothing to chance.

@@ -8,6 +8,7 @@ forks.server()                                      # as `ForkServer.start` in a
 from __future__ import annotations
 
 import atexit
+import importlib
 import io
 import multiprocessing
 import multiprocessing.forkserver
@@ -38,6 +39,16 @@ READY = [
     "shoal.cli.running",
     __name__,
 ]
+PRETRAINED = ["transformers.modeling_utils", "transformers.models.auto.modeling_auto", "peft"]
+"""Every launcher and worker of a pretrained model would spend two seconds on these."""
+_preloaded = list(READY)
+
+
+def preload_pretrained() -> None:
+    """Have `PRETRAINED` imported too, where the product would fork after importing them. Call it before any fork."""
+    if forkserver.pretrained_modules():
+        os.environ.setdefault("USE_HUB_KERNELS", "NO")  # as the product does before it imports transformers
+        _preloaded.extend(PRETRAINED)
 
 
 def context() -> ForkServerContext | SpawnContext:
@@ -45,7 +56,7 @@ def context() -> ForkServerContext | SpawnContext:
     if sys.platform != "linux":
         return multiprocessing.get_context("spawn")
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(READY)
+    context.set_forkserver_preload(_preloaded)
     return context
 
 
@@ -58,9 +69,10 @@ def start() -> None:
 class _Server(ForkServer):
     """The product's own fork server, in a process that has imported everything."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, lean: bool = False) -> None:
         ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._process = context().Process(target=_serve, args=(its,))
+        starter = multiprocessing.get_context("spawn") if lean else context()
+        self._process = starter.Process(target=_serve, args=(its,))
         self._process.start()
         its.close()
         kernel.adopt_orphans()
@@ -73,7 +85,17 @@ class _Server(ForkServer):
 
 
 def _serve(connection: socket.socket) -> None:
+    for module in READY:
+        importlib.import_module(module)
+    forkserver.run_module = _run_module
     forkserver.serve(connection, os.getppid())
+
+
+def _run_module(argv: Sequence[str]) -> None:
+    """The Hub's library reads its cache folder and offline mode on import, but each process has its own environment."""
+    if constants := sys.modules.get("huggingface_hub.constants"):
+        importlib.reload(constants)
+    run_module(argv)
 
 
 def server() -> ForkServer | None:
@@ -82,14 +104,22 @@ def server() -> ForkServer | None:
 
 
 class Program:
-    """A program of this Python, and of `subprocess.Popen`'s ways as much as tests need."""
+    """A program of this Python, and of `subprocess.Popen`'s ways as much as tests need.
+
+    A `lean` one starts slowly but has only `READY` imported, for tests of memory limits and missing libraries.
+    """
 
     def __init__(
-        self, argv: Sequence[str], *, cwd: Path | None = None, environment: Mapping[str, str] | None = None
+        self,
+        argv: Sequence[str],
+        *,
+        cwd: Path | None = None,
+        environment: Mapping[str, str] | None = None,
+        lean: bool = False,
     ) -> None:
         words = [sys.executable, "-m", __name__, str(cwd or Path.cwd()), *argv[1:]]
         self._errors = tempfile.TemporaryFile()  # noqa: SIM115 - as long as the program
-        with _Server() as server:
+        with _Server(lean=lean) as server:
             started = server.fork(words, environment=environment or os.environ, stderr=self._errors.fileno())
         assert started is not None
         self._process, self.pid = started, started.pid
@@ -104,6 +134,15 @@ class Program:
         if self.returncode is None and os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             self._process.wait()
         return self.returncode
+
+    def wait(self, timeout: float = 120.0) -> int:
+        """The exit status; it is killed after `timeout` seconds."""
+        guard = threading.Timer(timeout, os.kill, (self.pid, signal.SIGKILL))
+        guard.start()
+        try:
+            return self._process.wait()
+        finally:
+            guard.cancel()
 
     def send_signal(self, number: int) -> None:
         if self.poll() is None:

@@ -9,12 +9,13 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import forks
 from shoal import cluster as clusters
 from shoal.runtime.launch.logs import read_events
 from shoal.simulation import lab as labs
@@ -35,20 +36,42 @@ def say(text: str) -> None:
     print(f"{time.monotonic() - BEGAN:6.1f}  {text}", flush=True)  # noqa: T201
 
 
+def _output(argv: Sequence[str], folder: Path, environment: Mapping[str, str], *, forked: bool) -> str:
+    if forked:
+        ended = forks.run(argv, cwd=folder, environment=environment)
+        assert ended.returncode == 0, ended.stderr
+        return ended.stdout
+    return subprocess.run(argv, cwd=folder, env=environment, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
 class Member:
-    """A command on one host of the lab, and the lines that it prints."""
+    """A command on one host of the lab, and the lines that it prints.
+
+    A `forked` one starts at once, but its memory can be neither limited nor measured.
+    """
 
     def __init__(
-        self, lab: labs.Lab, host: str, home: Path, *words: str, kilobytes: int | str = "unlimited", hub: bool = False
+        self,
+        lab: labs.Lab,
+        host: str,
+        home: Path,
+        *words: str,
+        kilobytes: int | str = "unlimited",
+        hub: bool = False,
+        forked: bool = False,
     ) -> None:
         home.mkdir()
         self.home, self.lines, self._seen = home, list[Line](), 0
         own = {f"XDG_{name}_HOME": str(home / name.lower()) for name in ("CONFIG", "CACHE", "STATE")}
         cache = os.environ.get("HF_HOME", str(Path.home() / ".cache" / "huggingface")) if hub else str(home / "hub")
         self.environment = os.environ | own | {"HF_HUB_OFFLINE": "1", "HF_HOME": cache}
-        limited = ["sh", "-c", f'ulimit -d {kilobytes} && exec "$@"', "sh", sys.executable, "-m", "shoal"]
-        argv = lab.command(host, [*limited, *words, "--name", home.name, "--json"])
-        self.process = subprocess.Popen(argv, cwd=home, env=self.environment, stdout=subprocess.PIPE, text=True)
+        self.forked = forked
+        command = [sys.executable, "-m", "shoal", *words, "--name", home.name, "--json"]
+        if forked:
+            self.process = forks.Program(lab.command(host, command), cwd=home, environment=self.environment)
+        else:
+            argv = lab.command(host, ["sh", "-c", f'ulimit -d {kilobytes} && exec "$@"', "sh", *command])
+            self.process = subprocess.Popen(argv, cwd=home, env=self.environment, stdout=subprocess.PIPE, text=True)
         threading.Thread(target=self._read, daemon=True).start()
 
     def _read(self) -> None:
@@ -72,14 +95,16 @@ class Member:
                     return line
             if ended:
                 break
-        raise AssertionError(f"{self.home.name} has not reported {kind}")
+        message = f"{self.home.name} has not reported {kind}"
+        if self.forked:  # otherwise its errors have been printed
+            self.process.kill()
+            message += f": {self.process.communicate()[1]}"
+        raise AssertionError(message)
 
     def run(self, *words: str) -> str:
         """The output of another command in this member's home; it must not need the network."""
         argv = [sys.executable, "-m", "shoal", *words]
-        return subprocess.run(
-            argv, cwd=self.home, env=self.environment, check=True, stdout=subprocess.PIPE, text=True
-        ).stdout
+        return _output(argv, self.home, self.environment, forked=self.forked)
 
     def from_now(self) -> Member:
         self._seen = len(self.lines)
@@ -97,7 +122,9 @@ class Member:
 
 
 @contextmanager
-def homes(root: Path, bandwidth: str, *, kilobytes: int | str = "unlimited") -> Iterator[Callable[..., Member]]:
+def homes(
+    root: Path, bandwidth: str, *, kilobytes: int | str = "unlimited", forked: bool = False
+) -> Iterator[Callable[..., Member]]:
     """Yields ``start(name, *words)``, which runs a command on the next host. All but the first are behind routers."""
     cluster = clusters.parse(CLUSTER % bandwidth)
     routers: tuple[tuple[str, Kind], ...] = tuple((host, "home") for host in list(cluster.hosts)[1:])
@@ -105,7 +132,7 @@ def homes(root: Path, bandwidth: str, *, kilobytes: int | str = "unlimited") -> 
         hosts = iter(lab.hosts)
 
         def start(name: str, *words: str, hub: bool = False) -> Member:
-            member = Member(lab, next(hosts), root / name, *words, kilobytes=kilobytes, hub=hub)
+            member = Member(lab, next(hosts), root / name, *words, kilobytes=kilobytes, hub=hub, forked=forked)
             stack.callback(member.end)
             return member
 
@@ -174,7 +201,7 @@ def check(member: Member, job: Path, model: str) -> Checked:
 
     member.run("export", RUN, "--layout", "huggingface", "--out", "adapter")
     train = [sys.executable, "-m", "shoal", "train", job.name, "--workers", "1", "--json"]
-    lines = subprocess.run(train, cwd=job.parent, check=True, stdout=subprocess.PIPE, text=True).stdout.splitlines()
+    lines = _output(train, job.parent, os.environ, forked=member.forked).splitlines()
     loaded = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(model), member.home / "adapter")
     trained = [bool(p.any()) for name, p in loaded.named_parameters() if "lora_B" in name]
     return Checked(json.loads(lines[-1])["held_out_loss"], trained)

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.system
 def join(machine: Machine, invitation: str, prelude: str) -> Program:
     code = prelude + INSIDE.format(flag=CLONE_NEWNET)
     argv = [sys.executable, "-c", code, machine._network, "join", invitation, "--name", machine.home.name, "--json"]
-    return Program(argv, cwd=machine.home, environment=machine.environment)
+    return Program(argv, cwd=machine.home, environment=machine.environment, lean=True)
 
 
 def data_limit(nbytes: float) -> str:

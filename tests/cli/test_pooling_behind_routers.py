@@ -52,7 +52,7 @@ def test_friends_finish_although_members_fail_join_and_sleep(
     (job := tmp_path / "job.toml").write_text(JOB)
     monkeypatch.setattr(friends, "PATIENCE_S", 240.0)
 
-    with friends.homes(tmp_path, "50 Mbps") as start:
+    with friends.homes(tmp_path, "50 Mbps", forked=True) as start:
         flags = ("--memory", f"{MEMBER_BYTES + STAGE_BYTES:.0f} B")
         fifth, loss = friends.scenario(start, job, suspend_s=8.0, flags=flags, prefetch=False)
 
