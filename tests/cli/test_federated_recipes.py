@@ -62,7 +62,15 @@ def test_it_trains_adapters_and_exports(shoal: Callable[..., Ran], tmp_path: Pat
     assert factors and all(tensor.any() for tensor in factors)
 
 
-@pytest.mark.parametrize("name", SHORT)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("wireless-edge", marks=pytest.mark.slow),
+        pytest.param("fedfnn", marks=pytest.mark.slow),
+        "cg-fedllm",
+        "feddtl",
+    ],
+)
 def test_a_joiner_trains_with_the_host(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], name: str
 ) -> None:

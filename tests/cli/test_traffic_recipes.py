@@ -19,6 +19,8 @@ pytestmark = pytest.mark.system
 __all__ = ["machines", "node_a", "started"]
 
 RECIPES = ["poseidon", "caramel", "hitopkcomm", "mzhybrid", "homomorphic", "coflow"]
+SIMULATED_JOINS = ("poseidon", "caramel")
+"""runtime/worker/test_traffic_systems.py has members join and fail under these."""
 PLANS = {
     "poseidon": ["plan.name=data-parallel", "data.sequence=4", "model.adapt.rank=32"],
     "caramel": ["plan.name=data-parallel", "optimizer.clip=1e9"],
@@ -41,7 +43,9 @@ def test_train_equals_its_simulation(shoal: Callable[..., Ran], tmp_path: Path, 
     assert losses[0] == losses[1] and len(losses[0]) >= 3 and abs(losses[0][-1] - math.log(256)) < 0.5
 
 
-@pytest.mark.parametrize("recipe", RECIPES)
+@pytest.mark.parametrize(
+    "recipe", [pytest.param(name, marks=pytest.mark.slow) if name in SIMULATED_JOINS else name for name in RECIPES]
+)
 def test_two_members_train(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], recipe: str
 ) -> None:

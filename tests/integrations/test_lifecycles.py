@@ -55,7 +55,7 @@ def _filled(value: Any, first: Any) -> Any:
     return value
 
 
-@pytest.mark.parametrize("mixing", MIXINGS)
+@pytest.mark.parametrize("mixing", [pytest.param("gossip", marks=pytest.mark.slow), "diloco", "all-reduce"])
 @pytest.mark.parametrize("framework", ["trainer", "accelerate", "lightning"])
 def test_train_evaluate_keep_the_best_resume_and_save(
     loops: Loops, tmp_path: Path, framework: str, mixing: str

@@ -56,13 +56,15 @@ def in_virtual_time(train: Train) -> dict[str, Outcome]:
 
 
 NAMES = ["all-reduce", "complete", "ring", "exponential", "alternating", "base", "fmmd"]
-QUICK = {"all-reduce-4", "ring-3", "alternating-4"}
-"""The others are among the slow tests."""
-SETTINGS = [
-    pytest.param(mixing, n, id=f"{name}-{n}", marks=[] if f"{name}-{n}" in QUICK else [pytest.mark.slow])
-    for name, mixing in zip(NAMES, MIXINGS, strict=True)
-    for n in (2, 3, 4)
-]
+IN_CI = {"all-reduce-4", "ring-3", "diloco", "ssp", "drop-after"}
+"""The others are slow tests: the released digests check their results, and no algorithm knows which world it is in."""
+
+
+def case(name: str, *values: object) -> object:
+    return pytest.param(*values, id=name, marks=() if name in IN_CI else pytest.mark.slow)
+
+
+SETTINGS = [case(f"{name}-{n}", mixing, n) for name, mixing in zip(NAMES, MIXINGS, strict=True) for n in (2, 3, 4)]
 
 
 @pytest.mark.parametrize(("mixing", "n"), SETTINGS)
@@ -86,7 +88,7 @@ def test_a_team_is_equal_to_the_bit(crowd: Crowd, job_file: Path) -> None:
         assert (outcome.digest, outcome.eval_loss) == (virtual[peer].digest, virtual[peer].eval_loss)
 
 
-@pytest.mark.parametrize("name", LOCAL)
+@pytest.mark.parametrize("name", [case(name, name) for name in LOCAL])
 def test_local_and_momentum_methods_are_equal_to_the_bit(crowd: Crowd, job_file: Path, name: str) -> None:
     optimizer = 'optimizer={name="sgd", lr=0.1}' if name == "dmsgd" else "optimizer.clip=0.5"
     overrides = (f"mixing={{{LOCAL[name]}, {BUCKET}}}", optimizer, "run.steps=8", f"run.seed={SEED}")
@@ -99,18 +101,20 @@ def test_local_and_momentum_methods_are_equal_to_the_bit(crowd: Crowd, job_file:
 @pytest.mark.parametrize(
     ("options", "batch"),
     [
-        ('name="parameter-server", staleness=2', ""),
-        ('name="parameter-server", staleness="unbounded"', ""),
-        ('name="hop", topology="complete", max_gap=3, backup=1, skip=2', ""),
-        ('name="hop", topology="complete", max_gap=3, staleness=2, skip=2', ""),
-        ('name="ad-psgd"', ""),
-        ('name="ad-psgd", order="random"', ""),
-        ('name="oscars", period=2', ""),
-        ('name="all-reduce"', 'drop_after="1 ms"'),
-        ('name="gossip", topology="ring"', "adapt_every=1"),
+        case("ssp", 'name="parameter-server", staleness=2', ""),
+        case("asp", 'name="parameter-server", staleness="unbounded"', ""),
+        case("hop-backup", 'name="hop", topology="complete", max_gap=3, backup=1, skip=2', ""),
+        case("hop-staleness", 'name="hop", topology="complete", max_gap=3, staleness=2, skip=2', ""),
+        case("ad-psgd", 'name="ad-psgd"', ""),
+        case("ad-psgd-random", 'name="ad-psgd", order="random"', ""),
+        case("oscars-measured", 'name="oscars", period=2', ""),
+        case("drop-after", 'name="all-reduce"', 'drop_after="1 ms"'),
+        case("adapt-every", 'name="gossip", topology="ring"', "adapt_every=1"),
     ],
 )
-def test_what_depends_on_times_is_replayed_to_the_bit(crowd: Crowd, job_file: Path, options: str, batch: str) -> None:
+def test_timing_dependent_algorithms_are_replayed_to_the_bit(
+    crowd: Crowd, job_file: Path, options: str, batch: str
+) -> None:
     """In processes the order of arrival is what it is; in virtual time it is what the log says."""
     overrides = [f"mixing={{{options}, {BUCKET}}}", "run.steps=8", "run.eval_every=4", f"run.seed={SEED}"]
     if batch:
