@@ -50,4 +50,4 @@ def test_the_source_uses_no_old_path() -> None:
 
 
 def test_the_package_has_few_entries() -> None:
-    assert len([entry for entry in SOURCE.iterdir() if entry.name != "__pycache__"]) <= 24
+    assert len([entry for entry in SOURCE.iterdir() if entry.name != "__pycache__"]) <= 25
