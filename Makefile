@@ -55,6 +55,11 @@ finetune: $(READY) ## fine-tune a published model in two stages; downloads 270 M
 adapt: $(READY) ## adapt a small pretrained GPT to other text, on three heterogeneous workers
 	@$(BIN)/python examples/adapt/adapt.py $(ARGS)
 
+CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
+# Pyright keeps one core busy beside the quick tests. If only one other is left, they run in pytest's own process.
+QUICK_WORKERS ?= $(shell echo $$(($(CORES) > 2 ? $(CORES) - 1 : 0)))
+# System tests also wait, for links, deadlines and other processes.
+SYSTEM_WORKERS ?= $(shell echo $$(($(CORES) * 3 / 2)))
 DURATIONS := build/durations
 # $(call tier,NAME,MARKER EXPRESSION,WORKERS): run tests and record their durations. xunit1 names each test's file.
 tier = $(BIN)/python -m pytest -n $(3) -m $(2) --junitxml=$(DURATIONS)/$(1).xml -o junit_family=xunit1 $(ARGS)
@@ -68,7 +73,7 @@ test: $(READY) ## lint, types, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,280)
 
 test-system: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) ## whole runs, real processes and networks, published models; CI runs it after make test
-	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu',auto),3300)
+	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu',$(SYSTEM_WORKERS)),3300)
 
 test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
@@ -76,7 +81,7 @@ test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow
 # Offline and with an empty model cache, so that a test which needs a published model fails on every machine.
 quick: $(READY)
 	@HF_HUB_OFFLINE=1 HF_HUB_CACHE=$(abspath $(VENV))/no-models \
-		$(call tier,quick,'(quick or not system) and not slow and not gpu',auto)
+		$(call tier,quick,'(quick or not system) and not slow and not gpu',$(QUICK_WORKERS))
 
 all: $(READY)
 	@$(call tier,all,'not gpu',auto)

@@ -281,6 +281,7 @@ def test_parts_that_fit_but_make_no_sense_are_refused(name: str, part: int, at: 
         codec.decode(packet, x)
 
 
+@pytest.mark.system  # a tensor of this size compiles the kernels
 def test_an_index_twice_or_below_zero_is_refused() -> None:
     codec, x = parse("top-k/0.00003"), normal((100_000,))
     values, index = codec.encode(x).parts
