@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Hashable
-from time import monotonic, sleep
+from time import monotonic
 
 import pytest
 import torch
 
 from shoal.core.world import Work
+from shoal.runtime.worlds import pacing
 from shoal.runtime.worlds.pacing import Pacer
 from shoal.runtime.worlds.process_lanes import Lanes
 
@@ -45,18 +46,20 @@ def test_computations_take_their_devices_time_and_never_less() -> None:
     asyncio.run(main())
 
 
-def test_an_overrun_is_counted_and_shortens_later_computations() -> None:
-    """A computation of 10 ms that took 60: the next ones are as much shorter, so that the sum is right again."""
+def test_an_overrun_is_counted_and_shortens_later_computations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A computation of 10 ms took 60 ms, so the next one of 100 ms is due after 50 ms."""
     pacer = Pacer(by_flops)
-    start = monotonic()
-    sleep(0.06)
-    assert pacer.hold("compute", 0.01, start) >= start + 0.06
-    assert pacer.count.debt_s >= 0.05
-    assert pacer.room("compute", 0.1) == pytest.approx(0.05, abs=0.049)
+    monkeypatch.setattr(pacing, "monotonic", lambda: 0.06)
+    assert pacer.hold("compute", 0.01, start=0.0) == 0.06
+    assert pacer.count.debt_s == pytest.approx(0.05)
+    assert pacer.room("compute", 0.1) == pytest.approx(0.05)
     assert pacer.room("update", 0.1) == 0.1  # another lane owes nothing
-    began = monotonic()
-    pacer.hold("compute", 10.0, began - 9.99 + pacer.room("compute", 0.0))
-    assert pacer.count.debt_s < 0.2 and pacer.count.asked_s == 10.01
+
+    monkeypatch.setattr(pacing, "monotonic", lambda: 0.11)
+    assert pacer.hold("compute", 0.1, start=0.06) == 0.11
+    assert pacer.room("compute", 0.1) == pytest.approx(0.1)
+    assert pacer.count.debt_s == pytest.approx(0.05)
+    assert pacer.count.asked_s == pytest.approx(0.11)
 
 
 def test_marks_come_at_their_share_of_the_interval_in_order() -> None:
