@@ -21,7 +21,7 @@ def test_rank_0_leaves_before_the_other_ranks(monkeypatch: pytest.MonkeyPatch) -
         with gathered(RankInfo(rank=rank, size=3, local=rank), f"I am {rank}") as (meeting, start):
             ended.wait(20.0)
             if rank == 0:
-                assert start.said == {n: f"I am {n}" for n in range(3)}
+                assert start.values == {n: f"I am {n}" for n in range(3)}
                 time.sleep(0.2)  # writes its summary
         order.append(rank)
         return meeting.attempt

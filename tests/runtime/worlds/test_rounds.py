@@ -18,12 +18,12 @@ def test_each_round_has_its_own_token_and_store_prefix() -> None:
     with ThreadPoolExecutor(4) as pool:
         for size in (4, 4, 2, 3):
             joining = [
-                pool.submit(join_round, store, number, size, mine=f"{number} of {size}", deadline=20.0)
+                pool.submit(join_round, store, number, size, value=f"{number} of {size}", deadline=20.0)
                 for number in reversed(range(size))
             ]
             last, *_, first = [each.result() for each in joining]
             assert len({each.result().token for each in joining}) == 1
-            assert first.said == {number: f"{number} of {size}" for number in range(size)} and not last.said
+            assert first.values == {number: f"{number} of {size}" for number in range(size)} and not last.values
             assert not first.store.check(["run"])
             last.store.set("run", "found")
             assert first.store.get("run") == b"found"

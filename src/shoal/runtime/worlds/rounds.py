@@ -28,15 +28,15 @@ class Round:
     Args:
         token: shared by the processes of this round, and unique to it.
         store: prefixed for this round.
-        said: rank → the value that it passed to `join_round`; filled on rank 0 only.
+        values: rank → the value that it passed to `join_round`; filled on rank 0 only.
     """
 
     token: str
     store: Store
-    said: Mapping[int, str]
+    values: Mapping[int, str]
 
 
-def heard(store: Store, key: str, seconds: float) -> str | None:
+def wait_for_key(store: Store, key: str, seconds: float) -> str | None:
     """Wait for the value of `key`; None on a time-out. Unlike torch's own wait, this can be interrupted by Ctrl-C."""
     until = time.monotonic() + seconds
     pause = _FIRST_PAUSE
@@ -48,12 +48,12 @@ def heard(store: Store, key: str, seconds: float) -> str | None:
     return store.get(key).decode()
 
 
-def join_round(store: Store, number: int, size: int, *, mine: str = "", deadline: float) -> Round:
+def join_round(store: Store, number: int, size: int, *, value: str = "", deadline: float) -> Round:
     """Join as rank `number` of `size`, and wait for all others.
 
     Args:
         store: with the same prefix in all rounds.
-        mine: a value to send to rank 0.
+        value: a value to send to rank 0.
         deadline: seconds to wait for the others.
 
     Raises:
@@ -62,18 +62,18 @@ def join_round(store: Store, number: int, size: int, *, mine: str = "", deadline
     if number:
         nonce = secrets.token_hex(8)
         store.set(f"ask/{number}", nonce)
-        token = heard(store, f"answer/{nonce}", deadline)
+        token = wait_for_key(store, f"answer/{nonce}", deadline)
         if token is None:
             raise PeerLost("rank 0", 0, f"did not come within {deadline:g} s")
         round_store = PrefixStore(token, store)
-        round_store.set(f"here/{number}", mine)
-        if missing := json.loads(heard(round_store, "missing", 2 * deadline) or "[0]"):
+        round_store.set(f"here/{number}", value)
+        if missing := json.loads(wait_for_key(round_store, "missing", 2 * deadline) or "[0]"):
             round_store.add("read", 1)
             raise _lost(missing, size, deadline)
         return Round(token, round_store, {})
     token = secrets.token_hex(8)
     round_store = PrefixStore(token, store)
-    values = {0: mine}
+    values = {0: value}
     answered = dict[int, bytes]()
     until = time.monotonic() + deadline
     pause = _FIRST_PAUSE

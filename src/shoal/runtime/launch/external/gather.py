@@ -84,6 +84,6 @@ def join(where: Coordinator, number: int, size: int, *, message: str = "", deadl
         wait = timedelta(seconds=deadline)
         known = TCPStore(where.host, where.port, is_master=False, wait_for_workers=False, timeout=wait)
         store = PrefixStore(f"shoal-start/{where.attempt}/{corner}", known)
-        return join_round(store, number, size, mine=message, deadline=deadline)
+        return join_round(store, number, size, value=message, deadline=deadline)
     except DistError as error:
         raise PeerLost("rank 0", 0, f"no store answered at {where} within {deadline:g} s") from error

@@ -32,7 +32,7 @@ from shoal.runtime.launch.session import run_session
 from shoal.runtime.launch.signals import StopSignals
 from shoal.runtime.worker import Report, RunFolder
 from shoal.runtime.worlds.rendezvous import Coordinator
-from shoal.runtime.worlds.rounds import heard
+from shoal.runtime.worlds.rounds import wait_for_key
 from shoal.transport.engines import Store
 
 PLAN_SECONDS = 1800.0
@@ -83,7 +83,7 @@ class ErrorDeduplicator:
 
     def _leader_error(self) -> tuple[str, str]:
         """Rank 0's terminal and error message, if it has failed."""
-        terminal, error = json.loads(heard(self._store, "failed", ERROR_SECONDS) or '["nobody\'s", ""]')
+        terminal, error = json.loads(wait_for_key(self._store, "failed", ERROR_SECONDS) or '["nobody\'s", ""]')
         return terminal, error
 
 
@@ -147,7 +147,7 @@ def assemble(here: RankInfo, make: Make, home: Path) -> Iterator[RankedRun]:
         terminal = f"of rank {here.rank}" if here.by_hand else terminal
         errors = ErrorDeduplicator(start.store, terminal, leads=here.leads)
         if here.leads:
-            slots = [Slot.from_json(start.said[rank]) for rank in range(here.size)]
+            slots = [Slot.from_json(start.values[rank]) for rank in range(here.size)]
             prepared = _prepare(start.store, partial(make, slots), errors, here.size, home)
         else:
             prepared = _receive(start.store, here, errors, home)
@@ -165,7 +165,7 @@ def _prepare(
         folder_sent = True
         store.set(_FOLDER, str(folder))
         answers = [f"{_FOLDER}/{rank}" for rank in range(1, size)]
-        return max((int(heard(store, answer, ANSWER_SECONDS) or 0) for answer in answers), default=0)
+        return max((int(wait_for_key(store, answer, ANSWER_SECONDS) or 0) for answer in answers), default=0)
 
     try:
         check_protocols(store, size)
@@ -197,7 +197,7 @@ def check_protocols(store: Store, size: int) -> None:
         UserError: names the first rank with another protocol.
     """
     for rank in range(1, size):
-        protocol = heard(store, f"{_PROTOCOL}/{rank}", ANSWER_SECONDS)
+        protocol = wait_for_key(store, f"{_PROTOCOL}/{rank}", ANSWER_SECONDS)
         if protocol != str(PROTOCOL):
             uses = f"uses protocol version {protocol}" if protocol else "names no protocol version, like Shoal 0.1.0"
             raise UserError(f"rank {rank} {uses}; rank 0 uses {PROTOCOL}", hint="install one version of Shoal")
@@ -210,9 +210,9 @@ def _receive(store: Store, here: RankInfo, errors: ErrorDeduplicator, home: Path
     """
     try:
         store.set(f"{_PROTOCOL}/{here.rank}", str(PROTOCOL))
-        if folder := heard(store, _FOLDER, PLAN_SECONDS):
+        if folder := wait_for_key(store, _FOLDER, PLAN_SECONDS):
             store.set(f"{_FOLDER}/{here.rank}", str(RunFolder.last_number(Path(folder))))
-        run = heard(store, _RUN, PLAN_SECONDS)
+        run = wait_for_key(store, _RUN, PLAN_SECONDS)
     except DistError as error:
         raise PeerLost("rank 0", 0, "ended before the run was prepared") from error
     if run is None:
