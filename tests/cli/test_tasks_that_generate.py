@@ -15,6 +15,8 @@ from torch import Tensor, nn
 from shoal import job as jobs
 from shoal.core import loading
 from shoal.data import samples_of
+from shoal.models.losses import logits_of
+from task_jobs import save_model
 
 pytestmark = pytest.mark.system
 
@@ -23,6 +25,7 @@ PROMPT = 3
 LENGTH = 8
 STEPS = 4
 RATE = 1.0
+ADAPTED = ["model.pretrained=model", "model.args={}", "model.adapt.name=lora", "model.kernels=plain"]
 TASKS = f"""
 import torch
 from shoal.tasks import Prompt, Task
@@ -64,12 +67,12 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def continued(model: nn.Module, inputs: Tensor) -> Tensor:
     ids = inputs[:, :PROMPT]
     while ids.shape[1] < LENGTH:
-        ids = torch.cat([ids, model(ids)[:, -1].argmax(-1, keepdim=True)], 1)
+        ids = torch.cat([ids, logits_of(model(ids))[:, -1].argmax(-1, keepdim=True)], 1)
     return ids
 
 
-def plain_losses(*, current_weights: bool) -> list[float]:
-    job = jobs.load("job.toml")
+def plain_losses(settings: Sequence[str], *, current_weights: bool) -> list[float]:
+    job = jobs.load("job.toml", settings)
     loaded = loading.load(job)
     generator = loaded.model if current_weights else loading.load(job).model
     optimizer = torch.optim.SGD(loaded.model.parameters(), RATE)
@@ -77,7 +80,8 @@ def plain_losses(*, current_weights: bool) -> list[float]:
     for step in range(STEPS):
         samples = samples_of(loaded.corpus.train, job.run.seed, step, size=job.batch.size)
         inputs, targets = loaded.corpus.train.batch(samples)
-        loss = F.cross_entropy(loaded.model(continued(generator, inputs)).flatten(0, 1), targets.flatten())
+        logits = logits_of(loaded.model(continued(generator, inputs)))
+        loss = F.cross_entropy(logits.flatten(0, 1), targets.flatten())
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -95,19 +99,23 @@ def flags(settings: Sequence[str]) -> list[str]:
         ("simulate", [], 1),
         ("simulate", ["plan.name=even"], 2),
         ("simulate", ["plan.name=even", "plan.recompute=true"], 2),
+        ("simulate", ["memory.name=window"], 1),
+        ("simulate", ["plan.name=even", *ADAPTED], 2),
         ("train", ["plan.name=even"], 2),
     ],
-    ids=["data-parallel", "stages", "recomputed", "processes"],
+    ids=["data-parallel", "stages", "recomputed", "offloaded", "adapter with a key-value cache", "processes"],
 )
 def test_batches_come_from_the_current_weights(shoal: Shoal, command: str, settings: list[str], stages: int) -> None:
+    if ADAPTED[0] in settings:
+        save_model(Path("model"), "llama")
     ran = shoal(command, "job.toml", "--workers", 2, *flags(settings))
     assert ran.status == 0, ran.err
     (run,) = Path("runs").glob("*/1")
     assert len(json.loads((run / "plan.json").read_text())["routes"][0]["segments"]) == stages
-    *steps, _evaluation = (run / "metrics.jsonl").read_text().splitlines()
-    losses = [json.loads(line)["loss"] for line in steps]
-    assert losses == pytest.approx(plain_losses(current_weights=True), abs=1e-9)
-    assert losses != pytest.approx(plain_losses(current_weights=False), abs=1e-4)
+    reports = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    losses = [report["loss"] for report in reports if report["kind"] == "step"]
+    assert losses == pytest.approx(plain_losses(settings, current_weights=True), abs=1e-9)
+    assert losses != pytest.approx(plain_losses(settings, current_weights=False), abs=1e-4)
 
 
 @pytest.mark.parametrize(
