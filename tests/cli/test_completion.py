@@ -8,7 +8,7 @@ from shoal.cli.completion import complete_key, complete_run, complete_seam, comp
 from shoal.utils.registry import names
 
 
-def test_seams() -> None:
+def test_kinds_of_strategy_are_completed() -> None:
     assert complete_seam("t") == ["tasks", "topology", "transport"]
 
 

@@ -109,7 +109,8 @@ def test_a_step_has_at_most_eight_records_unless_more_workers_need_samples(home)
 
 
 def test_given_values_are_kept_and_the_others_adapt(home):
-    usual, full = chosen(), chosen("model.adapt.name=none", "run.steps=400", "batch.micro=16")
+    usual = chosen()
+    full = chosen("model.adapt.name=none", "run.steps=400", "batch.micro=16")
     assert usual["model.adapt.name"] == "lora" and usual["run.epochs"] == 3
     assert full["optimizer.lr"] == pytest.approx(usual["optimizer.lr"] / 10)
     assert chosen("model.adapt.rank=4").items() >= {"model.adapt.name": "lora", "model.adapt.rank": 4}.items()
@@ -180,7 +181,8 @@ def test_the_command_trains_resumes_and_its_job_file_gives_the_same_run(shoal, h
 
 
 def test_with_host_a_friend_joins(machines, started):
-    a, b = machines("a"), machines("b")
+    a = machines("a")
+    b = machines("b")
     save_model(a.home / "model", "bert")
     write_records(a.home / "films.csv", FILMS * 4)
     hosting = ("--host", "--name", "first", "--memory", "3 GB")

@@ -37,7 +37,8 @@ def combinations() -> list[Any]:
 def test_two_workers_train_what_transformers_trains(
     shoal: Callable[..., Any], tmp_path: Path, name: str, plan: str, adapt: str
 ) -> None:
-    case, folder = CASES[name], tmp_path / "runs/job-virtual/1"
+    case = CASES[name]
+    folder = tmp_path / "runs/job-virtual/1"
     file = case.write(tmp_path, plan__name=plan, model__adapt__name=adapt, **SGD)
     for more in ((), ("--resume", "--steps", 2)):
         ran = shoal("simulate", file, "--workers", 2, "--runs", tmp_path / "runs", "--json", *more)

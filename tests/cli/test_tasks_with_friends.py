@@ -59,7 +59,9 @@ def test_a_friend_trains_along(
     machines: Callable[[str], Machine], started: list[Program], name: str, pooled: bool
 ) -> None:
     """If `pooled`, neither has memory for the whole model."""
-    a, b, options = machines("a"), machines("b"), ["--json"]
+    a = machines("a")
+    b = machines("b")
+    options = ["--json"]
     keys = {"run__steps": 10**6, "run__log_every": 2, "run__checkpoint_every": 4, "optimizer__lr": 0.003}
     keys |= {"plan__name": "even", "plan__recompute": True, "batch__micro": 1} if pooled else {}
     file = CASES[name].write(a.home, model__adapt__name="lora", **keys)

@@ -56,7 +56,7 @@ def complete_lab(incomplete: str) -> list[str]:
     """Names of running labs."""
     from shoal.simulation.lab import running
 
-    return [found.name for found in running() if found.name.startswith(incomplete)]
+    return [lab.name for lab in running() if lab.name.startswith(incomplete)]
 
 
 def _strategies(key: str) -> list[str]:
@@ -77,10 +77,10 @@ def _strategies(key: str) -> list[str]:
 
 
 def _paths(incomplete: str, wanted: Callable[[Path], bool]) -> list[str]:
-    folder, _, stem = incomplete.rpartition("/")
-    where = Path(folder or ("/" if incomplete.startswith("/") else "."))
-    prefix = f"{folder}/" if folder else "/" if incomplete.startswith("/") else ""
+    folder, slash, stem = incomplete.rpartition("/")
+    prefix = folder + slash
+    where = Path(prefix)
     if not where.is_dir():
         return []
-    found = [path for path in where.iterdir() if path.name.startswith(stem) and not path.name.startswith(".")]
-    return sorted(f"{prefix}{path.name}{'/' if path.is_dir() else ''}" for path in found if wanted(path))
+    paths = [path for path in where.iterdir() if path.name.startswith(stem) and not path.name.startswith(".")]
+    return sorted(f"{prefix}{path.name}{'/' if path.is_dir() else ''}" for path in paths if wanted(path))

@@ -94,7 +94,7 @@ def partner(
 
 def harmless(text: str) -> str:
     """`text` with control characters written as escapes, such as ``\\x1b``."""
-    return _CONTROL.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 class _Writer(Partner):
@@ -105,13 +105,16 @@ class _Writer(Partner):
     """
 
     def __init__(self, prompting: Prompting, answerer: Answerer, settings: Settings, *, slides: bool) -> None:
-        self._prompting, self._answerer, self._settings, self._slides = prompting, answerer, settings, slides
+        self._prompting = prompting
+        self._answerer = answerer
+        self._settings = settings
+        self._slides = slides
         self._continues = prompting.template is None and not prompting.translates
         self.reset()
 
     def reset(self) -> None:
         self._histories = {model: list[Turn]() for model in self._settings.models}
-        self._asked = 0
+        self._questions = 0
 
     def respond(self, text: str) -> bool:
         question = Turn(role=USER, content=text)
@@ -119,17 +122,21 @@ class _Writer(Partner):
             answers = {model: self._answer(model, question) for model in self._histories}
         except KeyboardInterrupt:
             return False
-        for model, answer in answers.items() if self._prompting.template is not None else ():
-            self._histories[model] += [question, Turn(role=ASSISTANT, content=answer)]
-        self._asked += 1
+        if self._prompting.template is not None:
+            for model, answer in answers.items():
+                self._histories[model] += [question, Turn(role=ASSISTANT, content=answer)]
+        self._questions += 1
         return True
 
     def _answer(self, model: str, question: Turn) -> str:
-        settings, prompt, began = self._settings, self._prompt(model, question), time.monotonic()
+        settings = self._settings
+        prompt = self._prompt(model, question)
+        began = time.monotonic()
         text = _Text(self._prompting.tokenizer, prompt.ids if self._continues else ())
         show = (lambda _: None) if settings.as_json else _show
         show(f"{model}:\n" if len(settings.models) > 1 else "")
-        tokens, last = list[int](), Reply()
+        tokens = list[int]()
+        last = Reply()
         try:
             with closing(self._answerer(prompt)) as replies:
                 for last in self._tokens(replies):
@@ -140,25 +147,28 @@ class _Writer(Partner):
         finally:
             show(text.rest() + "\n" if tokens else "")
         if settings.as_json:
-            found = {"model": model, "step": last.step, "text": text.whole(), "ending": last.ending, "tokens": tokens}
-            typer.echo(json.dumps(found | {"prompt_tokens": len(prompt.ids), "seconds": time.monotonic() - began}))
+            fields = {"model": model, "step": last.step, "text": text.whole(), "ending": last.ending, "tokens": tokens}
+            typer.echo(json.dumps(fields | {"prompt_tokens": len(prompt.ids), "seconds": time.monotonic() - began}))
         elif last.ending in _CUT_OFF and not self._continues:
             self.note(_CUT_OFF[last.ending].format(f"{len(tokens):,}"))
         return text.whole()
 
     def _tokens(self, replies: Iterator[Reply]) -> Iterator[Reply]:
         """The replies that hold a token. Until the first one, say what the answer waits for."""
-        with waiting("waiting for the first token", silent=self._settings.as_json) as tell:
+        with waiting("waiting for the first token", silent=self._settings.as_json) as progress:
             while (first := next(replies)).token is None:
-                tell(0, 0, harmless(first.waiting))
+                progress(0, 0, harmless(first.waiting))
         yield first
         yield from (reply for reply in replies if reply.token is not None)
 
     def _prompt(self, model: str, question: Turn) -> Prompt:
         """The oldest exchanges are forgotten until half of the context, or `max_tokens`, is left for the answer."""
-        settings, prompting, history = self._settings, self._prompting, self._histories[model]
+        settings = self._settings
+        prompting = self._prompting
+        history = self._histories[model]
         system = [] if settings.system is None else [Turn(role=SYSTEM, content=settings.system)]
-        context, before = prompting.context, len(history)
+        context = prompting.context
+        before = len(history)
         try:
             ids = prompting.ids([*system, *history, question])
             while history and len(ids) > context - min(settings.max_tokens, context // 2):
@@ -177,7 +187,7 @@ class _Writer(Partner):
             max_tokens=min(settings.max_tokens, room),
             context=context,
             temperature=settings.temperature,
-            seed=settings.seed + self._asked,
+            seed=settings.seed + self._questions,
             stop=prompting.ends,
             base=model == "base",
         )
@@ -196,9 +206,11 @@ class _Text:
     """
 
     def __init__(self, tokenizer: Tokenizer, before: Sequence[int]) -> None:
-        self._tokenizer, self._tokens = tokenizer, list(before[-4:])
+        self._tokenizer = tokenizer
+        self._tokens = list(before[-4:])
         self._start = len(tokenizer.decode(self._tokens))
-        self._context, self._shown = 0, len(self._tokens)  # indices of tokens
+        self._context = 0  # indices of tokens
+        self._shown = len(self._tokens)
 
     def add(self, token: int) -> str:
         """The text that is certain now."""
@@ -211,7 +223,8 @@ class _Text:
         """The text that has not been returned yet."""
         old, new = (self._tokenizer.decode(self._tokens[self._context : end]) for end in (self._shown, None))
         if len(new) > len(old):
-            self._context, self._shown = self._shown, len(self._tokens)
+            self._context = self._shown
+            self._shown = len(self._tokens)
         return new[len(old) :]
 
     def whole(self) -> str:

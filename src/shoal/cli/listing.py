@@ -48,15 +48,16 @@ def list_strategies(
     if seam is not None and seam not in SEAMS:
         hint = f"write one of {', '.join(sorted([*SEAMS, RECIPES]))}"
         raise UserError("no such kind of strategy", value=seam, hint=hint)
-    for name in [seam] if seam else list(SEAMS):
-        found = entries(name)
+    seams = [seam] if seam else list(SEAMS)
+    for name in seams:
+        strategies = entries(name)
         if as_json:
-            for entry in found:
+            for entry in strategies:
                 typer.echo(json.dumps({"seam": entry.seam, "name": entry.name, "summary": entry.summary}))
             continue
         typer.echo(f"{name}: {SEAMS[name]}")
-        width = max((len(entry.name) for entry in found), default=0)
-        for entry in found:
+        width = max((len(entry.name) for entry in strategies), default=0)
+        for entry in strategies:
             typer.echo(f"  {entry.name:<{width}}  {entry.summary}")
 
 
@@ -83,9 +84,9 @@ def recipe_lines(name: str, recipe: Recipe) -> list[str]:
     ]
 
 
-def show_version(asked: bool) -> None:
+def show_version(requested: bool) -> None:
     """Callback of ``--version``."""
-    if asked:
+    if requested:
         version()
         raise typer.Exit
 

@@ -28,7 +28,9 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.models import partial
 
-RECORD, TOKENS, PRETRAINED = "inputs.json", "data.tokens", "pretrained"
+RECORD = "inputs.json"
+TOKENS = "data.tokens"
+PRETRAINED = "pretrained"
 _SAMPLED = 64
 
 

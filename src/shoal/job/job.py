@@ -263,7 +263,7 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
     """
     problems = _name_problems(job, "transport", "run.transport", job.run.transport)
     problems += _name_problems(job, "schedule", "plan.schedule", job.plan.schedule)
-    found: dict[str, BaseModel] = {}
+    validated: dict[str, BaseModel] = {}
     for seam, at, chosen in (
         ("optim", ("optimizer",), job.optimizer.chosen),
         ("mixing", ("mixing",), job.mixing.chosen),
@@ -278,15 +278,16 @@ def validate_options(job: Job) -> dict[str, BaseModel]:
         wrong = _name_problems(job, seam, ".".join(at if isinstance(chosen, str) else (*at, "name")), name)
         problems += wrong
         try:
-            made = None if wrong else registry.options(seam, chosen, context=FILE if job.source.file else None)
+            options = None if wrong else registry.options(seam, chosen, context=FILE if job.source.file else None)
         except ValidationError as failed:
             problems += job.source.problems(
                 failed, type(job), at=job.place(at), options=registry.options_model(seam, name)
             )
         else:
-            found |= {} if made is None else {seam: made}
+            if options is not None:
+                validated[seam] = options
     check(problems, file=job.source.file)
-    return found
+    return validated
 
 
 def _name_problems(job: Job, seam: str, key: str, name: str) -> list[UserError]:

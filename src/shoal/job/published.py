@@ -51,7 +51,8 @@ def tokenizer(job: Job) -> str:
     if not job.model.add_tokens:
         return name
     if name == "bytes":
-        problem, hint = "tokens cannot be added to bytes", "name a Hugging Face tokenizer in data.tokenizer"
+        problem = "tokens cannot be added to bytes"
+        hint = "name a Hugging Face tokenizer in data.tokenizer"
         raise UserError(problem, key="model.add_tokens", hint=hint)
     return str(added_tokens.extended(job.base / name, job.model.add_tokens))
 
@@ -66,7 +67,8 @@ def _named_tokenizer(job: Job) -> str:
     name = job.data.tokenizer
     if not hub.is_name(name, job.base):
         return name
-    own, text = name == job.model.pretrained, job.data.source in TEXT_SOURCES
+    own = name == job.model.pretrained
+    text = job.data.source in TEXT_SOURCES
     if own and not text:
         return str(model_folder(job))
     if not text:

@@ -68,7 +68,10 @@ class Decoder:
     def __init__(
         self, model: nn.Module, prompt: Prompt, device: torch.device, layers: Sequence[str] | None = None
     ) -> None:
-        self._model, self._prompt, self._device, self._layers = model, prompt, device, layers
+        self._model = model
+        self._prompt = prompt
+        self._device = device
+        self._layers = layers
         inner: Any = model.get_base_model() if hasattr(model, "peft_config") else model  # type: ignore[operator]
         self._config = inner.config if hasattr(inner, "can_generate") else None
         arguments = inspect.signature(inner.forward).parameters if self._config is not None else ()
@@ -87,7 +90,8 @@ class Decoder:
     def next_token(self, written: Sequence[int]) -> int:
         """The token after `written`, which extends what the last call was given. It calls the model once."""
         ids = [*self._start, *written]
-        scores, so_far = self._logits(ids).cpu().double()[None], torch.tensor([ids])
+        scores = self._logits(ids).cpu().double()[None]
+        so_far = torch.tensor([ids])
         for penalty in self._penalties:
             scores = penalty(so_far, scores)
         if not self._prompt.temperature:
@@ -101,14 +105,17 @@ class Decoder:
         window = ids[-self._prompt.context :]
         rescaled = len(ids) - 1 == getattr(self._config, "original_max_position_embeddings", None)  # LongRoPE
         if self._cache is None or len(window) < len(ids) or rescaled:
-            self._cache, self._cached = self._empty_cache(), 0
-        new, options = torch.tensor([window[self._cached :]], device=self._device), dict(self._options)
+            self._cache = self._empty_cache()
+            self._cached = 0
+        new = torch.tensor([window[self._cached :]], device=self._device)
+        options = dict(self._options)
         keeps = self._caches and (self._layers is None or self._cache is not None)
         if self._cache_name is not None:
             options |= {"use_cache": keeps, self._cache_name: self._cache}
         inputs = new
         if self._translates:
-            inputs, options["decoder_input_ids"] = torch.tensor([self._prompt.ids], device=self._device), new
+            inputs = torch.tensor([self._prompt.ids], device=self._device)
+            options["decoder_input_ids"] = new
         cache: Any = self._cache
         self._cached = len(window)  # now, since the pass of any stage but the last ends with an exception
         with cache.passing(self._model, self._layers, new.shape[1]) if keeps and self._layers else nullcontext():
@@ -149,15 +156,16 @@ def adapter_off(model: nn.Module) -> Iterator[None]:
 
 
 def _decoder_start(*configs: Any) -> int:
-    found = (getattr(config, key, None) for key in ("decoder_start_token_id", "bos_token_id") for config in configs)
-    return next((token for token in found if token is not None), 0)
+    tokens = (getattr(config, key, None) for key in ("decoder_start_token_id", "bos_token_id") for config in configs)
+    return next((token for token in tokens if token is not None), 0)
 
 
 def _processors(settings: Any, prompt: Prompt) -> tuple[list[Any], list[Any]]:
     """The logits processors of a ``generation_config.json``: those that always apply, and those for sampling."""
     import transformers as library
 
-    penalties, filters = list[Any](), list[Any]()
+    penalties = list[Any]()
+    filters = list[Any]()
     if settings.repetition_penalty not in (None, 1):
         penalties.append(library.RepetitionPenaltyLogitsProcessor(float(settings.repetition_penalty)))
     if settings.no_repeat_ngram_size:

@@ -39,11 +39,11 @@ def class_for(library: Any, config: Any, task: str | None) -> Any:
     if task not in _AUTO_CLASSES:
         return None
     try:
-        found = getattr(library, _AUTO_CLASSES[task])._model_mapping[type(config)]
+        classes = getattr(library, _AUTO_CLASSES[task])._model_mapping[type(config)]
     except KeyError:
         problem = f"transformers has no {config.model_type} model for this task"
         raise UserError(problem, key="model.task", value=task, hint="name another task or another model") from None
-    return found[0] if isinstance(found, tuple | list) else found
+    return classes[0] if isinstance(classes, tuple | list) else classes
 
 
 def set_labels(config: Any, labels: Sequence[str], pad: int | None) -> bool:
@@ -54,7 +54,8 @@ def set_labels(config: Any, labels: Sequence[str], pad: int | None) -> bool:
     """
     saved = [str(name) for _, name in sorted(config.id2label.items())]
     known = saved in (list(labels), [f"LABEL_{number}" for number in range(len(labels))])
-    config.id2label, config.label2id = dict(enumerate(labels)), {name: number for number, name in enumerate(labels)}
+    config.id2label = dict(enumerate(labels))
+    config.label2id = {name: number for number, name in enumerate(labels)}
     config.problem_type = "single_label_classification"
     if pad is not None:
         config.pad_token_id = config.get_text_config().pad_token_id = pad
@@ -123,10 +124,10 @@ def _head(model: Any) -> list[str]:
     backbone = getattr(model, "base_model", model)
     if backbone is model:
         return []
-    found = {name: child for name, child in model.named_children() if child is not backbone}
-    found[f"{model.base_model_prefix}.pooler"] = getattr(backbone, "pooler", None)
+    modules = {name: child for name, child in model.named_children() if child is not backbone}
+    modules[f"{model.base_model_prefix}.pooler"] = getattr(backbone, "pooler", None)
     return [
         path
-        for path, module in found.items()
+        for path, module in modules.items()
         if isinstance(module, nn.Module) and any(True for _ in module.parameters())
     ]

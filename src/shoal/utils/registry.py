@@ -114,7 +114,8 @@ def load(seam: str, name: str) -> ModuleType:
     Raises:
         UserError: no such strategy; the message offers the nearest name.
     """
-    name, known = current(seam, name), names(seam)
+    name = current(seam, name)
+    known = names(seam)
     if name in known:
         return importlib.import_module(f"shoal.{seam}.{name.replace('-', '_')}")
     if ":" in name:

@@ -22,7 +22,7 @@ def job(**tables: Any) -> Job:
     return Job.model_validate(tables)
 
 
-def test_shoals_own_may_run(tmp_path: Path) -> None:
+def test_built_in_callables_need_no_consent(tmp_path: Path) -> None:
     check(job(), (), tmp_path)
     check(job(optimizer={"name": "torch.optim:Adagrad"}), (), tmp_path)
     check(job(model={"factory": "shoal.models.hugging_face:causal", "args": {"kind": "llama"}}), (), tmp_path)
@@ -37,15 +37,15 @@ def test_the_options_of_a_codec_are_not_a_path(tmp_path: Path) -> None:
             check(job(**tables), (), tmp_path)
 
 
-def test_all_that_shoal_ships_is_known() -> None:
-    found = {
+def test_every_built_in_callable_is_listed_as_harmless() -> None:
+    shipped = {
         f"{module.__name__}:{name}"
         for module in (games, gpt, hugging_face, local, losses, mixture_gpt, projected, subspace)
         for name, value in vars(module).items()
         if getattr(value, "__module__", "") == module.__name__ and not name.startswith("_")
         if inspect.isfunction(value) or name.endswith("GPT")
     }
-    found |= {f"{clip.__name__}:{function.__name__}" for function in (clip.classifier, clip.loss)}
+    shipped |= {f"{clip.__name__}:{function.__name__}" for function in (clip.classifier, clip.loss)}
     helpers = {
         "rotations",
         "turn",
@@ -63,7 +63,7 @@ def test_all_that_shoal_ships_is_known() -> None:
         "quiet",
         "from_config",
     }
-    assert {name for name in found if name.partition(":")[2] not in helpers} == HARMLESS
+    assert {name for name in shipped if name.partition(":")[2] not in helpers} == HARMLESS
 
 
 @pytest.mark.parametrize(
@@ -87,14 +87,14 @@ def test_all_that_shoal_ships_is_known() -> None:
         ({"model": {"args": {"deep": [{"path": "/etc/passwd"}]}}}, "model.args.deep.path", "/etc/passwd"),
     ],
 )
-def test_what_else_a_job_names_is_asked_for(tables: dict[str, Any], key: str, name: str, tmp_path: Path) -> None:
+def test_other_callables_and_paths_need_consent(tables: dict[str, Any], key: str, name: str, tmp_path: Path) -> None:
     with pytest.raises(UserError) as refused:
         check(job(**tables), ("a:b",), tmp_path)
     assert f"{key} = {name!r}" in str(refused.value)
     assert f"--allow {name}" in str(refused.value)
 
 
-def test_it_says_what_is_missing_and_where_to_put_it(tmp_path: Path) -> None:
+def test_the_refusal_names_the_missing_module_and_its_folder(tmp_path: Path) -> None:
     named = job(model={"factory": "friends_model:Net"})
     with pytest.raises(UserError, match=f"trust it, put friends_model.py into {tmp_path}, and join again with --allow"):
         check(named, (), tmp_path)
@@ -109,16 +109,18 @@ def test_it_says_what_is_missing_and_where_to_put_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("key", ["mixing", "mixing.topology", "memory", "plan.schedule"])
-def test_what_a_plan_names_is_asked_for_too(key: str, tmp_path: Path) -> None:
-    made = planning.plan(job(), clusters.local(2))
-    check_plan(made, (), tmp_path)
-    sync, route, name = made.sync[0], made.routes[0], "os:system"
+def test_strategies_in_a_plan_need_consent(key: str, tmp_path: Path) -> None:
+    plan = planning.plan(job(), clusters.local(2))
+    check_plan(plan, (), tmp_path)
+    sync = plan.sync[0]
+    route = plan.routes[0]
+    name = "os:system"
     segment = replace(route.segments[0], memory={"name": name})
     changed: dict[str, Plan] = {
-        "mixing": replace(made, sync=(replace(sync, mixing=name),)),
-        "mixing.topology": replace(made, sync=(replace(sync, topology={"name": name}),)),
-        "memory": replace(made, routes=(replace(route, segments=(segment,)), *made.routes[1:])),
-        "plan.schedule": replace(made, schedule=name),
+        "mixing": replace(plan, sync=(replace(sync, mixing=name),)),
+        "mixing.topology": replace(plan, sync=(replace(sync, topology={"name": name}),)),
+        "memory": replace(plan, routes=(replace(route, segments=(segment,)), *plan.routes[1:])),
+        "plan.schedule": replace(plan, schedule=name),
     }
     with pytest.raises(UserError, match=f"{key}.* = 'os:system'"):
         check_plan(changed[key], (), tmp_path)

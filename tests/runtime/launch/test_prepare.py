@@ -45,12 +45,12 @@ def job(tmp_path: Path) -> Path:
 
 
 def test_prepared_run_reads_back_from_its_folder(job: Path, tmp_path: Path) -> None:
-    made = prepare(job, overrides=["run.steps=7"], runs=tmp_path / "runs")
-    found = read(made.folder)
-    assert made.folder.root == tmp_path / "runs" / "tiny" / "1"
-    assert (found.job, found.plan, found.cluster.peers) == (made.job, made.plan, made.cluster.peers)
-    assert found.job.run.steps == 7 and len(found.cluster.peers) == DEFAULT_WORKERS
-    assert found.plan.digest() == made.plan.digest()
+    prepared = prepare(job, overrides=["run.steps=7"], runs=tmp_path / "runs")
+    stored = read(prepared.folder)
+    assert prepared.folder.root == tmp_path / "runs" / "tiny" / "1"
+    assert (stored.job, stored.plan, stored.cluster.peers) == (prepared.job, prepared.plan, prepared.cluster.peers)
+    assert stored.job.run.steps == 7 and len(stored.cluster.peers) == DEFAULT_WORKERS
+    assert stored.plan.digest() == prepared.plan.digest()
 
 
 def test_threads_are_written_down_because_the_bits_depend_on_them(job: Path, tmp_path: Path) -> None:
@@ -110,7 +110,8 @@ def test_resume_takes_the_newest_run_of_that_name(job: Path, tmp_path: Path) -> 
 @pytest.mark.system
 def test_a_run_that_has_saved_is_resumed_before_a_newer_one_that_has_not(job: Path, tmp_path: Path) -> None:
     runs = tmp_path / "runs"
-    first, _ = prepare(job, runs=runs), prepare(job, runs=runs)
+    first = prepare(job, runs=runs)
+    prepare(job, runs=runs)
     checkpoint.step_folder(first.folder.checkpoints, 1).mkdir()
     checkpoint.commit(first.folder.checkpoints, 1, [], {})
     assert prepare(job, runs=runs, resume=True).folder == first.folder
@@ -118,7 +119,8 @@ def test_a_run_that_has_saved_is_resumed_before_a_newer_one_that_has_not(job: Pa
 
 @pytest.mark.system
 def test_a_resumed_run_keeps_the_defaults_it_saved_with(job: Path, tmp_path: Path) -> None:
-    runs, chosen = tmp_path / "runs", ["batch.micro=2", "run.precision=bfloat16"]
+    runs = tmp_path / "runs"
+    chosen = ["batch.micro=2", "run.precision=bfloat16"]
     prepare(job, runs=runs, overrides=chosen)
     assert prepare(job, runs=runs, resume=True).job.batch.micro == 8  # nothing was saved
     first = prepare(job, runs=runs, overrides=chosen)
@@ -145,9 +147,9 @@ def test_a_run_that_was_cut_off_is_known(job: Path, tmp_path: Path) -> None:
     assert interrupted_step(run) == 40
     with run.claimed():
         assert interrupted_step(run) == 0  # it is going on
-    for step, found in ((30, 40), (40, 0)):  # of an earlier session, and of the last
+    for step, expected in ((30, 40), (40, 0)):  # of an earlier session, and of the last
         run.summary.write_text(f'{{"step": {step}}}')
-        assert interrupted_step(run) == found
+        assert interrupted_step(run) == expected
 
 
 @pytest.mark.system
@@ -180,9 +182,9 @@ def test_each_process_that_was_started_is_a_worker_of_a_job_without_a_cluster(jo
 
 def test_a_run_gets_a_number_that_is_free_on_all_machines(job: Path, tmp_path: Path) -> None:
     """Where machines do not share the folder, no run is written into another one's."""
-    asked = []
-    made = prepare(job, runs=tmp_path / "runs", used=lambda folder: asked.append(folder) or 6)
-    assert (asked, made.folder.root) == ([tmp_path / "runs" / "tiny"], tmp_path / "runs" / "tiny" / "7")
+    queried = []
+    prepared = prepare(job, runs=tmp_path / "runs", used=lambda folder: queried.append(folder) or 6)
+    assert (queried, prepared.folder.root) == ([tmp_path / "runs" / "tiny"], tmp_path / "runs" / "tiny" / "7")
     assert prepare(job, runs=tmp_path / "runs", used=lambda folder: 2).folder.root.name == "8"
 
 
@@ -194,7 +196,8 @@ def test_without_a_cluster_file_every_gpu_has_a_worker(
     job: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slots, "gpus", two_gpus)
-    own, shared = prepare(job, runs=tmp_path / "runs"), prepare(job, workers=4, runs=tmp_path / "runs")
+    own = prepare(job, runs=tmp_path / "runs")
+    shared = prepare(job, workers=4, runs=tmp_path / "runs")
     assert [(device.kind, device.memory_bytes) for device in own.cluster.devices] == [("cuda", 16e9)] * 2
     assert [(device.kind, device.memory_bytes) for device in shared.cluster.devices] == [("cuda", 8e9)] * 4
     assert (own.gpus, shared.gpus) == (2, 2) and shared.numbers == (0, 1, 2, 3)
@@ -205,12 +208,12 @@ def test_devices_that_are_not_here_are_named_before_anything_starts(
 ) -> None:
     monkeypatch.setattr(devices, "gpus", two_gpus)
     file = tmp_path / "cluster.toml"
-    for kind, said in {
+    for kind, message in {
         "cuda": "device 'fast-2' is of kind 'cuda', and this machine has 2 of those",
         "mps": "device 'fast-0' is of kind 'mps', and this machine has 0 of those",
     }.items():
         file.write_text(CLUSTER.replace("count = 3", f'count = 3\nkind = "{kind}"'))
-        with pytest.raises(UserError, match=said):
+        with pytest.raises(UserError, match=message):
             prepare(job, cluster_file=file, runs=tmp_path / "runs")
         assert not (tmp_path / "runs").exists()
         assert len(prepare(job, cluster_file=file, runs=tmp_path / "elsewhere", world="virtual").plan.peers) == 3

@@ -56,10 +56,10 @@ def loss_of(job: Job, file: Path) -> float:
 @pytest.mark.parametrize("mixing", [GOSSIP, 'mixing={name="all-reduce"}'])
 def test_replicas_are_averaged(job_file: Path, tmp_path: Path, mixing: str) -> None:
     job = load(job_file, (*SETS, GPT, mixing))
-    told = ran(job, planning.plan(job, clusters.local(3)), tmp_path / "run", 3)
+    outcomes = ran(job, planning.plan(job, clusters.local(3)), tmp_path / "run", 3)
     done = export(job, newest(tmp_path / "run" / "checkpoints", None), tmp_path / "out")
     assert (done.step, done.peers) == (3, ("worker-0", "worker-1", "worker-2"))
-    assert loss_of(job, done.path) == pytest.approx(told, abs=1e-10)
+    assert loss_of(job, done.path) == pytest.approx(outcomes, abs=1e-10)
 
 
 @pytest.mark.parametrize("kind", ["gpt", "residual"])
@@ -67,20 +67,20 @@ def test_stages_are_put_together(job_file: Path, tmp_path: Path, kind: str) -> N
     """Tied embeddings have both their names; running statistics are there."""
     job = load(job_file, (*BASE, *((GPT,) if kind == "gpt" else NET), *SETS))
     plan = planned(job, 3, lambda n: Draft(routes=(route(6, [0, 1, 0, 2], [1, 2, 4], n),), micro=2))
-    told = ran(job, plan, tmp_path / "run", 3)
+    outcomes = ran(job, plan, tmp_path / "run", 3)
     done = export(job, newest(tmp_path / "run" / "checkpoints", 3), tmp_path / "out")
     assert done.path == tmp_path / "out" / FILE
-    assert loss_of(job, done.path) == pytest.approx(told, abs=1e-10)
+    assert loss_of(job, done.path) == pytest.approx(outcomes, abs=1e-10)
 
 
-def test_a_pipeline_writes_what_its_exported_model_would(job_file: Path, tmp_path: Path) -> None:
+def test_a_pipeline_generates_the_same_sample_as_its_export(job_file: Path, tmp_path: Path) -> None:
     """Two routes that are cut differently under gossip: the mean over both, put together at the leader for its text."""
     job = load(job_file, (*BASE, GPT, *SETS, "batch={size=6, micro=3}", "run.sample=20", GOSSIP))
     plan = planned(
         job, 5, lambda n: Draft(routes=(route(3, [0, 1, 0, 2], [1, 2, 4], n), route(3, [3, 4], [3], n)), micro=3)
     )
-    said: list[Report] = []
-    done = rehearse(job, clusters.local(5), plan, folder=RunFolder(tmp_path / "run").make(), tell=said.append)
+    reports: list[Report] = []
+    done = rehearse(job, clusters.local(5), plan, folder=RunFolder(tmp_path / "run").make(), tell=reports.append)
     assert done.error is None
     loaded = loading.load(job)
     file = export(job, newest(tmp_path / "run" / "checkpoints", None), tmp_path / "out").path
@@ -94,7 +94,7 @@ def test_a_pipeline_writes_what_its_exported_model_would(job_file: Path, tmp_pat
         temperature=0.8,
         generator=generator(job.run.seed, "sample"),
     )
-    assert [report.fields["text"] for report in said if report.kind == "sample"] == [corpus.decode(wanted)]
+    assert [report.fields["text"] for report in reports if report.kind == "sample"] == [corpus.decode(wanted)]
 
 
 def test_a_stage_that_keeps_a_part_back_is_named(job_file: Path) -> None:
@@ -116,39 +116,40 @@ def test_a_stage_that_keeps_a_part_back_is_named(job_file: Path) -> None:
 def test_models_that_do_not_agree_are_not_averaged(job_file: Path, tmp_path: Path) -> None:
     job = load(job_file, (*SETS, GPT, 'mixing={name="none"}'))
     ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)
-    found = newest(tmp_path / "checkpoints", None)
+    saved = newest(tmp_path / "checkpoints", None)
     with pytest.raises(UserError, match=r"--peer: .* their mean is meaningless.*worker-0, worker-1"):
-        export(job, found, tmp_path / "out")
-    one, other = (export(job, found, tmp_path / peer, peer=peer).path for peer in ("worker-0", "worker-1"))
-    first, second = safetensors.torch.load_file(one), safetensors.torch.load_file(other)
+        export(job, saved, tmp_path / "out")
+    one, other = (export(job, saved, tmp_path / peer, peer=peer).path for peer in ("worker-0", "worker-1"))
+    first = safetensors.torch.load_file(one)
+    second = safetensors.torch.load_file(other)
     assert not torch.equal(first["embed.weight"], second["embed.weight"])
 
 
-def test_what_cannot_be_written_is_refused(job_file: Path, tmp_path: Path) -> None:
+def test_invalid_export_requests_are_refused(job_file: Path, tmp_path: Path) -> None:
     job = load(job_file, (*SETS, GPT, GOSSIP, "run.steps=1"))
     with pytest.raises(UserError, match="no checkpoint was ever finished"):
         newest(tmp_path, None)
     ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)
-    found = newest(tmp_path / "checkpoints", None)
+    saved = newest(tmp_path / "checkpoints", None)
     with pytest.raises(UserError, match="GPT is not a Hugging Face model"):
-        export(job, found, tmp_path / "out", layout="huggingface")
+        export(job, saved, tmp_path / "out", layout="huggingface")
     with pytest.raises(UserError, match=r"no worker of that name.*worker-0, worker-1"):
-        export(job, found, tmp_path / "out", peer="w")
+        export(job, saved, tmp_path / "out", peer="w")
     other = load(job_file, (*SETS, GPT.replace("width=16", "width=24")))
     with pytest.raises(UserError, match="another model: blocks"):
-        export(other, found, tmp_path / "out")
-    shard = next(found.path.glob("*.safetensors"))
+        export(other, saved, tmp_path / "out")
+    shard = next(saved.path.glob("*.safetensors"))
     shard.write_bytes(shard.read_bytes()[:-1])
     with pytest.raises(UserError, match="bytes instead of"):
-        export(job, found, tmp_path / "out")
+        export(job, saved, tmp_path / "out")
     assert not (tmp_path / "out" / FILE).exists()
 
 
-def test_a_model_of_hugging_face_is_one_again(job_file: Path, tmp_path: Path) -> None:
+def test_a_hugging_face_export_loads_with_from_pretrained(job_file: Path, tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
     model = 'model={factory="shoal.models.hugging_face:causal", args={n_layer=1, n_embd=16, n_head=2}}'
     job = load(job_file, (*SETS, model, 'mixing={name="all-reduce"}', 'run.precision="float32"'))
-    told = ran(job, planning.plan(job, clusters.local(2)), tmp_path / "run", 2)
+    outcomes = ran(job, planning.plan(job, clusters.local(2)), tmp_path / "run", 2)
     done = export(job, newest(tmp_path / "run" / "checkpoints", None), tmp_path / "out", layout="huggingface")
     again = transformers.AutoModelForCausalLM.from_pretrained(done.path).eval()
     held_out = loading.load(job).corpus.held_out
@@ -156,17 +157,17 @@ def test_a_model_of_hugging_face_is_one_again(job_file: Path, tmp_path: Path) ->
     with torch.no_grad():
         logits = again(inputs).logits
     loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
-    assert float(loss) == pytest.approx(told, abs=1e-5)
+    assert float(loss) == pytest.approx(outcomes, abs=1e-5)
     assert transformers.AutoTokenizer.from_pretrained(done.path).encode("é") == list("é".encode())
 
 
 def test_a_machine_exports_without_the_shards_of_other_machines(make_job: Callable[..., Job], tmp_path: Path) -> None:
     job = make_job(*SETS, GPT)
     loss = ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)
-    found = newest(RunFolder(tmp_path).checkpoints, None)
-    elsewhere, here = sorted(found.shards)
-    (found.path / found.shards[elsewhere].file).unlink()
-    done = export(job, found, tmp_path / "out")
+    saved = newest(RunFolder(tmp_path).checkpoints, None)
+    elsewhere, here = sorted(saved.shards)
+    (saved.path / saved.shards[elsewhere].file).unlink()
+    done = export(job, saved, tmp_path / "out")
     assert done.peers == (here,) and loss_of(job, done.path) == pytest.approx(loss, abs=1e-12)
     with pytest.warns(Notice, match=f"the shards of {elsewhere} are not on this disk"):
-        export(make_job(*SETS, GPT, GOSSIP), found, tmp_path / "out")
+        export(make_job(*SETS, GPT, GOSSIP), saved, tmp_path / "out")

@@ -164,13 +164,14 @@ def _special_tokens(tokenizer: Tokenizer) -> dict[str, Any]:
 
 def _received(path: Path, task: str, tokenizer: Callable[[], Tokenizer]) -> SequenceCorpus:
     """The corpus in a token file, which fixes the held-out split."""
-    found = tokens.read(path)
+    rows = tokens.read(path)
     try:
-        if found is None or found.about["settings"]["task"] != task:
+        if rows is None or rows.about["settings"]["task"] != task:
             raise ValueError(path)
-        corpus = SequenceCorpus(found, TEXT_TASKS[task][1], tokenizer)
+        corpus = SequenceCorpus(rows, TEXT_TASKS[task][1], tokenizer)
         corpus.train.batch([0])
     except (LookupError, TypeError, ValueError, AttributeError) as error:
-        problem, hint = f'not a Shoal token file for the task "{task}"', 'write source = "records" and name the records'
+        problem = f'not a Shoal token file for the task "{task}"'
+        hint = 'write source = "records" and name the records'
         raise UserError(problem, key="data.files", value=str(path), hint=hint) from error
     return corpus

@@ -59,7 +59,8 @@ class LocalModel:
     def __init__(self, job: Job, found: Found, peer: Peer | None = None) -> None:
         job = published.pinned(job, weights=True)
         memory = min(cgroups.memory_bytes(), heap.usable_bytes())
-        self._job, self.step = _widened(job, _AMPLE * memory), found.step
+        self._job = _widened(job, _AMPLE * memory)
+        self.step = found.step
         self.model = export.trained(self._job, found, export.peers_of(job, found, peer)).model
         needed = weight_files.nbytes([*self.model.parameters(), *self.model.buffers()])
         usable = (gpu for gpu in devices.gpus() if gpu.float64 or job.run.precision != "float64")
@@ -81,7 +82,9 @@ class LocalModel:
         return self._place(loading.skeleton(self._job, corpus=loading.outline(self._job)).model)
 
     def __call__(self, prompt: Prompt) -> Generator[Reply, None, None]:
-        model, written, ending = self._base if prompt.base else self.model, list[int](), ""
+        model = self._base if prompt.base else self.model
+        written = list[int]()
+        ending = ""
         decoder = Decoder(model, prompt, self.device)
         with answering(model, prompt):
             while not ending:
@@ -104,7 +107,8 @@ def _widened(job: Job, limit_bytes: float) -> Job:
 
 def of_active_run(prepared: Prepared) -> Answerer:
     """Asks the workers that are training or serving the run."""
-    root, within = prepared.folder.root, prepared.job.run.wait_deadline
+    root = prepared.folder.root
+    within = prepared.job.run.wait_deadline
     return lambda prompt: mailbox.ask(root, prompt, within=within, alive=lambda: is_going_on(root))
 
 
@@ -116,8 +120,11 @@ def on_new_workers(prepared: Prepared, server: ForkServer | None = None) -> Iter
         UserError: the run is in progress.
         NoAnswer: a worker has failed.
     """
-    folder, run = prepared.folder, prepared.job.run
-    signals, ready, endings = StopSignals(), threading.Event(), list[Ending]()
+    folder = prepared.folder
+    run = prepared.job.run
+    signals = StopSignals()
+    ready = threading.Event()
+    endings = list[Ending]()
 
     def supervise() -> None:
         ending = launch(

@@ -13,9 +13,9 @@ from shoal.data.text import TextCorpus
 from shoal.job import Job
 from shoal.models.decoding import Decoder, Prompt, answering
 from shoal.models.losses import IGNORE
-from shoal.runtime.step.generation import SAMPLE, Completion, can_generate, generate
+from shoal.runtime.step.generation import SAMPLE, Completion, can_generate
 
-__all__ = ["SAMPLE", "can_generate", "gathered", "generate", "prompt_of"]
+__all__ = ["can_generate", "gathered", "prompt_of"]
 
 _CODE = "def "
 _OPENING_TOKENS = 12

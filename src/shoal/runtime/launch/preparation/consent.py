@@ -30,7 +30,7 @@ HARMLESS = frozenset(
             "clip:loss",
             "local:head",
             "games:adversarial",
-            *(f"hugging_face:{made}" for made in ("causal", "masked", "pretrained")),
+            *(f"hugging_face:{factory}" for factory in ("causal", "masked", "pretrained")),
         ),
         *(
             f"losses:{loss}"
@@ -41,7 +41,8 @@ HARMLESS = frozenset(
 """Callables of Shoal that a job may name."""
 _OPTIMIZER = re.compile(r"torch\.optim:[A-Z]\w*")
 _CODEC_KEY = re.compile(r"mixing(\.group|\.between)*\.\w*codec|compress\.(gradients|tensor_parallel)")
-_MEAN_KEY, _MEAN = re.compile(r"mixing(\.group|\.between)*\.mean"), re.compile(r"[a-z-]+/\d[\d.e+-]*")
+_MEAN_KEY = re.compile(r"mixing(\.group|\.between)*\.mean")
+_MEAN = re.compile(r"[a-z-]+/\d[\d.e+-]*")
 _CODEC = re.compile(r"([\w-]+)(/\w[\w.+-]*)+")
 
 
@@ -84,11 +85,11 @@ def check_plan(plan: Plan, allowed: Collection[str], folder: Path) -> None:
 
 def _refuse(named: Mapping[str, str], allowed: Collection[str], folder: Path) -> None:
     """Raise for any name that is not allowed or not importable. `named` maps each name to its job key."""
-    if asked := {name: key for name, key in named.items() if name not in allowed}:
-        flags = " ".join(f"--allow {shlex.quote(name)}" for name in asked)
-        missing = [file for name in asked if (file := _missing(name, folder))]
+    if refused := {name: key for name, key in named.items() if name not in allowed}:
+        flags = " ".join(f"--allow {shlex.quote(name)}" for name in refused)
+        missing = [file for name in refused if (file := _missing(name, folder))]
         place = f"put {', '.join(missing)} into {folder}, and " if missing else ""
-        names = ", ".join(f"{key} = {name!r}" for name, key in asked.items())
+        names = ", ".join(f"{key} = {name!r}" for name, key in refused.items())
         raise UserError(
             f"this run uses what is not part of Shoal: {names}", hint=f"if you trust it, {place}join again with {flags}"
         )
@@ -105,18 +106,23 @@ def _names(table: Any, key: str = "") -> Iterator[tuple[str, str]]:
     elif isinstance(table, Sequence) and not isinstance(table, str):
         for value in table:
             yield from _names(value, key)
-    elif isinstance(table, str) and key != "model.add_tokens" and re.search(r"[:/\\]", table):
-        yield from (
-            () if table in HARMLESS or _OPTIMIZER.fullmatch(table) or _has_options(table, key) else [(table, key)]
-        )
+    elif isinstance(table, str) and key != "model.add_tokens" and _is_foreign(table, key):
+        yield table, key
+
+
+def _is_foreign(name: str, key: str) -> bool:
+    """Whether `name` is a callable or a path outside Shoal."""
+    if not re.search(r"[:/\\]", name):
+        return False
+    return not (name in HARMLESS or _OPTIMIZER.fullmatch(name) or _has_options(name, key))
 
 
 def _has_options(name: str, key: str) -> bool:
     """Whether `name` is a built-in codec or mean with options, such as ``int8/256``, under a key that takes one."""
     if _MEAN_KEY.fullmatch(key):
         return _MEAN.fullmatch(name) is not None
-    found = _CODEC.fullmatch(name)
-    return bool(found and _CODEC_KEY.fullmatch(key) and found[1] in registry.names("compress"))
+    codec = _CODEC.fullmatch(name)
+    return bool(codec and _CODEC_KEY.fullmatch(key) and codec[1] in registry.names("compress"))
 
 
 def _missing(name: str, folder: Path) -> str:

@@ -197,7 +197,9 @@ def _choose_adapter(draft: _Draft, task: Task, parameters: int, *, pooled: bool,
     if pooled or job.cluster is not None or job.model.adapt.name != "lora":
         return
     memories = [gpu.memory_bytes for gpu in here.gpus] or [here.memory_bytes or math.inf]
-    memories = [min(memory, limit) for memory in (memories[:1] if job.data.private else memories)]
+    if job.data.private:
+        memories = memories[:1]
+    memories = [min(memory, limit) for memory in memories]
     stored = published.configuration(job)
     weights = parameters * (2 if "16" in str(stored.get("dtype") or stored.get("torch_dtype")) else 4)
     if weights > WEIGHT_SHARE * min(memories) and len(memories) > 1:
