@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import json
 import os
 import re
 import shlex
@@ -25,13 +26,15 @@ PAGES = {
 MENTION = re.compile(r"shoal( lab)? [a-z]+( --[\w-]+)*")
 """In running text, this names a command or a flag. test_pages.py checks that it exists."""
 
-JOINING, POOLING = "cli/test_joining.py", "cli/test_pooling.py"
+JOINING = "cli/test_joining.py"
+POOLING = "cli/test_pooling.py"
 FINETUNE = "cli/test_finetuning.py::test_two_stages_of_1_gb_train_resume_and_export_what_peft_trains"
 JOIN = f"{JOINING}::test_a_friend_joins_with_one_line_and_leaves"
 POOL = f"{POOLING}::test_friends_wait_for_memory_and_finish_without_the_first_host"
 DOCTOR = "cli/test_doctor.py::test_a_machine_with_its_job"
 LISTEN = "cli/test_doctor.py::test_a_listener_is_tested_and_ends_with_ctrl_c"
 SITES = "cli/test_private_sites.py::test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round"
+ADAPTER = "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
 ELSEWHERE = {
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct a.jsonl --host --private --set data.min_members=3"
     " --set mixing.secure=true": SITES,
@@ -43,18 +46,14 @@ ELSEWHERE = {
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl": (
         "cli/test_finetune_command.py::test_the_command_trains_resumes_and_its_job_file_gives_the_same_run"
     ),
-    'shoal chat runs/bookings "A table for two at eight"': (
-        "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
-    ),
+    'shoal chat runs/bookings "A table for two at eight"': ADAPTER,
     "shoal train examples/finetune/job.toml": FINETUNE,
     "shoal export runs/finetune": FINETUNE,
-    "shoal export runs/finetune --merge --out merged": "released/test_projects.py::test_a_stored_run_opens_and_goes_on",
+    "shoal export runs/finetune --merge --out merged": ADAPTER,
     'shoal host examples/finetune/job.toml --memory "800 MB"': POOL,
     'shoal join INVITATION --memory "800 MB"': POOL,
     "shoal chat runs/finetune": "cli/test_chat.py::test_a_conversation_has_a_history_without_interrupted_answers",
-    'shoal chat runs/finetune "A table for two at eight" --compare': (
-        "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
-    ),
+    'shoal chat runs/finetune "A table for two at eight" --compare': ADAPTER,
     "shoal export runs/finetune --gguf": "cli/test_gguf.py::test_llama_cpp_gives_the_learned_answer_and_stops",
     "shoal host examples/finetune/job.toml --resume --serve": (
         "cli/test_chat_with_friends.py::test_members_chat_while_they_train_and_after_resuming_to_serve"
@@ -86,7 +85,6 @@ ELSEWHERE = {
 """Commands that are slow, wait for others or depend on the machine → a test of that subcommand with those flags."""
 SETUP = {
     "make setup": "it made the environment of this run",
-    "source .venv/bin/activate": "tests start the same program by its module",
     "pip install -c constraints.txt '.[hf,open]'": "make setup installs these extras in the same way",
     "pip install '.[hf,open]'": "make versions installs a wheel beside other torch releases",
     "pip install '.[hf,open,privacy]'": "make setup installs these extras",
@@ -109,12 +107,12 @@ def commands(text: str) -> list[str]:
     """The commands of a page, in order, without those that a comment marks as needing hardware."""
     text = re.sub(r"^```.*?^```$", "", text, flags=re.DOTALL | re.MULTILINE)
     pattern = r"^    (\S.*)$|`((?:shoal|make|torchrun|srun|pip|source|python) [^`]*)`"
-    found = []
+    listed = []
     for indented, inline in re.findall(pattern, text, re.MULTILINE):
         command, _, comment = (part.strip() for part in (indented or inline).partition("#"))
         if not comment.startswith("needs ") and not MENTION.fullmatch(inline):
-            found.append(command)
-    return found
+            listed.append(command)
+    return listed
 
 
 ALL = [(name, command) for name, text in PAGES.items() for command in commands(text)]
@@ -132,31 +130,65 @@ def test_every_command_is_known() -> None:
     assert len(HERE) >= 20
 
 
-def test_the_named_tests_exist_and_use_the_same_subcommand_and_flags() -> None:
-    for command, test in ELSEWHERE.items():
-        file, _, name = test.partition("::")
-        source = (ROOT / "tests" / file).read_text(encoding="utf-8")
-        found = [node for node in ast.parse(source).body if getattr(node, "name", "") == name]
-        assert found, f"{command}: there is no {test}"
-        body = ast.unparse(found[0])
-        assert "mark.slow" not in body, f"{test} does not run in CI"
-        if "from released import projects" in source:  # which has its commands
-            source += (ROOT / "tests" / "released" / "projects.py").read_text(encoding="utf-8")
-        _, subcommand, *rest = shlex.split(command)
-        words = [subcommand, *(word for word in rest if word.startswith("--"))]
-        assert [word for word in words if not re.search(f'"{word}["=]', source)] == [], f"{command}: not in {file}"
+def strings_used(module: ast.Module, name: str) -> set[str]:
+    """The string literals of the function `name`, and of the module's functions and constants that it refers to."""
+    definitions: dict[str, ast.AST] = {}
+    for statement in module.body:
+        if isinstance(statement, ast.FunctionDef):
+            definitions[statement.name] = statement
+        elif isinstance(statement, ast.Assign) and isinstance(statement.targets[0], ast.Name):
+            definitions[statement.targets[0].id] = statement
+    strings = set()
+    pending = [definitions.pop(name)]
+    while pending:
+        for node in ast.walk(pending.pop()):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                strings.add(node.value)
+            elif isinstance(node, ast.Name) and node.id in definitions:
+                pending.append(definitions.pop(node.id))
+    return strings
+
+
+def test_a_flag_counts_only_in_the_named_test_and_its_helpers() -> None:
+    module = ast.parse(
+        'FLAGS = ["--json"]\n'
+        'def chat(*words): shoal("chat", *words, *FLAGS)\n'
+        'def test_named(): chat("--raw")\n'
+        'def test_other(): chat("--compare")\n'
+    )
+    assert strings_used(module, "test_named") == {"chat", "--json", "--raw"}
+
+
+@pytest.mark.parametrize("command", ELSEWHERE)
+def test_the_named_test_runs_in_ci_with_the_same_subcommand_and_flags(command: str) -> None:
+    file, _, name = ELSEWHERE[command].partition("::")
+    module = ast.parse((ROOT / "tests" / file).read_text(encoding="utf-8"))
+    tests = {node.name: node for node in module.body if isinstance(node, ast.FunctionDef)}
+    assert name in tests, f"{file} has no {name}"
+    assert "mark.slow" not in ast.unparse(tests[name]), f"{name} does not run in CI"
+    _, subcommand, *arguments = shlex.split(command)
+    flags = [word for word in arguments if word.startswith("--")]
+    used = {string.partition("=")[0] for string in strings_used(module, name)}
+    assert {subcommand, *flags} - used == set(), f"not used by {name}"
+
+
+def test_the_readme_shows_the_right_answer_to_a_record_of_its_example() -> None:
+    (output,) = re.findall(r"^```text\n(.*?)^```$", PAGES["README.md"], re.MULTILINE | re.DOTALL)
+    lines = (ROOT / "examples" / "finetune" / "bookings.jsonl").read_text(encoding="utf-8").splitlines()
+    (record,) = [record for record in map(json.loads, lines) if record["question"] in output]
+    assert record["answer"] in output.partition("\nafter")[2]
 
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[bool, Path]:
     """Scratch folders for the guides (True) and the README (False), with the examples and the files that pages show."""
-    made = {in_guide: tmp_path_factory.mktemp("checkout") for in_guide in (True, False)}
-    for folder in made.values():
+    checkouts = {in_guide: tmp_path_factory.mktemp("checkout") for in_guide in (True, False)}
+    for folder in checkouts.values():
         shutil.copytree(ROOT / "examples", folder / "examples")
         for text in PAGES.values():
             for name, content in re.findall(r"^```toml\n# (\S+\.toml)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE):
                 (folder / name).write_text(content, encoding="utf-8")
-    return made
+    return checkouts
 
 
 @pytest.mark.xdist_group("readme")  # in order and in one process: they need each other's files
@@ -173,7 +205,7 @@ def test_command(folders: dict[bool, Path], page: str, command: str) -> None:
         (folders[in_guide] / "my-job" / "job.toml").write_text(SMALL_JOB, encoding="utf-8")
         (folders[in_guide] / "my-job" / "text.txt").write_text(PAGES[page], encoding="utf-8")
     if not in_guide and " train " in command:  # the summary has the lines that the README shows
-        (shown,) = re.findall(r"^```\n(.*?)^```$", PAGES[page], re.MULTILINE | re.DOTALL)
+        (shown,) = re.findall(r"^```\n(done .*?)^```$", PAGES[page], re.MULTILINE | re.DOTALL)
         labels = [line.split()[0] for line in shown.splitlines() if line[:1].strip()]
         assert labels and [label for label in labels if not re.search(rf"^{label} ", done.stdout, re.MULTILINE)] == []
 
