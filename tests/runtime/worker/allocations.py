@@ -27,7 +27,8 @@ class Allocations(TorchDispatchMode):
 
     @contextmanager
     def of(self, owner: Peer) -> Iterator[None]:
-        before, self._owner = self._owner, owner
+        before = self._owner
+        self._owner = owner
         try:
             yield
         finally:
@@ -42,7 +43,8 @@ class Allocations(TorchDispatchMode):
 
     def take(self, made: torch.Tensor) -> None:
         """`made` is the owner's now, unless its memory has one."""
-        memory, owner = made.untyped_storage(), self._owner
+        memory = made.untyped_storage()
+        owner = self._owner
         key = memory._cdata
         if owner is None or key in self._known:
             return
@@ -60,7 +62,8 @@ class Watched:
     """A world whose computations and arriving messages are counted."""
 
     def __init__(self, world: World, allocations: Allocations) -> None:
-        self._world, self._allocations = world, allocations
+        self._world = world
+        self._allocations = allocations
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._world, name)

@@ -57,8 +57,11 @@ class Holding(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.net, self.lock, self.lines = net(), threading.Lock(), (n for n in range(9))
-        self.calls, self.seen = 0, list[int]()
+        self.net = net()
+        self.lock = threading.Lock()
+        self.lines = (n for n in range(9))
+        self.calls = 0
+        self.seen = list[int]()
 
     def forward(self, x: Tensor) -> Tensor:
         with self.lock:
@@ -85,7 +88,8 @@ class Thawing(nn.Module):
 
     def __init__(self, frozen: bool = True, calls: int = 4) -> None:
         super().__init__()
-        self.net, self.left = net(), calls
+        self.net = net()
+        self.left = calls
         self.net[0].requires_grad_(not frozen)
 
     def forward(self, x: Tensor) -> Tensor:

@@ -22,7 +22,8 @@ class Reversed(torch.autograd.Function):
 class Layer(nn.Module):
     def __init__(self, quirk: str) -> None:
         super().__init__()
-        self.quirk, self.calls = quirk, 0
+        self.quirk = quirk
+        self.calls = 0
         self.linear = nn.Linear(WIDTH, WIDTH)
         if quirk == "weight norm":
             nn.utils.parametrizations.weight_norm(self.linear)
@@ -57,7 +58,8 @@ class Stack(nn.Module):
 
     def __init__(self, quirk: str) -> None:
         super().__init__()
-        self.quirk, self.enter = quirk, nn.Linear(WIDTH, WIDTH)
+        self.quirk = quirk
+        self.enter = nn.Linear(WIDTH, WIDTH)
         self.layers = nn.ModuleList(Layer(quirk) for _ in range(4))
         self.head = nn.Linear(WIDTH, 3)
         self.scale = nn.Parameter(torch.ones(WIDTH)) if quirk == "shared scale" else None

@@ -46,7 +46,8 @@ class Block(nn.Module):
     def __init__(self, width: int = 4) -> None:
         super().__init__()
         # A bias before a norm has a gradient of zero, which is rounding noise that Adam makes large.
-        self.conv, self.norm = nn.Conv2d(width, width, 3, padding=1, bias=False), nn.BatchNorm2d(width)
+        self.conv = nn.Conv2d(width, width, 3, padding=1, bias=False)
+        self.norm = nn.BatchNorm2d(width)
         self.relu = nn.ReLU(inplace=True)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -70,7 +71,8 @@ class Deep(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.stem, self.head = nn.Linear(25, 8), nn.Linear(8, 3)
+        self.stem = nn.Linear(25, 8)
+        self.head = nn.Linear(8, 3)
         self.hidden = nn.Sequential(*(Dense(8, 8) for _ in range(6)))
 
     def forward(self, x: Tensor) -> Tensor:
@@ -82,7 +84,9 @@ class Gated(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.stem, self.blocks, self.head = nn.Linear(25, 64), nn.Sequential(Gate(), Gate()), nn.Linear(64, 3)
+        self.stem = nn.Linear(25, 64)
+        self.blocks = nn.Sequential(Gate(), Gate())
+        self.head = nn.Linear(64, 3)
 
     def forward(self, x: Tensor) -> Tensor:
         return self.head(self.blocks(self.stem(x.flatten(2))).sum(1))
@@ -91,7 +95,8 @@ class Gated(nn.Module):
 class Gate(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.gate, self.up = nn.Linear(64, 64), nn.Linear(64, 64, bias=False)
+        self.gate = nn.Linear(64, 64)
+        self.up = nn.Linear(64, 64, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
         return x + self.gate(x).relu_() * self.up(x)
@@ -121,7 +126,8 @@ class Noting(Perceptron):
 class Dense(nn.Module):
     def __init__(self, a: int, b: int) -> None:
         super().__init__()
-        self.map, self.norm = nn.Linear(a, b), nn.LayerNorm(b)
+        self.map = nn.Linear(a, b)
+        self.norm = nn.LayerNorm(b)
 
     def forward(self, x: Tensor) -> Tensor:
         return torch.tanh(self.norm(self.map(x)))
@@ -139,9 +145,11 @@ class Towers(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         x = self.first(x.flatten(1))
-        a, b = x, x
+        a = x
+        b = x
         for left, right in zip(self.left, self.right, strict=True):
-            a, b = left(a), right(b)
+            a = left(a)
+            b = right(b)
         return self.head(a * b + x)
 
 
@@ -150,7 +158,9 @@ class Choosy(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.stem, self.pool, self.head = nn.Conv2d(1, 4, 3, padding=1), Pool(), nn.Linear(4, 3)
+        self.stem = nn.Conv2d(1, 4, 3, padding=1)
+        self.pool = Pool()
+        self.head = nn.Linear(4, 3)
         self.blocks = nn.Sequential(*(Branching() for _ in range(3)))
         self.blocks[2].conv = self.blocks[0].conv
 
@@ -175,7 +185,9 @@ class Speller(nn.Module):
 
     def __init__(self, vocab: int, dropout: float = 0.0) -> None:
         super().__init__()
-        self.embed, self.norm, self.head = nn.Embedding(vocab, 16), nn.LayerNorm(16), nn.Linear(16, vocab, bias=False)
+        self.embed = nn.Embedding(vocab, 16)
+        self.norm = nn.LayerNorm(16)
+        self.head = nn.Linear(16, vocab, bias=False)
         self.blocks = nn.ModuleList(Doubting(dropout) for _ in range(2))
         self.head.weight = self.embed.weight
 
@@ -190,7 +202,8 @@ class Doubting(nn.Module):
     def __init__(self, dropout: float) -> None:
         super().__init__()
         self.attend = nn.MultiheadAttention(16, 2, batch_first=True)
-        self.feed, self.drop = nn.Linear(16, 16), nn.Dropout(dropout)
+        self.feed = nn.Linear(16, 16)
+        self.drop = nn.Dropout(dropout)
 
     def forward(self, x: Tensor) -> Tensor:
         x = x + self.drop(self.attend(x, x, x, need_weights=False)[0])
@@ -215,7 +228,10 @@ class Images:
 
 class Made(Corpus):
     def __init__(self) -> None:
-        self.train, self.held_out, self.tokens_per_sample, self.vocab = Images(64), Images(8), 1, None
+        self.train = Images(64)
+        self.held_out = Images(8)
+        self.tokens_per_sample = 1
+        self.vocab = None
 
     def digest(self) -> str:
         return "made"

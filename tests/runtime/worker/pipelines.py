@@ -119,10 +119,12 @@ def single_process(job: Job, steps: int, *, micro: Mapping[int, int] | None = No
     )
     for t in range(steps):
         ids = step_samples(job.run.seed, t, samples=len(loaded.corpus.train), size=job.batch.size)
-        targets, at = 0.0, 0
+        targets = 0.0
+        at = 0
         adam.zero_grad()
         for share in (micro or {0: len(ids)}).values():
-            mine, at = ids[at : at + share], at + share
+            mine = ids[at : at + share]
+            at = at + share
             for k in range(0, len(mine), job.batch.micro):
                 batch = tuple(
                     x.double() if x.is_floating_point() else x

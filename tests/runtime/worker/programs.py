@@ -45,7 +45,8 @@ class Counted(Steps):
 
 class Watched:
     def __init__(self, world: World) -> None:
-        self._world, self.sent = world, Counter[tuple[str, Peer]]()
+        self._world = world
+        self.sent = Counter[tuple[str, Peer]]()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._world, name)

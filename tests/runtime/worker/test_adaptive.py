@@ -42,7 +42,9 @@ RUN = (
 )
 FLOPS, ALONE_S = 3e7, 0.3
 """Of a device, and about what a step takes on one."""
-FAST, FAR, SLOW = (1e-4, 1e8), (0.03, 2e6), (0.05, 8e3)
+FAST = (1e-4, 1e8)
+FAR = (0.03, 2e6)
+SLOW = (0.05, 8e3)
 """Latency and bandwidth at which four members take exact gradients, late ones, and local steps."""
 PLANS: list[Plan] = []
 
@@ -164,7 +166,8 @@ def test_exact_gradients_equal_a_single_process(
 @pytest.mark.parametrize("mixing", ["adaptive", "decoupled-diloco"])
 def test_steps_and_evaluations_do_not_wait_for_a_member_ten_times_slower(make_job: MakeJob, mixing: str) -> None:
     job = make_job(*RUN, "run.steps=12", "run.eval_every=4", f"mixing.name={mixing}")
-    without, played = train(job, homes(1, FAR)), train(job, homes(2, FAR), slow=("p0001", 0.0, 1e9))
+    without = train(job, homes(1, FAR))
+    played = train(job, homes(2, FAR), slow=("p0001", 0.0, 1e9))
     assert played.ends[-1] - played.ends[0] < 1.03 * (without.ends[-1] - without.ends[0])
     assert played.stayed[0].eval_loss == pytest.approx(without.stayed[0].eval_loss, rel=0.02)
 
@@ -189,7 +192,8 @@ def test_a_spare_that_recovers_gets_samples_again(make_job: MakeJob) -> None:
 
 
 def test_a_spare_that_stalls_is_waited_for_only_after_a_window_of_steps(make_job: MakeJob) -> None:
-    job, cluster = make_job(*RUN), homes(2, FAR, speed={1: 0.05})
+    job = make_job(*RUN)
+    cluster = homes(2, FAR, speed={1: 0.05})
     plain, stalled = (train(job, cluster, *faults, numeric=False) for faults in ((), (Freeze("p0001", 3.0, 0.4),)))
     assert plain.choices[0]["shares"]["p0001"] == 0
     assert stalled.seconds == pytest.approx(plain.seconds, rel=1e-3)
@@ -199,9 +203,11 @@ def storm(seed: int, seconds: float) -> tuple[int, int, list[Fault]]:
     """Members, how many of them begin, and what happens. The first one always stays."""
     random = Random(seed)
     n = random.randint(3, 5)
-    first, faults = random.randint(2, n), list[Fault]()
+    first = random.randint(2, n)
+    faults = list[Fault]()
     for k in range(1, n):
-        at, peer = 0.0, f"p{k:04d}"
+        at = 0.0
+        peer = f"p{k:04d}"
         if k >= first:
             at = random.uniform(0, 0.4 * seconds)
             faults.append(Arrive(peer, at))
@@ -211,7 +217,7 @@ def storm(seed: int, seconds: float) -> tuple[int, int, list[Fault]]:
 
 
 @pytest.mark.parametrize("seed", some(range(60), 4))
-def test_late_gradients_apply_every_step_once_whoever_fails(make_job: MakeJob, tmp_path: Path, seed: int) -> None:
+def test_late_gradients_apply_every_step_once_after_any_failure(make_job: MakeJob, tmp_path: Path, seed: int) -> None:
     """The loss is linear in the parameters, so its gradients do not depend on where they are taken: any step that is
     lost or applied twice shows in the result."""
     late = ("mixing.late=true", "mixing.codec=none", f"mixing.hops={1 + seed % 2}", "run.checkpoint_every=5")
@@ -253,7 +259,8 @@ def four_take_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_run_changes_to_local_steps_and_back(
     make_job: MakeJob, tmp_path: Path, seed: int, end: Callable[[Peer, float], Fault]
 ) -> None:
-    random, job = Random(seed), make_job(*RUN, "run.steps=48", "run.checkpoint_every=10", "run.eval_batches=2")
+    random = Random(seed)
+    job = make_job(*RUN, "run.steps=48", "run.checkpoint_every=10", "run.eval_batches=2")
     faults = Arrive("p0003", random.uniform(0.2, 0.6)), end("p0003", random.uniform(2.0, 4.0))
     played = train(job, homes(4, FAR), *faults, first=3, folder=RunFolder(tmp_path).make())
     assert played.local == [False, True, False]
@@ -264,8 +271,11 @@ def test_a_run_changes_to_local_steps_and_back(
 
 @pytest.mark.usefixtures("four_take_local_steps")
 @pytest.mark.parametrize("n", [4, 2])
-def test_a_checkpoint_of_local_steps_resumes_with_either(make_job: MakeJob, tmp_path: Path, n: int) -> None:
-    folder, constant = RunFolder(tmp_path).make(), "schedule.name=constant"
+def test_a_checkpoint_of_local_steps_resumes_with_either_synchronisation(
+    make_job: MakeJob, tmp_path: Path, n: int
+) -> None:
+    folder = RunFolder(tmp_path).make()
+    constant = "schedule.name=constant"
     before = train(make_job(*RUN, constant), homes(4, FAR), folder=folder)
     after = train(make_job(*RUN, constant, f"run.steps={STEPS + 4}"), homes(n, FAR), folder=folder, resume=True)
     assert (before.local, after.local, after.choices[0]["step"]) == ([True], [n == 4], STEPS)
@@ -285,7 +295,7 @@ def test_halves_with_different_synchronisations_merge(make_job: MakeJob, seed: i
 
 
 @pytest.mark.quick
-def test_throughput_is_what_the_members_compute(make_job: MakeJob, alone: Played) -> None:
+def test_reported_throughput_is_the_sum_over_members(make_job: MakeJob, alone: Played) -> None:
     """One of them is stopped for 0.45 of every 0.5 s, so its reports come late and in bursts."""
     capacity = alone.reports("step")[1]["tokens_per_s"]
     pauses = [Freeze("p0001", 0.5 + 0.5 * k, 0.45) for k in range(100)]
@@ -299,7 +309,8 @@ def test_throughput_is_what_the_members_compute(make_job: MakeJob, alone: Played
 @pytest.mark.parametrize("seed", some(range(30), 3))
 def test_samples_seen_twice_are_counted(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Compared with what the members really drew. With local steps each half has work that the other never heard of."""
-    drawn, original = Counter[int](), Trainer._samples
+    drawn = Counter[int]()
+    original = Trainer._samples
 
     def samples(self: Trainer, t: int) -> Sequence[int]:
         found = original(self, t)

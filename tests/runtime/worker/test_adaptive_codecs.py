@@ -72,9 +72,10 @@ def test_the_plan_compresses_the_link_that_is_known_to_be_slow(job: Job) -> None
     assert set(plan.codecs) == {"p0001>p0002", "p0002>p0001"}
 
 
-def test_a_link_that_proves_slow_is_compressed_and_the_other_let_go(job: Job) -> None:
+def test_compression_moves_to_the_link_that_proves_slow(job: Job) -> None:
     """Planned with the first link slow, run with the second: two looks later the codecs have changed sides."""
-    plan, truth = planned(job, line(SLOW, FAST)), line(FAST, SLOW)
+    plan = planned(job, line(SLOW, FAST))
+    truth = line(FAST, SLOW)
     assert set(plan.codecs) == {"p0000>p0001", "p0001>p0000"}
     _, events = run(job, plan, truth)
     assert [event.fields["step"] for event in events] == [1, 3, 5, 7] and {e.peer for e in events} == {"p0000"}
@@ -83,7 +84,7 @@ def test_a_link_that_proves_slow_is_compressed_and_the_other_let_go(job: Job) ->
     assert ratio["p0001>p0002"] < 0.2 and ratio["p0001>p0002"] == ratio["p0002>p0001"]
 
 
-def test_where_the_plan_was_right_nothing_much_changes(job: Job) -> None:
+def test_codecs_barely_change_if_the_planned_speeds_are_right(job: Job) -> None:
     cluster = line(FAST, SLOW)
     plan = planned(job, cluster)
     _, events = run(job, plan, cluster)
@@ -96,8 +97,10 @@ def test_where_the_plan_was_right_nothing_much_changes(job: Job) -> None:
 
 
 def test_the_same_run_twice_has_the_same_bits_and_choices(job: Job) -> None:
-    plan, truth = planned(job, line(SLOW, FAST)), line(FAST, SLOW)
-    (one, told), (two, again) = run(job, plan, truth), run(job, plan, truth)
+    plan = planned(job, line(SLOW, FAST))
+    truth = line(FAST, SLOW)
+    (one, told) = run(job, plan, truth)
+    (two, again) = run(job, plan, truth)
     assert [e.fields for e in told] == [e.fields for e in again]
     assert all(torch.equal(a, b) for peer in one for a, b in zip(one[peer], two[peer], strict=True))
 
@@ -106,7 +109,9 @@ class Lying:
     """A world in which one peer's messages about codecs are replaced."""
 
     def __init__(self, world: World, liar: Peer, body: Payload) -> None:
-        self._world, self._liar, self._body = world, liar, body
+        self._world = world
+        self._liar = liar
+        self._body = body
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._world, name)
@@ -129,7 +134,8 @@ class Lying:
         ("p0000", {"codecs": {"p0001>p0002": "top-k/7"}}),
     ],
 )
-def test_nonsense_about_links_is_refused(job: Job, liar: str, said: dict[str, Any]) -> None:
-    plan, cluster = planned(job, line(FAST, SLOW)), line(FAST, SLOW)
+def test_malformed_codec_messages_are_refused(job: Job, liar: str, said: dict[str, Any]) -> None:
+    plan = planned(job, line(FAST, SLOW))
+    cluster = line(FAST, SLOW)
     with pytest.raises(BadMessage, match=rf"peer '{liar}' at step 1: {CODECS}: (not readable|.*codec '(zip|top-k/7)')"):
         run(job, plan, cluster, 2, lambda world: Lying(world, liar, to_payload(said)))

@@ -25,7 +25,7 @@ MODEL = NARROW.format(sizes=SIZES.format(width=16))
 
 
 @pytest.mark.parametrize("cuts", [(2, 3), (3, 5), (4, 7)], ids=["early", "late", "in the wide part"])
-def test_cut_anywhere_it_trains_like_one_process(job_file: Path, cuts: Sequence[int]) -> None:
+def test_a_bottleneck_model_trains_like_one_process_at_any_cut(job_file: Path, cuts: Sequence[int]) -> None:
     job = load(job_file, (*BASE, MODEL))
     plan = planned(job, 3, lambda n: Draft(routes=(route(7, [0, 1, 2], [*cuts], n),), micro=2))
     if cuts[-1] < WIDE:
@@ -70,7 +70,7 @@ memory = "1 GiB"
 """
 
 
-def test_a_planner_finds_the_narrow_place(job_file: Path) -> None:
+def test_the_planner_cuts_at_the_bottleneck(job_file: Path) -> None:
     """The middle of the work is in the last, wide block."""
     sizes = "vocab=2048, layers=3, width=128, heads=2"
     model = NARROW.format(sizes=sizes), "data.sequence=64", "batch={size=16, micro=2}"

@@ -28,14 +28,15 @@ WORKERS = 2
 def ran(job_file: Path, folder: Path, steps: int, *, resume: bool = False) -> tuple[list[Report], list[dict[str, Any]]]:
     """What was said, and what each worker's checkpoint of the last step holds of the model."""
     job = load(job_file, (*SETS, *MODEL, GOSSIP, f"run.steps={steps}"))
-    cluster, said = clusters.local(WORKERS), list[Report]()
+    cluster = clusters.local(WORKERS)
+    said = list[Report]()
     plan = planning.plan(job, cluster)
     rehearse(job, cluster, plan, folder=RunFolder(folder).make(), tell=said.append, resume=resume).or_raise()
     files = sorted((folder / "checkpoints" / f"step-{steps:08d}").glob("*.safetensors"))
     return said, [safetensors.torch.load_file(file) for file in files]
 
 
-def test_a_model_that_notes_things_is_evaluated_resumed_and_exported(job_file: Path, tmp_path: Path) -> None:
+def test_a_model_that_writes_buffers_is_evaluated_resumed_and_exported(job_file: Path, tmp_path: Path) -> None:
     """Every step is a pass of one micro-batch at each worker."""
     said, _ = ran(job_file, tmp_path, 4)
     alarms = [report.fields for report in said if report.kind == "drifting"]

@@ -66,7 +66,8 @@ def test_the_depth_is_the_square_root_of_the_size_in_units() -> None:
 
 
 def test_a_parameter_is_awaited_once_and_before_any_use_outside_its_module() -> None:
-    layer, awaited = nn.Linear(2, 2), list[str]()
+    layer = nn.Linear(2, 2)
+    awaited = list[str]()
 
     def update(name: str, parameter: Tensor) -> None:
         awaited.append(name)
@@ -80,7 +81,7 @@ def test_a_parameter_is_awaited_once_and_before_any_use_outside_its_module() -> 
 
 
 @pytest.mark.parametrize("clip", [0.05, 2.0, 1e3], ids=["always", "near the norm", "never"])
-def test_it_trains_and_clips_as_one_process(job_file: Path, clip: float) -> None:
+def test_caramel_trains_and_clips_like_one_process(job_file: Path, clip: float) -> None:
     check_exact(load(job_file, (*BASE, CARAMEL, f"optimizer.clip={clip}")), clusters.local(3), steps=3)
 
 
@@ -135,7 +136,8 @@ def test_real_processes_and_their_checkpoints_equal_an_all_reduce(crowd: Crowd, 
 @pytest.mark.parametrize("name", ["caramel", "poseidon"])
 def test_survivors_of_a_failure_hold_the_same_model(job_file: Path, name: str) -> None:
     sizes = ("model.args={layers=1, width=32, heads=2}", "data.sequence=4", "run.steps=5", "run.sample=0")
-    job, cluster = load(job_file, (*BASE, *sizes, UNCLIPPED, f'mixing={{name="{name}"}}')), clusters.local(3)
+    job = load(job_file, (*BASE, *sizes, UNCLIPPED, f'mixing={{name="{name}"}}'))
+    cluster = clusters.local(3)
     plan = planning.plan(job, cluster)
     whole, broken = (
         rehearse(job, cluster, plan, open=True, faults=faults).or_raise().outcomes

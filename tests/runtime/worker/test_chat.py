@@ -95,7 +95,8 @@ def exported(job: Job, folder: RunFolder, step: int | None = None) -> Any:
 
 def serve(job: Job, folder: RunFolder, workers: int, user: User) -> Simulation:
     """Train, then answer the prompts of `user` at the second worker."""
-    plan, kinds = plan_of(job, workers), list[str]()
+    plan = plan_of(job, workers)
+    kinds = list[str]()
     user.ready = lambda: "serving" in kinds
 
     def program(world: World) -> Any:
@@ -113,7 +114,9 @@ def serve(job: Job, folder: RunFolder, workers: int, user: User) -> Simulation:
 def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
     job_file: Path, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job, folder, decoders = lively(job_file, tmp_path, kind, LORA), RunFolder(tmp_path / "run").make(), []
+    job = lively(job_file, tmp_path, kind, LORA)
+    folder = RunFolder(tmp_path / "run").make()
+    decoders = []
     monkeypatch.setattr(generation, "Decoder", lambda *args: decoders.append(Decoder(*args)) or decoders[-1])
     simulation = serve(job, folder, 3, user := User([PROMPT, replace(PROMPT, base=True)]))
     model = exported(job, folder)
@@ -131,7 +134,8 @@ def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
 
 @pytest.mark.system
 def test_a_fully_trained_model_answers_and_bad_prompts_do_not_end_the_run(job_file: Path, tmp_path: Path) -> None:
-    job, folder = lively(job_file, tmp_path, "gpt2"), RunFolder(tmp_path / "run").make()
+    job = lively(job_file, tmp_path, "gpt2")
+    folder = RunFolder(tmp_path / "run").make()
     endless = replace(PROMPT, max_tokens=5000, context=5000)
     too_long = replace(PROMPT, ids=(1,) * 40, context=64)  # for its table of 32 positions
     serve(
@@ -234,7 +238,8 @@ def test_a_pool_serves_after_its_last_step_survives_a_failure_and_resumes_to_ser
     wanted = generated(pool.model())
     assert user.tokens == [wanted] and sorted(pool.outcomes) == [A, B, C, D]
 
-    hurt, long = Pool(pooled, tmp_path / "hurt"), replace(PROMPT, max_tokens=200)
+    hurt = Pool(pooled, tmp_path / "hurt")
+    long = replace(PROMPT, max_tokens=200)
     user = User([long, PROMPT], lambda: hurt.serving_since > 0)
     hurt.run({server: user}, server=server, faults=[Crash(peer=B, at=pool.serving_since + 5)])
     broken, again = user.answers
@@ -248,7 +253,8 @@ def test_a_pool_serves_after_its_last_step_survives_a_failure_and_resumes_to_ser
 @pytest.mark.system
 def test_a_failed_stage_of_a_fixed_run_is_named(job_file: Path, tmp_path: Path) -> None:
     job = lively(job_file, tmp_path, "llama", LORA)
-    cluster, user = replace(CLUSTER, devices=CLUSTER.devices[:2]), User([replace(PROMPT, max_tokens=10**6)])
+    cluster = replace(CLUSTER, devices=CLUSTER.devices[:2])
+    user = User([replace(PROMPT, max_tokens=10**6)])
     plan = placement.planned(job, cluster)
     simulation = Simulation(cluster, faults=[Crash(peer=B, at=5.0)], seed=0, threads=1)
     with pytest.raises(ShoalError):

@@ -29,7 +29,8 @@ MakeJob = Callable[..., Job]
 class OneWay:
     """A pushes half of what it has to B, C a third to each of the others; nobody takes as much as it gives."""
 
-    fixed, directed = True, True
+    fixed = True
+    directed = True
     rows = ({0: 0.5, 1: 0.5, 2: 1 / 3}, {0: 0.5, 1: 0.5, 2: 1 / 3}, {2: 1 / 3})
 
     def period(self, peers: Sequence[str], island: Mapping[str, int]) -> int:
@@ -81,7 +82,7 @@ class Around(OneWay):
         ),
     ],
 )
-def test_refused(make_job: MakeJob, overrides: list[str], said: str) -> None:
+def test_incompatible_mixing_choices_are_refused(make_job: MakeJob, overrides: list[str], said: str) -> None:
     with pytest.raises(UserError, match=said):
         planning.plan(make_job(*overrides), clusters.local(3))
 
@@ -95,7 +96,7 @@ def test_refused(make_job: MakeJob, overrides: list[str], said: str) -> None:
         "{name='oscars'}",
     ],
 )
-def test_accepted(make_job: MakeJob, mixing: str) -> None:
+def test_a_valid_mixing_choice_reaches_the_plan(make_job: MakeJob, mixing: str) -> None:
     (sync,) = planning.plan(make_job(f"mixing={mixing}"), clusters.local(3)).sync
     assert isinstance(sync.mixing, str) and sync.mixing in mixing
 
@@ -125,7 +126,7 @@ def test_servers_get_no_samples(make_job: MakeJob) -> None:
         ),
     ],
 )
-def test_options_that_cannot_be(job_file: Path, mixing: str, said: str) -> None:
+def test_invalid_mixing_options_are_refused(job_file: Path, mixing: str, said: str) -> None:
     with pytest.raises(UserError, match=said):
         validate_options(load(job_file, [f"mixing={mixing}"]))
 
@@ -144,7 +145,7 @@ def test_idle_peers_have_no_part_in_running_statistics() -> None:
         assert got.tolist() == [2.0, 2.0]
 
 
-def test_the_plan_says_a_mixings_options(make_job: MakeJob) -> None:
+def test_mixing_options_come_from_the_plan_and_for_older_plans_from_the_job(make_job: MakeJob) -> None:
     """Whatever the job beside it says. Where a plan names a mixing alone, as older ones do, the job does."""
     job, other = (make_job(f"mixing={{name='local-sgd', period={n}}}") for n in (3, 7))
     made = Plan.from_json(planning.plan(job, clusters.local(2)).to_json())

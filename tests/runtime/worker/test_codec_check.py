@@ -29,7 +29,8 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def run(path: Path, *overrides: str, open: bool = False) -> tuple[list[dict[str, Any]], Rehearsal]:
     """What the run reports about compression, and the run."""
-    job, cluster = load(path, [CUT, *overrides]), clusters.load(path.with_name("cluster.toml"))
+    job = load(path, [CUT, *overrides])
+    cluster = clusters.load(path.with_name("cluster.toml"))
     reports: list[Report] = []
     done = rehearse(job, cluster, planning.plan(job, cluster), tell=reports.append, open=open).or_raise()
     return [report.fields for report in reports if report.kind == "compression"], done
@@ -38,7 +39,8 @@ def run(path: Path, *overrides: str, open: bool = False) -> tuple[list[dict[str,
 def reference(path: Path, name: str, *, train: bool = False) -> float:
     import transformers
 
-    model, codec = transformers.AutoModelForCausalLM.from_pretrained(path.with_name("model")), parse(name)
+    model = transformers.AutoModelForCausalLM.from_pretrained(path.with_name("model"))
+    codec = parse(name)
     model.model.layers[1].register_forward_pre_hook(lambda _, x: (codec.decode(codec.encode(x[0]), x[0]), *x[1:]))
     corpus = loading.load_corpus(load(path, ["data.held_out=0.0"] * train))
     inputs, targets = (corpus.train if train else corpus.held_out).batch([0, 1])
@@ -62,7 +64,7 @@ def test_both_losses_are_reported(job: Path, table: str, codec: str, harmful: bo
     assert told["harmful"] == ("warning" in told["text"]) == ('name = "rotated"' in told["text"]) == harmful
 
 
-def test_without_held_out_data_it_uses_training_data(job: Path) -> None:
+def test_the_check_uses_training_data_without_held_out_data(job: Path) -> None:
     (told,), _ = run(job, "data.held_out=0.0", "compress.name=int4")
     assert told["exact"] == pytest.approx(reference(job, "none", train=True), rel=1e-4)
     assert told["compressed"] == pytest.approx(reference(job, "int4", train=True), rel=1e-3)
@@ -72,7 +74,9 @@ def test_exact_activations_need_no_check(job: Path) -> None:
     assert run(job, 'compress={name="none", gradients="int4"}')[0] == []
 
 
-def test_it_changes_no_weight_and_costs_one_compressed_message(job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_check_changes_no_weight_and_costs_one_compressed_message(
+    job: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     random = ('compress={name="int8", rounding="random"}', "model.adapt.dropout=0.3")
     told, checked = run(job, *random)
     monkeypatch.setattr("shoal.runtime.worker.worker.lossy_activation_codecs", lambda plan: [])
@@ -87,7 +91,7 @@ def test_it_changes_no_weight_and_costs_one_compressed_message(job: Path, monkey
     assert parse("int8").nbytes(2 * 32 * 64, 4) <= extra < 2 * 32 * 64 * 4
 
 
-def test_an_open_run_is_checked_too(job: Path) -> None:
+def test_an_elastic_run_checks_its_codecs(job: Path) -> None:
     scratch = "model={args={layers=2, width=64, heads=2, tied=false}}"
     told, done = run(job, scratch, 'plan={name="pools", schedule="gpipe"}', "compress.name=int8", open=True)
     assert told and all(each["exact"] != each["compressed"] and not each["harmful"] for each in told)

@@ -30,7 +30,8 @@ Sent = dict[str, list[Payload]]
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     """The messages of a simulation by their kind of traffic, for `DRAFT`."""
-    send, found = VirtualWorld.send, defaultdict(list)
+    send = VirtualWorld.send
+    found = defaultdict(list)
 
     async def noting(self: VirtualWorld, to: str, tag: Tag, body: Payload, *, priority: int = 0) -> None:
         within = self.me[-1] + to[-1] in ("01", "10", "34", "43") and tag.kind in ("value", "gradient")
@@ -51,7 +52,7 @@ def test_only_gradients_between_replicas_are_lossy(job_file: Path, sent: Sent) -
         assert {body.codec for body in sent[kind]} - {"dense"} == {"zstd/1"}, kind
 
 
-def test_without_the_lossy_codec_it_trains_as_one_process(job_file: Path) -> None:
+def test_lossless_codecs_per_traffic_train_like_one_process(job_file: Path) -> None:
     check_exact(load(job_file, (*RECIPE, "mixing.codec=zstd")), clusters.local(6), DRAFT)
 
 
@@ -74,7 +75,9 @@ def test_zero_refuses_codecs_that_it_cannot_correct(job_file: Path, key: str, co
 @pytest.mark.parametrize("mixing", ['"hi-top-k-comm"', '"homomorphic"', '"zero", codec="int8", gather_codec="zstd"'])
 def test_timing_mode_counts_the_bytes_that_are_sent_or_their_bound(job_file: Path, mixing: str) -> None:
     steps = Steps(job_file, (*BASE, "run.steps=1", "plan.name=data-parallel", f"mixing={{name={mixing}}}"), 3)
-    job, plan, totals = steps.loaded(), steps.plan(), list[int]()
+    job = steps.loaded()
+    plan = steps.plan()
+    totals = list[int]()
 
     async def program(world: World) -> int:
         await assemble(world, job, plan).trainer.step(0)

@@ -39,7 +39,7 @@ MIXINGS = {
 
 
 @pytest.mark.parametrize("mixing", MIXINGS)
-def test_equal_to_the_bit_in_both_worlds(crowd: Crowd, job_file: Path, mixing: str) -> None:
+def test_compressed_runs_are_bit_identical_in_both_worlds(crowd: Crowd, job_file: Path, mixing: str) -> None:
     """In float32 with dropout, micro-batches, unequal shares, tied weights and global clipping."""
     chosen = f'mixing={{{MIXINGS[mixing]}, bucket="16 KiB"}}'
     train = Train(job_file, (chosen, "run.steps=5", f"run.seed={SEED}", *SMALL), 3)
@@ -60,7 +60,7 @@ def run(job: Job, folder: Path | None = None, *, resume: bool = False) -> dict[s
 
 
 @pytest.mark.parametrize("mixing", MIXINGS)
-def test_cut_in_two_is_the_same_run(make_job: MakeJob, tmp_path: Path, mixing: str) -> None:
+def test_a_resumed_compressed_run_equals_the_uninterrupted_one(make_job: MakeJob, tmp_path: Path, mixing: str) -> None:
     """Estimates and error memories are in the checkpoint."""
     both = [*SMALL, "schedule.name='constant'", "schedule.warmup=0", f"mixing={{{MIXINGS[mixing]}}}"]
     whole = run(make_job("run.steps=6", *both))
@@ -78,7 +78,7 @@ def sent(make_job: MakeJob, mixing: str) -> int:
     return outcomes["worker-0"].sent_bytes
 
 
-def test_codecs_save_what_they_promise(make_job: MakeJob) -> None:
+def test_codecs_reduce_traffic_by_their_ratio(make_job: MakeJob) -> None:
     dense = sent(make_job, 'name="choco", topology="complete"')
     ring = sent(make_job, 'name="all-reduce"')
     assert sent(make_job, 'name="all-reduce", codec="int8"') / ring == pytest.approx(0.254, rel=0.02)
@@ -98,13 +98,13 @@ def test_codecs_save_what_they_promise(make_job: MakeJob) -> None:
         ('name="dcd", topology="ring", codec="top-q"', r"mixing.codec.*no codec 'top-q'"),
     ],
 )
-def test_choices_that_do_not_fit_are_refused(make_job: MakeJob, mixing: str, why: str) -> None:
+def test_incompatible_mixing_options_are_refused(make_job: MakeJob, mixing: str, why: str) -> None:
     with pytest.raises(UserError, match=why):
         run(make_job(f"mixing={{{mixing}}}"))
 
 
 @pytest.mark.parametrize("table", ['{name="int8"}', '{policy="adaptive"}'])
-def test_a_codec_between_stages_that_do_not_exist_is_refused(make_job: MakeJob, table: str) -> None:
+def test_an_activation_codec_without_stages_is_refused(make_job: MakeJob, table: str) -> None:
     with pytest.raises(UserError, match=r"a data-parallel plan sends no activations.*mixing\.codec"):
         run(make_job(f"compress={table}"))
 
@@ -115,7 +115,7 @@ def test_a_codec_between_stages_that_do_not_exist_is_refused(make_job: MakeJob, 
     ("optimizer", "why"),
     [('{name="sgd"}', "implements AdamW itself.*adamw"), ('{name="adamw", amsgrad=true}', "has no such option")],
 )
-def test_an_optimizer_beside_one_that_is_its_own_is_refused(
+def test_a_mixing_with_its_own_optimizer_refuses_another(
     make_job: MakeJob, mixing: str, optimizer: str, why: str
 ) -> None:
     with pytest.raises(UserError, match=rf"optimizer\.(?s:.*){why}"):

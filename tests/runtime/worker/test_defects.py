@@ -130,7 +130,7 @@ def state(model: nn.Module) -> Mapping[str, torch.Tensor]:
     return {name: t.detach().clone() for name, t in model.state_dict().items()}
 
 
-def test_frozen_and_unused_parameters_stay_as_they_were(folder: Path) -> None:
+def test_frozen_and_unused_parameters_are_unchanged(folder: Path) -> None:
     """Defects 11 and 12, case D4: no weight decay by accident, and no traffic for what is frozen."""
     job = load(folder / "job.toml")
     before = state(loading.load(job).model)
@@ -154,7 +154,7 @@ def test_heads_that_only_some_workers_use_are_trained_alike(folder: Path) -> Non
         assert all(torch.equal(first[name], other[name]) for name in first)
 
 
-def test_one_worker_is_the_plain_optimizer(folder: Path) -> None:
+def test_one_worker_equals_the_plain_optimizer(folder: Path) -> None:
     """Case C13: nobody to wait for, nothing divided by zero, under every mixing."""
     digests = set()
     for mixing in ('{name="all-reduce"}', '{name="none"}', '{name="gossip", topology="alternating-exponential-ring"}'):
@@ -203,7 +203,7 @@ def test_peers_that_differ_are_named_before_the_first_step(other: Hello, said: s
     assert verdict["mend"]
 
 
-def test_another_frozen_weight_or_buffer_is_found(folder: Path) -> None:
+def test_a_differing_frozen_weight_or_buffer_is_detected(folder: Path) -> None:
     """Defect 12: what is never averaged must be equal from the start, or the run is refused."""
     job = load(folder / "job.toml")
     cluster = clusters.local(2)

@@ -45,7 +45,7 @@ def apart(folder: Path, step: int) -> tuple[float, float]:
 
 
 @pytest.mark.parametrize("workers", [3, 4])
-def test_the_share_is_of_the_norm_of_the_mean(job_file: Path, tmp_path: Path, workers: int) -> None:
+def test_drift_is_relative_to_the_norm_of_the_mean(job_file: Path, tmp_path: Path, workers: int) -> None:
     said = reports(job_file, tmp_path, workers, GOSSIP)
     distance, norm = apart(tmp_path, 4)
     assert distance > 0
@@ -54,7 +54,7 @@ def test_the_share_is_of_the_norm_of_the_mean(job_file: Path, tmp_path: Path, wo
     assert not any(report.kind == "drifting" for report in said)
 
 
-def test_the_alarm_says_how_far_and_what_to_do(job_file: Path, tmp_path: Path) -> None:
+def test_the_drift_alarm_gives_the_distance_and_a_remedy(job_file: Path, tmp_path: Path) -> None:
     said = reports(job_file, tmp_path, 3, GOSSIP, "run.drift_alarm=1e-4", "optimizer.lr=0.05")
     alarms = [report.fields for report in said if report.kind == "drifting"]
     assert [(alarm["step"], alarm["drift"]) for alarm in alarms] == [
@@ -63,6 +63,6 @@ def test_the_alarm_says_how_far_and_what_to_do(job_file: Path, tmp_path: Path) -
     assert "drifted apart by" in alarms[0]["text"] and "lower the learning rate" in alarms[0]["text"]
 
 
-def test_equal_replicas_do_not_drift_and_lone_ones_are_not_asked(job_file: Path, tmp_path: Path) -> None:
+def test_drift_is_zero_for_equal_replicas_and_absent_for_independent_ones(job_file: Path, tmp_path: Path) -> None:
     assert told(reports(job_file, tmp_path / "equal", 3), "drift") == [0.0, 0.0]
     assert told(reports(job_file, tmp_path / "alone", 2, 'mixing={name="none"}'), "drift") == [None, None]

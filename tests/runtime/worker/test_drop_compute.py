@@ -57,14 +57,14 @@ def micro_seconds(job: Job, n: int) -> float:
 
 
 @pytest.mark.parametrize("mixing", ['{name="all-reduce"}', '{name="gossip", topology="ring"}', '{name="local-sgd"}'])
-def test_without_anybody_late_nothing_changes(make_job: MakeJob, mixing: str) -> None:
+def test_an_unreached_threshold_changes_nothing(make_job: MakeJob, mixing: str) -> None:
     overrides = (f"mixing={mixing}", "run.steps=5")
     plain, limited = (run(make_job(*overrides, *more), 3) for more in ((), ('batch.drop_after="1000 s"',)))
     a, b = (simulation.outcomes for simulation in (plain, limited))  # type: ignore[attr-defined]
     assert [o.digest for o in a.values()] == [o.digest for o in b.values()]
 
 
-def test_what_is_left_out_is_what_begins_too_late(make_job: MakeJob) -> None:
+def test_micro_batches_that_would_start_after_the_threshold_are_dropped(make_job: MakeJob) -> None:
     """One worker four times slower: with a limit of 6.5 micro-batches it begins two, the others all four of theirs."""
     job = make_job(*PLAIN, "run.steps=3")
     one = micro_seconds(job, 4)
@@ -83,7 +83,7 @@ def test_what_is_left_out_is_what_begins_too_late(make_job: MakeJob) -> None:
         assert len(of_step) == 3 and of_step[-1].stop - of_step[0].start <= (6.5 + 4.0) * one  # the third is empty
 
 
-def test_the_gradient_is_the_completed_share_of_the_mean_over_what_was_completed(make_job: MakeJob) -> None:
+def test_dropped_samples_count_as_zero_gradients(make_job: MakeJob) -> None:
     """Two steps of SGD against one process that leaves the same samples out."""
     base = make_job(*PLAIN)
     one = micro_seconds(base, 4)
@@ -101,7 +101,8 @@ def test_the_gradient_is_the_completed_share_of_the_mean_over_what_was_completed
     jitter = Jitter(kind="none", straggler="worker-1", slowdown=4.0)
     found = Simulation(cluster, seed=job.run.seed, threads=1, jitter=jitter).run(train)
     loaded = loading.load(job)
-    model, corpus = loaded.model, loaded.corpus
+    model = loaded.model
+    corpus = loaded.corpus
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     shares = {route.segments[0].device: route.share for route in plan.routes}
     for t in range(2):
@@ -146,12 +147,13 @@ def test_all_choose_the_same_threshold_and_steps_become_shorter(
     assert pace(limited) < pace(free)
 
 
-def test_a_threshold_outlives_the_run_that_measured_it(
+def test_a_resumed_run_keeps_the_measured_threshold(
     make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(drop_compute, "WARM_UP", 2)
     monkeypatch.setattr(drop_compute, "MEASURED", 10)
-    cluster, place = flat(4, flops=1e8, bandwidth=1e12), RunFolder(tmp_path).make()
+    cluster = flat(4, flops=1e8, bandwidth=1e12)
+    place = RunFolder(tmp_path).make()
 
     def events(steps: int, *, resume: bool) -> list[str]:
         job = make_job(
@@ -173,9 +175,11 @@ def brute_force(latencies: np.ndarray, communication: float) -> float:  # type: 
     n, steps, micro = latencies.shape
     ends = np.array([[list(accumulate(latencies[w, i])) for i in range(steps)] for w in range(n)])
     whole = [max(ends[w, i, -1] for w in range(n)) for i in range(steps)]
-    best, found = 1.0, math.inf
+    best = 1.0
+    found = math.inf
     for tried in np.linspace(ends.min(), ends.max(), CHOICES):
-        kept, times = 0, []
+        kept = 0
+        times = []
         for i in range(steps):
             lasts = []
             for w in range(n):
@@ -186,7 +190,8 @@ def brute_force(latencies: np.ndarray, communication: float) -> float:  # type: 
         mean = sum(whole) / steps + communication
         gain = kept / (n * steps * micro) * mean / (sum(times) / steps + communication)
         if gain > best:
-            best, found = gain, float(tried)
+            best = gain
+            found = float(tried)
     return found
 
 
@@ -213,7 +218,11 @@ def test_the_formulas_fit_a_monte_carlo_run_and_the_paper() -> None:
     expected_step, expected_completed, speed_up = (
         formulas[name] for name in ("expected_step", "expected_completed", "speed_up")
     )
-    mean, deviation, micro, workers, communication = 0.45, 0.15, 12, 112, 0.3
+    mean = 0.45
+    deviation = 0.15
+    micro = 12
+    workers = 112
+    communication = 0.3
     rng = np.random.default_rng(0)
     ends = rng.normal(mean, deviation, size=(2000, workers, micro)).cumsum(-1)
     assert expected_step(mean, deviation, micro, workers) == pytest.approx(ends[..., -1].max(1).mean(), rel=0.01)
@@ -226,7 +235,7 @@ def test_the_formulas_fit_a_monte_carlo_run_and_the_paper() -> None:
     assert expected_step(0.5, 0.1, 4, 1) == 2.0 and expected_completed(1.0, 0.5, 0.0, 4) == 2.0
 
 
-def test_where_nothing_can_be_left_out_it_is_refused(make_job: MakeJob) -> None:
+def test_drop_after_is_refused_where_nothing_can_be_dropped(make_job: MakeJob) -> None:
     with pytest.raises(UserError, match=r"batch.drop_after: no worker has more than one micro-batch"):
         run(make_job('batch={size=6, micro=2, drop_after="1 s"}'), 3)
     with pytest.raises(UserError, match=r"batch.drop_after: oscars lets workers skip steps"):

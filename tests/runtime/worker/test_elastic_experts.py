@@ -44,7 +44,8 @@ def train(
     job: Job, n: int, *faults: Fault, first: int, seed: int = 0, folder: Path | None = None, **more: Any
 ) -> tuple[dict[Peer, Outcome], Mapping[Peer, Trace], list[Report]]:
     """What became of each worker that was not killed. Each has a folder of its own in `folder`."""
-    cluster, told = crowd(n), list[Report]()
+    cluster = crowd(n)
+    told = list[Report]()
     plan = planning.plan(job, crowd(first))
 
     ended = list[Outcome]()
@@ -67,7 +68,9 @@ def train(
 
 
 @pytest.mark.parametrize("end", [Crash, Part])
-def test_experts_move(make_job: Callable[..., Job], end: Callable[..., Fault]) -> None:
+def test_experts_move_with_their_state_to_joiners_and_from_departed_members(
+    make_job: Callable[..., Job], end: Callable[..., Fault]
+) -> None:
     """To who comes, and from who is gone: with what they have learnt."""
     job = make_job(*RUN)
     outcomes, traces, _ = train(job, 3, Arrive("p0002", 0.2), end("p0000", at=0.6 * RUN_S), first=2)
@@ -78,7 +81,7 @@ def test_experts_move(make_job: Callable[..., Job], end: Callable[..., Fault]) -
     assert all(event.fields["source"] for event in moves)
 
 
-def test_everybody_stores_the_whole_model_at_the_end(make_job: Callable[..., Job], tmp_path: Path) -> None:
+def test_every_member_stores_the_whole_model_at_the_end(make_job: Callable[..., Job], tmp_path: Path) -> None:
     """Also who comes late; and a run goes on from what one of them has."""
     job = make_job(*RUN, "run.sample=4", 'run.precision="float64"', "run.eval_batches=3")
     outcomes, _, _ = train(job, 3, Arrive("p0002", 0.2), first=2, folder=tmp_path)
@@ -98,13 +101,16 @@ def storm(seed: int) -> tuple[int, int, list[Fault]]:
     """Workers, how many of them begin, and what happens. The first one always stays."""
     random = Random(seed)
     n = random.randint(3, 5)
-    first, faults = random.randint(2, n), list[Fault]()
+    first = random.randint(2, n)
+    faults = list[Fault]()
     for k in range(1, n):
-        at, peer = 0.0, f"p{k:04d}"
+        at = 0.0
+        peer = f"p{k:04d}"
         if k >= first:
             at = random.uniform(0, 0.6 * RUN_S)
             faults.append(Arrive(peer, at))
-        kind, when = random.choice(["stays", "crash", "crash", "part", "freeze"]), random.uniform(at, 0.8 * RUN_S)
+        kind = random.choice(["stays", "crash", "crash", "part", "freeze"])
+        when = random.uniform(at, 0.8 * RUN_S)
         if kind == "freeze":
             faults.append(Freeze(peer, when, seconds=random.uniform(0.05, 0.7)))
         elif kind != "stays":
@@ -113,7 +119,7 @@ def storm(seed: int) -> tuple[int, int, list[Fault]]:
 
 
 @pytest.mark.parametrize("seed", [24, *some(range(400), 1)])  # 24: somebody is back just when a report is due
-def test_storms(make_job: Callable[..., Job], seed: int) -> None:
+def test_a_run_with_experts_finishes_under_random_faults(make_job: Callable[..., Job], seed: int) -> None:
     """Somebody freezes for so long that the others give it up, or dies in the midst of a move."""
     n, first, faults = storm(seed)
     job = make_job(*RUN, f"mixing={MIXINGS[seed % len(MIXINGS)]}", "run.eval_every=5")

@@ -44,7 +44,8 @@ def train(make_job: Callable[..., Job]) -> Iterator[Callable[..., tuple[dict[Pee
     """What became of each peer that was not killed, and when."""
     job = make_job(*RUN)
     plan = planning.plan(job, crowd(FOUNDERS))
-    rounds, finding.ROUNDS = finding.ROUNDS, 8  # any flows will do
+    rounds = finding.ROUNDS
+    finding.ROUNDS = 8  # any flows will do
 
     def train(
         *faults: Fault, seed: int = 0, steps: int = STEPS, told: Told | None = None, **settings: float
@@ -55,7 +56,8 @@ def train(make_job: Callable[..., Job]) -> Iterator[Callable[..., tuple[dict[Pee
             tell = None if told is None else told[world.me].append
             return await work(world, longer, plan, tell=tell or (lambda _: None), cluster=cluster)
 
-        cluster, more = crowd(FOUNDERS + 2), {"network_seed": seed, "seed": job.run.seed, "threads": 1}
+        cluster = crowd(FOUNDERS + 2)
+        more = {"network_seed": seed, "seed": job.run.seed, "threads": 1}
         simulation = Simulation(cluster, faults=faults, open=True, **cast(Any, more | settings))
         return simulation.run(program, peers=cluster.peers[:FOUNDERS]), simulation.now
 
@@ -81,7 +83,7 @@ def faults(seed: int, seconds: float) -> list[Fault]:
 
 
 @pytest.mark.parametrize("seed", some(range(1, 301), 2))
-def test_whoever_is_lost_or_comes_the_result_is_the_same(
+def test_failures_and_joins_do_not_change_the_result(
     train: Callable[..., tuple[dict[Peer, Outcome], float]], undisturbed: tuple[float, float], seed: int
 ) -> None:
     """In float64 to 1e-9: no micro-batch was lost, or counted twice."""
@@ -91,7 +93,7 @@ def test_whoever_is_lost_or_comes_the_result_is_the_same(
         assert outcome.step == STEPS and outcome.eval_loss == pytest.approx(loss, abs=1e-9)
 
 
-def test_two_halves_find_each_other_again(train: Callable[..., tuple[dict[Peer, Outcome], float]]) -> None:
+def test_the_sides_of_a_network_partition_reunite(train: Callable[..., tuple[dict[Peer, Outcome], float]]) -> None:
     """Each has all stages. The smaller one comes to the larger, and nobody is told anything twice."""
     told: Told = defaultdict(list)
     apart = Partition((("p0000", "p0001", "p0002"),), at=0.3, seconds=0.2)

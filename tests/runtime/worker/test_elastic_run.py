@@ -81,9 +81,11 @@ def train(
     job: Job, n: int, *faults: Fault, first: int | None = None, seed: int = 0, folder: Path | None = None, **more: Any
 ) -> tuple[dict[Peer, Outcome], Told]:
     """What became of each worker that was not killed, and what all were told. The `first` ones begin the run."""
-    cluster, told = crowd(n), Told()
+    cluster = crowd(n)
+    told = Told()
     begin = cluster.peers[: first or n]
-    plan, runs = planned(job, len(begin)), None if folder is None else RunFolder(folder).make()
+    plan = planned(job, len(begin))
+    runs = None if folder is None else RunFolder(folder).make()
 
     async def program(world: World) -> Outcome:
         return await work(world, job, plan, folder=runs, tell=lambda report: told.append((world.me, report)), **more)
@@ -102,7 +104,7 @@ def undisturbed(make_job: Callable[..., Job]) -> float:
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("at", some([k * RUN_S / 60 for k in range(60)], 2))
 @pytest.mark.parametrize(("end", "peer"), [(Crash, "p0000"), (Crash, "p0001"), (Part, "p0000")])
-def test_the_others_do_what_one_process_would(
+def test_survivors_train_like_one_process(
     make_job: Callable[..., Job], undisturbed: float, end: Callable[[Peer, float], Fault], peer: Peer, at: float
 ) -> None:
     """That saw the same samples: all of them, each once. And they hold the same bits."""
@@ -115,7 +117,7 @@ def test_the_others_do_what_one_process_would(
 
 
 @pytest.mark.parametrize("at", some([k * RUN_S / 60 for k in (20, *range(50))], 1))
-def test_a_newcomer_holds_what_the_others_do(make_job: Callable[..., Job], undisturbed: float, at: float) -> None:
+def test_a_joiner_gets_the_state_of_the_others(make_job: Callable[..., Job], undisturbed: float, at: float) -> None:
     outcomes, told = train(make_job(*RUN, ALL_REDUCE), 3, Arrive("p0002", at), first=2)
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
     assert outcomes["p0002"].eval_loss == pytest.approx(undisturbed, rel=1e-5)
@@ -127,9 +129,11 @@ def storm(seed: int) -> tuple[int, int, list[Fault]]:
     """Workers, how many of them begin, and what happens. The first one always stays."""
     random = Random(seed)
     n = random.randint(3, 5)
-    first, faults = random.randint(2, n), list[Fault]()
+    first = random.randint(2, n)
+    faults = list[Fault]()
     for k in range(1, n):
-        at, peer = 0.0, f"p{k:04d}"
+        at = 0.0
+        peer = f"p{k:04d}"
         if k >= first:
             at = random.uniform(0, 0.6 * RUN_S)
             faults.append(Arrive(peer, at))
@@ -140,7 +144,9 @@ def storm(seed: int) -> tuple[int, int, list[Fault]]:
 
 
 @pytest.mark.parametrize(("seed", "mixing"), some([(seed, name) for seed in range(40) for name in MIXINGS], 7))
-def test_storms(make_job: Callable[..., Job], tmp_path: Path, seed: int, mixing: str) -> None:
+def test_shared_state_stays_equal_under_random_faults(
+    make_job: Callable[..., Job], tmp_path: Path, seed: int, mixing: str
+) -> None:
     """Also in the midst of an evaluation or a checkpoint. Whatever a mixing's workers hold alike they hold alike."""
     job = make_job(*RUN, "run.checkpoint_every=3", "run.eval_every=5", MIXINGS[mixing])
     n, first, faults = storm(seed)
@@ -157,7 +163,7 @@ def test_storms(make_job: Callable[..., Job], tmp_path: Path, seed: int, mixing:
 
 
 @pytest.mark.parametrize(("seed", "mixing"), some([(seed, name) for seed in range(20) for name in MIXINGS], 3))
-def test_two_halves_find_each_other_again(make_job: Callable[..., Job], seed: int, mixing: str) -> None:
+def test_the_sides_of_a_network_partition_reunite(make_job: Callable[..., Job], seed: int, mixing: str) -> None:
     random = Random(seed)
     apart = Partition((("p0000", "p0002"),), random.uniform(0.1, 0.4) * RUN_S, random.uniform(0.2, 0.4) * RUN_S)
     job = make_job(*RUN, f"run.steps={2 * STEPS}", MIXINGS[mixing])
@@ -177,7 +183,8 @@ def test_no_sample_is_lost(
 ) -> None:
     """What a lost worker has learnt since the others heard of it is learnt again, and everything else once; also if
     others came in between, so many seconds before."""
-    drawn, original = dict[tuple[Peer, int], list[int]](), Trainer._samples
+    drawn = dict[tuple[Peer, int], list[int]]()
+    original = Trainer._samples
 
     def samples(self: Trainer, t: int) -> Any:
         drawn[self.world.me, t] = found = list(original(self, t))
@@ -196,7 +203,7 @@ def test_no_sample_is_lost(
     assert sorted(kept) == sorted(samples_at(train_set, job.run.seed, [(0, STEPS * BATCH - again)]))
 
 
-def test_the_run_goes_on_when_everybody_had_left(
+def test_a_run_resumes_after_all_members_have_left(
     make_job: Callable[..., Job], undisturbed: float, tmp_path: Path
 ) -> None:
     """The last one saves. Then another one begins, and who comes back takes over from it."""
@@ -211,15 +218,18 @@ def test_the_run_goes_on_when_everybody_had_left(
         assert outcome.eval_loss == pytest.approx(undisturbed, rel=1e-5)
 
 
-def test_nobody_waits_for_a_slow_worker_with_a_checkpoint(make_job: Callable[..., Job], tmp_path: Path) -> None:
+def test_checkpoints_do_not_wait_for_a_slow_worker(make_job: Callable[..., Job], tmp_path: Path) -> None:
     """And when all are lost, they go on from it, whatever was under way."""
-    job, cluster = make_job(*RUN, "run.checkpoint_every=5", MIXINGS["decoupled"]), crowd(3)
-    plan, folder = planned(job, 3), RunFolder(tmp_path).make()
+    job = make_job(*RUN, "run.checkpoint_every=5", MIXINGS["decoupled"])
+    cluster = crowd(3)
+    plan = planned(job, 3)
+    folder = RunFolder(tmp_path).make()
 
     async def program(world: World) -> Outcome:
         return await work(world, job, plan, folder=folder)
 
-    slow, crashes = Jitter(straggler="p0002", slowdown=8), [Crash(peer, at=1.0) for peer in cluster.peers]
+    slow = Jitter(straggler="p0002", slowdown=8)
+    crashes = [Crash(peer, at=1.0) for peer in cluster.peers]
     simulation = Simulation(cluster, faults=crashes, open=True, jitter=slow, seed=job.run.seed, threads=1)
     simulation.run(program, return_exceptions=True)
     steps = [event.at for event in simulation.traces["p0000"].events if event.kind == "step"]
@@ -250,7 +260,9 @@ def test_a_sender_of_malformed_state_is_not_asked_again(
 
 
 @pytest.mark.parametrize("at", some([0.5 * RUN_S + k * 0.003 for k in range(40)], 1))
-def test_what_was_due_is_done_all_the_same(make_job: Callable[..., Job], tmp_path: Path, at: float) -> None:
+def test_periodic_work_is_repeated_after_a_failure_interrupts_it(
+    make_job: Callable[..., Job], tmp_path: Path, at: float
+) -> None:
     """What a loss has broken off is made again. Only what was told at that moment is not heard: the next report has it,
     and the next step has the checkpoint."""
     due = ("run.checkpoint_every=2", "run.keep=99", "run.eval_every=2", "run.log_every=1")
@@ -264,7 +276,7 @@ def test_what_was_due_is_done_all_the_same(make_job: Callable[..., Job], tmp_pat
 
 
 @pytest.mark.parametrize("at", some([k * 0.01 for k in range(8)], 2))
-def test_one_who_wants_to_leave_as_the_last_others_are_lost_saves_and_ends(
+def test_a_leaving_member_saves_and_ends_if_all_others_fail(
     make_job: Callable[..., Job], tmp_path: Path, at: float
 ) -> None:
     """It is asked to before it notices the loss, while a checkpoint may be under way."""
@@ -284,7 +296,9 @@ def test_a_member_that_leaves_keeps_a_checkpoint(make_job: Callable[..., Job], t
     assert checkpoint.read_shard(checkpoint.find(tmp_path / "checkpoints", left.step), "p0000").tensors
 
 
-def test_one_who_leaves_before_it_is_let_in_ends_quietly(make_job: Callable[..., Job], tmp_path: Path) -> None:
+def test_a_joiner_that_leaves_before_admission_ends_without_an_error(
+    make_job: Callable[..., Job], tmp_path: Path
+) -> None:
     faults = Arrive("p0002", 0.3 * RUN_S), Part("p0002", 0.3 * RUN_S + 0.001)
     outcomes, _ = train(make_job(*RUN, ALL_REDUCE), 3, *faults, first=2, folder=tmp_path)
     assert outcomes["p0002"].stopped and outcomes["p0000"].step == STEPS

@@ -38,18 +38,20 @@ def home(between: str) -> Cluster:
 @pytest.mark.parametrize("planner", PLANNERS)
 @pytest.mark.parametrize("between", ["5 Mbps", "1 Gbps"])
 @pytest.mark.parametrize("model", [(), GATED], ids=["gpt", "gated"])
-def test_it_trains_as_one_process(job_file: Path, planner: str, between: str, model: tuple[str, ...]) -> None:
+def test_the_plan_of_every_planner_trains_like_one_process(
+    job_file: Path, planner: str, between: str, model: tuple[str, ...]
+) -> None:
     check_exact(load(job_file, (*BASE, *model, f"plan.name={planner}")), home(between))
 
 
-def test_auto_passes_over_what_the_job_rules_out(job_file: Path) -> None:
+def test_auto_skips_planners_that_the_job_rules_out(job_file: Path) -> None:
     """Muon needs whole matrices, and devices that gossip cannot stand in for one another."""
     sets = ('optimizer={name="muon"}', 'mixing={name="gossip", topology="ring"}', "plan.name=auto", "batch.size=3")
     plan = planning.plan(load(job_file, (*BASE, *sets)), home("5 Mbps"))
     assert not plan.splits and not plan.shared
 
 
-def test_what_was_timed_of_a_layer_is_shared_out_in_a_team(job_file: Path) -> None:
+def test_a_layers_measured_time_is_divided_within_a_tensor_parallel_group(job_file: Path) -> None:
     problem = planning.problem_of(load(job_file, BASE), home("1 Gbps"))
     layers = problem.graph.layers
     took = {(layer.name, name): Took(1.0, 2.0) for layer in layers for name in problem.cluster.peers}

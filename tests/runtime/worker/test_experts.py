@@ -64,7 +64,7 @@ def test_one_trainer_with_experts_anywhere_trains_like_one_process(job_file: Pat
 SHORT = (MIXTURE, "plan.name=experts", "batch={size=6, micro=2}", "run.eval_batches=3", "run.sample=0")
 
 
-def test_the_exported_model_has_the_loss_that_was_told(job_file: Path, tmp_path: Path) -> None:
+def test_the_exported_model_has_the_reported_loss(job_file: Path, tmp_path: Path) -> None:
     """Also after a resume, by fewer workers, who take over the experts of the others."""
     job = load(job_file, (*BASE, *SHORT, "run.steps=3", 'mixing={name="gossip", topology="ring"}'))
     told = ran(job, planned(job, 3), tmp_path / "run", 3)
@@ -77,8 +77,9 @@ def test_the_exported_model_has_the_loss_that_was_told(job_file: Path, tmp_path:
     assert loss_of(job, file) == pytest.approx(done.outcomes["worker-0"].eval_loss, abs=1e-10)
 
 
-def test_the_leader_writes_with_the_experts_of_all(job_file: Path) -> None:
-    job, said = load(job_file, (*BASE, *SHORT, "run.steps=1", "run.sample=8")), list[Report]()
+def test_the_leader_generates_a_sample_with_all_experts(job_file: Path) -> None:
+    job = load(job_file, (*BASE, *SHORT, "run.steps=1", "run.sample=8"))
+    said = list[Report]()
     rehearse(job, clusters.local(3), planned(job, 3), tell=said.append).or_raise()
     (text,) = [report.fields["text"] for report in said if report.kind == "sample"]
     assert text
@@ -108,7 +109,7 @@ def test_the_end_waits_one_deadline_for_each_step_of_a_slow_peer(job_file: Path,
 
 
 @pytest.mark.parametrize("seed", some(range(300), 2))
-def test_who_freezes_holds_up_nobody(job_file: Path, seed: int) -> None:
+def test_a_frozen_peer_does_not_block_the_others(job_file: Path, seed: int) -> None:
     """Every step is done, whoever is away meanwhile; with experts that answer late, and ways of all lengths."""
     random = Random(seed)
     patience = f"grace='{random.choice([1, 20])} ms', expiry='60 ms', ahead={random.randint(1, 3)}"
@@ -133,13 +134,13 @@ def test_who_freezes_holds_up_nobody(job_file: Path, seed: int) -> None:
         ((MIXTURE, "memory.name=offload"), "they cannot be offloaded"),
     ],
 )
-def test_what_cannot_be_is_refused(job_file: Path, settings: tuple[str, ...], why: str) -> None:
+def test_invalid_expert_settings_are_refused(job_file: Path, settings: tuple[str, ...], why: str) -> None:
     job = load(job_file, ("plan.name=experts", "batch={size=12, micro=2}", *settings))
     with pytest.raises(UserError, match=why):
         planned(job, 2)
 
 
-def test_a_plan_says_where_experts_live(job_file: Path) -> None:
+def test_the_plan_gives_each_expert_a_host(job_file: Path) -> None:
     """Who computes faster has more of them, and a rehearsal of timing needs nothing but the plan."""
     job = load(job_file, (*BASE, *SHORT))
     cluster = flat(3, speed={1: 2.0})

@@ -33,14 +33,16 @@ def with_all_factors(job: Job, routes: list) -> Draft:
 @pytest.mark.parametrize("model", [(), GATED], ids=["gpt", "gated"])
 @pytest.mark.parametrize("routes", [COPIES, SHARED], ids=["copies", "shared"])
 @pytest.mark.parametrize("how", ["plan.schedule=1f1b", "plan.recompute=true", "memory.name=window"])
-def test_it_trains_as_one_process(job_file: Path, model: tuple[str, ...], routes: list, how: str) -> None:
+def test_factor_gradients_train_like_one_process(
+    job_file: Path, model: tuple[str, ...], routes: list, how: str
+) -> None:
     job = load(job_file, (*BASE, *model, how))
     plan = check_exact(job, CLUSTER, with_all_factors(job, routes))
     assert sum(bool(block.rows) for block in plan.blocks) >= 4
     assert Plan.from_json(plan.to_json()) == plan
 
 
-def test_also_where_gradients_of_weights_are_made_later(job_file: Path) -> None:
+def test_factors_work_with_deferred_weight_gradients(job_file: Path) -> None:
     job = load(job_file, (*BASE, "plan.schedule=zero-bubble"))
     check_exact(job, CLUSTER, with_all_factors(job, SHARED))
 
@@ -60,5 +62,5 @@ def test_an_input_travels_once_and_the_estimate_knows_the_bytes(job_file: Path) 
 
 
 @pytest.mark.parametrize("mixing", ['{name="all-reduce", codec="int8"}', '{name="pipe-sgd"}', '{name="zero"}'])
-def test_other_mixings_get_none(job_file: Path, mixing: str) -> None:
+def test_other_mixings_get_no_factors(job_file: Path, mixing: str) -> None:
     assert planning.problem_of(load(job_file, (*BASE, *GATED, f"mixing={mixing}")), CLUSTER).linear == ()

@@ -52,9 +52,11 @@ def federated(options: str = "") -> str:
 def simulate(
     job: Job, n: int, folder: Path | None = None, *faults: Fault, flops: float = 7e7, **more: object
 ) -> tuple[Rehearsal, list[Report]]:
-    reports, cluster = list[Report](), flat(n, latency=1e-3, bandwidth=1e7, flops=flops, memory_bandwidth=2e8)
+    reports = list[Report]()
+    cluster = flat(n, latency=1e-3, bandwidth=1e7, flops=flops, memory_bandwidth=2e8)
     late = {fault.peer for fault in faults if isinstance(fault, Arrive)}
-    plan, kept = planning.plan(job, crowd(n - len(late))), folder and RunFolder(folder).make()
+    plan = planning.plan(job, crowd(n - len(late)))
+    kept = folder and RunFolder(folder).make()
     return rehearse(job, cluster, plan, folder=kept, faults=faults, tell=reports.append, **more), reports  # type: ignore[arg-type]
 
 
@@ -85,7 +87,10 @@ class Wire:
 
 @pytest.fixture
 def wire(monkeypatch: pytest.MonkeyPatch) -> Wire:
-    wire, send, update, make_update = Wire(), VirtualWorld.send, Federated.update, Federated.make_update
+    wire = Wire()
+    send = VirtualWorld.send
+    update = Federated.update
+    make_update = Federated.make_update
 
     async def sending(world: VirtualWorld, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
         wire.sent.append((world.me, world.now(), tag, b"".join(t.numpy().tobytes() for t in body.tensors)))
@@ -252,7 +257,8 @@ def test_a_member_that_returns_under_another_name_or_in_another_folder_keeps_its
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    first, second = RunFolder(tmp_path / "job-open" / "1"), RunFolder(tmp_path / "elsewhere" / "job-open" / "1")
+    first = RunFolder(tmp_path / "job-open" / "1")
+    second = RunFolder(tmp_path / "elsewhere" / "job-open" / "1")
     ledger_of(first, "oslo-7fq2mxak").write(Counter({1.0: 3}))
     ledger_of(first, "oslo-aaaaaaaa").write(Counter({1.0: 9}))
     assert ledger_of(second, "bern-7fq2mxak").read() == {1.0: 3}
@@ -265,7 +271,7 @@ def test_a_member_that_returns_under_another_name_or_in_another_folder_keeps_its
 @pytest.mark.parametrize(
     ("options", "module"), [("secure=true", "Crypto"), ("privacy={clip=1, noise=1, epsilon=1}", "dp_accounting")]
 )
-def test_a_joiner_is_told_of_the_missing_extra(
+def test_a_joiner_without_the_privacy_extra_gets_an_error_that_names_it(
     make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, options: str, module: str
 ) -> None:
     monkeypatch.setattr(fitting, "_is_installed", lambda name: name != module)

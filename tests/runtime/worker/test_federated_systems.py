@@ -62,7 +62,8 @@ def job_of(make_job: MakeJob, tmp_path_factory: pytest.TempPathFactory) -> MakeJ
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
-    found, send = Sent(), VirtualWorld.send
+    found = Sent()
+    send = VirtualWorld.send
 
     async def sending(world: VirtualWorld, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
         found.append((world.me, tag, tuple(tensor.clone() for tensor in body.tensors)))
@@ -100,7 +101,7 @@ def test_timing_alone_can_be_simulated(job_of: MakeJob, name: str) -> None:
         ("feddtl", "privacy={clip=1, noise=1, epsilon=1}", "embeddings and labels of single images"),
     ],
 )
-def test_what_would_defeat_privacy_is_refused(job_of: MakeJob, name: str, setting: str, why: str) -> None:
+def test_settings_that_would_defeat_privacy_are_refused(job_of: MakeJob, name: str, setting: str, why: str) -> None:
     with pytest.raises(UserError, match=f"mixing.{setting.partition('=')[0]}.*{why}"):
         simulate(job_of(name, f"mixing.{setting}"), 2)
 
@@ -118,7 +119,8 @@ def test_devices_compute_the_allocated_batches_and_are_weighted_by_them(
     job_of: MakeJob, sent: Sent, secure: bool
 ) -> None:
     more = ("run.steps=6", "batch={size=48, micro=16}", "mixing.replan_every=9", f"mixing.secure={str(secure).lower()}")
-    job, cluster = job_of("wireless-edge", *more), flat(3, latency=1e-3, bandwidth=5e5, flops=1e8, speed={2: 0.2})
+    job = job_of("wireless-edge", *more)
+    cluster = flat(3, latency=1e-3, bandwidth=5e5, flops=1e8, speed={2: 0.2})
     done = rehearse(job, cluster, planning.plan(job, cluster)).or_raise()
     (batches,) = (event.fields["batches"] for event in done.traces["p0000"].events if event.kind == "allocation")
     assert 3 * batches["p0002"] <= batches["p0000"]
@@ -133,7 +135,9 @@ def test_devices_compute_the_allocated_batches_and_are_weighted_by_them(
 def test_feddtl_averages_image_adapters_and_trains_the_text_tower_on_embeddings(
     job_of: MakeJob, sent: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    uploads, weights, ends = list[tuple[Tensor, ...]](), list[int](), list[dict[str, Tensor]]()
+    uploads = list[tuple[Tensor, ...]]()
+    weights = list[int]()
+    ends = list[dict[str, Tensor]]()
     encode = FedDTL.encode
 
     def encoding(self: FedDTL, update: Tensor, t: int) -> Payload:
@@ -152,7 +156,8 @@ def test_feddtl_averages_image_adapters_and_trains_the_text_tower_on_embeddings(
     simulate(job, 2)[0].or_raise()
     assert weights[0] != weights[1]
 
-    loaded, found = loading.load(job), ends[-1]
+    loaded = loading.load(job)
+    found = ends[-1]
     model: Any = loaded.model
     image = [name for name in found if name.startswith("image.")]
     change = torch.cat([(found[name] - model.get_parameter(name)).flatten() for name in image])

@@ -29,7 +29,9 @@ from soak import some
 pytestmark = pytest.mark.system
 
 MakeJob = Callable[..., Job]
-STEPS, INITIAL, GROWTH_STEPS = 14, 2.0**21, 3
+STEPS = 14
+INITIAL = 2.0**21
+GROWTH_STEPS = 3
 FLOAT16 = (
     "model.args={vocab=256, layers=2, width=16, heads=2}",
     "data.sequence=8",
@@ -58,7 +60,8 @@ class Course:
 
 def with_grad_scaler(job: Job, replicas: int = 1) -> Course:
     """Each replica divides its loss by its own share of the targets, as it would under DistributedDataParallel."""
-    loaded, course = loading.load(job), Course([], [])
+    loaded = loading.load(job)
+    course = Course([], [])
     trained = [p for p in loaded.model.parameters() if p.requires_grad]
     optimizer = torch.optim.SGD(trained, lr=job.optimizer.lr)
     scaler = torch.amp.GradScaler("cpu", init_scale=INITIAL, growth_interval=GROWTH_STEPS)
@@ -66,7 +69,8 @@ def with_grad_scaler(job: Job, replicas: int = 1) -> Course:
     for t in range(job.run.steps):
         samples = step_samples(job.run.seed, t, samples=len(loaded.corpus.train), size=job.batch.size)
         optimizer.zero_grad()
-        total, scale = 0.0, scaler.get_scale()
+        total = 0.0
+        scale = scaler.get_scale()
         for k in range(0, len(samples), job.batch.micro):
             with torch.autocast("cpu", torch.float16):
                 loss, _ = loaded.loss(loaded.model, tuple(loaded.corpus.train.batch(samples[k : k + job.batch.micro])))
@@ -121,7 +125,9 @@ def saved_scales(folder: Path, step: int) -> set[float]:
         (('plan={name="even", recompute=true}',), 2, 1),
     ],
 )
-def test_it_equals_grad_scaler(make_job: MakeJob, settings: Sequence[str], workers: int, replicas: int) -> None:
+def test_loss_scaling_equals_grad_scaler(
+    make_job: MakeJob, settings: Sequence[str], workers: int, replicas: int
+) -> None:
     """Without clipping, so that a gradient that stays scaled shows."""
     job = make_job(*FLOAT16, 'optimizer={name="sgd", lr=0.1, weight_decay=0.0}', *settings)
     check(train(job, workers), with_grad_scaler(job, replicas))
@@ -134,7 +140,8 @@ def test_lora_with_lean_kernels_resumes_in_stages_of_which_the_last_trains_nothi
     model.save_pretrained(tmp_path / "model")
     adapt = 'adapt={name="lora", rank=4, targets=["layers.0.self_attn.q_proj", "layers.0.mlp.down_proj"]}'
     settings = (*FLOAT16, f'model={{pretrained="{tmp_path / "model"}", {adapt}}}', 'data.tokenizer="bytes"', PIPELINE)
-    job, folder = make_job(*settings), RunFolder(tmp_path / "run").make()
+    job = make_job(*settings)
+    folder = RunFolder(tmp_path / "run").make()
     whole = train(job, 2)
     check(whole, with_grad_scaler(job))
     train(make_job(*settings, "run.steps=6"), 2, folder=folder)
@@ -174,7 +181,7 @@ def test_the_scale_survives_another_partition(make_job: MakeJob, tmp_path: Path)
 
 
 @pytest.mark.parametrize("mixing", ["all-reduce", "direct-all-reduce", "adaptive"])
-def test_a_joiner_gets_the_scale_and_nobody_is_blamed_for_an_overflow(make_job: MakeJob, mixing: str) -> None:
+def test_a_joiner_gets_the_scale_and_an_overflow_excludes_no_member(make_job: MakeJob, mixing: str) -> None:
     job = make_job(*FLOAT16, f'mixing={{name="{mixing}"}}', "run.steps=40")
     ran = train(job, 3, first=2, open=True, faults=[Arrive("p0002", at=0.15)])
     joined = events(ran, "p0002", "step")[0]["step"]

@@ -44,7 +44,8 @@ def drafted(routes: list[tuple[list[int], int]], count: int) -> Draft:
 @pytest.mark.parametrize("pools", POOLS)
 def test_flows_train_like_one_process(job_file: Path, pools: str) -> None:
     """With a tied embedding at the data nodes, and clipping by the norm over all stages."""
-    routes, job = POOLS[pools], load(job_file, BASE)
+    routes = POOLS[pools]
+    job = load(job_file, BASE)
     workers = 1 + max(device for devices, _ in routes for device in devices)
     plan = planned(job, workers, lambda n: drafted(routes, n))
     assert largest_difference(trained(job, plan, workers), single_process(job, 3)) < 1e-10
@@ -108,7 +109,7 @@ def gathered(job_file: Path, faults: Sequence[Crash] = (), seed: int = 0) -> tup
     return found, simulation.now
 
 
-def test_whoever_is_lost_whenever_one_stage_is_computed_again(job_file: Path) -> None:
+def test_any_failure_recomputes_only_the_lost_stage(job_file: Path) -> None:
     """Each micro-batch is in the gradients of every stage once, though one or two peers die. Those who are left have
     computed as many forward passes as there are, so nothing of theirs was computed a second time."""
     whole, seconds = gathered(job_file)

@@ -28,7 +28,8 @@ def run(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Callable[[Collection[int]], list[Report]]:
     """Train 8 steps, saving every second one; the second worker's disk is full at its shards of these numbers."""
-    real, count = checkpoint.write_shard, 0
+    real = checkpoint.write_shard
+    count = 0
 
     def begin(full: Collection[int]) -> list[Report]:
         def write_shard(folder: Path, step: int, peer: str, *more: Any) -> checkpoint.ShardInfo:
@@ -39,15 +40,18 @@ def run(
             return real(folder, step, peer, *more)
 
         monkeypatch.setattr(checkpoint, "write_shard", write_shard)
-        job, cluster = make_job("run.steps=8", "run.checkpoint_every=2", "model.args.layers=1"), clusters.local(2)
-        plan, told, place = planning.plan(job, cluster), list[Report](), RunFolder(tmp_path).make()
+        job = make_job("run.steps=8", "run.checkpoint_every=2", "model.args.layers=1")
+        cluster = clusters.local(2)
+        plan = planning.plan(job, cluster)
+        told = list[Report]()
+        place = RunFolder(tmp_path).make()
         Simulation(cluster, threads=1).run(lambda w: work(w, job, plan, folder=place, tell=told.append))
         return told
 
     return begin
 
 
-def test_training_goes_on_and_the_oldest_makes_room(
+def test_training_continues_and_the_oldest_checkpoint_is_deleted(
     run: Callable[[Collection[int]], list[Report]], tmp_path: Path
 ) -> None:
     told = run({3})
@@ -58,12 +62,12 @@ def test_training_goes_on_and_the_oldest_makes_room(
     assert sorted(path.name for path in (tmp_path / "checkpoints").iterdir()) == ["step-00000004", "step-00000008"]
 
 
-def test_the_last_one_is_tried_again(run: Callable[[Collection[int]], list[Report]], tmp_path: Path) -> None:
+def test_the_last_checkpoint_is_retried(run: Callable[[Collection[int]], list[Report]], tmp_path: Path) -> None:
     assert run({4})[-1].kind == "done"
     assert checkpoint.committed(tmp_path / "checkpoints") == [4, 6, 8]
 
 
-def test_if_the_last_one_is_lost_the_run_has_failed(
+def test_the_run_fails_if_the_last_checkpoint_cannot_be_saved(
     run: Callable[[Collection[int]], list[Report]], tmp_path: Path
 ) -> None:
     with pytest.raises(UserError, match=f"the last checkpoint could not be saved: {FULL}; free disk space"):

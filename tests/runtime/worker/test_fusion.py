@@ -57,7 +57,7 @@ def test_a_region_is_shorter_and_holds_back_its_gradients(tmp_path: Path) -> Non
     [("100 Gbps", 10**5, ["a", "b"]), ("100 Gbps", 1000, []), ("30 Mbps", 10**5, ["b"])],
     ids=["fast links", "short run", "the last gradients would be late"],
 )
-def test_the_search_equals_trying_everything(tmp_path: Path, bandwidth: str, steps: int, regions: list[str]) -> None:
+def test_the_search_equals_an_exhaustive_one(tmp_path: Path, bandwidth: str, steps: int, regions: list[str]) -> None:
     plan, search = two_blocks(made.job(tmp_path, *DISCO, f"run.steps={steps}"), bandwidth)
     buckets = [Groups(plan).sizes(frozenset(cuts)) for k in range(4) for cuts in combinations((1, 2, 3), k)]
     cost_s = {(tuple(r), tuple(b)): search.cost_s(r, b) for r in ([], ["a"], ["b"], ["a", "b"]) for b in buckets}

@@ -33,7 +33,7 @@ def small(*more: str) -> Job:
     return load(FOLDER / "job.toml", ["batch={size=12, micro=2}", "run.threads=1", "data.args={count=256}", *more])
 
 
-def test_it_is_resumed_to_the_bit(tmp_path: Path) -> None:
+def test_a_resumed_gan_is_bit_identical(tmp_path: Path) -> None:
     whole = run(small("run.steps=6"), tmp_path / "whole")
     run(small("run.steps=3"), tmp_path / "cut")
     again = run(small("run.steps=6"), tmp_path / "cut", resume=True)
@@ -41,7 +41,7 @@ def test_it_is_resumed_to_the_bit(tmp_path: Path) -> None:
     assert len({o.digest for o in whole.values()}) == 3  # replicas differ
 
 
-def test_what_is_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_examples_metric_detects_mode_collapse(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
     found = runpy.run_path(str(FOLDER / "look.py"))
     gan = sys.modules["gan"]

@@ -23,7 +23,8 @@ pytestmark = pytest.mark.system
 @pytest.mark.parametrize("more", [5, "nothing", "embed.weight", "embed.weight[0:0:99999]"])
 def test_a_peer_whose_part_has_more_than_the_model_is_named(job_file: Path, more: object) -> None:
     """It names all that it should, and something else, or one thing twice."""
-    job, cluster = load(job_file, (*BASE, 'plan.name="even"')), clusters.local(2)
+    job = load(job_file, (*BASE, 'plan.name="even"'))
+    cluster = clusters.local(2)
     plan = planning.plan(job, cluster)
     names = [name for name, _ in loading.load(job).model.named_parameters()]
     assert "embed.weight" in names

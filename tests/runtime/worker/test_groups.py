@@ -31,7 +31,8 @@ def by_definition(job: Job, summed: set[str]) -> list[dict[str, Tensor]]:
     loaded = [loading.load(job) for _ in range(WORKERS)]
     workers = [dict(each.model.named_parameters()) for each in loaded]
     for t in range(STEPS):
-        ids, part = step_samples(job.run.seed, t, samples=len(loaded[0].corpus.train), size=job.batch.size), 4
+        ids = step_samples(job.run.seed, t, samples=len(loaded[0].corpus.train), size=job.batch.size)
+        part = 4
         for i, each in enumerate(loaded):
             each.model.zero_grad()
             loss, weight = each.loss(each.model, each.corpus.train.batch(ids[i * part : (i + 1) * part]))
@@ -112,7 +113,7 @@ def test_groups_have_options_of_their_own_and_survive_a_dump(make_job: Callable[
         ),
     ],
 )
-def test_groups_that_cannot_be_are_refused(make_job: Callable[..., Job], group: str, said: str) -> None:
+def test_invalid_groups_are_refused(make_job: Callable[..., Job], group: str, said: str) -> None:
     with pytest.raises(UserError, match=said):
         planning.plan(make_job(f"mixing.group=[{group}]"), clusters.local(WORKERS))
 

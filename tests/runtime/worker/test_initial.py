@@ -42,7 +42,8 @@ def trained(job: Job, n: int, change: Change | None, *, odd: str = "p0001", firs
         change: what becomes of the initial values of `odd`.
         first: so many begin an open run, and the others arrive; 0: a closed run.
     """
-    cluster, real = flat(n, flops=1e7), loading._with_model
+    cluster = flat(n, flops=1e7)
+    real = loading._with_model
     building = list[str]()
 
     def with_model(*what: Any, **how: Any) -> loading.LoadedJob:
@@ -91,7 +92,7 @@ def test_stages_that_share_only_a_tied_matrix_agree_on_it(make_job: Callable[...
 
 
 @pytest.mark.parametrize("first", [1, 2])
-def test_in_an_open_run_too(make_job: Callable[..., Job], first: int) -> None:
+def test_rounding_at_the_start_of_an_elastic_run_leaves_no_trace(make_job: Callable[..., Job], first: int) -> None:
     """Whether it joins, when only the frozen matrix is not handed over anyway, or is among those who begin."""
     job = make_job(*SMALL)
     found = trained(job, 2, rounded, first=first)
@@ -108,7 +109,7 @@ def test_a_factory_that_ignores_the_seed_is_refused(make_job: Callable[..., Job]
 
 
 @pytest.mark.quick
-def test_a_description_tells_rounding_from_other_weights() -> None:
+def test_a_description_distinguishes_rounding_from_other_weights() -> None:
     def described(weight: torch.Tensor) -> str:
         return loading.describe(torch.nn.ParameterList([weight]))[0][1]
 

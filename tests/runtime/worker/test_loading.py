@@ -75,7 +75,8 @@ def test_stages_read_each_weight_once_and_train_like_one_worker(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: dict[str, Any]
 ) -> None:
     whole = trained(job_of(folder, model), tmp_path / "whole", 1)
-    reads, read = Counter[weight_files.Stored](), weight_files.Stored.read
+    reads = Counter[weight_files.Stored]()
+    read = weight_files.Stored.read
     monkeypatch.setattr(weight_files.Stored, "read", lambda self, *args: reads.update([self]) or read(self, *args))
     monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
     staged = trained(job_of(folder, model, plan={"name": "even"}), tmp_path / "staged", 2)
@@ -112,7 +113,9 @@ def test_an_adapter_is_exported_without_the_base_weights_and_merges_as_in_peft(
     (folder / "records.jsonl").write_text("".join(f'{{"text": "{n} fish"}}\n' for n in range(200)))
     job = job_of(folder, LORA, data={"source": "records", "files": ["records.jsonl"], "sequence": 8})
     trained(job, tmp_path, 1)
-    found, files, read = newest(tmp_path / "checkpoints", None), set[Path](), weight_files.Stored.read
+    found = newest(tmp_path / "checkpoints", None)
+    files = set[Path]()
+    read = weight_files.Stored.read
     monkeypatch.setattr(weight_files.Stored, "read", lambda self, *args: files.add(self.file) or read(self, *args))
     export(job, found, tmp_path / "adapter", layout="huggingface")
     assert files and folder / "trained/model.safetensors" not in files
@@ -140,7 +143,8 @@ def test_an_adapter_on_a_tied_weight_is_merged_into_that_use_alone(
         export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True, dtype=torch.float32)
     base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained", dtype=torch.float32)
     ids = torch.tensor([[*b"7 fish, "]])
-    before, expected = base(ids).logits, peft.PeftModel.from_pretrained(base, tmp_path / "adapter")(ids).logits
+    before = base(ids).logits
+    expected = peft.PeftModel.from_pretrained(base, tmp_path / "adapter")(ids).logits
     written = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
     torch.testing.assert_close(written(ids).logits, expected, rtol=0, atol=1e-5)
     assert (expected - before).abs().max() > 1e-3
@@ -164,7 +168,8 @@ def test_a_large_model_from_scratch_is_built_in_files_and_trains_the_same(
 ) -> None:
     model = {"pretrained": None, "args": {"layers": 2, "width": 16, "heads": 2}}
     job = job_of(folder, model, plan={"name": "even"}, data={"source": "files", "files": ["text.txt"], "sequence": 8})
-    expected, drawn = trained(job, tmp_path / "in memory", 2), loading.describe(loading.load(job).model)
+    expected = trained(job, tmp_path / "in memory", 2)
+    drawn = loading.describe(loading.load(job).model)
     monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
     monkeypatch.setattr("shoal.memory._place.LARGE", 512)
     spilled = loading.unloaded(job).model
@@ -182,7 +187,8 @@ def test_a_large_model_from_scratch_is_built_in_files_and_trains_the_same(
 def test_equal_replicas_are_evaluated_without_a_second_copy(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mixing: str, shared: bool
 ) -> None:
-    seen, refresh = set[bool](), MeanModel.refresh
+    seen = set[bool]()
+    refresh = MeanModel.refresh
 
     def watched(mean: MeanModel, step: int) -> Any:
         pairs = zip(mean.copy.parameters(), mean._model.parameters(), strict=True)

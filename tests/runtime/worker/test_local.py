@@ -39,7 +39,7 @@ def test_any_cuts_train_like_one_process(job_file: Path, schedule: str, cuts: Se
     assert largest_difference(trained(job, plan, 3), single_process(job, 3)) < 1e-10
 
 
-def test_what_two_parts_still_share_has_both_gradients(job_file: Path) -> None:
+def test_a_parameter_shared_by_two_parts_gets_both_gradients(job_file: Path) -> None:
     """A table that the model's own code uses twice: it comes and goes once a step, and nothing waits in a circle."""
     tied = "model.args={layers=4, width=16, heads=2, tied=true}", "model.local.parts=3", "plan.queue=1"
     job = load(job_file, (*BASE, *tied, STEADY))
@@ -49,7 +49,7 @@ def test_what_two_parts_still_share_has_both_gradients(job_file: Path) -> None:
 
 
 @pytest.mark.parametrize("schedule", ["gpipe", "interleaved"])
-def test_a_device_with_several_stages_waits_for_no_room_that_it_makes_itself(job_file: Path, schedule: str) -> None:
+def test_a_device_with_several_stages_does_not_deadlock_on_its_queues(job_file: Path, schedule: str) -> None:
     job = load(job_file, (*BASE, *PARTS, STEADY, f'plan={{schedule="{schedule}", queue=1}}'))
     plan = planned(job, 2, lambda n: Draft(routes=(route(7, [0, 1, 0], [3, 4], n),), micro=1))
     assert largest_difference(trained(job, plan, 2), single_process(job, 3)) < 1e-10
@@ -119,7 +119,8 @@ LARGE = (
 @pytest.mark.parametrize("speed", [50, 20])
 def test_a_step_lasts_as_long_as_that_of_the_slowest_part(job_file: Path, speed: int) -> None:
     """No bubble behind slow links, and the planner knows it."""
-    job, cluster = load(job_file, LARGE), clusters.parse(THREE % speed)
+    job = load(job_file, LARGE)
+    cluster = clusters.parse(THREE % speed)
     plan = planning.plan(job, cluster)
     found = judge(job, cluster, plan).prediction
     assert plan.prediction is not None
@@ -130,7 +131,7 @@ def test_a_step_lasts_as_long_as_that_of_the_slowest_part(job_file: Path, speed:
 
 
 @pytest.mark.parametrize("room", [1, 3])
-def test_nobody_is_further_ahead_than_the_queue_holds(job_file: Path, room: int) -> None:
+def test_a_stage_runs_ahead_by_at_most_the_queue_length(job_file: Path, room: int) -> None:
     job = load(job_file, (*LARGE, f"plan.queue={room}", "run.steps=4"))
     cluster = clusters.parse(THREE % 5)
     traces = rehearse(job, cluster, planning.plan(job, cluster), timing=True).or_raise().traces
@@ -142,8 +143,9 @@ def test_nobody_is_further_ahead_than_the_queue_holds(job_file: Path, room: int)
     assert max(ahead) == room
 
 
-def test_what_waits_is_held(job_file: Path) -> None:
-    cluster, held = clusters.parse(THREE % 50), []
+def test_queued_activations_count_in_the_planned_memory(job_file: Path) -> None:
+    cluster = clusters.parse(THREE % 50)
+    held = []
     for room in (2, 5):
         found = planning.plan(load(job_file, (*LARGE, f"plan.queue={room}")), cluster).prediction
         assert found is not None
@@ -152,7 +154,7 @@ def test_what_waits_is_held(job_file: Path) -> None:
     assert [after - before for before, after in zip(*held, strict=True)] == pytest.approx([0, 3 * value, 3 * value])
 
 
-def test_a_run_goes_on_with_other_cuts_and_exports_no_heads(job_file: Path, tmp_path: Path) -> None:
+def test_a_run_resumes_with_other_cuts_and_exports_no_heads(job_file: Path, tmp_path: Path) -> None:
     def run(steps: int, cuts: Sequence[int], folder: Path, *, resume: bool = False) -> float:
         job = load(job_file, (*sets, f"run.steps={steps}"))
         plan = planned(job, 3, lambda n: Draft(routes=(route(6, [0, 1, 2], [*cuts], n),), micro=2))
@@ -185,10 +187,11 @@ def test_a_classifier_and_coded_values(job_file: Path) -> None:
     assert 0 < largest_difference(found, single_process(job, 3)) < 0.1
 
 
-def test_heads_are_not_computed_where_nobody_learns(job_file: Path) -> None:
+def test_auxiliary_heads_are_not_computed_in_evaluation(job_file: Path) -> None:
     job = load(job_file, (*BASE, *PARTS))
     captured = loading.capture(job, loading.load(job))
-    graph, ops = captured.graph, [op.name for op in captured.graph.ops]
+    graph = captured.graph
+    ops = [op.name for op in captured.graph.ops]
     read = [
         captured.program(some, [graph.loss, graph.weight], device=torch.device("cpu")).parameters
         for some in (ops, captured.behind([graph.loss, graph.weight], ops))
@@ -197,7 +200,7 @@ def test_heads_are_not_computed_where_nobody_learns(job_file: Path) -> None:
     assert len(heads) == 2 * 3 and set(read[1]) == set(read[0]) - heads
 
 
-def test_what_does_not_go_together_is_refused(job_file: Path) -> None:
+def test_local_losses_are_refused_with_incompatible_plans(job_file: Path) -> None:
     with pytest.raises(UserError, match=r"model\.local"):
         planning.plan(load(job_file, (*BASE, *PARTS, 'plan={name="pools"}')), clusters.local(4))
     with pytest.raises(UserError, match=r"plan\.layers"):

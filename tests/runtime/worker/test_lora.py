@@ -107,7 +107,7 @@ def products(job: Job, state: Mapping[str, Tensor]) -> list[Tensor]:
     ]
 
 
-def test_gradients_that_are_averaged_give_what_one_process_gives(folder: Path, tmp_path: Path) -> None:
+def test_averaged_gradients_train_like_one_process(folder: Path, tmp_path: Path) -> None:
     job = job_of(folder, {"name": "all-reduce"})
     many, one = (trained(job, tmp_path / str(n), n) for n in (3, 1))
     assert all("lora" in name for name in one["worker-0"]), "only the adapter is stored"
@@ -121,7 +121,8 @@ def test_gradients_that_are_averaged_give_what_one_process_gives(folder: Path, t
 def test_an_open_run_trains_both_factors_unless_it_takes_local_steps(
     folder: Path, tmp_path: Path, bandwidth: float
 ) -> None:
-    job, cluster = job_of(folder, {"name": "adaptive"}), flat(3, bandwidth=bandwidth, flops=1e6)
+    job = job_of(folder, {"name": "adaptive"})
+    cluster = flat(3, bandwidth=bandwidth, flops=1e6)
     job = job.model_copy(update={"run": job.run.model_copy(update={"wait_deadline": 1e6, "peer_deadline": 1e6})})
     rehearse(job, cluster, planning.plan(job, cluster), folder=RunFolder(tmp_path).make(), open=True).or_raise()
     saved = checkpoint.read_shard(newest(tmp_path / "checkpoints", None), "p0001").tensors
@@ -160,7 +161,7 @@ def test_the_mean_of_adapters_is_the_mean_of_models(
     assert plain > 1e-8, "with both factors it is not exact"
 
 
-def test_a_turn_moves_one_factor(folder: Path, tmp_path: Path) -> None:
+def test_a_phase_trains_one_factor(folder: Path, tmp_path: Path) -> None:
     """Neither weight decay nor momentum moves the other one."""
     job = job_of(folder, LOCAL, 2, turn=2)
     begun = loading.load(job).model.state_dict()
@@ -172,7 +173,7 @@ def test_a_turn_moves_one_factor(folder: Path, tmp_path: Path) -> None:
         assert torch.equal(second[name], rests) == ("lora_B" in name)
 
 
-def test_what_travels_is_the_adapter(folder: Path) -> None:
+def test_only_the_adapter_is_sent(folder: Path) -> None:
     sizes = dict[str, int]()
     for average in ("alternate", "frozen-a"):
         job = job_of(folder, GOSSIP, average=average)
@@ -185,7 +186,7 @@ def test_what_travels_is_the_adapter(folder: Path) -> None:
     assert sizes["frozen-a"] < sizes["alternate"]
 
 
-def test_others_read_what_is_exported(folder: Path, tmp_path: Path) -> None:
+def test_peft_and_transformers_load_the_export(folder: Path, tmp_path: Path) -> None:
     job = job_of(folder, GOSSIP)
     trained(job, tmp_path / "run", 3)
     found = newest(tmp_path / "run" / "checkpoints", None)
@@ -205,7 +206,7 @@ def test_others_read_what_is_exported(folder: Path, tmp_path: Path) -> None:
     }
 
 
-def test_an_adapter_of_coded_weights_goes_into_those_that_were_saved(folder: Path, tmp_path: Path) -> None:
+def test_an_adapter_on_quantised_weights_is_merged_into_the_original_weights(folder: Path, tmp_path: Path) -> None:
     job = job_of(folder, {"name": "all-reduce"}, 2, frozen="nf4")
     state = trained(job, tmp_path / "one", 1)["worker-0"]
     assert all(tensor.dtype == torch.float64 and "lora" in name for name, tensor in state.items())
@@ -219,9 +220,11 @@ def test_an_adapter_of_coded_weights_goes_into_those_that_were_saved(folder: Pat
 
 def test_frozen_weights_that_have_changed_are_noticed(folder: Path, tmp_path: Path) -> None:
     """Whoever goes on, or exports, would have an adapter for another model. What they are kept in may change."""
-    job, run = job_of(folder, GOSSIP, 2), tmp_path / "run"
+    job = job_of(folder, GOSSIP, 2)
+    run = tmp_path / "run"
     trained(job, run, 2)
-    plan, more = planning.plan(job, clusters.local(2)), job_of(folder, GOSSIP, 3, frozen="int8")
+    plan = planning.plan(job, clusters.local(2))
+    more = job_of(folder, GOSSIP, 3, frozen="int8")
     rehearse(more, clusters.local(2), plan, folder=RunFolder(run), resume=True).or_raise()
     file = folder / "trained" / "model.safetensors"
     before = file.read_bytes()
@@ -238,7 +241,7 @@ def test_frozen_weights_that_have_changed_are_noticed(folder: Path, tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", ["bfloat16", "int8", "nf4"])
-def test_a_pipeline_of_coded_weights_gives_what_one_process_gives(folder: Path, tmp_path: Path, frozen: str) -> None:
+def test_a_pipeline_of_quantised_weights_trains_like_one_process(folder: Path, tmp_path: Path, frozen: str) -> None:
     job = job_of(folder, {"name": "all-reduce"}, frozen=frozen)
     one = trained(job, tmp_path / "one", 1)["worker-0"]
     cut = job.model_copy(update={"plan": job.plan.model_copy(update={"name": "even"})})
@@ -247,7 +250,7 @@ def test_a_pipeline_of_coded_weights_gives_what_one_process_gives(folder: Path, 
         torch.testing.assert_close(tensor, one[name], atol=1e-9, rtol=0)
 
 
-def test_a_large_model_is_planned_without_its_memory(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_model_is_planned_without_allocating_its_weights(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 1000)
     for frozen in ("float32", "nf4"):
         job = job_of(folder, GOSSIP, frozen=frozen)
@@ -257,7 +260,7 @@ def test_a_large_model_is_planned_without_its_memory(folder: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("frozen", [None, "int8"])
-def test_an_evaluation_has_the_adapter_in_it(frozen: Kind | None) -> None:
+def test_evaluation_includes_the_adapter(frozen: Kind | None) -> None:
     """Without gradients torch's own encoder reads the weights of its layers itself, and would pass adapters by."""
     layer = nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True)
     model = lora.adapt(layer, rank=2, alpha=4.0, dropout=0.0, targets=None, freeze_a=False)
@@ -270,12 +273,12 @@ def test_an_evaluation_has_the_adapter_in_it(frozen: Kind | None) -> None:
         torch.testing.assert_close(model.eval()(x), trained)
 
 
-def test_modules_that_are_not_there(folder: Path) -> None:
+def test_unknown_target_modules_are_refused(folder: Path) -> None:
     with pytest.raises(UserError, match=r"model.adapt.targets: Target modules .* not found"):
         loading.load(job_of(folder, GOSSIP, targets=["nothing"]))
 
 
-def test_who_joins_with_another_base_is_refused(folder: Path) -> None:
+def test_a_joiner_with_other_base_weights_is_refused(folder: Path) -> None:
     """Frozen weights are handed over by nobody, so a newcomer's must be the same, whenever it comes."""
     job = job_of(folder, GOSSIP)
     plan = planning.plan(job, clusters.local(1))

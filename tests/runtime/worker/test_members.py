@@ -79,14 +79,16 @@ def alone(job: Job, leaver: Peer) -> dict[Peer, str]:
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("leaver", ["worker-0", "worker-2"])
 @pytest.mark.parametrize("mixing", [GOSSIP, 'mixing={name="all-reduce", bucket="16 KiB"}'])
-def test_the_others_go_on(make_job: Callable[..., Job], mixing: str, leaver: Peer) -> None:
+def test_the_others_continue_after_a_planned_departure(make_job: Callable[..., Job], mixing: str, leaver: Peer) -> None:
     job = make_job(*RUN, mixing)
     assert digests(job, leaver) == alone(job, leaver)
 
 
-def test_the_next_one_leads(make_job: Callable[..., Job], tmp_path: Path) -> None:
+def test_the_next_member_leads_after_the_leader_departs(make_job: Callable[..., Job], tmp_path: Path) -> None:
     """It tells of steps and checkpoints, which are those of the others."""
-    job, cluster, told = make_job(*RUN, GOSSIP, "run.checkpoint_every=1"), clusters.local(N), []
+    job = make_job(*RUN, GOSSIP, "run.checkpoint_every=1")
+    cluster = clusters.local(N)
+    told = []
     plan = planning.plan(job, cluster)
 
     async def program(world: World) -> Outcome:
@@ -104,9 +106,10 @@ def test_the_next_one_leads(make_job: Callable[..., Job], tmp_path: Path) -> Non
     assert {outcome.stopped for peer, outcome in outcomes.items() if peer != "worker-0"} == {False}
 
 
-def test_a_pipeline_cannot_go_on_without_a_device(make_job: Callable[..., Job]) -> None:
+def test_a_pipeline_cannot_continue_without_one_of_its_devices(make_job: Callable[..., Job]) -> None:
     cut = 'plan={name="manual", devices=["worker-0", "worker-1"], cuts=["blocks.1"]}'
-    job, cluster = make_job(*RUN, cut), clusters.local(2)
+    job = make_job(*RUN, cut)
+    cluster = clusters.local(2)
     plan = planning.plan(job, cluster)
 
     async def program(world: World) -> Outcome:

@@ -37,7 +37,8 @@ WIDE = ('model={factory="runtime.worker.networks:Net", args={width=24}, loss="sh
 
 def measured(job_file: Path, overrides: tuple[str, ...], steps: int = 3) -> tuple[Plan, dict[Peer, list[int]], dict]:
     """The plan; of each device the bytes that it holds after every step, and the most that it held in the last."""
-    job, cluster = load(job_file, overrides), clusters.local(4)
+    job = load(job_file, overrides)
+    cluster = clusters.local(4)
     plan = planning.plan(job, cluster)
     allocations = Allocations()
 
@@ -96,14 +97,14 @@ def some_slow(cases: Iterable[str], *slow: str) -> list[object]:
 
 
 @pytest.mark.parametrize("case", some_slow(WHOLE, "all-reduce", "bfloat16", "dropout", "large micro-batches"))
-def test_a_device_with_the_whole_model_holds_what_the_plan_says(job_file: Path, case: str) -> None:
+def test_a_whole_model_uses_the_planned_memory(job_file: Path, case: str) -> None:
     plan, held, peak = measured(job_file, WHOLE[case])
     for device in plan.peers:
         assert plan.costs.memory_bytes == pytest.approx(peak[device], rel=0.1, abs=40e3), device
         assert held[device][1:] == [held[device][1]] * (len(held[device]) - 1), device
 
 
-def test_a_whole_model_that_is_recomputed_holds_less(job_file: Path) -> None:
+def test_recomputation_reduces_the_memory_of_a_whole_model(job_file: Path) -> None:
     """Of eight layers one has anything saved at a time."""
     large = (*GPT, "batch={size=16, micro=4}")
     found = [measured(job_file, (*large, f"plan.recompute={how}"), 2) for how in ("false", "true")]
@@ -113,7 +114,8 @@ def test_a_whole_model_that_is_recomputed_holds_less(job_file: Path) -> None:
 
 
 def test_a_device_that_is_too_small_for_the_whole_model_is_named(job_file: Path) -> None:
-    job, cluster = load(job_file, (*GPT, 'memory.name="resident"')), clusters.local(4)
+    job = load(job_file, (*GPT, 'memory.name="resident"'))
+    cluster = clusters.local(4)
     needed = planning.plan(job, cluster).costs.memory_bytes
     for size, fits in ((0.99, False), (1.01, True)):
         first, *others = cluster.devices
@@ -129,7 +131,7 @@ def test_a_device_that_is_too_small_for_the_whole_model_is_named(job_file: Path)
     "case",
     some_slow(CASES, *(set(CASES) - {"1f1b", "zero-bubble", "recomputed", "whole modules"})),
 )
-def test_devices_hold_what_the_plan_says(job_file: Path, case: str) -> None:
+def test_stages_use_the_planned_memory(job_file: Path, case: str) -> None:
     """The most of a step within 10 %, or a few small tensors; and no step leaves more behind than the one before."""
     plan, held, peak = measured(job_file, CASES[case])
     assert plan.prediction is not None

@@ -53,7 +53,7 @@ def runs_modules(plan: Plan) -> bool:
     ],
 )
 @pytest.mark.parametrize("schedule", ["1f1b", "zero-bubble"])
-def test_three_stages_train_what_one_process_trains(job_file: Path, quirk: str, schedule: str) -> None:
+def test_three_stages_train_like_one_process(job_file: Path, quirk: str, schedule: str) -> None:
     job = stack(job_file, quirk, f'plan.schedule="{schedule}"', 'plan.execution="modules"')
     plan = plan_of(job, 3)
     assert runs_modules(plan) and len(plan.routes[0].segments) == 3
@@ -61,7 +61,7 @@ def test_three_stages_train_what_one_process_trains(job_file: Path, quirk: str, 
 
 
 @pytest.mark.parametrize("quirk", ["own backward", "hook", "assigned buffer", "counter", "training branch"])
-def test_what_a_captured_graph_would_change_is_cut_between_modules(job_file: Path, quirk: str) -> None:
+def test_a_model_that_capture_would_change_is_cut_between_modules(job_file: Path, quirk: str) -> None:
     job = stack(job_file, quirk)
     assert loading.capture(job, loading.load(job)).graph.of_modules
 
@@ -109,7 +109,8 @@ def test_a_micro_batch_of_one_sample_is_refused_for_batch_norm(job_file: Path) -
 
 
 def held_out_loss(job: Job, workers: int) -> float:
-    plan, cluster = plan_of(job, workers), clusters.local(workers, islands=2 if workers > 1 else 1)
+    plan = plan_of(job, workers)
+    cluster = clusters.local(workers, islands=2 if workers > 1 else 1)
     outcomes = Simulation(cluster, seed=0, threads=1).run(lambda world: work(world, job, plan), peers=plan.peers)
     return outcomes[plan.peers[0]].eval_loss
 
@@ -117,7 +118,8 @@ def held_out_loss(job: Job, workers: int) -> float:
 @pytest.mark.parametrize("execution", ["modules", "graph"])
 def test_a_buffer_that_nothing_uses_is_exported(job_file: Path, tmp_path: Path, execution: str) -> None:
     job = stack(job_file, "unused buffer", f'plan.execution="{execution}"')
-    plan, folder = plan_of(job, 2), RunFolder(tmp_path / "run").make()
+    plan = plan_of(job, 2)
+    folder = RunFolder(tmp_path / "run").make()
     Simulation(clusters.local(2, islands=2), threads=1).run(lambda world: work(world, job, plan, folder=folder))
     written = load_file(export(job, newest(folder.checkpoints, None), tmp_path / "out").path)
     assert largest_difference({"": written}, single_process(job, 3)) < EXACT
@@ -146,7 +148,8 @@ def test_the_operator_graph_refuses_another_length(job_file: Path) -> None:
 
 
 def cut_at(job: Job, devices: list[int], cuts: list[int]) -> dict[str, dict[str, torch.Tensor]]:
-    size, workers = job.batch.size, max(devices) + 1
+    size = job.batch.size
+    workers = max(devices) + 1
     plan = planned(
         job, workers, lambda count: Draft(routes=(route(size, devices, cuts, count),), micro=job.batch.micro)
     )
@@ -162,7 +165,7 @@ def test_dropout_depends_neither_on_the_cuts_nor_on_recomputation(job_file: Path
     assert largest_difference(cut_at(job, [0, 1, 0, 1], [1, 3, 5]), whole) < EXACT
 
 
-def test_layers_that_are_dropped_at_random_may_be_those_at_the_cuts(job_file: Path) -> None:
+def test_layer_drop_works_at_the_cuts(job_file: Path) -> None:
     job = stack(job_file, "layer drop", "batch={size=12, micro=2}")
     (whole,) = cut_at(job, [0], []).values()
     assert largest_difference(cut_at(job, [0, 1, 2], [1, 2]), whole) < EXACT

@@ -47,7 +47,7 @@ QUICK = ("whole", "batch norm", "stages", "stages, weights late", "two stages on
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("choice", CHOICES)
 @pytest.mark.parametrize("job", [pytest.param(job, marks=() if job in QUICK else pytest.mark.slow) for job in JOBS])
-def test_the_bits_are_those_of_resident_training(job_file: Path, choice: str, job: str) -> None:
+def test_offloading_is_bit_identical_to_resident_training(job_file: Path, choice: str, job: str) -> None:
     """With a tied embedding, accumulated gradients, and clipping by the global norm."""
     steps = Steps(job_file, (*PLAIN, *JOBS[job]), 2 + (job == "two stages on a device"))
     expected = virtual(steps)
@@ -58,7 +58,7 @@ def test_the_bits_are_those_of_resident_training(job_file: Path, choice: str, jo
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("choice", ["window", "offload"])
 @pytest.mark.parametrize("job", ["whole", "dropout", "batch norm"])
-def test_a_whole_model_may_forget_what_its_layers_make(job_file: Path, choice: str, job: str) -> None:
+def test_recomputation_of_a_whole_model_is_bit_identical(job_file: Path, choice: str, job: str) -> None:
     """The same masks are drawn again, and running statistics count a pass once."""
     expected = virtual(Steps(job_file, (*PLAIN, *JOBS[job]), 1))["worker-0"]
     for more in ((), (CHOICES[choice],)):
@@ -67,9 +67,7 @@ def test_a_whole_model_may_forget_what_its_layers_make(job_file: Path, choice: s
 
 
 @pytest.mark.parametrize("choice", ["window and offload"])
-def test_the_bits_are_the_same_where_tensors_move_beside_computations(
-    job_file: Path, crowd: Crowd, choice: str
-) -> None:
+def test_overlapped_transfers_are_bit_identical(job_file: Path, crowd: Crowd, choice: str) -> None:
     """In real processes others carry them, while a virtual worker does one thing after another."""
     steps = Steps(job_file, (*PLAIN, DROPOUT, CHOICES[choice], "run.seed=1234"), 2)
     expected = virtual(steps)
@@ -78,9 +76,10 @@ def test_the_bits_are_the_same_where_tensors_move_beside_computations(
         assert all(torch.equal(v, ending.value[name]) for name, v in expected[peer].items())
 
 
-def test_a_timeline_shows_what_moves_beside_computing(job_file: Path) -> None:
+def test_the_timeline_shows_transfers_that_overlap_computation(job_file: Path) -> None:
     """Parameters come and gradients go while a pass computes, and nothing moves between two passes."""
-    trace, alone = Trace(), ["worker-0"]
+    trace = Trace()
+    alone = ["worker-0"]
     steps = Steps(job_file, (*PLAIN, CHOICES["window"]), 1, steps=2)
     run_process(steps, me=alone[0], peers=alone, seed=0, threads=1, trace=trace)
     passes = [span for span in trace.spans if span.lane == "compute"]

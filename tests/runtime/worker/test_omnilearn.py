@@ -47,7 +47,7 @@ def test_within_the_dead_band_nothing_moves() -> None:
     assert controller.update([1.0, 1.0, 0.4]) != [10, 12, 14]
 
 
-def test_one_who_is_off_moves_and_the_others_make_room() -> None:
+def test_a_slow_workers_samples_go_to_the_others() -> None:
     assert BatchController([100, 100, 100]).update([1.0, 1.0, 3.0]) == [129, 128, 43]
 
 
@@ -89,7 +89,7 @@ def test_a_straggler_gets_less_and_the_steps_become_shorter(make_job: MakeJob) -
     assert adapted < 0.52 * fixed  # 12 units of time instead of 24, which three times 8 samples take
 
 
-def test_whatever_the_shares_it_trains_like_one_process(make_job: MakeJob) -> None:
+def test_any_shares_train_like_one_process(make_job: MakeJob) -> None:
     job = make_job(*PLAIN, "run.steps=5", 'mixing={name="all-reduce"}')
     cluster = clusters.local(3, islands=1)
     plan = planning.plan(job, cluster)
@@ -112,13 +112,14 @@ def test_whatever_the_shares_it_trains_like_one_process(make_job: MakeJob) -> No
 
 
 @pytest.mark.parametrize("mixing", ['{name="all-reduce"}', '{name="gossip", topology="ring"}'])
-def test_a_run_that_was_cut_in_two_goes_on_with_its_shares(make_job: MakeJob, tmp_path: Path, mixing: str) -> None:
+def test_a_resumed_run_keeps_its_adapted_shares(make_job: MakeJob, tmp_path: Path, mixing: str) -> None:
     jitter = Jitter(kind="none", straggler="p0002", slowdown=3.0)
     cluster = flat(3, flops=1e7, bandwidth=1e12)
 
     def run(steps: int, folder: str, *, resume: bool = False) -> dict[str, Outcome]:
         job = make_job(*PLAIN, f"run.steps={steps}", f"mixing={mixing}", 'schedule.name="constant"')
-        plan, place = planning.plan(job, cluster), RunFolder(tmp_path / folder).make()
+        plan = planning.plan(job, cluster)
+        place = RunFolder(tmp_path / folder).make()
         simulation = Simulation(cluster, seed=job.run.seed, threads=1, jitter=jitter)
         return simulation.run(lambda w: work(w, job, plan, folder=place, resume=resume))
 
@@ -128,7 +129,7 @@ def test_a_run_that_was_cut_in_two_goes_on_with_its_shares(make_job: MakeJob, tm
     assert [o.digest for o in rest.values()] == [o.digest for o in whole.values()]
 
 
-def test_what_cannot_work_is_refused(make_job: MakeJob) -> None:
+def test_adaptive_shares_are_refused_with_dropping_or_pipelines(make_job: MakeJob) -> None:
     with pytest.raises(UserError, match=r"adapt_every.*skipped micro-batches would make a slow worker look fast"):
         make_job('batch={size=8, micro=1, adapt_every=2, drop_after="1 s"}')
     with pytest.raises(UserError, match=r"batch.adapt_every: oscars lets workers skip steps"):

@@ -37,15 +37,19 @@ CUTS = [
 def piped(
     job_file: Path, folder: Path, sets: Sequence[str], cuts: Sequence[int], devices: Sequence[int], *, resume: bool
 ) -> list[Report]:
-    job, workers = load(job_file, sets), max(devices) + 1
+    job = load(job_file, sets)
+    workers = max(devices) + 1
     plan = planned(job, workers, lambda n: Draft(routes=(route(6, [*devices], [*cuts], n),), micro=2))
-    cluster, said = clusters.local(workers, islands=min(2, workers)), list[Report]()
+    cluster = clusters.local(workers, islands=min(2, workers))
+    said = list[Report]()
     rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=said.append).or_raise()
     return said
 
 
 def copied(job_file: Path, folder: Path, sets: Sequence[str], workers: int, *, resume: bool) -> list[Report]:
-    job, cluster, said = load(job_file, sets), clusters.local(workers), list[Report]()
+    job = load(job_file, sets)
+    cluster = clusters.local(workers)
+    said = list[Report]()
     plan = planning.plan(job, cluster)
     rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=said.append).or_raise()
     return said
@@ -67,7 +71,7 @@ def losses(said: Sequence[Report]) -> list[float]:
 @pytest.mark.each_value_once
 @pytest.mark.parametrize(("cuts", "devices"), CUTS)
 @pytest.mark.parametrize("model", sorted(MODELS))
-def test_other_cuts_go_on_as_if_nothing_had_happened(
+def test_resuming_with_other_cuts_equals_the_uninterrupted_run(
     job_file: Path, tmp_path: Path, model: str, cuts: Sequence[int], devices: Sequence[int]
 ) -> None:
     """Parameters, moments and running statistics; more devices, fewer, and one."""
@@ -78,18 +82,20 @@ def test_other_cuts_go_on_as_if_nothing_had_happened(
     said = piped(job_file, tmp_path / "cut", (*sets, "run.steps=5"), cuts, devices, resume=True)
     assert said[0].fields["first_step"] == 3
     assert losses(before) + losses(said) == pytest.approx(losses(whole), abs=1e-9)
-    one, other = joined(tmp_path / "whole", 5), joined(tmp_path / "cut", 5)
+    one = joined(tmp_path / "whole", 5)
+    other = joined(tmp_path / "cut", 5)
     assert set(one) == set(other) and any(name.startswith("optimizer.exp_avg/") for name in one)
     assert all(torch.allclose(value, other[name], rtol=0, atol=1e-7) for name, value in one.items())
 
 
 @pytest.mark.parametrize("mixing", ["all-reduce", "gossip"])
-def test_four_workers_then_three_then_six(job_file: Path, tmp_path: Path, mixing: str) -> None:
+def test_a_run_resumes_with_fewer_and_then_more_workers(job_file: Path, tmp_path: Path, mixing: str) -> None:
     """All-reduce is one process on the joined batch however many share it; gossip goes on from the workers' mean."""
     made = 'mixing={name="all-reduce"}' if mixing == "all-reduce" else 'mixing={name="gossip", topology="ring"}'
     sets = (*BASE, GPT, *SETS, made)
     alone = copied(job_file, tmp_path / "alone", (*sets, 'mixing={name="all-reduce"}', "run.steps=6"), 1, resume=False)
-    told, distance = [], []
+    told = []
+    distance = []
     for workers, steps in ((4, 2), (3, 4), (6, 6)):
         said = copied(job_file, tmp_path / "run", (*sets, f"run.steps={steps}"), workers, resume=workers != 4)
         told += losses(said)
@@ -103,7 +109,7 @@ def test_four_workers_then_three_then_six(job_file: Path, tmp_path: Path, mixing
         assert all(after < before for before, after in itertools.pairwise(told)), told  # it learns, without a jump back
 
 
-def test_another_batch_or_rate_is_another_job(job_file: Path, tmp_path: Path) -> None:
+def test_resuming_with_another_batch_or_rate_is_refused(job_file: Path, tmp_path: Path) -> None:
     base = (*BASE, GPT, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="gossip", topology="ring"}', "run.steps=1"), 3, resume=False)
     other = ('mixing={name="all-reduce"}', "run.steps=2", "optimizer.lr=0.5")
@@ -115,7 +121,8 @@ def test_rate_and_betas_may_change_from_all_reduce_to_gossip_alone(job_file: Pat
     """The new rate counts: with next to none the parameters stay where they were."""
     base = (*BASE, GPT, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="all-reduce"}', "run.steps=2"), 3, resume=False)
-    here, gossip = joined(tmp_path, 2), ('mixing={name="gossip", topology="ring"}', "run.steps=3")
+    here = joined(tmp_path, 2)
+    gossip = ('mixing={name="gossip", topology="ring"}', "run.steps=3")
     tuned = ("optimizer.lr=1e-30", "optimizer.betas=[0.95, 0.99]")
     for change, refused in (
         (('mixing={name="local-sgd"}', "run.steps=3", *tuned), r"optimizer\.betas"),
@@ -131,7 +138,7 @@ def test_rate_and_betas_may_change_from_all_reduce_to_gossip_alone(job_file: Pat
         copied(job_file, tmp_path, (*base, *gossip, "run.steps=4", tuned[1]), 3, resume=True)
 
 
-def test_a_mixing_may_change_and_its_memory_begins_anew(job_file: Path, tmp_path: Path) -> None:
+def test_resuming_with_another_mixing_resets_its_state(job_file: Path, tmp_path: Path) -> None:
     """DiLoCo's anchor is where the run goes on, not where it began; then on with gossip and with all-reduce."""
     base = (*BASE, GPT, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="all-reduce"}', "run.steps=2"), 3, resume=False)
@@ -145,7 +152,7 @@ def test_a_mixing_may_change_and_its_memory_begins_anew(job_file: Path, tmp_path
         assert not any(name.startswith("mixing") for name in joined(tmp_path, steps))
 
 
-def test_islands_may_go_on_with_another_mixing_between_them(job_file: Path, tmp_path: Path) -> None:
+def test_islands_may_resume_with_another_mixing_between_them(job_file: Path, tmp_path: Path) -> None:
     base = (*BASE, GPT, *SETS)
     gossip, diloco = (
         f'mixing={{name="hierarchical", {how}}}' for how in ('topology="ring"', 'between={name="diloco", period=9}')
@@ -155,7 +162,7 @@ def test_islands_may_go_on_with_another_mixing_between_them(job_file: Path, tmp_
     assert any(name.startswith("mixing.diloco.anchor/") for name in joined(tmp_path, 2))
 
 
-def test_what_several_hold_is_averaged(job_file: Path, tmp_path: Path) -> None:
+def test_replicas_are_averaged_when_shards_are_merged(job_file: Path, tmp_path: Path) -> None:
     """Parameters and moments of replicas that differ, in float64; another topology begins from there."""
     base = (*BASE, GPT, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="gossip", topology="ring"}', "run.steps=2"), 3, resume=False)
@@ -176,7 +183,7 @@ def test_a_mixing_with_an_optimizer_of_its_own_cannot_begin_in_mid_run(job_file:
         copied(job_file, tmp_path, (*base, 'mixing={name="one-bit-adam", freeze=1}', "run.steps=2"), 2, resume=True)
 
 
-def test_a_shard_that_is_not_here_is_named(job_file: Path, tmp_path: Path) -> None:
+def test_a_missing_shard_is_named(job_file: Path, tmp_path: Path) -> None:
     base = (*BASE, GPT, *SETS, 'mixing={name="all-reduce"}')
     copied(job_file, tmp_path, (*base, "run.steps=1"), 3, resume=False)
     next((tmp_path / "checkpoints" / "step-00000001").glob("worker-2*")).unlink()

@@ -51,7 +51,8 @@ class Counting:
 
 def over_gloo(crowd: Crowd, steps: Steps, **settings: Any) -> tuple[dict[str, dict[str, torch.Tensor]], Counter[str]]:
     """Each worker's parameters, and the bytes of each kind of operation, which must be all that the workers sent."""
-    plan, seed = steps.plan(), steps.loaded().run.seed
+    plan = steps.plan()
+    seed = steps.loaded().run.seed
     endings = crowd.run(Strictly(Counting(steps)), plan.peers, site=Site(gloo=True), seed=seed, **PATIENT, **settings)
     for ending in endings.values():
         assert ending.error is None, ending.trace

@@ -124,7 +124,8 @@ def test_last_checkpoint_does_not_wait_for_a_slow_member(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: Peer
 ) -> None:
     """All are killed while one of them has yet to write."""
-    members, save = members_of("all-reduce", make_job, tmp_path, "run.checkpoint_every=0"), Saver.save
+    members = members_of("all-reduce", make_job, tmp_path, "run.checkpoint_every=0")
+    save = Saver.save
 
     async def delayed(saver: Saver, step: int, **options: Any) -> None:
         if saver._world.me == slow:
@@ -175,7 +176,8 @@ def test_member_that_is_stopped_during_anothers_stall_saves_in_time(
 def test_failure_during_the_last_checkpoint_leaves_the_others_their_model(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, failing: Peer
 ) -> None:
-    members, save = members_of(kind, make_job, tmp_path), Saver.save
+    members = members_of(kind, make_job, tmp_path)
+    save = Saver.save
 
     async def delayed(saver: Saver, step: int, **options: Any) -> None:
         if saver._world.me == failing and step == 6:

@@ -40,14 +40,14 @@ def test_a_pipeline_trains_like_one_process(job_file: Path, plan: str) -> None:
     assert largest_difference(virtual(steps), single_process(steps.loaded(), 3)) < 1e-10
 
 
-def test_stages_of_one_device_that_come_and_go_train_like_one_process(job_file: Path) -> None:
+def test_offloaded_stages_of_one_device_train_like_one_process(job_file: Path) -> None:
     plan = ABA.replace("worker-2", "worker-0").replace("manual", 'manual", schedule="ministages')
     steps = Steps(job_file, (*BASE, plan, 'memory={name="window", activations="0 B"}'), 3)
     assert largest_difference(virtual(steps), single_process(steps.loaded(), 3)) < 1e-10
 
 
 @pytest.mark.parametrize("micro", [1, 2, 3, 7])
-def test_any_number_of_micro_batches_will_do(job_file: Path, micro: int) -> None:
+def test_any_number_of_micro_batches_trains_like_one_process(job_file: Path, micro: int) -> None:
     steps = Steps(job_file, (*BASE, PLANS[0], f"batch.micro={micro}"), 3)
     assert largest_difference(virtual(steps), single_process(steps.loaded(), 3)) < 1e-10
 
@@ -56,7 +56,7 @@ DROPOUT = "model.args={layers=2, width=16, heads=2, dropout=0.2}"
 
 
 @pytest.mark.parametrize("plan", [PLANS[0], PLANS[1], PLANS[3], ABA], ids=["1f1b", "gpipe", "zero-bubble", "aba"])
-def test_equal_to_the_bit_in_both_worlds(job_file: Path, crowd: Crowd, plan: str) -> None:
+def test_a_pipeline_is_bit_identical_in_both_worlds(job_file: Path, crowd: Crowd, plan: str) -> None:
     steps = Steps(job_file, (*BASE, plan, DROPOUT, 'run.precision="float32"', "run.seed=1234"), 3)
     endings = crowd.run(steps, list(steps.plan().peers))
     expected = virtual(steps)

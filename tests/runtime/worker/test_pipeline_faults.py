@@ -85,7 +85,7 @@ def test_a_frozen_stage_ends_the_others_long_before_the_deadline_of_a_wait(job_f
         assert len(ends) == 2 and max(ends) < 3.1
 
 
-def test_a_short_freeze_delays_and_does_nothing_else(job_file: Path) -> None:
+def test_a_short_freeze_only_delays_the_run(job_file: Path) -> None:
     _, whole = run(job_file)
     outcomes, simulation = run(job_file, faults=[Freeze("worker-1", at=whole.now / 2, seconds=2.0)])
     assert all(outcome is None for outcome in outcomes.values())

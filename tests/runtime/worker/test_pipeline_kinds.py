@@ -26,13 +26,15 @@ pytestmark = pytest.mark.system
 
 
 @pytest.mark.parametrize(("first", "second"), [([2], [2]), ([1, 4], [3]), ([2], [])], ids=["alike", "unlike", "whole"])
-def test_two_routes_are_one_process_on_the_joined_batch(job_file: Path, first: list[int], second: list[int]) -> None:
+def test_two_routes_equal_one_process_on_the_joined_batch(job_file: Path, first: list[int], second: list[int]) -> None:
     """Hybrid: pipelines cut alike or not, with 4 and 3 samples, and one of them may be a single device."""
     job = load(job_file, BASE)
-    a, b = len(first) + 1, len(second) + 1
+    a = len(first) + 1
+    b = len(second) + 1
 
     def make(count: int) -> Draft:
-        one, two = route(4, [*range(a)], first, count), route(3, [*range(a, a + b)], second, count)
+        one = route(4, [*range(a)], first, count)
+        two = route(3, [*range(a, a + b)], second, count)
         return Draft(routes=(one, two), micro=2)
 
     found = trained(job, planned(job, a + b, make), a + b)
@@ -63,7 +65,8 @@ def test_gossip_between_pipelines_keeps_their_mean_near(job_file: Path) -> None:
 def test_averaging_after_every_step_of_sgd_is_all_reduce(job_file: Path, mixing: str) -> None:
     """Pipelines with equal shares, cut unlike: each block is averaged by those who hold it."""
     sgd = (*BASE, "optimizer={name='sgd', lr=0.1}", "batch={size=8, micro=2}")
-    job, plain = load(job_file, (*sgd, f'mixing={{{mixing}, bucket="2 KiB"}}')), load(job_file, sgd)
+    job = load(job_file, (*sgd, f'mixing={{{mixing}, bucket="2 KiB"}}'))
+    plain = load(job_file, sgd)
 
     def make(count: int) -> Draft:
         return Draft(routes=(route(4, [0, 1], [2], count), route(4, [2, 3], [3], count)), micro=2)
@@ -106,7 +109,8 @@ def test_no_gradient_goes_beyond_the_first_trainable_stage(job_file: Path) -> No
             return world.sent_bytes
 
         sent[frozen] = Simulation(clusters.local(4, islands=2), seed=0, threads=1).run(program, peers=plan.peers)
-    values, number = 8 * 100 * 8, 8
+    values = 8 * 100 * 8
+    number = 8
     whole = {"worker-0": values + 3 * number, "worker-1": 2 * values + number, "worker-2": 2 * values + number}
     assert sent[""] == {**whole, "worker-3": values + 3 * number + number}
     assert sent["stem"] == {**sent[""], "worker-1": values + number}
@@ -139,7 +143,8 @@ def test_evaluation_is_that_of_the_whole_model(job_file: Path) -> None:
         def make(count: int, workers: int = workers, cuts: list[int] = cuts) -> Draft:
             return Draft(routes=(route(7, [*range(workers)], cuts, count),), micro=2)
 
-        plan, said = planned(job, workers, make), []
+        plan = planned(job, workers, make)
+        said = []
         done = rehearse(job, clusters.local(workers, islands=min(2, workers)), plan, tell=said.append)
         assert done.error is None
         told[workers] = [r.fields["loss"] for r in said if r.kind in ("step", "eval")]
@@ -150,7 +155,8 @@ def unlucky(seed: int, job_file: Path) -> None:
     """One rehearsal in timing mode of a random plan, with messages that come late."""
     draw = random.Random(seed)
     schedule = draw.choice(["gpipe", "1f1b", "interleaved", "zero-bubble"])
-    size, micro = draw.randint(1, 8), draw.randint(1, 3)
+    size = draw.randint(1, 8)
+    micro = draw.randint(1, 3)
     sets = (f"batch={{size={size}, micro={min(size, micro)}}}", f'plan={{schedule="{schedule}"}}', "run.steps=2")
     job = load(job_file, (*BASE, *sets, 'run.precision="float32"'))
     workers = draw.randint(1, 4)

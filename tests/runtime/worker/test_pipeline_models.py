@@ -65,12 +65,12 @@ PARTS = 'optimizer={name="adamw", lr=1e-2, weight_decay=0.1, betas=[0.9, 0.95]}'
 
 
 @pytest.mark.parametrize("model", [GPT, NET], ids=["gpt", "residual"])
-def test_parts_that_learn_by_themselves_do_too(job_file: Path, model: tuple[str, ...]) -> None:
+def test_parts_with_local_losses_train_like_one_process(job_file: Path, model: tuple[str, ...]) -> None:
     """On any devices, several times on one; nobody waits in a circle for room."""
     trains_like_one_process(job_file, (*model, *PARTS), examples=len(some(range(40), 4)), layers="queue=1")
 
 
-def test_a_model_of_hugging_face_does_too(job_file: Path) -> None:
+def test_a_hugging_face_model_trains_like_one_process(job_file: Path) -> None:
     """GPT-2, whose embedding is tied to its head."""
     pytest.importorskip("transformers", reason="needs shoal[hf]")
     trains_like_one_process(job_file, HUGGING_FACE, examples=len(some(range(3), 1)))
@@ -82,7 +82,9 @@ def test_a_model_of_hugging_face_does_too(job_file: Path) -> None:
     [(CHOOSY, CHOOSY_LAYERS), ((SPELLER.format(dropout=0.0),), SPELLER_LAYERS)],
     ids=["images", "text"],
 )
-def test_modules_in_a_row_that_cannot_be_captured_do_too(job_file: Path, model: tuple[str, ...], layers: str) -> None:
+def test_sequential_modules_that_cannot_be_captured_train_like_one_process(
+    job_file: Path, model: tuple[str, ...], layers: str
+) -> None:
     """They branch on values, share parameters over stages, and keep running statistics."""
     trains_like_one_process(job_file, model, examples=len(some(range(8), 3)), layers=layers)
 
@@ -104,7 +106,7 @@ def trains_like_one_process(job_file: Path, model: tuple[str, ...], *, examples:
     check()
 
 
-def test_asking_for_a_plan_leaves_the_model_alone(job_file: Path) -> None:
+def test_planning_does_not_change_the_model(job_file: Path) -> None:
     """Case E9: capturing and measuring run the model, and no running statistic moves."""
     job = load(job_file, (*BASE, *NET, "batch={size=6, micro=2}"))
     loaded = loading.load(job)
@@ -115,10 +117,12 @@ def test_asking_for_a_plan_leaves_the_model_alone(job_file: Path) -> None:
 
 def hybrid(job: Job, first: list[int], second: list[int]) -> dict[str, dict[str, Tensor]]:
     """Two routes with 4 and 2 samples that are cut before these layers."""
-    a, b = len(first) + 1, len(second) + 1
+    a = len(first) + 1
+    b = len(second) + 1
 
     def make(count: int) -> Draft:
-        one, two = route(4, [*range(a)], first, count), route(2, [*range(a, a + b)], second, count)
+        one = route(4, [*range(a)], first, count)
+        two = route(2, [*range(a, a + b)], second, count)
         return Draft(routes=(one, two), micro=2)
 
     return trained(job, planned(job, a + b, make), a + b, 2)
@@ -137,7 +141,7 @@ def test_routes_of_any_cut_are_clipped_as_one_model(
     assert largest_difference(hybrid(job, first, second), single_process(job, 2, micro={0: 4, 1: 2})) < 1e-10
 
 
-def test_clipping_in_the_test_above_matters(job_file: Path) -> None:
+def test_the_clipping_threshold_of_these_tests_changes_the_result(job_file: Path) -> None:
     sets = [*BASE, *PERCEPTRON, "batch={size=6, micro=2}"]
     loose, tight = (single_process(load(job_file, [*sets, f"optimizer.clip={c}"]), 2) for c in (10.0, 0.01))
     assert any(not torch.equal(value, tight[name]) for name, value in loose.items())

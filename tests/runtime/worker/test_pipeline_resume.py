@@ -50,21 +50,26 @@ def shards(folder: Path, step: int) -> dict[str, dict[str, Tensor]]:
 
 
 @pytest.mark.parametrize(("model", "schedule"), [("gpt", "zero-bubble"), ("residual", "1f1b")])
-def test_three_steps_and_three_more_are_six(job_file: Path, tmp_path: Path, model: str, schedule: str) -> None:
+def test_a_resumed_pipeline_equals_the_uninterrupted_one(
+    job_file: Path, tmp_path: Path, model: str, schedule: str
+) -> None:
     """Parameters, optimizer and running statistics, to the bit, with dropout."""
     sets = (*MODELS[model], *SETS, f'plan={{schedule="{schedule}"}}')
     run(load(job_file, (*sets, "run.steps=6")), tmp_path / "whole")
     run(load(job_file, (*sets, "run.steps=3")), tmp_path / "cut")
     said = run(load(job_file, (*sets, "run.steps=6")), tmp_path / "cut", resume=True)
     assert said[0].fields["first_step"] == 3
-    whole, cut = shards(tmp_path / "whole", 6), shards(tmp_path / "cut", 6)
+    whole = shards(tmp_path / "whole", 6)
+    cut = shards(tmp_path / "cut", 6)
     assert len(whole) == 3 and {k: set(v) for k, v in whole.items()} == {k: set(v) for k, v in cut.items()}
     assert all(torch.equal(value, cut[peer][name]) for peer, own in whole.items() for name, value in own.items())
     assert any(name.startswith("optimizer.exp_avg/") for own in whole.values() for name in own)
 
 
 @pytest.mark.parametrize("model", sorted(MODELS))
-def test_shards_are_the_whole_model_and_the_leader_tells_its_loss(job_file: Path, tmp_path: Path, model: str) -> None:
+def test_shards_make_up_the_whole_model_and_the_leader_reports_its_loss(
+    job_file: Path, tmp_path: Path, model: str
+) -> None:
     """Case E13: held-out loss of the whole model with the trained parameters, dropout off and norms at rest."""
     job = load(job_file, (*MODELS[model], *SETS, "run.steps=3", "run.eval_every=1"))
     said = run(job, tmp_path)

@@ -53,7 +53,8 @@ class Ran:
 @pytest.fixture(scope="module", autouse=True)
 def plans_once() -> Iterator[None]:
     """Planning takes longer than training; and nobody waits for a day."""
-    known, planned = dict[str, Plan | UserError](), placement.planned
+    known = dict[str, Plan | UserError]()
+    planned = placement.planned
 
     def cached(job: Job, cluster: Cluster) -> Plan:
         key = repr((job.plan, job.mixing, cluster.devices))
@@ -134,8 +135,11 @@ def check(ran: Ran, loss: float) -> None:
 
 def storm(seed: int, seconds: float) -> tuple[list[Fault], dict[Peer, float]]:
     """A member fails, sleeps, is cut off or leaves; often a second event follows within its recovery."""
-    random, faults, leaves = Random(seed), list[Fault](), dict[Peer, float]()
-    at, stays = random.uniform(0, seconds), random.choice([A, B, C])
+    random = Random(seed)
+    faults = list[Fault]()
+    leaves = dict[Peer, float]()
+    at = random.uniform(0, seconds)
+    stays = random.choice([A, B, C])
     for peer in random.sample([peer for peer in (A, B, C) if peer != stays], random.randint(1, 2)):
         match random.choice(["crash", "silent", "freeze", "partition", "leave"]):
             case "crash" | "silent" as kind:
@@ -152,7 +156,7 @@ def storm(seed: int, seconds: float) -> tuple[list[Fault], dict[Peer, float]]:
 
 
 @pytest.mark.parametrize("seed", sorted({*some(range(2000), 20), 734}))
-def test_whatever_happens_every_sample_counts_once(
+def test_every_sample_counts_once_under_random_faults(
     make_job: Callable[..., Job],
     job: Job,
     undisturbed: Ran,
@@ -203,7 +207,7 @@ def test_a_slow_member_is_a_spare_until_it_is_needed(job: Job, loss: float, tmp_
     assert checkpoint.latest(tmp_path / D / "checkpoints", peers=(A, B, C)) is not None
 
 
-def test_a_pool_that_is_too_small_waits_and_says_what_it_lacks(
+def test_a_pool_that_is_too_small_waits_and_reports_why(
     make_job: Callable[..., Job], loss: float, tmp_path: Path
 ) -> None:
     job = make_job(*RUN, 'plan={name="op-fence", execution="graph"}')

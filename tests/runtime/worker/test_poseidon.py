@@ -22,7 +22,8 @@ from shoal.simulation.jobs import rehearse
 pytestmark = pytest.mark.system
 
 POSEIDON = (*BASE, "model.args={layers=1, width=32, heads=2}", "data.sequence=6", 'mixing={name="poseidon"}')
-CLUSTER, ROWS = clusters.local(3), 7 * 6
+CLUSTER = clusters.local(3)
+ROWS = 7 * 6
 
 
 def factored(plan: Plan) -> dict[str, tuple[int, ...]]:
@@ -37,7 +38,7 @@ def sent_bytes(job: Job, *, timing: bool = False) -> int:
 
 
 @pytest.mark.parametrize("how", ["plan.recompute=false", "plan.recompute=true", "memory.name=window"])
-def test_it_trains_as_one_process_in_the_bytes_of_its_rule(job_file: Path, how: str) -> None:
+def test_poseidon_trains_like_one_process_and_sends_the_predicted_bytes(job_file: Path, how: str) -> None:
     job = load(job_file, (*POSEIDON, how))
     plan = check_exact(job, CLUSTER)
     matrices = {p.name: p.shape for b in plan.blocks for p in b.slices if p.name.startswith("blocks") and b.decay}
@@ -74,7 +75,8 @@ def test_a_weight_with_another_use_has_no_factors() -> None:
 
 
 def test_the_factors_of_a_transposed_layer_multiply_to_its_gradient() -> None:
-    layer, noted = pytest.importorskip("transformers.pytorch_utils").Conv1D(5, 3), list[Tensor]()
+    layer = pytest.importorskip("transformers.pytorch_utils").Conv1D(5, 3)
+    noted = list[Tensor]()
     with recording(layer, {id(layer.weight): lambda x, g: noted.append(g.flatten(0, 1).t() @ x.flatten(0, 1))}):
         layer(torch.randn(2, 4, 3)).relu_().square().sum().backward()
     torch.testing.assert_close(noted, [layer.weight.grad])

@@ -72,7 +72,7 @@ def test_lora_in_three_stages_equals_one_process(job_file: Path, tmp_path: Path,
 
 
 @pytest.mark.parametrize("more", ["plan.recompute=true", 'plan.schedule="zero-bubble"'])
-def test_full_fine_tuning_with_a_tied_embedding_does_too(job_file: Path, tmp_path: Path, more: str) -> None:
+def test_full_fine_tuning_with_a_tied_embedding_equals_one_process(job_file: Path, tmp_path: Path, more: str) -> None:
     assert difference(published(job_file, tmp_path, "llama", more), 2) < 1e-4
 
 
@@ -87,7 +87,8 @@ def test_a_frozen_tied_embedding_never_travels(job_file: Path, tmp_path: Path, e
 def test_a_middle_stage_holds_only_its_own_blocks(job_file: Path, tmp_path: Path) -> None:
     job = published(job_file, tmp_path, "llama", LORA)
     plan = plan_of(job, 3)
-    middle, model = plan.routes[0].segments[1], loading.load(job).model
+    middle = plan.routes[0].segments[1]
+    model = loading.load(job).model
     weights = {name for name, p in model.named_parameters() if is_base_weight(p)}
     held = weights & trained(job, plan, 3, 1)[middle.device].keys()
     assert held == {name for name in weights if name.startswith(tuple(f"{layer}." for layer in middle.layers))}
@@ -109,11 +110,12 @@ def test_an_empty_slice_is_no_region(job_file: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("workers", "more"), [(1, 'plan={name="data-parallel"}'), (3, LORA), (2, "run.seed=0")])
-def test_the_sample_before_training_is_what_transformers_generates(
+def test_the_sample_before_training_equals_that_of_transformers(
     job_file: Path, tmp_path: Path, workers: int, more: str
 ) -> None:
     job = published(job_file, tmp_path, "llama", "run.sample=6", "run.steps=1", "data.sequence=32", more)
-    plan, reports = plan_of(job, workers), []
+    plan = plan_of(job, workers)
+    reports = []
     cluster = clusters.local(workers, islands=2 if workers > 1 else 1)
     Simulation(cluster, seed=0, threads=1).run(lambda w: work(w, job, plan, tell=reports.append), peers=plan.peers)
     before, after = (report.fields for report in reports if report.kind == "sample")

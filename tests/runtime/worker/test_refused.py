@@ -25,11 +25,12 @@ def nonsense(tag: Tag, body: Payload) -> Payload:
     return dense(torch.full_like(body.tensors[0], torch.nan)) if tag.kind == "mix" else body
 
 
-def test_a_sender_of_nonsense_is_named_once(make_job: Callable[..., Job]) -> None:
+def test_a_sender_of_invalid_contributions_is_named_once(make_job: Callable[..., Job]) -> None:
     job = make_job(
         "run.steps=6", "model.args.layers=1", 'mixing={name="gossip", topology="random-matching", mean="guarded"}'
     )
-    cluster, told = clusters.local(4), list[Report]()
+    cluster = clusters.local(4)
+    told = list[Report]()
     plan = planning.plan(job, cluster)
     liar = plan.peers[1]
 
@@ -44,7 +45,8 @@ def test_a_sender_of_nonsense_is_named_once(make_job: Callable[..., Job]) -> Non
     assert len({report.fields["by"] for report in refused}) == len(refused)
     assert told[-1].kind == "done"
     assert told[-1].fields["step"] == 6
-    progress, lines = Progress(), []
+    progress = Progress()
+    lines = []
     for report in told:
         progress(report)
         lines.append(_line(report, progress))

@@ -35,7 +35,7 @@ def test_newcomers_get_a_route_like_the_others(plan: Plan) -> None:
     assert found.island == {"alpha": 1, "worker-0": 0, "worker-2": 0, "zeta": 2}
 
 
-def test_who_is_there_again_is_planned_as_at_first(plan: Plan) -> None:
+def test_the_initial_members_get_the_initial_plan(plan: Plan) -> None:
     assert remaining(plan, Members(5, plan.peers, 9)) == plan
 
 
@@ -43,7 +43,7 @@ def shares_by_speed(plan: Plan, members: Members, speeds: dict[str, float]) -> d
     return shares(remaining(plan, members, partial(by_speed, speeds=speeds)))
 
 
-def test_faster_ones_get_more(plan: Plan) -> None:
+def test_faster_members_get_larger_shares(plan: Plan) -> None:
     members = Members(1, ("alpha", *plan.peers), 4)
     equal = dict.fromkeys(members.peers, 3)
     speeds = {"alpha": 30.0, "worker-0": 10.0, "worker-1": 10.0}  # worker-2 is unmeasured, and assumed to be average

@@ -79,7 +79,7 @@ def test_routes_mix_like_whole_models(job_file: Path, mixing: str) -> None:
             assert float((found[name] - expected).abs().max()) < 1e-12, name
 
 
-def test_stages_that_average_in_pairs_come_to_an_end(job_file: Path) -> None:
+def test_a_pipeline_with_ad_psgd_finishes(job_file: Path) -> None:
     """AD-PSGD pairs whoever is ready, so the order depends on time: no equality, but a whole run."""
     job = load(job_file, settings("ad-psgd", SGD))
     ran = rehearse(job, clusters.local(4, islands=2), planned(job, 4, two_routes))

@@ -44,7 +44,9 @@ def digests(outcomes: dict[str, Outcome]) -> list[str]:
     "mixing", ['{name="all-reduce"}', '{name="gossip", topology="ring"}', '{name="none"}'], ids=["ar", "gossip", "none"]
 )
 @pytest.mark.parametrize("optimizer", ["accum-adamw", "adam", "sgd"])
-def test_cut_in_two_is_the_same_run(make_job: MakeJob, tmp_path: Path, mixing: str, optimizer: str) -> None:
+def test_a_resumed_run_equals_the_uninterrupted_one(
+    make_job: MakeJob, tmp_path: Path, mixing: str, optimizer: str
+) -> None:
     """Parameters, optimizer state in the middle of a window, mixing, data position and dropout all continue."""
     both = [*SHORT, f"mixing={mixing}", f"optimizer.name={optimizer!r}"]
     whole = run(make_job("run.steps=7", *both), tmp_path / "whole")
@@ -56,7 +58,9 @@ def test_cut_in_two_is_the_same_run(make_job: MakeJob, tmp_path: Path, mixing: s
 
 
 @pytest.mark.parametrize("choices", [("window", "resident"), ("resident", "window")], ids=["above", "below"])
-def test_a_run_goes_on_wherever_its_tensors_are(make_job: MakeJob, tmp_path: Path, choices: tuple[str, str]) -> None:
+def test_a_resumed_run_is_bit_identical_under_any_offloading(
+    make_job: MakeJob, tmp_path: Path, choices: tuple[str, str]
+) -> None:
     """Evaluated on the way, so that the mean model is kept below, too."""
     first, then = (f"memory.name={name!r}" for name in choices)
     whole = run(make_job("run.steps=4", "run.eval_every=2", *SHORT), tmp_path / "whole", n=2)
@@ -79,14 +83,14 @@ def test_a_run_goes_on_wherever_its_tensors_are(make_job: MakeJob, tmp_path: Pat
         '{name="hop", topology="complete", max_gap=2}',
     ],
 )
-def test_a_mixing_with_a_memory_is_cut_in_the_middle_of_a_round(make_job: MakeJob, tmp_path: Path, mixing: str) -> None:
+def test_a_stateful_mixing_resumes_in_the_middle_of_a_round(make_job: MakeJob, tmp_path: Path, mixing: str) -> None:
     both = [*SHORT, f"mixing={mixing}", "optimizer={name='sgd', lr=0.1}"]
     whole = run(make_job("run.steps=7", *both), tmp_path / "whole")
     run(make_job("run.steps=5", *both), tmp_path / "cut")
     assert digests(run(make_job("run.steps=7", *both), tmp_path / "cut", resume=True)) == digests(whole)
 
 
-def test_a_checkpoint_in_passing_changes_nothing(make_job: MakeJob, tmp_path: Path) -> None:
+def test_saving_a_checkpoint_does_not_change_the_result(make_job: MakeJob, tmp_path: Path) -> None:
     both = [*SHORT, "run.steps=5", 'mixing={name="gossip", topology="one-peer-exponential"}']
     never = run(make_job(*both), tmp_path / "never")
     always = run(make_job(*both, "run.checkpoint_every=1", "run.keep=2"), tmp_path / "always")
@@ -94,7 +98,7 @@ def test_a_checkpoint_in_passing_changes_nothing(make_job: MakeJob, tmp_path: Pa
     assert sorted(p.name for p in (tmp_path / "always" / "checkpoints").iterdir()) == ["step-00000004", "step-00000005"]
 
 
-def test_a_damaged_checkpoint_is_passed_over(make_job: MakeJob, tmp_path: Path) -> None:
+def test_a_damaged_checkpoint_is_skipped(make_job: MakeJob, tmp_path: Path) -> None:
     """A power loss cut one worker's newest shard short: all go on from the one before, and end with the same bits."""
     both = [*SHORT, 'mixing={name="gossip", topology="ring"}']
     whole = run(make_job("run.steps=6", *both), tmp_path / "whole")
@@ -109,7 +113,7 @@ def test_a_damaged_checkpoint_is_passed_over(make_job: MakeJob, tmp_path: Path) 
     assert digests(rest) == digests(whole)
 
 
-def test_where_all_checkpoints_are_damaged_none_is_trained_over(make_job: MakeJob, tmp_path: Path) -> None:
+def test_resuming_is_refused_if_all_checkpoints_are_damaged(make_job: MakeJob, tmp_path: Path) -> None:
     run(make_job("run.steps=2", *SHORT), tmp_path)
     shard = tmp_path / "checkpoints" / "step-00000002" / "worker-1.safetensors"
     content = bytearray(shard.read_bytes())
@@ -123,14 +127,15 @@ def test_where_all_checkpoints_are_damaged_none_is_trained_over(make_job: MakeJo
 
 def test_with_nothing_stored_a_resumed_run_begins_afresh(make_job: MakeJob, tmp_path: Path) -> None:
     """As after a loss before the first checkpoint."""
-    job, reports = make_job("run.steps=2", *SHORT), list[Report]()
+    job = make_job("run.steps=2", *SHORT)
+    reports = list[Report]()
     fresh = run(job, tmp_path / "fresh")
     (tmp_path / "lost" / "checkpoints" / "step-00000001").mkdir(parents=True)  # unfinished
     assert digests(run(job, tmp_path / "lost", resume=True, reports=reports)) == digests(fresh)
     assert reports[0].fields["first_step"] == 0
 
 
-def test_a_run_goes_on_with_a_longer_corpus_and_says_so(make_job: MakeJob, tmp_path: Path) -> None:
+def test_a_run_resumes_with_a_longer_corpus_and_warns(make_job: MakeJob, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("".join(f"{n} fish and {n * n % 31} more\n" for n in range(900)))
     job = make_job("run.steps=2", *SHORT, f"data.files=['{tmp_path}/text']")
     run(job, tmp_path)

@@ -31,7 +31,8 @@ pytestmark = pytest.mark.system
 MakeJob = Callable[..., Job]
 Parameters = dict[str, Tensor]
 LR, STEPS = 0.05, 5
-SGD, ADAMW = f'{{name="sgd", lr={LR}}}', f'{{name="adamw", lr={LR}, betas=[0.9, 0.95]}}'
+SGD = f'{{name="sgd", lr={LR}}}'
+ADAMW = f'{{name="adamw", lr={LR}, betas=[0.9, 0.95]}}'
 
 
 def job_with(make_job: MakeJob, mixing: str, optimizer: str, *more: str) -> Job:
@@ -43,7 +44,8 @@ def recorded(job: Job, cluster: Cluster, plan: Plan, jitter: Jitter) -> dict[str
     """Of each device, before every step and in the end: all workers' shares, and its parameters."""
 
     async def program(world: World) -> list[tuple[list[int], Parameters]]:
-        parts, out = assemble(world, job, plan), list[tuple[list[int], Parameters]]()
+        parts = assemble(world, job, plan)
+        out = list[tuple[list[int], Parameters]]()
         assert parts.loaded is not None
         for t in range(STEPS + 1):
             learned = getattr(parts.trainer, "learned", dict)()
@@ -65,8 +67,10 @@ class Alone:
     """One worker in plain PyTorch: what its step is, from given parameters and samples, at the job's learning rate."""
 
     def __init__(self, job: Job) -> None:
-        self.job, self.loaded = job, loading.load(job)
-        sgd, parameters = job.optimizer.name == "sgd", self.loaded.model.parameters()
+        self.job = job
+        self.loaded = loading.load(job)
+        sgd = job.optimizer.name == "sgd"
+        parameters = self.loaded.model.parameters()
         adamw = partial(torch.optim.AdamW, betas=(0.9, 0.95), weight_decay=0.0)
         self.optimizer = (torch.optim.SGD if sgd else adamw)(parameters, lr=LR)
 
@@ -83,11 +87,14 @@ class Alone:
 def check(job: Job, workers: Sequence[Sequence[Parameters]], shares: Sequence[Sequence[int]]) -> None:
     """``mean(t + 1) = mean(t) + sum_i (b_i / B) d_i(x_i(t))``, to 1e-12; `shares` are b(0), b(1), …"""
     alone = [Alone(job) for _ in workers]
-    seen, size = len(alone[0].loaded.corpus.train), job.batch.size
+    seen = len(alone[0].loaded.corpus.train)
+    size = job.batch.size
     for t in range(STEPS):
-        ids, moved = step_samples(job.run.seed, t, samples=seen, size=size), dict[str, Tensor]()
+        ids = step_samples(job.run.seed, t, samples=seen, size=size)
+        moved = dict[str, Tensor]()
         for i, b in enumerate(shares[t]):
-            mine, ids = ids[:b], ids[b:]
+            mine = ids[:b]
+            ids = ids[b:]
             for name, d in alone[i].step(workers[i][t], mine).items():
                 moved[name] = moved.get(name, torch.zeros_like(d)) + d * b / size
         for name, d in moved.items():
@@ -107,7 +114,7 @@ def check(job: Job, workers: Sequence[Sequence[Parameters]], shares: Sequence[Se
         '{name="oldsgd", topology="ring", period=2}',
     ],
 )
-def test_the_mean_moves_by_every_sample_alike(make_job: MakeJob, mixing: str, optimizer: str) -> None:
+def test_the_mean_of_workers_weights_samples_equally(make_job: MakeJob, mixing: str, optimizer: str) -> None:
     """With shares that a plan makes unequal, and that are adapted on the way."""
     job = job_with(make_job, mixing, optimizer, "batch={size=24, micro=24, adapt_every=2}")
     cluster = flat(3, flops=1e7, bandwidth=1e12)
@@ -119,7 +126,7 @@ def test_the_mean_moves_by_every_sample_alike(make_job: MakeJob, mixing: str, op
     check(job, [[x for _, x in found[peer]] for peer in sorted(found)], shares)
 
 
-def test_the_mean_of_routes_does_so_too(make_job: MakeJob) -> None:
+def test_the_mean_of_pipeline_replicas_weights_samples_equally(make_job: MakeJob) -> None:
     job = job_with(make_job, '{name="gossip", topology="ring"}', SGD, "batch={size=8, micro=2}")
 
     def routes(count: int) -> Draft:
@@ -132,7 +139,7 @@ def test_the_mean_of_routes_does_so_too(make_job: MakeJob) -> None:
     check(job, whole, [[6, 2]] * STEPS)
 
 
-def test_who_steps_how_far() -> None:
+def test_step_lengths_follow_the_shares_only_where_parameters_are_averaged() -> None:
     def traits(name: str) -> Traits:
         return registry.strategy("mixing", name).traits
 

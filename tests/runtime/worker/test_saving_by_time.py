@@ -33,7 +33,8 @@ def run(
     job: Job, folder: Path, *, resume: bool = False, faults: tuple[Leave, ...] = ()
 ) -> tuple[dict[str, Outcome], float]:
     """Outcomes, and how long it took in virtual time."""
-    cluster, place = clusters.local(3, islands=2), RunFolder(folder).make()
+    cluster = clusters.local(3, islands=2)
+    place = RunFolder(folder).make()
     plan = planning.plan(job, cluster)
     simulation = Simulation(cluster, seed=job.run.seed, threads=1, jitter=UNEVEN, faults=faults)
     return simulation.run(lambda w: work(w, job, plan, folder=place, resume=resume)), simulation.now
@@ -71,7 +72,7 @@ def test_all_save_after_the_same_step_and_nothing_else_changes(make_job: MakeJob
     assert [o.digest for o in resumed.values()] == [o.digest for o in never.values()]
 
 
-def test_a_checkpoint_that_is_due_when_somebody_leaves_is_made_by_the_others(make_job: MakeJob, tmp_path: Path) -> None:
+def test_the_others_save_a_checkpoint_that_is_due_when_a_member_leaves(make_job: MakeJob, tmp_path: Path) -> None:
     job = make_job(*RUN, 'mixing={name="gossip", topology="ring"}', "run.checkpoint_interval='1 ns'")
     run(job, tmp_path, faults=(Leave("worker-0", 5),))
     saved = {
@@ -82,9 +83,7 @@ def test_a_checkpoint_that_is_due_when_somebody_leaves_is_made_by_the_others(mak
     assert len([step for step in saved if step > 5]) > 2
 
 
-def test_a_run_has_the_bits_and_bytes_of_its_rehearsal_whenever_it_saved(
-    crowd: Crowd, job_file: Path, tmp_path: Path
-) -> None:
+def test_timed_checkpoints_keep_a_run_equal_to_its_simulation(crowd: Crowd, job_file: Path, tmp_path: Path) -> None:
     """Two clocks: the real one saves often here, the virtual one never."""
     overrides = (
         *RUN,

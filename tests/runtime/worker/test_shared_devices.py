@@ -33,7 +33,7 @@ def drafted(routes: list[tuple[list[int], int]], cuts: list[int], micro: int = 2
 
 
 @pytest.mark.parametrize("case", SHARED)
-def test_routes_that_share_devices(job_file: Path, case: str) -> None:
+def test_routes_that_share_devices_train_like_one_process(job_file: Path, case: str) -> None:
     routes = SHARED[case]
     plan = check_exact(
         load(job_file, (*BASE, 'plan.schedule="ministages"')),
@@ -44,7 +44,7 @@ def test_routes_that_share_devices(job_file: Path, case: str) -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(40), 2))
-def test_any_groups_in_any_schedule(job_file: Path, seed: int) -> None:
+def test_any_groups_in_any_schedule_train_like_one_process(job_file: Path, seed: int) -> None:
     """Random groups of devices, each of which holds one to three stages, and random ways through them."""
     rng = Random(seed)
     free = list(range(8))
@@ -65,7 +65,7 @@ SCHEDULES = ("1f1b", "gpipe", "zero-bubble", "interleaved", "ministages")
 
 
 @pytest.mark.parametrize("seed", some(range(60), 5))
-def test_any_device_at_any_stage(job_file: Path, seed: int) -> None:
+def test_any_device_at_any_stage_trains_like_one_process(job_file: Path, seed: int) -> None:
     """So a device has other samples at each of its stages, and shares each with other devices."""
     rng = Random(seed)
     cuts, ends = (sorted(rng.sample(range(1, 7), rng.randint(1, 3))) for _ in range(2))
@@ -74,17 +74,19 @@ def test_any_device_at_any_stage(job_file: Path, seed: int) -> None:
     check_exact(load(job_file, (*BASE, *sets)), clusters.local(4), drafted(routes, cuts))
 
 
-def test_who_is_done_early_does_not_wait_for_the_losses_of_others(job_file: Path) -> None:
+def test_a_device_that_finishes_early_does_not_wait_for_other_losses(job_file: Path) -> None:
     """Under 1F1B the first device goes on only when the third has sent its one gradient back."""
     job = load(job_file, (*BASE, "batch={size=12, micro=1}", 'plan.schedule="1f1b"'))
     check_exact(job, clusters.local(4), drafted([([0, 1, 3], 11), ([0, 2, 3], 1)], [2, 4], micro=1))
 
 
-def test_a_whole_run_is_evaluated_and_goes_on_from_its_checkpoint(job_file: Path, tmp_path: Path) -> None:
+def test_a_whole_run_is_evaluated_and_resumes_from_its_checkpoint(job_file: Path, tmp_path: Path) -> None:
     """No route has all stages of its devices."""
-    sets, cluster = (*BASE, *SETS, "run.sample=4"), clusters.local(2)
+    sets = (*BASE, *SETS, "run.sample=4")
+    cluster = clusters.local(2)
     expected = copied(job_file, tmp_path / "alone", (*sets, "run.steps=4"), 1, resume=False)
-    said, folder = list[Report](), RunFolder(tmp_path / "run").make()
+    said = list[Report]()
+    folder = RunFolder(tmp_path / "run").make()
     for steps in (2, 4):
         job = load(job_file, (*sets, f"run.steps={steps}"))
         plan = plan_of(job, cluster, drafted([([0, 0, 1], 4), ([1, 0, 1], 2)], [3, 4]))
@@ -93,7 +95,7 @@ def test_a_whole_run_is_evaluated_and_goes_on_from_its_checkpoint(job_file: Path
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_the_estimate_says_what_a_rehearsal_does(job_file: Path, schedule: str) -> None:
+def test_the_estimate_matches_the_simulation(job_file: Path, schedule: str) -> None:
     cluster = clusters.parse(
         'defaults.within_island = { latency = "1 ms", bandwidth = "100 Mbps" }\n'
         'device = [{ name = "worker", count = 4, speed = "0.001 GFLOP/s", memory = "1 GiB" }]'

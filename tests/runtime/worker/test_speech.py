@@ -89,13 +89,16 @@ def test_two_stages_train_like_a_plain_loop(tmp_path: Path, make: Any, planner: 
             "run": {"steps": STEPS, "eval_batches": 1, "sample": 0},
         }
     )
-    plan, run = planning.plan(job, clusters.local(2)), RunFolder(tmp_path / "run").make()
+    plan = planning.plan(job, clusters.local(2))
+    run = RunFolder(tmp_path / "run").make()
     assert [len(route.segments) for route in plan.routes] == [2]
     rehearse(job, clusters.local(2), plan, folder=run).or_raise()
     out = export(job, newest(run.checkpoints, None), tmp_path / "out", layout="huggingface").path
 
-    loaded, plain = loading.load(job), type(model).from_pretrained(tmp_path / "model").train()
-    optimizer, samples = torch.optim.SGD(plain.parameters(), lr=RATE), loaded.corpus.train
+    loaded = loading.load(job)
+    plain = type(model).from_pretrained(tmp_path / "model").train()
+    optimizer = torch.optim.SGD(plain.parameters(), lr=RATE)
+    samples = loaded.corpus.train
     for step in range(STEPS):
         batch = samples.batch(step_samples(job.run.seed, step, samples=len(samples), size=BATCH))
         total, count = loaded.loss(plain, batch)

@@ -34,7 +34,8 @@ pytestmark = pytest.mark.system
 
 def scattered(job: Job, workers: int, rng: random.Random, share: int = 7) -> Plan:
     """Some regions in unequal parts; layers, parts among them, on any device."""
-    cluster, loaded = clusters.local(workers, islands=1), loading.load(job)
+    cluster = clusters.local(workers, islands=1)
+    loaded = loading.load(job)
     problem = planning.pose(job, cluster, loading.capture(job, loaded))
     splits = []
     for region in problem.graph.regions:
@@ -61,18 +62,20 @@ def test_parts_anywhere_train_as_one_process(job_file: Path, seed: int) -> None:
     job = load(job_file, BASE)
     plan = scattered(job, 3, random.Random(seed))
     assert plan.splits and Plan.from_json(plan.to_json()) == plan
-    found, expected = put_together(trained(job, plan, 3)), single_process(job, 3)
+    found = put_together(trained(job, plan, 3))
+    expected = single_process(job, 3)
     assert found.keys() == expected.keys()
     for name, value in expected.items():
         assert torch.allclose(found[name], value, rtol=0, atol=1e-10), name
 
 
 @pytest.mark.parametrize("workers", some([3, 2, 5], 1))
-def test_layers_held_by_fractions_of_neighbours_do_too(job_file: Path, workers: int) -> None:
+def test_layers_split_between_neighbours_train_like_one_process(job_file: Path, workers: int) -> None:
     job = load(job_file, (*BASE, 'plan.name="fpdeep"'))
     plan = planning.plan(job, clusters.local(workers, islands=2))
     assert plan.splits and len(plan.routes[0].segments) == workers
-    found, expected = put_together(trained(job, plan, workers)), single_process(job, 3)
+    found = put_together(trained(job, plan, workers))
+    expected = single_process(job, 3)
     assert all(float((found[name] - value).abs().max()) < 1e-10 for name, value in expected.items())
 
 
@@ -85,7 +88,8 @@ def test_an_optimizer_that_needs_whole_matrices_is_refused(job_file: Path) -> No
 @pytest.mark.slow
 def test_processes_and_virtual_time_agree_to_the_bit(crowd: Crowd, job_file: Path) -> None:
     train = Train(job_file, ('plan.name="fpdeep"', "run.steps=5", "run.eval_every=5", f"run.seed={SEED}"), 3)
-    real, virtual = in_processes(crowd, train), in_virtual_time(train)
+    real = in_processes(crowd, train)
+    virtual = in_virtual_time(train)
     assert [(each.digest, each.eval_loss) for each in real.values()] == [
         (virtual[peer].digest, virtual[peer].eval_loss) for peer in real
     ]
@@ -94,7 +98,8 @@ def test_processes_and_virtual_time_agree_to_the_bit(crowd: Crowd, job_file: Pat
 def run(job_file: Path, folder: Path, sets: Sequence[str], seed: int | None, *, resume: bool) -> list[Report]:
     """With parts anywhere on three workers, or one worker that has the whole model."""
     job = load(job_file, (*BASE, *EVALUATED, *sets))
-    workers, said = 1 if seed is None else 3, list[Report]()
+    workers = 1 if seed is None else 3
+    said = list[Report]()
     cluster = clusters.local(workers, islands=1)
     plan = planning.plan(job, cluster) if seed is None else scattered(job, workers, random.Random(seed))
     rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=said.append).or_raise()
@@ -108,7 +113,7 @@ def losses(said: Sequence[Report]) -> list[float]:
     return [report.fields["loss"] for report in said if report.kind == "eval"]
 
 
-def test_a_checkpoint_goes_on_with_other_parts_and_whole(job_file: Path, tmp_path: Path) -> None:
+def test_a_checkpoint_resumes_with_other_splits_and_unsplit(job_file: Path, tmp_path: Path) -> None:
     """Evaluation, a sample of text, moments and the exported model, too."""
     plain = run(job_file, tmp_path / "plain", ["run.steps=4"], None, resume=False)
     told = []
@@ -117,7 +122,8 @@ def test_a_checkpoint_goes_on_with_other_parts_and_whole(job_file: Path, tmp_pat
     assert losses(told) == pytest.approx(losses(plain), abs=1e-9)
     texts = [[report.fields["text"] for report in said if report.kind == "sample"] for said in (plain, told)]
     assert texts[0] == texts[1][-1:]
-    job, models = load(job_file, BASE), list[dict[str, Tensor]]()
+    job = load(job_file, BASE)
+    models = list[dict[str, Tensor]]()
     for name in ("plain", "run"):
         found = checkpoint.find(tmp_path / name / "checkpoints", 4)
         models.append(safetensors.torch.load_file(export(job, found, tmp_path / f"{name}-out").path))

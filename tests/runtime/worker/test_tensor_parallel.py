@@ -48,9 +48,11 @@ def test_unlike_teams_train_as_one_process(job_file: Path, case: str) -> None:
 @pytest.mark.parametrize("seed", some(range(40), 1))
 def test_any_teams_train_as_one_process(job_file: Path, seed: int) -> None:
     """Random pipelines of random teams, schedules, devices' speeds and shares of the batch."""
-    rng, speeds = Random(seed), clusters.local(8)
+    rng = Random(seed)
+    speeds = clusters.local(8)
     devices = tuple(replace(d, flops=d.flops * rng.choice((1, 2, 5))) for d in speeds.devices)
-    free, routes = [str(n) for n in range(8)], []
+    free = [str(n) for n in range(8)]
+    routes = []
     rng.shuffle(free)
     for _ in range(rng.randint(1, 3)):
         depth = rng.randint(1, min(3, len(free)))

@@ -36,7 +36,8 @@ def test_exact_systems_equal_an_all_reduce_although_members_join_and_fail(job_fi
 
     def outcomes(setting: str) -> list[Outcome]:
         job = load(job_file, (*BASE, *SHORT, *sizes, setting))
-        plan, faults = planning.plan(job, first), [Arrive("p0002", 0.01), Crash("p0000", step=11)]
+        plan = planning.plan(job, first)
+        faults = [Arrive("p0002", 0.01), Crash("p0000", step=11)]
         assert any(block.rows for block in plan.blocks) == ("poseidon" in setting)
         return [*rehearse(job, cluster, plan, open=True, faults=faults).or_raise().outcomes.values()]
 
@@ -52,7 +53,8 @@ def test_exact_systems_equal_an_all_reduce_although_members_join_and_fail(job_fi
 def test_lora_resumes_with_the_same_bits(tmp_path: Path, recipe: str) -> None:
     steps = ("data.sequence=8", "batch.size=6", "run.steps=4", "run.checkpoint_every=2")
     job = load(miniature.write_job(tmp_path), (*recipes.load(recipe).overrides, *SHORT, *steps, *SETTINGS[recipe]))
-    cluster, folder = clusters.local(4 if recipe == "mzhybrid" else 3), RunFolder(tmp_path / "run").make()
+    cluster = clusters.local(4 if recipe == "mzhybrid" else 3)
+    folder = RunFolder(tmp_path / "run").make()
     plan = planning.plan(job, cluster)
     whole = rehearse(job, cluster, plan, folder=folder).or_raise().outcomes
     shutil.rmtree(next(folder.checkpoints.glob("step-*4")))

@@ -29,7 +29,8 @@ pytestmark = pytest.mark.system
 def test_every_transfer_gets_its_rank_and_all_orders_give_the_same_bits(
     job_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send, sent = VirtualWorld.send, list[tuple[str, Tag, int]]()
+    send = VirtualWorld.send
+    sent = list[tuple[str, Tag, int]]()
 
     async def noting(self: VirtualWorld, to: str, tag: Tag, body: Payload, *, priority: int = 0) -> None:
         sent.append((self.me, tag, priority))
@@ -64,7 +65,8 @@ def test_unlike_replicas_with_tensor_parallelism_train_as_one_process(job_file: 
 
 def test_less_urgent_transfers_wait_whatever_their_destination() -> None:
     async def program(world: World) -> Any:
-        ordered, ended = OrderedWorld(world, {("value", "r", k): k for k in range(4)}, "r"), list[int]()
+        ordered = OrderedWorld(world, {("value", "r", k): k for k in range(4)}, "r")
+        ended = list[int]()
 
         async def send(k: int) -> None:
             await ordered.send(world.peers[1 + k % 2], Tag("value", 0, (k,)), only_bytes(1000 * (1 + k)))

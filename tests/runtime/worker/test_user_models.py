@@ -45,7 +45,9 @@ def file(tmp_path: Path) -> Path:
 
 def train(file: Path, *settings: str) -> tuple[dict[str, torch.Tensor], list[Report]]:
     """What `shoal export` writes after two workers' run, and what they said."""
-    loaded, cluster, said = job.load(file, settings), clusters.local(2), list[Report]()
+    loaded = job.load(file, settings)
+    cluster = clusters.local(2)
+    said = list[Report]()
     folder = RunFolder(file.parent / "run").make()
     rehearse(loaded, cluster, planning.plan(loaded, cluster), folder=folder, tell=said.append).or_raise()
     written = export(loaded, newest(folder.checkpoints, None), file.parent / "out")
@@ -65,7 +67,7 @@ def test_a_model_trains_like_the_plain_one_and_keeps_its_names(file: Path, facto
         assert (found["turn"].tolist(), found["phase"].tolist()) == ([pytest.approx(0.6 + 0.8j)], [1 - 2j])
 
 
-def test_a_probing_pass_leaves_the_model_as_it_was() -> None:
+def test_a_probing_pass_does_not_change_the_model() -> None:
     model = brought.Holding()
     model.register_buffer("count", torch.zeros(1))
     model.register_forward_hook(lambda module, args, out: module.count.add_(1) and None)
@@ -77,7 +79,7 @@ def test_a_probing_pass_leaves_the_model_as_it_was() -> None:
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
 
 
-def test_layers_that_the_model_unfreezes_are_trained_or_told_of(file: Path) -> None:
+def test_layers_that_the_model_unfreezes_are_trained_or_reported(file: Path) -> None:
     start = loading.load(job.load(file)).model.state_dict()["0.weight"]
     still, said = train(file, "model.factory=runtime.worker.brought:Thawing")
     told = [report.fields for report in said if report.kind == "untrained"]
@@ -100,7 +102,9 @@ def test_layers_that_the_model_unfreezes_are_trained_or_told_of(file: Path) -> N
     ],
 )
 @pytest.mark.parametrize("plan", ["data-parallel", "even", '{name="even", layers=["0", "1", "2"]}'])
-def test_a_loss_that_returns_something_else_is_told_what_to_return(file: Path, name: str, why: str, plan: str) -> None:
+def test_a_loss_with_a_wrong_result_is_refused_with_the_expected_form(
+    file: Path, name: str, why: str, plan: str
+) -> None:
     asked = job.load(
         file,
         [f"model.loss=runtime.worker.brought:{name}", f"plan={plan}" if plan.startswith("{") else f"plan.name={plan}"],

@@ -42,7 +42,7 @@ RELEASED = Hello(plan="q", corpus="c", engine="shoal 0.1.0, torch 2.13.0+cpu, Py
         (RELEASED, "shoal 0.1.0"),
     ],
 )
-def test_another_version_is_named_before_what_follows_from_it(other: Hello, named: str) -> None:
+def test_a_version_mismatch_is_reported_before_other_differences(other: Hello, named: str) -> None:
     problem = judge({"a": hello(), "b": other})["problem"]
     assert "protocol 2 with torch 2.13" in problem and named in problem
     with pytest.raises(UserError, match=f"another version: .*{named}.* there, shoal protocol 2"):

@@ -43,7 +43,7 @@ def bits(outcomes: dict[str, Outcome]) -> list[tuple[str, float | None, float | 
 
 
 @pytest.mark.parametrize("mixing", some(MIXINGS, 2))
-def test_disturbance_leaves_the_bits_alone(make_job: MakeJob, mixing: str) -> None:
+def test_random_delays_do_not_change_the_result(make_job: MakeJob, mixing: str) -> None:
     """Jitter, random execution points, delayed messages, rings of messages: the same parameters to the bit."""
     job = make_job("run.steps=6", mixing)
     still = bits(rehearse(job, 3))
@@ -58,7 +58,7 @@ def test_disturbance_leaves_the_bits_alone(make_job: MakeJob, mixing: str) -> No
 @pytest.mark.parametrize("mixing", ["all-reduce", "direct-all-reduce"])
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
 def test_all_reduce_is_single_process_training_on_the_joined_batch(make_job: MakeJob, n: int, mixing: str) -> None:
-    """Field case D13: the batch is global, so the number of workers does not change what is computed."""
+    """The batch is global, so the number of workers does not change what is computed."""
     overrides = ["run.steps=8", 'run.precision="float64"', "model.args.dropout=0.0", 'optimizer.name="adamw"']
     job = make_job(*overrides, f'mixing={{name="{mixing}", bucket=["3 KiB", "1 KiB", "16 KiB"]}}')
     want = single_process(job)
@@ -70,7 +70,7 @@ def test_all_reduce_is_single_process_training_on_the_joined_batch(make_job: Mak
 
 
 @pytest.mark.parametrize(("mixing", "n"), [("direct-all-reduce", 3), ("all-reduce", 2)])
-def test_the_sizes_of_blocks_leave_the_bits_alone(make_job: MakeJob, mixing: str, n: int) -> None:
+def test_bucket_sizes_do_not_change_the_result(make_job: MakeJob, mixing: str, n: int) -> None:
     """Where sums are in one order: a ring of more than two begins each chunk elsewhere."""
     digests = set()
     for bucket in ('"4 MiB"', '["1 KiB", "9 KiB", "30 KiB", "5 KiB"]'):
@@ -153,7 +153,7 @@ def test_the_leader_reports_progress_and_losses(make_job: MakeJob) -> None:
 
 
 def test_one_peer_asked_to_stop_stops_all_after_the_same_step(make_job: MakeJob) -> None:
-    """Field case C10, for every peer asked and every topology: no worker waits for one that has left."""
+    """For every peer asked and every topology: no worker waits for one that has left."""
     for mixing in some(MIXINGS, 2):
         job = make_job("run.steps=12", "model.args.layers=1", mixing)
         cluster = clusters.local(4, islands=2)

@@ -72,7 +72,8 @@ def message(body: Payload, kind: str = "value") -> Message:
 def test_a_value_and_its_gradient_have_the_planned_size(codec: str, dtype: str) -> None:
     """There and back, as they are decoded at the other end."""
     x = torch.randn(4, 60, generator=drawn(1)).to(getattr(torch, dtype))
-    line, where = wire(codec), edge(dtype=dtype)
+    line = wire(codec)
+    where = edge(dtype=dtype)
     body, mask = line.pack(x, "b", where, partial(drawn, 2))
     assert body.nbytes == sum(t.numel() * t.element_size() for t in body.tensors) == line.size("b", where, 4).nbytes
     assert body.nbytes == parse(codec).nbytes(240, SIZES[dtype])
@@ -85,7 +86,8 @@ def test_a_value_and_its_gradient_have_the_planned_size(codec: str, dtype: str) 
 
 
 def test_the_gradient_of_a_sparse_value_is_at_the_elements_that_were_sent() -> None:
-    x, g = torch.randn(2, 60, generator=drawn(1)), torch.randn(2, 60, generator=drawn(2))
+    x = torch.randn(2, 60, generator=drawn(1))
+    g = torch.randn(2, 60, generator=drawn(2))
     line = wire("top-k/0.1")
     body, sent = line.pack(x, "b", edge(), partial(drawn, 0))
     value, mask = line.unpack(message(body), (2, 60), edge())
@@ -99,7 +101,7 @@ def test_the_gradient_of_a_sparse_value_is_at_the_elements_that_were_sent() -> N
 @pytest.mark.parametrize(
     "other", [{"gradient": False, "dtype": "int64"}, {"gradient": False}, {"per_step": True}], ids=str
 )
-def test_what_must_arrive_as_it_is_does(other: Mapping[str, Any]) -> None:
+def test_ids_masks_and_parameters_are_never_compressed(other: Mapping[str, Any]) -> None:
     """Ids, masks and parameters go uncompressed under any codec."""
     x = torch.arange(60).view(1, 60).to(getattr(torch, other.get("dtype", "float32")))
     line = wire("top-k/0.1")
@@ -133,7 +135,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("bad", sorted(BAD))
-def test_nonsense_is_refused(bad: str) -> None:
+def test_malformed_messages_are_refused(bad: str) -> None:
     body, said = BAD[bad]
     with pytest.raises(BadMessage, match=rf"peer 'b' at step 7: value of x: .*{said}"):
         wire("none").unpack(message(body), (2, 60), edge())
@@ -149,7 +151,8 @@ def test_a_gradient_at_other_elements_than_were_sent_is_refused() -> None:
 @pytest.mark.parametrize("shape", [(2, 17, 64), (3, 1, 5), (7,), (), (0, 4)], ids=str)
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_message_can_state_its_shape(codec: str, shape: tuple[int, ...]) -> None:
-    x, line = torch.randn(shape, generator=drawn(1)), wire(codec)
+    x = torch.randn(shape, generator=drawn(1))
+    line = wire(codec)
     plain, _ = line.pack(x, "b", edge(), partial(drawn, 2))
     shaped, _ = line.pack(x, "b", edge(), partial(drawn, 2), with_shape=True)
     expected = line.unpack(message(plain), shape, edge())[0]
@@ -181,7 +184,9 @@ class Lying:
     """A world whose messages of one kind are replaced."""
 
     def __init__(self, world: World, kind: str, lie: Callable[[Payload], Payload]) -> None:
-        self._world, self._kind, self._lie = world, kind, lie
+        self._world = world
+        self._kind = kind
+        self._lie = lie
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._world, name)
@@ -223,7 +228,7 @@ def steps(job: Job, plan: Plan, lies: Mapping[Peer, tuple[str, Callable[[Payload
     ],
     ids=["shape", "kind"],
 )
-def test_a_peer_that_sends_nonsense_is_named(
+def test_a_peer_that_sends_malformed_messages_is_named(
     job_file: Path, liar: str, kind: str, named: str, lie: Callable[[Payload], Payload]
 ) -> None:
     """Whatever the message: who sent it, at which step, and what it was about."""
@@ -235,7 +240,7 @@ def test_a_peer_that_sends_nonsense_is_named(
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("precision", sorted(SIZES))
 @pytest.mark.parametrize("codec", CODECS)
-def test_a_timed_step_sends_what_a_computed_one_does(job_file: Path, codec: str, precision: str) -> None:
+def test_timing_mode_sends_as_many_bytes_as_a_computed_step(job_file: Path, codec: str, precision: str) -> None:
     name, *options = codec.split("/")
     keys = {
         "top-k": ("ratio", "values"),
@@ -264,7 +269,7 @@ def test_bytes_are_those_of_the_codec(job_file: Path) -> None:
     assert sent["worker-2"][0] == 2 * (sum(8 * n // 4 * 8 for n in (2, 2, 1)) + 2 * 8 + 8)
 
 
-def test_a_codec_that_loses_nothing_changes_no_bit_and_one_that_does_little(job_file: Path) -> None:
+def test_lossless_codecs_change_no_bit_and_lossy_ones_change_little(job_file: Path) -> None:
     base = (*BASE, *PERCEPTRON, "batch={size=5, micro=2}")
 
     def ends(codec: str) -> dict[str, dict[str, Tensor]]:

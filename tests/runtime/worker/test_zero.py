@@ -28,20 +28,21 @@ def moments(folder: Path, step: int) -> list[int]:
 
 
 @pytest.mark.parametrize("workers", [1, 2, 5])
-def test_it_trains_as_one_process(job_file: Path, workers: int) -> None:
+def test_zero_trains_like_one_process(job_file: Path, workers: int) -> None:
     check_exact(load(job_file, (*BASE, ZERO)), clusters.local(workers), steps=3)
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
-def test_the_bits_are_those_of_direct_all_reduce(job_file: Path, tmp_path: Path, optimizer: str) -> None:
+def test_zero_is_bit_identical_to_direct_all_reduce(job_file: Path, tmp_path: Path, optimizer: str) -> None:
     sets = (*BASE, *SETS, f'optimizer={{name="{optimizer}", clip=0.5}}', "run.precision=float32")
     for name, mixing in (("zero", ZERO), ("direct", DIRECT)):
         copied(job_file, tmp_path / name, (*sets, mixing), 3, resume=False)
-    one, other = joined(tmp_path / "zero", 3), joined(tmp_path / "direct", 3)
+    one = joined(tmp_path / "zero", 3)
+    other = joined(tmp_path / "direct", 3)
     assert one.keys() == other.keys() and all(torch.equal(one[key], other[key]) for key in one)
 
 
-def test_a_plan_counts_on_no_more_than_is_spared(job_file: Path, tmp_path: Path) -> None:
+def test_the_plan_does_not_overstate_the_memory_saved(job_file: Path, tmp_path: Path) -> None:
     copied(job_file, tmp_path, (*BASE, *SETS, ZERO), 3, resume=False)
     kept = moments(tmp_path, 3)
     less, more = (planning.plan(load(job_file, (*BASE, each)), clusters.local(3)) for each in (ZERO, DIRECT))
@@ -50,8 +51,9 @@ def test_a_plan_counts_on_no_more_than_is_spared(job_file: Path, tmp_path: Path)
     assert spared / 2 < more.costs.memory_bytes - less.costs.memory_bytes <= spared
 
 
-def test_other_workers_and_mixings_go_on_with_all_of_it(job_file: Path, tmp_path: Path) -> None:
-    alone, said = copied(job_file, tmp_path / "alone", (*BASE, *SETS, "run.steps=5"), 1, resume=False), []
+def test_other_workers_and_mixings_resume_with_the_whole_optimizer_state(job_file: Path, tmp_path: Path) -> None:
+    alone = copied(job_file, tmp_path / "alone", (*BASE, *SETS, "run.steps=5"), 1, resume=False)
+    said = []
     for steps, (workers, mixing) in enumerate([(3, DIRECT), (3, ZERO), (3, ZERO), (2, ZERO), (2, DIRECT)], start=1):
         sets = (*BASE, *SETS, mixing, f"run.steps={steps}")
         said += copied(job_file, tmp_path / "run", sets, workers, resume=steps > 1)
@@ -60,7 +62,8 @@ def test_other_workers_and_mixings_go_on_with_all_of_it(job_file: Path, tmp_path
     assert losses(said) == pytest.approx(losses(alone), abs=1e-9)
 
 
-def test_nobody_steps_on_without_the_state_of_who_has_left(job_file: Path) -> None:
-    job, cluster = load(job_file, (*BASE, ZERO)), clusters.local(3)
+def test_training_stops_without_the_optimizer_state_of_a_departed_worker(job_file: Path) -> None:
+    job = load(job_file, (*BASE, ZERO))
+    cluster = clusters.local(3)
     with pytest.raises(UserError, match="optimizer state that no other has"):
         rehearse(job, cluster, planning.plan(job, cluster), faults=[Leave("worker-1", 1)]).or_raise()
