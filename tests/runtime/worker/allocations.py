@@ -36,14 +36,14 @@ class Allocations(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
-        for made in tree_leaves(out):
-            if type(made) is torch.Tensor and made.device.type != "meta":  # and no fake one
-                self.take(made)
+        for tensor in tree_leaves(out):
+            if type(tensor) is torch.Tensor and tensor.device.type != "meta":  # and no fake one
+                self.take(tensor)
         return out
 
-    def take(self, made: torch.Tensor) -> None:
+    def take(self, tensor: torch.Tensor) -> None:
         """`made` is the owner's now, unless its memory has one."""
-        memory = made.untyped_storage()
+        memory = tensor.untyped_storage()
         owner = self._owner
         key = memory._cdata
         if owner is None or key in self._known:

@@ -41,15 +41,15 @@ def net() -> nn.Sequential:
 
 
 def weight_normed() -> nn.Module:
-    made = net()
-    nn.utils.weight_norm(made[0])
-    return made
+    model = net()
+    nn.utils.weight_norm(model[0])
+    return model
 
 
 def compiled() -> nn.Module:
-    made = net()
-    made[0] = torch.compile(made[0], backend="eager")
-    return made
+    model = net()
+    model[0] = torch.compile(model[0], backend="eager")
+    return model
 
 
 class Holding(nn.Module):

@@ -50,10 +50,10 @@ def check_exact(job: Job, cluster: Cluster, draft: Draft | None = None, *, steps
         model = parts.loaded.model
         return {name: t.detach().clone() for name, t in (*model.named_parameters(), *model.named_buffers())}
 
-    found = Simulation(cluster, seed=job.run.seed, threads=1).run(program, peers=plan.peers)
+    results = Simulation(cluster, seed=job.run.seed, threads=1).run(program, peers=plan.peers)
     expected = single_process(job, steps, micro={n: route.share for n, route in enumerate(plan.routes)})
     named: dict[str, Tensor] = {}
-    for peer, own in found.items():
+    for peer, own in results.items():
         for name, value in own.items():
             known = named.setdefault(name, value)
             assert torch.allclose(known, value, rtol=0.0, atol=LEAST), f"{name} is not the same at {peer}"
@@ -66,7 +66,7 @@ def check_exact(job: Job, cluster: Cluster, draft: Draft | None = None, *, steps
 
 def whole(named: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Parameters whose slices are there, put together."""
-    found = dict(named)
-    for name, pieces in slices.by_whole(found).items():
-        found[name] = torch.cat([found.pop(piece.name) for piece in pieces], pieces[0].dim)
-    return found
+    result = dict(named)
+    for name, pieces in slices.by_whole(result).items():
+        result[name] = torch.cat([result.pop(piece.name) for piece in pieces], pieces[0].dim)
+    return result

@@ -97,8 +97,8 @@ class Members:
 
     def exported(self, peer: Peer) -> dict[str, torch.Tensor]:
         """The final model, from the folder of `peer` alone."""
-        found = newest(self.root / peer / "checkpoints", self.job.run.steps)
-        export(self.job, found, self.root / peer / "export")
+        stored = newest(self.root / peer / "checkpoints", self.job.run.steps)
+        export(self.job, stored, self.root / peer / "export")
         return {name: tensor.clone() for name, tensor in load_file(self.root / peer / "export" / FILE).items()}
 
     def check_exports(self, peers: Collection[Peer], expected: Mapping[str, torch.Tensor] | None = None) -> None:

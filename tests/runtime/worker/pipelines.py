@@ -123,12 +123,12 @@ def single_process(job: Job, steps: int, *, micro: Mapping[int, int] | None = No
         at = 0
         adam.zero_grad()
         for share in (micro or {0: len(ids)}).values():
-            mine = ids[at : at + share]
+            share_ids = ids[at : at + share]
             at = at + share
-            for k in range(0, len(mine), job.batch.micro):
+            for k in range(0, len(share_ids), job.batch.micro):
                 batch = tuple(
                     x.double() if x.is_floating_point() else x
-                    for x in loaded.corpus.train.batch(mine[k : k + job.batch.micro])
+                    for x in loaded.corpus.train.batch(share_ids[k : k + job.batch.micro])
                 )
                 loss, weight = loaded.loss(model, batch)
                 loss.backward()
@@ -144,11 +144,11 @@ def single_process(job: Job, steps: int, *, micro: Mapping[int, int] | None = No
     return {name: t.detach() for name, t in (*model.named_parameters(), *model.named_buffers())}
 
 
-def largest_difference(found: Mapping[str, Mapping[str, Tensor]], expected: Mapping[str, Tensor]) -> float:
+def largest_difference(result: Mapping[str, Mapping[str, Tensor]], expected: Mapping[str, Tensor]) -> float:
     """Over all peers' parameters; every one of `expected` must be with somebody."""
-    assert set().union(*(set(own) for own in found.values())) == set(expected)
+    assert set().union(*(set(own) for own in result.values())) == set(expected)
     return max(
         float((value.double() - expected[name].double()).abs().max())
-        for own in found.values()
+        for own in result.values()
         for name, value in own.items()
     )

@@ -98,10 +98,10 @@ def train(
     if not PLANS:  # planning takes longer than training; every member's route is made from the first one's
         PLANS.append(planning.plan(job, homes(1, FAST)))
     plan = replace(PLANS[0], sync=(replace(PLANS[0].sync[0], mixing=job.mixing.name),))
-    told = list[tuple[Peer, Report]]()
+    reports = list[tuple[Peer, Report]]()
 
     async def program(world: World) -> Outcome:
-        return await work(world, job, plan, tell=lambda report: told.append((world.me, report)), **more)
+        return await work(world, job, plan, tell=lambda report: reports.append((world.me, report)), **more)
 
     def slowed(seconds: Seconds) -> Seconds:
         assert slow is not None
@@ -110,7 +110,7 @@ def train(
     settings: dict[str, Any] = {"seed": job.run.seed, "threads": 1, "peer_deadline": 0.5, "wait_deadline": 120.0}
     paces = None if slow is None else {slow[0]: slowed}
     simulation = Simulation(cluster, faults=faults, open=True, numeric=numeric, paces=paces, **settings)
-    return Played(simulation.run(program, peers=cluster.peers[:first]), told, simulation)
+    return Played(simulation.run(program, peers=cluster.peers[:first]), reports, simulation)
 
 
 @pytest.fixture(scope="module")
@@ -313,9 +313,9 @@ def test_samples_seen_twice_are_counted(make_job: MakeJob, monkeypatch: pytest.M
     original = Trainer._samples
 
     def samples(self: Trainer, t: int) -> Sequence[int]:
-        found = original(self, t)
-        drawn.update(found)
-        return found
+        result = original(self, t)
+        drawn.update(result)
+        return result
 
     monkeypatch.setattr(Trainer, "_samples", samples)
     random = Random(seed)

@@ -58,8 +58,8 @@ def run(job: Job, plan: Plan, cluster: Cluster, steps: int = 8, wrap: Any = None
         return [p.detach().clone() for p in parts.loaded.model.parameters()]
 
     simulation = Simulation(cluster, seed=job.run.seed, threads=1)
-    found = simulation.run(program, peers=plan.peers)
-    return found, [e for trace in simulation.traces.values() for e in trace.events if e.kind == "codecs"]
+    results = simulation.run(program, peers=plan.peers)
+    return results, [e for trace in simulation.traces.values() for e in trace.events if e.kind == "codecs"]
 
 
 @pytest.fixture
@@ -99,9 +99,9 @@ def test_codecs_barely_change_if_the_planned_speeds_are_right(job: Job) -> None:
 def test_the_same_run_twice_has_the_same_bits_and_choices(job: Job) -> None:
     plan = planned(job, line(SLOW, FAST))
     truth = line(FAST, SLOW)
-    (one, told) = run(job, plan, truth)
+    (one, choices) = run(job, plan, truth)
     (two, again) = run(job, plan, truth)
-    assert [e.fields for e in told] == [e.fields for e in again]
+    assert [e.fields for e in choices] == [e.fields for e in again]
     assert all(torch.equal(a, b) for peer in one for a, b in zip(one[peer], two[peer], strict=True))
 
 
@@ -122,7 +122,7 @@ class Lying:
 
 
 @pytest.mark.parametrize(
-    ("liar", "said"),
+    ("liar", "payload"),
     [
         ("p0001", {"seconds": {"p0002": "long"}}),
         ("p0001", {"seconds": {"p0002": -1.0}}),
@@ -134,8 +134,8 @@ class Lying:
         ("p0000", {"codecs": {"p0001>p0002": "top-k/7"}}),
     ],
 )
-def test_malformed_codec_messages_are_refused(job: Job, liar: str, said: dict[str, Any]) -> None:
+def test_malformed_codec_messages_are_refused(job: Job, liar: str, payload: dict[str, Any]) -> None:
     plan = planned(job, line(FAST, SLOW))
     cluster = line(FAST, SLOW)
     with pytest.raises(BadMessage, match=rf"peer '{liar}' at step 1: {CODECS}: (not readable|.*codec '(zip|top-k/7)')"):
-        run(job, plan, cluster, 2, lambda world: Lying(world, liar, to_payload(said)))
+        run(job, plan, cluster, 2, lambda world: Lying(world, liar, to_payload(payload)))

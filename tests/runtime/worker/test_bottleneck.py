@@ -30,10 +30,10 @@ def test_a_bottleneck_model_trains_like_one_process_at_any_cut(job_file: Path, c
     plan = planned(job, 3, lambda n: Draft(routes=(route(7, [0, 1, 2], [*cuts], n),), micro=2))
     if cuts[-1] < WIDE:
         assert [edge.nbytes(1) for edge in plan.routes[0].edges] == [8 * 4 * 8] * 2  # tokens, rank, bytes of a float64
-    found = trained(job, plan, 3)
-    assert largest_difference(found, single_process(job, 3)) < 1e-10
+    actual = trained(job, plan, 3)
+    assert largest_difference(actual, single_process(job, 3)) < 1e-10
     basis = loading.load(job).model.get_buffer("basis")
-    assert all(torch.equal(own["basis"], basis) for own in found.values() if "basis" in own)
+    assert all(torch.equal(own["basis"], basis) for own in actual.values() if "basis" in own)
 
 
 def test_a_learned_basis_has_one_owner(job_file: Path) -> None:
@@ -90,12 +90,12 @@ def test_gradients_have_a_codec_of_their_own(job_file: Path) -> None:
     cluster = clusters.local(2, islands=2)
     plan = planning.plan(job, cluster)
     assert plan.codecs == {"worker-0>worker-1": "int8/256", "worker-1>worker-0": "int4/64/random"}
-    found = judge(job, cluster, plan).prediction
-    assert found is not None
+    prediction = judge(job, cluster, plan).prediction
+    assert prediction is not None
     assert plan.prediction is not None
-    assert found.link_bytes["worker-0", "worker-1"] - found.link_bytes["worker-1", "worker-0"] == pytest.approx(
-        (7 * 8 * 4 + 4 * 4) - (7 * 8 * 2 + 4 * 4), abs=8
-    )
+    assert prediction.link_bytes["worker-0", "worker-1"] - prediction.link_bytes[
+        "worker-1", "worker-0"
+    ] == pytest.approx((7 * 8 * 4 + 4 * 4) - (7 * 8 * 2 + 4 * 4), abs=8)
     apart = largest_difference(trained(job, plan, 2), single_process(load(job_file, sets), 3))
     assert 1e-6 < apart < 0.05
 

@@ -29,23 +29,23 @@ def ran(job_file: Path, folder: Path, steps: int, *, resume: bool = False) -> tu
     """What was said, and what each worker's checkpoint of the last step holds of the model."""
     job = load(job_file, (*SETS, *MODEL, GOSSIP, f"run.steps={steps}"))
     cluster = clusters.local(WORKERS)
-    said = list[Report]()
+    reports = list[Report]()
     plan = planning.plan(job, cluster)
-    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), tell=said.append, resume=resume).or_raise()
+    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), tell=reports.append, resume=resume).or_raise()
     files = sorted((folder / "checkpoints" / f"step-{steps:08d}").glob("*.safetensors"))
-    return said, [safetensors.torch.load_file(file) for file in files]
+    return reports, [safetensors.torch.load_file(file) for file in files]
 
 
 def test_a_model_that_writes_buffers_is_evaluated_resumed_and_exported(job_file: Path, tmp_path: Path) -> None:
     """Every step is a pass of one micro-batch at each worker."""
-    said, _ = ran(job_file, tmp_path, 4)
-    alarms = [report.fields for report in said if report.kind == "drifting"]
+    reports, _ = ran(job_file, tmp_path, 4)
+    alarms = [report.fields for report in reports if report.kind == "drifting"]
     assert [alarm["step"] for alarm in alarms] == [2, 4] and "'codes'" in alarms[0]["text"]
     _, (one, other) = ran(job_file, tmp_path, 6, resume=True)
     job = load(job_file, (*SETS, *MODEL, GOSSIP))
-    found = safetensors.torch.load_file(export(job, newest(tmp_path / "checkpoints", None), tmp_path / "out").path)
+    result = safetensors.torch.load_file(export(job, newest(tmp_path / "checkpoints", None), tmp_path / "out").path)
     phases = torch.polar(torch.ones(3), torch.arange(3.0))
-    assert torch.equal(found["phases"], phases) and torch.equal(found["taps"], phases.conj())
-    assert found["history"].shape == (6,) and not torch.equal(one["model/history"], other["model/history"])
+    assert torch.equal(result["phases"], phases) and torch.equal(result["taps"], phases.conj())
+    assert result["history"].shape == (6,) and not torch.equal(one["model/history"], other["model/history"])
     for name in ("history", "codes"):
-        torch.testing.assert_close(found[name], (one[f"model/{name}"] + other[f"model/{name}"]) / 2)
+        torch.testing.assert_close(result[name], (one[f"model/{name}"] + other[f"model/{name}"]) / 2)

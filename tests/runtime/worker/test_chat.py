@@ -101,8 +101,8 @@ def serve(job: Job, folder: RunFolder, workers: int, user: User) -> Simulation:
 
     def program(world: World) -> Any:
         mailbox = user if world.me == plan.peers[1] else User()
-        how = {"mailbox": mailbox, "serve": True, "tell": lambda report: kinds.append(report.kind)}
-        return work(world, job, plan, folder=folder, should_stop=lambda: user.done or world.now() > 60, **how)
+        options = {"mailbox": mailbox, "serve": True, "tell": lambda report: kinds.append(report.kind)}
+        return work(world, job, plan, folder=folder, should_stop=lambda: user.done or world.now() > 60, **options)
 
     simulation = Simulation(clusters.local(workers, islands=2), seed=0, threads=1)
     simulation.run(program, peers=plan.peers)
@@ -163,7 +163,7 @@ class Pool:
     outcomes: dict[Peer, Outcome] = field(default_factory=dict)
     serving_since: float = 0.0
 
-    def run(self, users: dict[Peer, User], *, server: Peer = "", faults: Sequence[Fault] = (), **how: Any) -> Pool:
+    def run(self, users: dict[Peer, User], *, server: Peer = "", faults: Sequence[Fault] = (), **options: Any) -> Pool:
         plan = placement.planned(self.job, replace(CLUSTER, devices=CLUSTER.devices[:3]))
 
         async def program(world: World) -> None:
@@ -174,7 +174,12 @@ class Pool:
                 assert world.now() < 300, "the run does not end"
                 return world.me == server and all(user.done for user in users.values())
 
-            settings = {"mailbox": users.get(world.me, User()), "serve": world.me == server, "cluster": CLUSTER, **how}
+            settings = {
+                "mailbox": users.get(world.me, User()),
+                "serve": world.me == server,
+                "cluster": CLUSTER,
+                **options,
+            }
             folder = RunFolder(self.root / world.me).make()
             self.outcomes[world.me] = await work(
                 world, self.job, plan, folder=folder, tell=tell, should_stop=should_stop, **settings
@@ -199,12 +204,12 @@ def test_members_and_spares_get_answers_between_steps_and_training_is_unchanged(
     begun = (tmp_path / "asked" / A / "checkpoints" / "step-00000001").exists
     users = {peer: User([replace(PROMPT, ids=tuple(peer.encode()))], begun) for peer in (A, C, D)}
     users[B] = User([replace(PROMPT, max_tokens=10**6)], begun, patience=2)
-    asked = Pool(pooled, tmp_path / "asked").run(users)
-    assert {p: o.digest for p, o in asked.outcomes.items()} == {p: o.digest for p, o in quiet.outcomes.items()}
-    assert asked.outcomes[A].seconds < quiet.outcomes[A].seconds + 100  # the abandoned answer was cancelled
+    with_prompts = Pool(pooled, tmp_path / "asked").run(users)
+    assert {p: o.digest for p, o in with_prompts.outcomes.items()} == {p: o.digest for p, o in quiet.outcomes.items()}
+    assert with_prompts.outcomes[A].seconds < quiet.outcomes[A].seconds + 100  # the abandoned answer was cancelled
     for peer in (A, C, D):
         (answer,) = users[peer].answers
-        wanted = generated(asked.model(answer[0].step), replace(PROMPT, ids=tuple(peer.encode())))
+        wanted = generated(with_prompts.model(answer[0].step), replace(PROMPT, ids=tuple(peer.encode())))
         assert users[peer].tokens == [wanted] and 0 < answer[0].step < 4
 
 

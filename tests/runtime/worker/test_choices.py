@@ -54,7 +54,7 @@ class Around(OneWay):
 
 
 @pytest.mark.parametrize(
-    ("overrides", "said"),
+    ("overrides", "expected"),
     [
         (["mixing={name='dmsgd', topology='complete'}"], r"optimizer.name: dmsgd has its own momentum.*write \"sgd\""),
         (
@@ -82,8 +82,8 @@ class Around(OneWay):
         ),
     ],
 )
-def test_incompatible_mixing_choices_are_refused(make_job: MakeJob, overrides: list[str], said: str) -> None:
-    with pytest.raises(UserError, match=said):
+def test_incompatible_mixing_choices_are_refused(make_job: MakeJob, overrides: list[str], expected: str) -> None:
+    with pytest.raises(UserError, match=expected):
         planning.plan(make_job(*overrides), clusters.local(3))
 
 
@@ -109,12 +109,12 @@ def test_a_stage_cannot_rest(make_job: MakeJob) -> None:
 
 
 def test_servers_get_no_samples(make_job: MakeJob) -> None:
-    made = planning.plan(make_job("mixing={name='parameter-server', servers=2}"), clusters.local(5))
-    assert [route.share for route in made.routes] == [0, 0, 5, 4, 4]
+    plan = planning.plan(make_job("mixing={name='parameter-server', servers=2}"), clusters.local(5))
+    assert [route.share for route in plan.routes] == [0, 0, 5, 4, 4]
 
 
 @pytest.mark.parametrize(
-    ("mixing", "said"),
+    ("mixing", "expected"),
     [
         ("{name='diloco', period=5, overlap=5}", "the mean must arrive before the next one is sent, after 5 steps"),
         ("{name='parameter-server', staleness='often'}", "mixing.staleness: no such choice"),
@@ -126,8 +126,8 @@ def test_servers_get_no_samples(make_job: MakeJob) -> None:
         ),
     ],
 )
-def test_invalid_mixing_options_are_refused(job_file: Path, mixing: str, said: str) -> None:
-    with pytest.raises(UserError, match=said):
+def test_invalid_mixing_options_are_refused(job_file: Path, mixing: str, expected: str) -> None:
+    with pytest.raises(UserError, match=expected):
         validate_options(load(job_file, [f"mixing={mixing}"]))
 
 
@@ -141,17 +141,17 @@ def test_idle_peers_have_no_part_in_running_statistics() -> None:
         await mean.refresh(0)
         return dict(mean.copy.named_buffers())["running_mean"]
 
-    for got in Simulation(flat(3)).run(work).values():
-        assert got.tolist() == [2.0, 2.0]
+    for actual in Simulation(flat(3)).run(work).values():
+        assert actual.tolist() == [2.0, 2.0]
 
 
 def test_mixing_options_come_from_the_plan_and_for_older_plans_from_the_job(make_job: MakeJob) -> None:
     """Whatever the job beside it says. Where a plan names a mixing alone, as older ones do, the job does."""
     job, other = (make_job(f"mixing={{name='local-sgd', period={n}}}") for n in (3, 7))
-    made = Plan.from_json(planning.plan(job, clusters.local(2)).to_json())
-    older = replace(made, sync=(replace(made.sync[0], mixing="local-sgd"),))
+    plan = Plan.from_json(planning.plan(job, clusters.local(2)).to_json())
+    older = replace(plan, sync=(replace(plan.sync[0], mixing="local-sgd"),))
 
     async def program(world: World) -> list[int]:
-        return [getattr(assemble(world, other, each).mixing, "period", 0) for each in (made, older)]
+        return [getattr(assemble(world, other, each).mixing, "period", 0) for each in (plan, older)]
 
     assert set(map(tuple, Simulation(clusters.local(2), numeric=False).run(program).values())) == {(3, 7)}

@@ -57,17 +57,17 @@ def reference(path: Path, name: str, *, train: bool = False) -> float:
     ],
 )
 def test_both_losses_are_reported(job: Path, table: str, codec: str, harmful: bool) -> None:
-    (told,), _ = run(job, f"compress={table}")
-    assert told["exact"] == pytest.approx(reference(job, "none"), rel=1e-4)
-    assert told["compressed"] == pytest.approx(reference(job, codec), rel=1e-3)
-    assert f"{told['exact']:.4f} exact, {told['compressed']:.4f} with {codec}" in told["text"]
-    assert told["harmful"] == ("warning" in told["text"]) == ('name = "rotated"' in told["text"]) == harmful
+    (report,), _ = run(job, f"compress={table}")
+    assert report["exact"] == pytest.approx(reference(job, "none"), rel=1e-4)
+    assert report["compressed"] == pytest.approx(reference(job, codec), rel=1e-3)
+    assert f"{report['exact']:.4f} exact, {report['compressed']:.4f} with {codec}" in report["text"]
+    assert report["harmful"] == ("warning" in report["text"]) == ('name = "rotated"' in report["text"]) == harmful
 
 
 def test_the_check_uses_training_data_without_held_out_data(job: Path) -> None:
-    (told,), _ = run(job, "data.held_out=0.0", "compress.name=int4")
-    assert told["exact"] == pytest.approx(reference(job, "none", train=True), rel=1e-4)
-    assert told["compressed"] == pytest.approx(reference(job, "int4", train=True), rel=1e-3)
+    (report,), _ = run(job, "data.held_out=0.0", "compress.name=int4")
+    assert report["exact"] == pytest.approx(reference(job, "none", train=True), rel=1e-4)
+    assert report["compressed"] == pytest.approx(reference(job, "int4", train=True), rel=1e-3)
 
 
 def test_exact_activations_need_no_check(job: Path) -> None:
@@ -78,10 +78,10 @@ def test_the_check_changes_no_weight_and_costs_one_compressed_message(
     job: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     random = ('compress={name="int8", rounding="random"}', "model.adapt.dropout=0.3")
-    told, checked = run(job, *random)
+    report, checked = run(job, *random)
     monkeypatch.setattr("shoal.runtime.worker.worker.lossy_activation_codecs", lambda plan: [])
     untold, unchecked = run(job, *random)
-    assert (len(told), untold) == (1, [])
+    assert (len(report), untold) == (1, [])
     for peer, outcome in checked.outcomes.items():
         assert (outcome.digest, outcome.eval_loss) == (
             unchecked.outcomes[peer].digest,
@@ -93,6 +93,6 @@ def test_the_check_changes_no_weight_and_costs_one_compressed_message(
 
 def test_an_elastic_run_checks_its_codecs(job: Path) -> None:
     scratch = "model={args={layers=2, width=64, heads=2, tied=false}}"
-    told, done = run(job, scratch, 'plan={name="pools", schedule="gpipe"}', "compress.name=int8", open=True)
-    assert told and all(each["exact"] != each["compressed"] and not each["harmful"] for each in told)
+    report, done = run(job, scratch, 'plan={name="pools", schedule="gpipe"}', "compress.name=int8", open=True)
+    assert report and all(each["exact"] != each["compressed"] and not each["harmful"] for each in report)
     assert {outcome.step for outcome in done.outcomes.values()} == {2}

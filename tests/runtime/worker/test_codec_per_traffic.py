@@ -31,15 +31,16 @@ Sent = dict[str, list[Payload]]
 def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
     """The messages of a simulation by their kind of traffic, for `DRAFT`."""
     send = VirtualWorld.send
-    found = defaultdict(list)
+    result = defaultdict(list)
 
     async def noting(self: VirtualWorld, to: str, tag: Tag, body: Payload, *, priority: int = 0) -> None:
         within = self.me[-1] + to[-1] in ("01", "10", "34", "43") and tag.kind in ("value", "gradient")
-        found["tensor-parallel" if within else tag.part[-1] if tag.kind == "reduce" else tag.kind].append(body)
+        kind = tag.part[-1] if tag.kind == "reduce" else tag.kind
+        result["tensor-parallel" if within else kind].append(body)
         await send(self, to, tag, body, priority=priority)
 
     monkeypatch.setattr(VirtualWorld, "send", noting)
-    return found
+    return result
 
 
 def test_only_gradients_between_replicas_are_lossy(job_file: Path, sent: Sent) -> None:
@@ -61,8 +62,8 @@ def test_a_lossless_codec_saves_bytes_and_changes_nothing(job_file: Path, sent: 
     sets = (*BASE, "plan.name=data-parallel", f"mixing={{name={mixing}}}")
     plain = virtual(Steps(job_file, sets, 2, steps=2))
     sent.clear()
-    found = virtual(Steps(job_file, (*sets, "mixing.codec=zstd"), 2, steps=2))
-    assert all(largest_difference({peer: found[peer]}, plain[peer]) < 1e-12 for peer in plain)
+    actual = virtual(Steps(job_file, (*sets, "mixing.codec=zstd"), 2, steps=2))
+    assert all(largest_difference({peer: actual[peer]}, plain[peer]) < 1e-12 for peer in plain)
     assert any(body.codec == "zstd/1" and body.tensors[0].itemsize == 1 for kind in sent.values() for body in kind)
 
 

@@ -113,8 +113,8 @@ def train(job: Job, n: int, reports: list[Report] | None = None) -> tuple[dict[s
     real = loading.skeleton
 
     async def program(world: World) -> Outcome:
-        def load(job: Job, **how: Any) -> loading.LoadedJob:
-            loaded = real(job, **how)
+        def load(job: Job, **options: Any) -> loading.LoadedJob:
+            loaded = real(job, **options)
             models[world.me] = loaded.model
             return loaded
 
@@ -185,7 +185,7 @@ def hello(*model: tuple[str, str], plan: str = "p", corpus: str = "c", engine: s
 
 
 @pytest.mark.parametrize(
-    ("other", "said"),
+    ("other", "expected"),
     [
         (hello(("a.weight", "(2,) x")), "hold 2 and 1 tensors"),
         (hello(("b.weight", "(3,) y"), ("a.weight", "(2,) x")), "'a.weight' here, 'b.weight' there"),
@@ -195,11 +195,11 @@ def hello(*model: tuple[str, str], plan: str = "p", corpus: str = "c", engine: s
         (hello(("a.weight", "(2,) x"), ("b.weight", "(3,) y"), engine="f"), "run e and f"),
     ],
 )
-def test_peers_that_differ_are_named_before_the_first_step(other: Hello, said: str) -> None:
+def test_peers_that_differ_are_named_before_the_first_step(other: Hello, expected: str) -> None:
     """Defects 12, 15, 16; cases D5, D9: a shorter list, another order, other values, plan, data or version."""
-    mine = hello(("a.weight", "(2,) x"), ("b.weight", "(3,) y"))
-    verdict = judge({"w0": mine, "w1": mine, "w2": other})
-    assert said in verdict["problem"] and "'w2'" in verdict["problem"] and "'w1'" not in verdict["problem"]
+    reference = hello(("a.weight", "(2,) x"), ("b.weight", "(3,) y"))
+    verdict = judge({"w0": reference, "w1": reference, "w2": other})
+    assert expected in verdict["problem"] and "'w2'" in verdict["problem"] and "'w1'" not in verdict["problem"]
     assert verdict["mend"]
 
 
@@ -211,8 +211,8 @@ def test_a_differing_frozen_weight_or_buffer_is_detected(folder: Path) -> None:
     real = loading.skeleton
 
     async def program(world: World) -> Outcome:
-        def load(job: Job, **how: Any) -> loading.LoadedJob:
-            loaded = real(job, **how)
+        def load(job: Job, **options: Any) -> loading.LoadedJob:
+            loaded = real(job, **options)
             if world.me == "worker-1":
                 loaded.model.get_parameter("frozen.bias").data[0] += 1.0
             return loaded

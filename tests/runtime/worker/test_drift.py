@@ -24,14 +24,14 @@ GOSSIP = 'mixing={name="gossip", topology="ring"}'
 def reports(job_file: Path, folder: Path, workers: int, *settings: str) -> list[Report]:
     job = load(job_file, (*BASE, *settings))
     cluster = clusters.local(workers)
-    said: list[Report] = []
+    reports: list[Report] = []
     plan = planning.plan(job, cluster)
-    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), tell=said.append).or_raise()
-    return said
+    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), tell=reports.append).or_raise()
+    return reports
 
 
-def told(said: list[Report], field: str) -> list[float | None]:
-    return [report.fields[field] for report in said if report.kind == "eval"]
+def field_values(reports: list[Report], field: str) -> list[float | None]:
+    return [report.fields[field] for report in reports if report.kind == "eval"]
 
 
 def apart(folder: Path, step: int) -> tuple[float, float]:
@@ -46,23 +46,23 @@ def apart(folder: Path, step: int) -> tuple[float, float]:
 
 @pytest.mark.parametrize("workers", [3, 4])
 def test_drift_is_relative_to_the_norm_of_the_mean(job_file: Path, tmp_path: Path, workers: int) -> None:
-    said = reports(job_file, tmp_path, workers, GOSSIP)
+    received = reports(job_file, tmp_path, workers, GOSSIP)
     distance, norm = apart(tmp_path, 4)
     assert distance > 0
-    assert told(said, "consensus")[-1] == pytest.approx(distance, rel=1e-4)
-    assert told(said, "drift")[-1] == pytest.approx(distance / norm, rel=1e-4)
-    assert not any(report.kind == "drifting" for report in said)
+    assert field_values(received, "consensus")[-1] == pytest.approx(distance, rel=1e-4)
+    assert field_values(received, "drift")[-1] == pytest.approx(distance / norm, rel=1e-4)
+    assert not any(report.kind == "drifting" for report in received)
 
 
 def test_the_drift_alarm_gives_the_distance_and_a_remedy(job_file: Path, tmp_path: Path) -> None:
-    said = reports(job_file, tmp_path, 3, GOSSIP, "run.drift_alarm=1e-4", "optimizer.lr=0.05")
-    alarms = [report.fields for report in said if report.kind == "drifting"]
+    received = reports(job_file, tmp_path, 3, GOSSIP, "run.drift_alarm=1e-4", "optimizer.lr=0.05")
+    alarms = [report.fields for report in received if report.kind == "drifting"]
     assert [(alarm["step"], alarm["drift"]) for alarm in alarms] == [
-        (report.fields["step"], report.fields["drift"]) for report in said if report.kind == "eval"
+        (report.fields["step"], report.fields["drift"]) for report in received if report.kind == "eval"
     ]
     assert "drifted apart by" in alarms[0]["text"] and "lower the learning rate" in alarms[0]["text"]
 
 
 def test_drift_is_zero_for_equal_replicas_and_absent_for_independent_ones(job_file: Path, tmp_path: Path) -> None:
-    assert told(reports(job_file, tmp_path / "equal", 3), "drift") == [0.0, 0.0]
-    assert told(reports(job_file, tmp_path / "alone", 2, 'mixing={name="none"}'), "drift") == [None, None]
+    assert field_values(reports(job_file, tmp_path / "equal", 3), "drift") == [0.0, 0.0]
+    assert field_values(reports(job_file, tmp_path / "alone", 2, 'mixing={name="none"}'), "drift") == [None, None]

@@ -70,13 +70,13 @@ def test_micro_batches_that_would_start_after_the_threshold_are_dropped(make_job
     one = micro_seconds(job, 4)
     limited = make_job(*PLAIN, "run.steps=3", f'batch.drop_after="{6.5e6 * one!r} us"')
     jitter = Jitter(kind="none", straggler="worker-1", slowdown=4.0)
-    found = run(limited, 4, jitter=jitter)
+    result = run(limited, 4, jitter=jitter)
     dropped = {
         peer: [(e.fields["step"], e.fields["computed"], e.fields["of"]) for e in trace.events if e.kind == "drop"]
-        for peer, trace in found.traces.items()
+        for peer, trace in result.traces.items()
     }
-    assert dropped == {p: [(t, 2, 4) for t in range(3)] if p == "worker-1" else [] for p in found.traces}
-    trace = found.traces["worker-1"]
+    assert dropped == {p: [(t, 2, 4) for t in range(3)] if p == "worker-1" else [] for p in result.traces}
+    trace = result.traces["worker-1"]
     ends = [-1.0, *(e.at for e in trace.events if e.kind == "step")]
     for before, after in pairwise(ends):
         of_step = [s for s in trace.spans if s.name == "forward-backward" and before <= s.start < after]
@@ -99,7 +99,7 @@ def test_dropped_samples_count_as_zero_gradients(make_job: MakeJob) -> None:
         return {name: p.detach().clone() for name, p in parts.loaded.model.named_parameters()}
 
     jitter = Jitter(kind="none", straggler="worker-1", slowdown=4.0)
-    found = Simulation(cluster, seed=job.run.seed, threads=1, jitter=jitter).run(train)
+    results = Simulation(cluster, seed=job.run.seed, threads=1, jitter=jitter).run(train)
     loaded = loading.load(job)
     model = loaded.model
     corpus = loaded.corpus
@@ -109,13 +109,13 @@ def test_dropped_samples_count_as_zero_gradients(make_job: MakeJob) -> None:
         ids = step_samples(job.run.seed, t, samples=len(corpus.train), size=16)
         sgd.zero_grad()
         for peer in shares:
-            mine = share(ids, shares, peer)
-            for samples in micro_batches(mine[:2] if peer == "worker-1" else mine, 1):
+            share_ids = share(ids, shares, peer)
+            for samples in micro_batches(share_ids[:2] if peer == "worker-1" else share_ids, 1):
                 total, _ = loaded.loss(model, corpus.train.batch(samples))
                 (total / (16 * corpus.tokens_per_sample)).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), job.optimizer.clip or math.inf)
         sgd.step()
-    for peer, values in found.items():
+    for peer, values in results.items():
         for name, p in model.named_parameters():
             torch.testing.assert_close(values[name], p.detach(), rtol=0, atol=1e-10, msg=f"{peer} {name}")
 
@@ -176,7 +176,7 @@ def brute_force(latencies: np.ndarray, communication: float) -> float:  # type: 
     ends = np.array([[list(accumulate(latencies[w, i])) for i in range(steps)] for w in range(n)])
     whole = [max(ends[w, i, -1] for w in range(n)) for i in range(steps)]
     best = 1.0
-    found = math.inf
+    result = math.inf
     for tried in np.linspace(ends.min(), ends.max(), CHOICES):
         kept = 0
         times = []
@@ -191,8 +191,8 @@ def brute_force(latencies: np.ndarray, communication: float) -> float:  # type: 
         gain = kept / (n * steps * micro) * mean / (sum(times) / steps + communication)
         if gain > best:
             best = gain
-            found = float(tried)
-    return found
+            result = float(tried)
+    return result
 
 
 @pytest.mark.each_value_once
@@ -201,8 +201,8 @@ def brute_force(latencies: np.ndarray, communication: float) -> float:  # type: 
 def test_the_threshold_is_that_of_a_brute_force_search(seed: int, communication: float) -> None:
     rng = np.random.default_rng(seed)
     latencies = rng.lognormal(-1.0, 0.6, size=(5, 12, 6))
-    found = select_threshold(torch.tensor(latencies), communication)
-    assert found == pytest.approx(brute_force(latencies, communication), rel=1e-9)
+    result = select_threshold(torch.tensor(latencies), communication)
+    assert result == pytest.approx(brute_force(latencies, communication), rel=1e-9)
 
 
 def test_equal_workers_drop_nothing_and_short_ones_may_have_fewer_micro_batches() -> None:

@@ -45,15 +45,15 @@ def train(
 ) -> tuple[dict[Peer, Outcome], Mapping[Peer, Trace], list[Report]]:
     """What became of each worker that was not killed. Each has a folder of its own in `folder`."""
     cluster = crowd(n)
-    told = list[Report]()
+    reports = list[Report]()
     plan = planning.plan(job, crowd(first))
 
     ended = list[Outcome]()
 
     async def program(world: World) -> Outcome | None:
-        mine = None if folder is None else RunFolder(folder / world.me).make()
+        own_folder = None if folder is None else RunFolder(folder / world.me).make()
         try:
-            ended.append(await work(world, job, plan, folder=mine, tell=told.append, **more))
+            ended.append(await work(world, job, plan, folder=own_folder, tell=reports.append, **more))
         except (PeerLost, UserError):
             if any(outcome.step == job.run.steps for outcome in ended):
                 return None  # it came when the others were done
@@ -63,8 +63,8 @@ def train(
     simulation = Simulation(
         cluster, faults=faults, open=True, network_seed=seed, seed=job.run.seed, threads=1, peer_deadline=0.4
     )
-    found = simulation.run(program, peers=cluster.peers[:first])
-    return {peer: outcome for peer, outcome in found.items() if outcome}, simulation.traces, told
+    results = simulation.run(program, peers=cluster.peers[:first])
+    return {peer: outcome for peer, outcome in results.items() if outcome}, simulation.traces, reports
 
 
 @pytest.mark.parametrize("end", [Crash, Part])

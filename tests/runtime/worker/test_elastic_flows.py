@@ -30,7 +30,7 @@ RUN = (
     'plan={name="pools", stages=2}',
     'run.precision="float64"',
 )
-Told = dict[Peer, list[Report]]
+Reports = dict[Peer, list[Report]]
 FOUNDERS = 7
 """Three data nodes, and two peers for each of two stages."""
 
@@ -48,12 +48,12 @@ def train(make_job: Callable[..., Job]) -> Iterator[Callable[..., tuple[dict[Pee
     finding.ROUNDS = 8  # any flows will do
 
     def train(
-        *faults: Fault, seed: int = 0, steps: int = STEPS, told: Told | None = None, **settings: float
+        *faults: Fault, seed: int = 0, steps: int = STEPS, reports: Reports | None = None, **settings: float
     ) -> tuple[dict[Peer, Outcome], float]:
         longer = job.model_copy(update={"run": job.run.model_copy(update={"steps": steps})})
 
         async def program(world: World) -> Outcome:
-            tell = None if told is None else told[world.me].append
+            tell = None if reports is None else reports[world.me].append
             return await work(world, longer, plan, tell=tell or (lambda _: None), cluster=cluster)
 
         cluster = crowd(FOUNDERS + 2)
@@ -94,12 +94,12 @@ def test_failures_and_joins_do_not_change_the_result(
 
 
 def test_the_sides_of_a_network_partition_reunite(train: Callable[..., tuple[dict[Peer, Outcome], float]]) -> None:
-    """Each has all stages. The smaller one comes to the larger, and nobody is told anything twice."""
-    told: Told = defaultdict(list)
+    """Each has all stages. The smaller side joins the larger, and no report is repeated."""
+    reported: Reports = defaultdict(list)
     apart = Partition((("p0000", "p0001", "p0002"),), at=0.3, seconds=0.2)
-    outcomes, _ = train(apart, steps=9, told=told, peer_deadline=0.15, wait_deadline=20.0)
+    outcomes, _ = train(apart, steps=9, reports=reported, peer_deadline=0.15, wait_deadline=20.0)
     assert {outcome.step for outcome in outcomes.values()} == {9} and len(outcomes) == FOUNDERS
-    for reports in told.values():
+    for reports in reported.values():
         assert [len(report.fields["peers"]) for report in reports if report.kind == "members"] in ([3, 7], [4, 7])
         steps = [report.fields["step"] for report in reports if report.kind == "step"]
         assert steps == sorted({*steps}) and steps[-1] == 9

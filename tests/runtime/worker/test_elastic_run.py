@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
@@ -61,7 +62,7 @@ MIXINGS = {
 EQUAL = ("all-reduce", "coded", "direct", "power", "shards", "integers")
 APART = ("gossip", "local", "rounds", "estimates", "squeeze")
 PLANS: dict[str, Plan] = {}
-Told = list[tuple[Peer, Report]]
+Reports = list[tuple[Peer, Report]]
 
 
 def crowd(n: int) -> Cluster:
@@ -79,20 +80,20 @@ def planned(job: Job, n: int) -> Plan:
 
 def train(
     job: Job, n: int, *faults: Fault, first: int | None = None, seed: int = 0, folder: Path | None = None, **more: Any
-) -> tuple[dict[Peer, Outcome], Told]:
+) -> tuple[dict[Peer, Outcome], Reports]:
     """What became of each worker that was not killed, and what all were told. The `first` ones begin the run."""
     cluster = crowd(n)
-    told = Told()
+    reports = Reports()
     begin = cluster.peers[: first or n]
     plan = planned(job, len(begin))
     runs = None if folder is None else RunFolder(folder).make()
 
     async def program(world: World) -> Outcome:
-        return await work(world, job, plan, folder=runs, tell=lambda report: told.append((world.me, report)), **more)
+        return await work(world, job, plan, folder=runs, tell=lambda report: reports.append((world.me, report)), **more)
 
     settings = {"seed": job.run.seed, "threads": 1, "peer_deadline": 0.15, "wait_deadline": 20.0}
     simulation = Simulation(cluster, faults=faults, open=True, network_seed=seed, **cast(Any, settings))
-    return simulation.run(program, peers=begin), told
+    return simulation.run(program, peers=begin), reports
 
 
 @pytest.fixture(scope="module")
@@ -118,10 +119,10 @@ def test_survivors_train_like_one_process(
 
 @pytest.mark.parametrize("at", some([k * RUN_S / 60 for k in (20, *range(50))], 1))
 def test_a_joiner_gets_the_state_of_the_others(make_job: Callable[..., Job], undisturbed: float, at: float) -> None:
-    outcomes, told = train(make_job(*RUN, ALL_REDUCE), 3, Arrive("p0002", at), first=2)
+    outcomes, reports = train(make_job(*RUN, ALL_REDUCE), 3, Arrive("p0002", at), first=2)
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
     assert outcomes["p0002"].eval_loss == pytest.approx(undisturbed, rel=1e-5)
-    (came,) = [report.fields for peer, report in told if peer == "p0000" and report.kind == "members"]
+    (came,) = [report.fields for peer, report in reports if peer == "p0000" and report.kind == "members"]
     assert (came["came"], came["left"], came["again"]) == (["p0002"], [], 0)
 
 
@@ -152,9 +153,9 @@ def test_shared_state_stays_equal_under_random_faults(
     n, first, faults = storm(seed)
     outcomes, _ = train(job, n, *faults, first=first, seed=seed, folder=tmp_path)
     assert {outcome.step for outcome in outcomes.values() if not outcome.stopped} == {STEPS}
-    found = checkpoint.find(tmp_path / "checkpoints", STEPS)
-    assert {peer for peer, outcome in outcomes.items() if not outcome.stopped} <= set(found.shards)
-    first_shard, *others = [checkpoint.read_shard(found, peer).tensors for peer in sorted(found.shards)]
+    stored = checkpoint.find(tmp_path / "checkpoints", STEPS)
+    assert {peer for peer, outcome in outcomes.items() if not outcome.stopped} <= set(stored.shards)
+    first_shard, *others = [checkpoint.read_shard(stored, peer).tensors for peer in sorted(stored.shards)]
     held = "mixing.diloco." if mixing not in EQUAL else ("model/", "optimizer.")
     alike = [key for key in first_shard if key.startswith(held)]
     assert bool(alike) == (mixing not in APART)
@@ -167,12 +168,12 @@ def test_the_sides_of_a_network_partition_reunite(make_job: Callable[..., Job], 
     random = Random(seed)
     apart = Partition((("p0000", "p0002"),), random.uniform(0.1, 0.4) * RUN_S, random.uniform(0.2, 0.4) * RUN_S)
     job = make_job(*RUN, f"run.steps={2 * STEPS}", MIXINGS[mixing])
-    outcomes, told = train(job, random.randint(3, 4), apart, seed=seed)
+    outcomes, reports = train(job, random.randint(3, 4), apart, seed=seed)
     assert {outcome.step for outcome in outcomes.values()} == {2 * STEPS}
     assert len({outcome.twice for outcome in outcomes.values()}) == 1
     if mixing in EQUAL:
         assert len({outcome.digest for outcome in outcomes.values()}) == 1
-    last = [report.fields for peer, report in told if peer == "p0000" and report.kind == "members"][-1]
+    last = [report.fields for peer, report in reports if peer == "p0000" and report.kind == "members"][-1]
     assert last["peers"] == sorted(outcomes)
 
 
@@ -187,16 +188,16 @@ def test_no_sample_is_lost(
     original = Trainer._samples
 
     def samples(self: Trainer, t: int) -> Any:
-        drawn[self.world.me, t] = found = list(original(self, t))
-        return found
+        drawn[self.world.me, t] = result = list(original(self, t))
+        return result
 
     monkeypatch.setattr(Trainer, "_samples", samples)
     job = make_job(*RUN, MIXINGS["diloco"])
     arrivals = [Arrive(f"p{3 + k:04d}", at - before) for k, before in enumerate(came)]
-    outcomes, told = train(job, 3 + len(came), *arrivals, Crash("p0001", at), first=3)
+    outcomes, reports = train(job, 3 + len(came), *arrivals, Crash("p0001", at), first=3)
     again = outcomes["p0000"].again
     last = max(t for peer, t in drawn if peer == "p0001")
-    (heard,) = {report.fields["kept"]["p0001"] for _, report in told if "p0001" in report.fields.get("kept", ())}
+    (heard,) = {report.fields["kept"]["p0001"] for _, report in reports if "p0001" in report.fields.get("kept", ())}
     assert heard in (last // 4 * 4, (last + 1) // 4 * 4)  # its steps in whole rounds; the last may have come to an end
     kept = [i for (peer, t), ids in drawn.items() if peer != "p0001" or t < heard for i in ids]
     train_set = load_ingredients(job).corpus.train
@@ -212,8 +213,8 @@ def test_a_run_resumes_after_all_members_have_left(
     assert all(outcome.stopped for outcome in outcomes.values())
     left = outcomes["p0001"].step
     assert outcomes["p0000"].step < left < STEPS and checkpoint.committed(tmp_path / "checkpoints")[-1] == left
-    outcomes, told = train(job, 2, Arrive("p0001", 0.1), first=1, folder=tmp_path, resume=True)
-    assert next(report.fields["first_step"] for _, report in told if report.kind == "start") == left
+    outcomes, reports = train(job, 2, Arrive("p0001", 0.1), first=1, folder=tmp_path, resume=True)
+    assert next(report.fields["first_step"] for _, report in reports if report.kind == "start") == left
     for outcome in outcomes.values():
         assert outcome.eval_loss == pytest.approx(undisturbed, rel=1e-5)
 
@@ -243,18 +244,25 @@ def test_checkpoints_do_not_wait_for_a_slow_worker(make_job: Callable[..., Job],
 def test_a_sender_of_malformed_state_is_not_asked_again(
     make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The joiner's next transfer comes from the other member, although the bad sender is in the run again."""
     original = ReplicaTransfer._state
-    epochs: set[int] = set()
+    senders = defaultdict[tuple[int, tuple[Peer, ...]], set[Peer]](set)
 
     def state(self: ReplicaTransfer, move: BucketMove) -> State:
-        if self._world.me == "p0001":
-            epochs.add(self._world.members.epoch)
+        world = self._world
+        if move.to != "p0002":
+            return original(self, move)
+        senders[world.members.epoch, world.peers].add(world.me)
+        if world.me == "p0001" and len(senders) == 1:  # only once, so that a run that asks again still ends
             return {"model/nothing": torch.zeros(100)}
         return original(self, move)
 
     monkeypatch.setattr(ReplicaTransfer, "_state", state)
     outcomes, _ = train(make_job(*RUN, ALL_REDUCE), 3, Arrive("p0002", 0.1 * RUN_S), first=2)
-    assert len(epochs) == 1
+    first, *later = sorted(senders)
+    assert "p0001" in senders[first]
+    assert any("p0001" in peers for _, peers in later), senders
+    assert all(senders[epoch] == {"p0000"} for epoch in later)
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
     assert {outcome.step for outcome in outcomes.values()} == {STEPS}
 
@@ -266,11 +274,13 @@ def test_periodic_work_is_repeated_after_a_failure_interrupts_it(
     """What a loss has broken off is made again. Only what was told at that moment is not heard: the next report has it,
     and the next step has the checkpoint."""
     due = ("run.checkpoint_every=2", "run.keep=99", "run.eval_every=2", "run.log_every=1")
-    _, told = train(make_job(*RUN, *due, ALL_REDUCE), 3, Crash("p0001", at), folder=tmp_path)
+    _, reports = train(make_job(*RUN, *due, ALL_REDUCE), 3, Crash("p0001", at), folder=tmp_path)
     saved = set(checkpoint.committed(tmp_path / "checkpoints"))
     assert all({step, step + 1} & saved for step in range(2, STEPS + 1, 2))
-    mine = [report for peer, report in told if peer == "p0002"]
-    steps = {kind: {report.fields["step"] for report in mine if report.kind == kind} for kind in ("step", "eval")}
+    own_reports = [report for peer, report in reports if peer == "p0002"]
+    steps = {
+        kind: {report.fields["step"] for report in own_reports if report.kind == kind} for kind in ("step", "eval")
+    }
     assert len({*range(2, STEPS + 1, 2)} - steps["eval"]) <= 1 and STEPS in steps["eval"]
     assert len({*range(1, STEPS + 1)} - steps["step"]) <= 1 and STEPS in steps["step"]
 

@@ -55,10 +55,10 @@ def test_one_trainer_with_experts_anywhere_trains_like_one_process(job_file: Pat
         assert parts.loaded is not None
         return {name: p.detach().clone() for name, p in parts.loaded.model.named_parameters()}
 
-    found = Simulation(clusters.local(workers), seed=job.run.seed, threads=1).run(program)
-    held = [name for own in found.values() for name in own if ".experts." in name]
+    results = Simulation(clusters.local(workers), seed=job.run.seed, threads=1).run(program)
+    held = [name for own in results.values() for name in own if ".experts." in name]
     assert len(held) == len(set(held)) == 2 * 6 * 2
-    assert largest_difference(found, single_process(load(job_file, ONE_BATCH), 3)) < 1e-10
+    assert largest_difference(results, single_process(load(job_file, ONE_BATCH), 3)) < 1e-10
 
 
 SHORT = (MIXTURE, "plan.name=experts", "batch={size=6, micro=2}", "run.eval_batches=3", "run.sample=0")
@@ -67,9 +67,9 @@ SHORT = (MIXTURE, "plan.name=experts", "batch={size=6, micro=2}", "run.eval_batc
 def test_the_exported_model_has_the_reported_loss(job_file: Path, tmp_path: Path) -> None:
     """Also after a resume, by fewer workers, who take over the experts of the others."""
     job = load(job_file, (*BASE, *SHORT, "run.steps=3", 'mixing={name="gossip", topology="ring"}'))
-    told = ran(job, planned(job, 3), tmp_path / "run", 3)
-    found = newest(tmp_path / "run" / "checkpoints", None)
-    assert loss_of(job, export(job, found, tmp_path / "out").path) == pytest.approx(told, abs=1e-10)
+    reports = ran(job, planned(job, 3), tmp_path / "run", 3)
+    stored = newest(tmp_path / "run" / "checkpoints", None)
+    assert loss_of(job, export(job, stored, tmp_path / "out").path) == pytest.approx(reports, abs=1e-10)
     job = load(job_file, (*BASE, *SHORT, "run.steps=5"))
     folder = RunFolder(tmp_path / "run")
     done = rehearse(job, clusters.local(2), planned(job, 2), folder=folder, resume=True).or_raise()
@@ -79,9 +79,9 @@ def test_the_exported_model_has_the_reported_loss(job_file: Path, tmp_path: Path
 
 def test_the_leader_generates_a_sample_with_all_experts(job_file: Path) -> None:
     job = load(job_file, (*BASE, *SHORT, "run.steps=1", "run.sample=8"))
-    said = list[Report]()
-    rehearse(job, clusters.local(3), planned(job, 3), tell=said.append).or_raise()
-    (text,) = [report.fields["text"] for report in said if report.kind == "sample"]
+    reports = list[Report]()
+    rehearse(job, clusters.local(3), planned(job, 3), tell=reports.append).or_raise()
+    (text,) = [report.fields["text"] for report in reports if report.kind == "sample"]
     assert text
 
 

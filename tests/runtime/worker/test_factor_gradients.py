@@ -25,18 +25,18 @@ SHARED = [(4, [0, 1], [2]), (2, [1, 2], [2]), (1, [0, 2], [2])]
 
 def with_all_factors(job: Job, routes: list) -> Draft:
     problem = planning.problem_of(job, CLUSTER)
-    made = tuple(route(*each, len(problem.graph.layers)) for each in routes)
-    return Draft(routes=made, micro=2, factors=problem.linear)
+    plan = tuple(route(*each, len(problem.graph.layers)) for each in routes)
+    return Draft(routes=plan, micro=2, factors=problem.linear)
 
 
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("model", [(), GATED], ids=["gpt", "gated"])
 @pytest.mark.parametrize("routes", [COPIES, SHARED], ids=["copies", "shared"])
-@pytest.mark.parametrize("how", ["plan.schedule=1f1b", "plan.recompute=true", "memory.name=window"])
+@pytest.mark.parametrize("variant", ["plan.schedule=1f1b", "plan.recompute=true", "memory.name=window"])
 def test_factor_gradients_train_like_one_process(
-    job_file: Path, model: tuple[str, ...], routes: list, how: str
+    job_file: Path, model: tuple[str, ...], routes: list, variant: str
 ) -> None:
-    job = load(job_file, (*BASE, *model, how))
+    job = load(job_file, (*BASE, *model, variant))
     plan = check_exact(job, CLUSTER, with_all_factors(job, routes))
     assert sum(bool(block.rows) for block in plan.blocks) >= 4
     assert Plan.from_json(plan.to_json()) == plan
@@ -54,8 +54,8 @@ def test_an_input_travels_once_and_the_estimate_knows_the_bytes(job_file: Path) 
     together = [{piece.name for piece in block.slices} for block in plan.blocks if block.rows == (4, 2, 1)]
     assert {"blocks.0.gate.weight", "blocks.0.up.weight"} in together
 
-    def sent(made: Plan) -> float:
-        return sum(load.sent_bytes for load in made.prediction.loads.values())
+    def sent(built: Plan) -> float:
+        return sum(load.sent_bytes for load in built.prediction.loads.values())
 
     assert sent(judge(job, CLUSTER, plan)) == pytest.approx(sent(plan), rel=0.02)
     assert sent(plan) < sent(usual) / 8

@@ -105,8 +105,8 @@ def wire(monkeypatch: pytest.MonkeyPatch) -> Wire:
             wire.local += [value.flatten().double().clone() for value in kept if isinstance(value, Tensor)]
 
     def making(self: Federated, t: int) -> Tensor:
-        wire.local.append(made := make_update(self, t))
-        return made.clone()
+        wire.local.append(built := make_update(self, t))
+        return built.clone()
 
     monkeypatch.setattr(VirtualWorld, "send", sending)
     monkeypatch.setattr(Federated, "update", updating)
@@ -117,9 +117,9 @@ def wire(monkeypatch: pytest.MonkeyPatch) -> Wire:
 @pytest.mark.parametrize("fault", [Crash("p0000", 0.4), Part("p0001", 0.4), Arrive("p0003", 0.4)])
 def test_the_members_end_with_one_model(make_job: MakeJob, fault: Fault) -> None:
     job = make_job(*RUN, federated('clients=2, server="adam", proximal=0.1, codec="int8", broadcast_codec="int8"'))
-    outcomes, told = train(job, 3 + isinstance(fault, Arrive), fault, first=3)
+    outcomes, reports = train(job, 3 + isinstance(fault, Arrive), fault, first=3)
     stayed = [outcome for outcome in outcomes.values() if not outcome.stopped]
-    assert any(report.kind == "members" for _, report in told)
+    assert any(report.kind == "members" for _, report in reports)
     assert len(stayed) >= 2 and {(outcome.step, outcome.digest) for outcome in stayed} == {(STEPS, stayed[0].digest)}
     assert stayed[0].eval_loss is not None and stayed[0].eval_loss < 5.4
 
@@ -130,8 +130,8 @@ def test_the_members_end_with_one_model(make_job: MakeJob, fault: Fault) -> None
         [
             ("p0002", "shares"),
             ("p0000", "vector"),
-            *(("p0002", what) for what in ("offer", "keys", "vector", "reveal")),
-            *(("p0000", what) for what in ("invitation", "shares", "reveal", "result", "mean")),
+            *(("p0002", phase) for phase in ("offer", "keys", "vector", "reveal")),
+            *(("p0000", phase) for phase in ("invitation", "shares", "reveal", "result", "mean")),
         ],
         2,
     ),
@@ -178,10 +178,10 @@ def test_no_message_holds_a_local_value(make_job: MakeJob, wire: Wire, tmp_path:
 def test_each_member_exports_its_personal_parameters(make_job: MakeJob, tmp_path: Path) -> None:
     job = make_job(*RUN[:-1], *NET, "run.steps=4", federated('personal=["head.*"]'))
     simulate(job, 3, tmp_path)[0].or_raise()
-    found = newest(RunFolder(tmp_path).checkpoints, None)
+    stored = newest(RunFolder(tmp_path).checkpoints, None)
     with pytest.raises(UserError, match="personal parameters"):
-        export(job, found, tmp_path / "all")
-    a, b = (load_file(export(job, found, tmp_path / peer, peer=peer).path) for peer in ("p0000", "p0002"))
+        export(job, stored, tmp_path / "all")
+    a, b = (load_file(export(job, stored, tmp_path / peer, peer=peer).path) for peer in ("p0000", "p0002"))
     assert torch.equal(a["stem.weight"], b["stem.weight"]) and not torch.equal(a["head.weight"], b["head.weight"])
 
 
@@ -290,8 +290,8 @@ def test_secure_rounds_survive_any_mix_of_faults(make_job: MakeJob, seed: int) -
         random.choice([Part(second, random.uniform(0.1, 0.9)), Partition(((second,),), random.uniform(0.1, 0.4), 0.3)]),
     ]
     options = random.choice(["secure=true", 'secure=true, clients=3, server="adam", broadcast_codec="int8"'])
-    outcomes, told = train(make_job(*RUN, "run.steps=30", federated(options)), 5, *faults, first=4, seed=seed)
-    last_members = {peer: report.fields["peers"] for peer, report in told if report.kind in ("start", "members")}
+    outcomes, reports = train(make_job(*RUN, "run.steps=30", federated(options)), 5, *faults, first=4, seed=seed)
+    last_members = {peer: report.fields["peers"] for peer, report in reports if report.kind in ("start", "members")}
     together = max(last_members.values(), key=lambda peers: sum(peers == last_members[peer] for peer in outcomes))
     stayed = [outcomes[peer] for peer in together]  # the run may end before a partitioned member is back
     assert len(stayed) >= 3 and {(outcome.step, outcome.digest) for outcome in stayed} == {(30, stayed[0].digest)}

@@ -62,15 +62,15 @@ def job_of(make_job: MakeJob, tmp_path_factory: pytest.TempPathFactory) -> MakeJ
 
 @pytest.fixture
 def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
-    found = Sent()
+    result = Sent()
     send = VirtualWorld.send
 
     async def sending(world: VirtualWorld, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
-        found.append((world.me, tag, tuple(tensor.clone() for tensor in body.tensors)))
+        result.append((world.me, tag, tuple(tensor.clone() for tensor in body.tensors)))
         await send(world, to, tag, body, priority=priority)
 
     monkeypatch.setattr(VirtualWorld, "send", sending)
-    return found
+    return result
 
 
 @pytest.mark.parametrize("name", SHORT)
@@ -157,10 +157,10 @@ def test_feddtl_averages_image_adapters_and_trains_the_text_tower_on_embeddings(
     assert weights[0] != weights[1]
 
     loaded = loading.load(job)
-    found = ends[-1]
+    result = ends[-1]
     model: Any = loaded.model
-    image = [name for name in found if name.startswith("image.")]
-    change = torch.cat([(found[name] - model.get_parameter(name)).flatten() for name in image])
+    image = [name for name in result if name.startswith("image.")]
+    change = torch.cat([(result[name] - model.get_parameter(name)).flatten() for name in image])
     mean = sum(weight * upload[0] for weight, upload in zip(weights, uploads, strict=True)) / sum(weights)
     assert change.any() and (change - mean).abs().max() < 1e-12
 
@@ -170,8 +170,8 @@ def test_feddtl_averages_image_adapters_and_trains_the_text_tower_on_embeddings(
         optimizer.zero_grad()
         F.cross_entropy(model.logit_scale.exp() * embeddings.double() @ model.text(model.prompts).T, labels).backward()
         optimizer.step()
-    for name in found.keys() - image:
-        torch.testing.assert_close(found[name], model.get_parameter(name).detach(), atol=1e-6, rtol=0)
+    for name in result.keys() - image:
+        torch.testing.assert_close(result[name], model.get_parameter(name).detach(), atol=1e-6, rtol=0)
 
     wire = b"".join(tensor.numpy().tobytes() for _, _, body in sent for tensor in body)
     rows = loaded.corpus.train.batch(range(len(loaded.corpus.train)))[0][:, 0, 0, :4]

@@ -111,8 +111,8 @@ def check(ran: Rehearsal, expected: Course) -> None:
 
 
 def saved_scales(folder: Path, step: int) -> set[float]:
-    found = checkpoint.find(folder / "checkpoints", step)
-    scalars = [pair for peer in found.shards for pair in checkpoint.read_shard(found, peer).scalars.items()]
+    stored = checkpoint.find(folder / "checkpoints", step)
+    scalars = [pair for peer in stored.shards for pair in checkpoint.read_shard(stored, peer).scalars.items()]
     return {value for key, value in scalars if key.startswith(f"{LOSS_SCALE}/")}
 
 

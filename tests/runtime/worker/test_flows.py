@@ -100,13 +100,13 @@ def gathered(job_file: Path, faults: Sequence[Crash] = (), seed: int = 0) -> tup
         for block in result[1]:
             sums[block.spec.name] = sums.get(block.spec.name, 0.0) + block.wire[: block.numel + 1].clone()
     spans = [span for peer in left for span in simulation.traces[peer].spans if span.name == "forward"]
-    found = Gathered(
+    actual = Gathered(
         Counter(job for step, _ in left.values() for job in step.step_log.done),
         {name: wire[:-1] / wire[-1] for name, wire in sums.items()},
         len(spans),
         all(step.gone == results.keys() - left.keys() for step, _ in left.values()),
     )
-    return found, simulation.now
+    return actual, simulation.now
 
 
 def test_any_failure_recomputes_only_the_lost_stage(job_file: Path) -> None:
@@ -121,10 +121,10 @@ def test_any_failure_recomputes_only_the_lost_stage(job_file: Path) -> None:
             Crash(f"worker-{k}", at=random.uniform(0, seconds))
             for k in random.sample(range(1, 8), random.choice([1, 1, 2]))
         ]
-        found, _ = gathered(job_file, faults, seed)
-        if found.aware:  # else the loss is noticed when gradients are to be exchanged
+        result, _ = gathered(job_file, faults, seed)
+        if result.aware:  # else the loss is noticed when gradients are to be exchanged
             noticed += 1
-            assert found.counts == whole.counts and found.forwards == whole.forwards, seed
+            assert result.counts == whole.counts and result.forwards == whole.forwards, seed
             for name, expected in whole.gradients.items():
-                assert float((found.gradients[name] - expected).abs().max()) < 1e-10, seed
+                assert float((result.gradients[name] - expected).abs().max()) < 1e-10, seed
     assert noticed > 0

@@ -43,10 +43,10 @@ def run(
         job = make_job("run.steps=8", "run.checkpoint_every=2", "model.args.layers=1")
         cluster = clusters.local(2)
         plan = planning.plan(job, cluster)
-        told = list[Report]()
+        reports = list[Report]()
         place = RunFolder(tmp_path).make()
-        Simulation(cluster, threads=1).run(lambda w: work(w, job, plan, folder=place, tell=told.append))
-        return told
+        Simulation(cluster, threads=1).run(lambda w: work(w, job, plan, folder=place, tell=reports.append))
+        return reports
 
     return begin
 
@@ -54,10 +54,10 @@ def run(
 def test_training_continues_and_the_oldest_checkpoint_is_deleted(
     run: Callable[[Collection[int]], list[Report]], tmp_path: Path
 ) -> None:
-    told = run({3})
-    (unsaved,) = [report.fields for report in told if report.kind == "unsaved"]
+    reports = run({3})
+    (unsaved,) = [report.fields for report in reports if report.kind == "unsaved"]
     assert unsaved == {"step": 6, "text": f"no checkpoint: {FULL}; training goes on, but free some disk space there"}
-    assert [report.fields["step"] for report in told if report.kind == "checkpoint"] == [2, 4, 8]
+    assert [report.fields["step"] for report in reports if report.kind == "checkpoint"] == [2, 4, 8]
     assert checkpoint.committed(tmp_path / "checkpoints") == [4, 8]
     assert sorted(path.name for path in (tmp_path / "checkpoints").iterdir()) == ["step-00000004", "step-00000008"]
 

@@ -47,9 +47,9 @@ def two_blocks(job: Job, bandwidth: str) -> tuple[Plan, JointSearch]:
 
 def test_a_region_is_shorter_and_holds_back_its_gradients(tmp_path: Path) -> None:
     plan, _ = two_blocks(made.job(tmp_path), "1 Gbps")
-    found = fused(plan, ["b.1", "b.0", "a.1", "a.0"], ["b"], 0.1)
-    assert [block.ready for block in found.blocks] == pytest.approx([4 / 6, 4 / 6, 5 / 6, 1.0])
-    assert found.costs.forward_flops == pytest.approx(0.95 * plan.costs.forward_flops)
+    result = fused(plan, ["b.1", "b.0", "a.1", "a.0"], ["b"], 0.1)
+    assert [block.ready for block in result.blocks] == pytest.approx([4 / 6, 4 / 6, 5 / 6, 1.0])
+    assert result.costs.forward_flops == pytest.approx(0.95 * plan.costs.forward_flops)
 
 
 @pytest.mark.parametrize(
@@ -61,9 +61,9 @@ def test_the_search_equals_an_exhaustive_one(tmp_path: Path, bandwidth: str, ste
     plan, search = two_blocks(made.job(tmp_path, *DISCO, f"run.steps={steps}"), bandwidth)
     buckets = [Groups(plan).sizes(frozenset(cuts)) for k in range(4) for cuts in combinations((1, 2, 3), k)]
     cost_s = {(tuple(r), tuple(b)): search.cost_s(r, b) for r in ([], ["a"], ["b"], ["a", "b"]) for b in buckets}
-    found, bucket = search.best()
-    assert found == regions == list(min(cost_s, key=cost_s.__getitem__)[0])
-    assert bucket is None or search.cost_s(found, bucket) == pytest.approx(min(cost_s.values()))
+    result, bucket = search.best()
+    assert result == regions == list(min(cost_s, key=cost_s.__getitem__)[0])
+    assert bucket is None or search.cost_s(result, bucket) == pytest.approx(min(cost_s.values()))
 
 
 @pytest.mark.parametrize("backend", ["aot_eager", pytest.param("inductor", marks=pytest.mark.slow)])
@@ -99,8 +99,8 @@ def test_a_failing_compiler_leaves_regions_uncompiled() -> None:
 
     model = nn.Sequential(nn.Sequential(Block(4, 2, 0.0).feed))
     with pytest.warns(Notice, match="compile failed"), Fusion(model, ["0.0"], fail).applied():  # type: ignore[arg-type]
-        found = model(torch.ones(1, 4))
-    assert torch.equal(found, model(torch.ones(1, 4)))
+        result = model(torch.ones(1, 4))
+    assert torch.equal(result, model(torch.ones(1, 4)))
 
 
 def test_regions_are_the_outermost_matches_and_must_exist() -> None:

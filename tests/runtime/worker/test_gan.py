@@ -43,7 +43,7 @@ def test_a_resumed_gan_is_bit_identical(tmp_path: Path) -> None:
 
 def test_the_examples_metric_detects_mode_collapse(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(FOLDER))
-    found = runpy.run_path(str(FOLDER / "look.py"))
+    namespace = runpy.run_path(str(FOLDER / "look.py"))
     gan = sys.modules["gan"]
 
     class Perfect:
@@ -54,6 +54,6 @@ def test_the_examples_metric_detects_mode_collapse(monkeypatch: pytest.MonkeyPat
         def generator(self, noise: torch.Tensor) -> torch.Tensor:
             return gan.places()[torch.zeros(len(noise), dtype=torch.int64)] + 0.5 * (noise[:, :1] > 0)
 
-    assert found["look"](Perfect()) == (8, 1.0)
-    reached, near = found["look"](Stuck())
+    assert namespace["look"](Perfect()) == (8, 1.0)
+    reached, near = namespace["look"](Stuck())
     assert reached == 1 and 0.4 < near < 0.6

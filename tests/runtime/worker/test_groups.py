@@ -50,7 +50,7 @@ def by_definition(job: Job, summed: set[str]) -> list[dict[str, Tensor]]:
 def grouped(plan: Plan, summed: set[str]) -> Plan:
     """`plan` with all-reduce for the blocks that hold `summed`, and gossip for the others."""
     apart = {block.name: any(piece.name in summed for piece in block.slices) for block in plan.blocks}
-    first, others = (tuple(name for name, found in apart.items() if found == wanted) for wanted in (True, False))
+    first, others = (tuple(name for name, actual in apart.items() if actual == wanted) for wanted in (True, False))
     gossip = Sync(blocks=others, mixing={"name": "gossip"}, topology="complete")
     return replace(plan, sync=(Sync(blocks=first, mixing="all-reduce", topology=None), gossip))
 
@@ -70,16 +70,16 @@ def test_a_job_names_the_mixing_of_some_parameters(make_job: Callable[..., Job])
     held = {block.name: {piece.name for piece in block.slices} for block in plan.blocks}
     summed = {name for block in plan.sync[0].blocks for name in held[block]}
     assert summed == {"embed.weight"}
-    found = trained(job, plan, WORKERS, STEPS)
-    for peer, expected in zip(sorted(found), by_definition(job, summed), strict=True):
-        assert largest_difference({peer: found[peer]}, expected) < 1e-12
+    actual = trained(job, plan, WORKERS, STEPS)
+    for peer, expected in zip(sorted(actual), by_definition(job, summed), strict=True):
+        assert largest_difference({peer: actual[peer]}, expected) < 1e-12
 
 
 def test_predictions_compare_mixings_beside_the_groups(make_job: Callable[..., Job]) -> None:
     job = make_job("mixing.group=[{parameters='embed.*', name='direct-all-reduce'}]")
-    found = forecasts(job, clusters.local(WORKERS), wanted=Wanted(mixings=["all-reduce", "local-sgd"]))
-    assert [each.choice.mixing for each in found.all if each.source == "rehearsal"] == ["all-reduce", "local-sgd"]
-    assert not found.refused
+    actual = forecasts(job, clusters.local(WORKERS), wanted=Wanted(mixings=["all-reduce", "local-sgd"]))
+    assert [each.choice.mixing for each in actual.all if each.source == "rehearsal"] == ["all-reduce", "local-sgd"]
+    assert not actual.refused
 
 
 def test_groups_have_options_of_their_own_and_survive_a_dump(make_job: Callable[..., Job], tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_groups_have_options_of_their_own_and_survive_a_dump(make_job: Callable[
 
 
 @pytest.mark.parametrize(
-    ("group", "said"),
+    ("group", "expected"),
     [
         ("{parameters='embd.*', name='none'}", r"group\[0\].parameters: no trainable parameter has such a name"),
         ("{parameters='*', name='none'}", "mixing.name: its groups leave no parameter to it"),
@@ -113,8 +113,8 @@ def test_groups_have_options_of_their_own_and_survive_a_dump(make_job: Callable[
         ),
     ],
 )
-def test_invalid_groups_are_refused(make_job: Callable[..., Job], group: str, said: str) -> None:
-    with pytest.raises(UserError, match=said):
+def test_invalid_groups_are_refused(make_job: Callable[..., Job], group: str, expected: str) -> None:
+    with pytest.raises(UserError, match=expected):
         planning.plan(make_job(f"mixing.group=[{group}]"), clusters.local(WORKERS))
 
 
@@ -131,10 +131,10 @@ def test_an_embedding_is_summed_and_the_rest_gossips(make_job: Callable[..., Job
     plan = planning.plan(job, clusters.local(WORKERS))
     summed = {piece.name for block in plan.blocks for piece in block.slices if "embed" in piece.name}
     assert 0 < len(summed) < len(plan.blocks)
-    found = trained(job, grouped(plan, summed), WORKERS, STEPS)
-    for peer, expected in zip(sorted(found), by_definition(job, summed), strict=True):
-        assert largest_difference({peer: found[peer]}, expected) < 1e-12
-    first, *others = (found[peer] for peer in sorted(found))
+    actual = trained(job, grouped(plan, summed), WORKERS, STEPS)
+    for peer, expected in zip(sorted(actual), by_definition(job, summed), strict=True):
+        assert largest_difference({peer: actual[peer]}, expected) < 1e-12
+    first, *others = (actual[peer] for peer in sorted(actual))
     for other in others:
         assert {name for name in summed if not torch.equal(first[name], other[name])} == set()
         assert any(not torch.equal(first[name], other[name]) for name in first.keys() - summed)

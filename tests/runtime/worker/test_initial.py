@@ -46,8 +46,8 @@ def trained(job: Job, n: int, change: Change | None, *, odd: str = "p0001", firs
     real = loading._with_model
     building = list[str]()
 
-    def with_model(*what: Any, **how: Any) -> loading.LoadedJob:
-        loaded = real(*what, **how)
+    def with_model(*args: Any, **options: Any) -> loading.LoadedJob:
+        loaded = real(*args, **options)
         [p for p in loaded.model.parameters() if p.ndim == 2][3].requires_grad_(False)
         if building and change is not None and building[-1] == odd:
             for p in loaded.model.parameters():
@@ -95,16 +95,18 @@ def test_stages_that_share_only_a_tied_matrix_agree_on_it(make_job: Callable[...
 def test_rounding_at_the_start_of_an_elastic_run_leaves_no_trace(make_job: Callable[..., Job], first: int) -> None:
     """Whether it joins, when only the frozen matrix is not handed over anyway, or is among those who begin."""
     job = make_job(*SMALL)
-    found = trained(job, 2, rounded, first=first)
-    assert len(found) == 2 and len(set(found.values())) == 1
+    actual = trained(job, 2, rounded, first=first)
+    assert len(actual) == 2 and len(set(actual.values())) == 1
 
 
-@pytest.mark.parametrize(("first", "said"), [(0, "differ in '"), (1, "trains with another set of untrained tensors")])
-def test_a_factory_that_ignores_the_seed_is_refused(make_job: Callable[..., Job], first: int, said: str) -> None:
+@pytest.mark.parametrize(
+    ("first", "expected"), [(0, "differ in '"), (1, "trains with another set of untrained tensors")]
+)
+def test_a_factory_that_ignores_the_seed_is_refused(make_job: Callable[..., Job], first: int, expected: str) -> None:
     def drawn_anew(x: torch.Tensor) -> torch.Tensor:
         return 0.02 * torch.randn(x.shape, generator=torch.Generator().manual_seed(1))
 
-    with pytest.raises(UserError, match=said):
+    with pytest.raises(UserError, match=expected):
         trained(make_job(*SMALL), 2, drawn_anew, first=first)
 
 

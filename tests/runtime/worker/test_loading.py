@@ -37,14 +37,14 @@ LORA = {"adapt": {"name": "lora", "rank": 2}}
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    made = tmp_path_factory.mktemp("llama")
+    path = tmp_path_factory.mktemp("llama")
     sizes = {"hidden_size": 16, "intermediate_size": 24, "num_attention_heads": 2, "max_position_embeddings": 16}
     config = transformers.LlamaConfig(vocab_size=256, num_hidden_layers=2, tie_word_embeddings=True, **sizes)
     torch.manual_seed(1)
-    transformers.LlamaForCausalLM(config).bfloat16().save_pretrained(made / "trained")
-    save_bytes(made / "trained")
-    (made / "text.txt").write_text("".join(f"{n} fish, {n * n % 97} shoals\n" for n in range(300)))
-    return made
+    transformers.LlamaForCausalLM(config).bfloat16().save_pretrained(path / "trained")
+    save_bytes(path / "trained")
+    (path / "text.txt").write_text("".join(f"{n} fish, {n * n % 97} shoals\n" for n in range(300)))
+    return path
 
 
 def job_of(folder: Path, model: dict[str, Any], **tables: Any) -> Job:
@@ -64,8 +64,8 @@ def job_of(folder: Path, model: dict[str, Any], **tables: Any) -> Job:
 def trained(job: Job, out: Path, workers: int) -> dict[str, Tensor]:
     plan = planning.plan(job, clusters.local(workers))
     rehearse(job, clusters.local(workers), plan, folder=RunFolder(out).make()).or_raise()
-    found = newest(out / "checkpoints", None)
-    return dict(merge.merged(found, peers=tuple(sorted(found.shards)), fields=(snapshot.MODEL,))[0])
+    stored = newest(out / "checkpoints", None)
+    return dict(merge.merged(stored, peers=tuple(sorted(stored.shards)), fields=(snapshot.MODEL,))[0])
 
 
 @pytest.mark.parametrize(
@@ -113,15 +113,15 @@ def test_an_adapter_is_exported_without_the_base_weights_and_merges_as_in_peft(
     (folder / "records.jsonl").write_text("".join(f'{{"text": "{n} fish"}}\n' for n in range(200)))
     job = job_of(folder, LORA, data={"source": "records", "files": ["records.jsonl"], "sequence": 8})
     trained(job, tmp_path, 1)
-    found = newest(tmp_path / "checkpoints", None)
+    stored = newest(tmp_path / "checkpoints", None)
     files = set[Path]()
     read = weight_files.Stored.read
     monkeypatch.setattr(weight_files.Stored, "read", lambda self, *args: files.add(self.file) or read(self, *args))
-    export(job, found, tmp_path / "adapter", layout="huggingface")
+    export(job, stored, tmp_path / "adapter", layout="huggingface")
     assert files and folder / "trained/model.safetensors" not in files
     assert (tmp_path / "adapter/tokenizer.json").read_bytes() == (folder / "trained/tokenizer.json").read_bytes()
     monkeypatch.setattr(placeholders, "materialize", lambda *args: pytest.fail("the whole model is read"))
-    export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True, dtype=torch.float32)
+    export(job, stored, tmp_path / "merged", layout="huggingface", merge_adapter=True, dtype=torch.float32)
     base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained", dtype=torch.float32)
     expected = peft.PeftModel.from_pretrained(base, tmp_path / "adapter").merge_and_unload()
     written = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "merged")
@@ -136,11 +136,11 @@ def test_an_adapter_on_a_tied_weight_is_merged_into_that_use_alone(
 ) -> None:
     job = job_of(folder, {"adapt": {**LORA["adapt"], "targets": targets}})
     trained(job, tmp_path, 1)
-    found = newest(tmp_path / "checkpoints", None)
-    export(job, found, tmp_path / "adapter", layout="huggingface")
+    stored = newest(tmp_path / "checkpoints", None)
+    export(job, stored, tmp_path / "adapter", layout="huggingface")
     monkeypatch.setattr(placeholders, "materialize", lambda *args: pytest.fail("the whole model is read"))
     with pytest.warns(Notice, match="unties"):
-        export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True, dtype=torch.float32)
+        export(job, stored, tmp_path / "merged", layout="huggingface", merge_adapter=True, dtype=torch.float32)
     base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained", dtype=torch.float32)
     ids = torch.tensor([[*b"7 fish, "]])
     before = base(ids).logits
@@ -154,13 +154,13 @@ def test_merged_experts_are_written_as_transformers_writes_them(tmp_path: Path) 
     sizes = {"hidden_size": 8, "intermediate_size": 12, "num_attention_heads": 2, "num_key_value_heads": 1}
     config = transformers.MixtralConfig(vocab_size=256, num_hidden_layers=1, num_local_experts=3, **sizes)
     transformers.MixtralForCausalLM(config).save_pretrained(tmp_path / "theirs")
-    (mine := tmp_path / "mine").mkdir()
-    saving.save_transformers(hugging_face.pretrained(tmp_path / "theirs", skeleton=True), mine, {})
-    found, expected = (
+    (own_folder := tmp_path / "mine").mkdir()
+    saving.save_transformers(hugging_face.pretrained(tmp_path / "theirs", skeleton=True), own_folder, {})
+    result, expected = (
         safetensors.torch.load_file(tmp_path / name / "model.safetensors") for name in ("mine", "theirs")
     )
-    torch.testing.assert_close(found, expected, rtol=0, atol=0)
-    assert transformers.AutoConfig.from_pretrained(mine).architectures == ["MixtralForCausalLM"]
+    torch.testing.assert_close(result, expected, rtol=0, atol=0)
+    assert transformers.AutoConfig.from_pretrained(own_folder).architectures == ["MixtralForCausalLM"]
 
 
 def test_a_large_model_from_scratch_is_built_in_files_and_trains_the_same(

@@ -122,12 +122,12 @@ def test_a_step_lasts_as_long_as_that_of_the_slowest_part(job_file: Path, speed:
     job = load(job_file, LARGE)
     cluster = clusters.parse(THREE % speed)
     plan = planning.plan(job, cluster)
-    found = judge(job, cluster, plan).prediction
+    prediction = judge(job, cluster, plan).prediction
     assert plan.prediction is not None
-    assert found is not None
-    slowest = max(load.compute_s for load in found.loads.values())
-    assert found.step_s == pytest.approx(slowest, rel=0.02)
-    assert plan.prediction.step_s == pytest.approx(found.step_s, rel=0.02)
+    assert prediction is not None
+    slowest = max(load.compute_s for load in prediction.loads.values())
+    assert prediction.step_s == pytest.approx(slowest, rel=0.02)
+    assert plan.prediction.step_s == pytest.approx(prediction.step_s, rel=0.02)
 
 
 @pytest.mark.parametrize("room", [1, 3])
@@ -147,9 +147,9 @@ def test_queued_activations_count_in_the_planned_memory(job_file: Path) -> None:
     cluster = clusters.parse(THREE % 50)
     held = []
     for room in (2, 5):
-        found = planning.plan(load(job_file, (*LARGE, f"plan.queue={room}")), cluster).prediction
-        assert found is not None
-        held.append([found.loads[device].memory_bytes for device in "abc"])
+        prediction = planning.plan(load(job_file, (*LARGE, f"plan.queue={room}")), cluster).prediction
+        assert prediction is not None
+        held.append([prediction.loads[device].memory_bytes for device in "abc"])
     value = 2 * 128 * 256 * 4
     assert [after - before for before, after in zip(*held, strict=True)] == pytest.approx([0, 3 * value, 3 * value])
 
@@ -158,8 +158,8 @@ def test_a_run_resumes_with_other_cuts_and_exports_no_heads(job_file: Path, tmp_
     def run(steps: int, cuts: Sequence[int], folder: Path, *, resume: bool = False) -> float:
         job = load(job_file, (*sets, f"run.steps={steps}"))
         plan = planned(job, 3, lambda n: Draft(routes=(route(6, [0, 1, 2], [*cuts], n),), micro=2))
-        told = RunFolder(folder).make()
-        ended = rehearse(job, clusters.local(3, islands=2), plan, folder=told, resume=resume).or_raise()
+        run_folder = RunFolder(folder).make()
+        ended = rehearse(job, clusters.local(3, islands=2), plan, folder=run_folder, resume=resume).or_raise()
         return float(ended.outcomes["worker-0"].eval_loss or 0.0)
 
     sets = (*BASE, *PARTS, STEADY, "batch={size=6, micro=2}", 'schedule={name="constant"}', "run.eval_batches=3")
@@ -173,8 +173,8 @@ def test_a_run_resumes_with_other_cuts_and_exports_no_heads(job_file: Path, tmp_
     loaded = loading.load(plain)
     held_out = loaded.corpus.held_out
     with torch.no_grad():
-        told = [loaded.loss(loaded.model, held_out.batch(range(k, k + 2))) for k in (0, 2, 4)]
-    assert float(sum(t for t, _ in told) / sum(w for _, w in told)) == pytest.approx(expected, rel=1e-6)
+        run_folder = [loaded.loss(loaded.model, held_out.batch(range(k, k + 2))) for k in (0, 2, 4)]
+    assert float(sum(t for t, _ in run_folder) / sum(w for _, w in run_folder)) == pytest.approx(expected, rel=1e-6)
 
 
 def test_a_classifier_and_coded_values(job_file: Path) -> None:
@@ -183,8 +183,8 @@ def test_a_classifier_and_coded_values(job_file: Path) -> None:
     job = load(job_file, (*sets, 'compress={name="int8"}'))
     plan = planned(job, 2, lambda n: Draft(routes=(route(7, [0, 1], [1], n),), micro=2))
     assert plan.codecs == {"worker-0>worker-1": "int8/256"}
-    found = trained(job, plan, 2)
-    assert 0 < largest_difference(found, single_process(job, 3)) < 0.1
+    actual = trained(job, plan, 2)
+    assert 0 < largest_difference(actual, single_process(job, 3)) < 0.1
 
 
 def test_auxiliary_heads_are_not_computed_in_evaluation(job_file: Path) -> None:
@@ -193,8 +193,8 @@ def test_auxiliary_heads_are_not_computed_in_evaluation(job_file: Path) -> None:
     graph = captured.graph
     ops = [op.name for op in captured.graph.ops]
     read = [
-        captured.program(some, [graph.loss, graph.weight], device=torch.device("cpu")).parameters
-        for some in (ops, captured.behind([graph.loss, graph.weight], ops))
+        captured.program(selected_ops, [graph.loss, graph.weight], device=torch.device("cpu")).parameters
+        for selected_ops in (ops, captured.behind([graph.loss, graph.weight], ops))
     ]
     heads = {name for name in read[0] if name.startswith("local_heads.")}
     assert len(heads) == 2 * 3 and set(read[1]) == set(read[0]) - heads

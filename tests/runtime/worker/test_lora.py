@@ -55,13 +55,13 @@ CONFIGS: dict[str, dict[str, Any]] = {
 @pytest.fixture(scope="module", params=CONFIGS)
 def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A pretrained model, and text."""
-    made = tmp_path_factory.mktemp(request.param)
+    path = tmp_path_factory.mktemp(request.param)
     config = transformers.AutoConfig.for_model(request.param, vocab_size=256, **CONFIGS[request.param])
     torch.manual_seed(1)
-    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(made / "trained")
-    save_bytes(made / "trained")
-    (made / "text.txt").write_text("".join(f"{n} fish, {n * n % 97} shoals\n" for n in range(300)))
-    return made
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(path / "trained")
+    save_bytes(path / "trained")
+    (path / "text.txt").write_text("".join(f"{n} fish, {n * n % 97} shoals\n" for n in range(300)))
+    return path
 
 
 def job_of(folder: Path, mixing: Mapping[str, Any], steps: int = 6, **adapt: Any) -> Job:
@@ -87,14 +87,14 @@ def trained(job: Job, out: Path, workers: int) -> dict[str, dict[str, Tensor]]:
     """What each worker's checkpoint has of the model."""
     plan = planning.plan(job, clusters.local(workers))
     rehearse(job, clusters.local(workers), plan, folder=RunFolder(out).make()).or_raise()
-    found = newest(out / "checkpoints", None)
+    stored = newest(out / "checkpoints", None)
     return {
         peer: {
             name.removeprefix("model/"): tensor
-            for name, tensor in checkpoint.read_shard(found, peer).tensors.items()
+            for name, tensor in checkpoint.read_shard(stored, peer).tensors.items()
             if name.startswith("model/")
         }
-        for peer in found.shards
+        for peer in stored.shards
     }
 
 
@@ -181,7 +181,8 @@ def test_only_the_adapter_is_sent(folder: Path) -> None:
         model = loading.load(job).model
         sizes[average] = sum(piece.numel for spec in plan.blocks for piece in spec.slices)
         parts = lora.factors(model)
-        assert sizes[average] == sum(p.numel() for f in ("AB" if average == "alternate" else "B") for p in parts[f])
+        trained_factors = "AB" if average == "alternate" else "B"
+        assert sizes[average] == sum(p.numel() for f in trained_factors for p in parts[f])
         assert sizes[average] < sum(p.numel() for p in model.parameters()) / 2
     assert sizes["frozen-a"] < sizes["alternate"]
 
@@ -189,18 +190,18 @@ def test_only_the_adapter_is_sent(folder: Path) -> None:
 def test_peft_and_transformers_load_the_export(folder: Path, tmp_path: Path) -> None:
     job = job_of(folder, GOSSIP)
     trained(job, tmp_path / "run", 3)
-    found = newest(tmp_path / "run" / "checkpoints", None)
-    adapter = export(job, found, tmp_path / "adapter", layout="huggingface").path
-    merged = export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True).path
+    stored = newest(tmp_path / "run" / "checkpoints", None)
+    adapter = export(job, stored, tmp_path / "adapter", layout="huggingface").path
+    merged = export(job, stored, tmp_path / "merged", layout="huggingface", merge_adapter=True).path
     assert (adapter / ADAPTER).is_file() and not (adapter / "model.safetensors").exists()
     ids = loading.load(job).corpus.held_out.batch([0])[0]
     base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained")
     with torch.no_grad():
         before = base.eval()(ids).logits
-        theirs = peft.AutoPeftModelForCausalLM.from_pretrained(adapter).eval()(ids).logits
+        other = peft.AutoPeftModelForCausalLM.from_pretrained(adapter).eval()(ids).logits
         whole = transformers.AutoModelForCausalLM.from_pretrained(merged).eval()(ids).logits
-    torch.testing.assert_close(whole.double(), theirs.double(), atol=1e-5, rtol=0)
-    assert (theirs - before).abs().max() > 1e-3
+    torch.testing.assert_close(whole.double(), other.double(), atol=1e-5, rtol=0)
+    assert (other - before).abs().max() > 1e-3
     assert safetensors.torch.load_file(merged / "model.safetensors").keys() == base.state_dict().keys() - {
         "lm_head.weight" if base.config.tie_word_embeddings else ""
     }
@@ -210,8 +211,8 @@ def test_an_adapter_on_quantised_weights_is_merged_into_the_original_weights(fol
     job = job_of(folder, {"name": "all-reduce"}, 2, frozen="nf4")
     state = trained(job, tmp_path / "one", 1)["worker-0"]
     assert all(tensor.dtype == torch.float64 and "lora" in name for name, tensor in state.items())
-    found = newest(tmp_path / "one" / "checkpoints", None)
-    merged = export(job, found, tmp_path / "merged", layout="huggingface", merge_adapter=True).path
+    stored = newest(tmp_path / "one" / "checkpoints", None)
+    merged = export(job, stored, tmp_path / "merged", layout="huggingface", merge_adapter=True).path
     base = transformers.AutoModelForCausalLM.from_pretrained(folder / "trained").state_dict()
     whole = transformers.AutoModelForCausalLM.from_pretrained(merged).state_dict()
     moved = [float((whole[name] - value).abs().max()) for name, value in base.items()]
@@ -254,7 +255,7 @@ def test_a_large_model_is_planned_without_allocating_its_weights(folder: Path, m
     monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 1000)
     for frozen in ("float32", "nf4"):
         job = job_of(folder, GOSSIP, frozen=frozen)
-        seen = loading.inspect_job(job, lambda found: found)
+        seen = loading.inspect_job(job, lambda result: result)
         assert fake_tensors.has_fake_parameters(seen.model)
         assert loading.model_digest(seen.model) == loading.model_digest(loading.load(job).model)
 
@@ -285,16 +286,16 @@ def test_a_joiner_with_other_base_weights_is_refused(folder: Path) -> None:
 
     async def say(world: World) -> dict[str, str]:
         parts = assemble(world, job, plan)
-        mine = brief(hello(plan, parts, []))
+        own = brief(hello(plan, parts, []))
         assert parts.loaded is not None
         next(p for p in parts.loaded.model.parameters() if not p.requires_grad).data.add_(1.0)
         parts = replace(parts, described=loading.describe(parts.loaded.model))
-        theirs = brief(hello(plan, parts, []))
-        del mine["weights"], theirs["weights"]  # as when a run is under way
+        other = brief(hello(plan, parts, []))
+        del own["weights"], other["weights"]  # as when a run is under way
         with pytest.raises(
             UserError, match=r"trains with another pretrained model.*copy the files of model.pretrained"
         ):
-            refuse_mismatch(mine, theirs, "other")
-        return mine
+            refuse_mismatch(own, other, "other")
+        return own
 
     Simulation(clusters.local(1)).run(say)

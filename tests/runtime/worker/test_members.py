@@ -88,20 +88,20 @@ def test_the_next_member_leads_after_the_leader_departs(make_job: Callable[..., 
     """It tells of steps and checkpoints, which are those of the others."""
     job = make_job(*RUN, GOSSIP, "run.checkpoint_every=1")
     cluster = clusters.local(N)
-    told = []
+    reports = []
     plan = planning.plan(job, cluster)
 
     async def program(world: World) -> Outcome:
         def tell(report: Report) -> None:
-            told.append((world.me, report.kind, report.fields.get("step")))
+            reports.append((world.me, report.kind, report.fields.get("step")))
 
         return await work(world, job, plan, folder=RunFolder(tmp_path).make(), tell=tell)
 
     outcomes = Simulation(cluster, faults=[Leave("worker-0", AT)], threads=1).run(program)
     for kind in ("step", "checkpoint"):
-        steps = [(peer, step) for peer, told_kind, step in told if told_kind == kind]
+        steps = [(peer, step) for peer, told_kind, step in reports if told_kind == kind]
         assert steps == [("worker-0" if step <= AT else "worker-1", step) for step in range(1, STEPS + 1)]
-    assert [peer for peer, kind, _ in told if kind == "done"] == ["worker-1"]
+    assert [peer for peer, kind, _ in reports if kind == "done"] == ["worker-1"]
     assert sorted(checkpoint.find(tmp_path / "checkpoints", STEPS).shards) == ["worker-1", "worker-2", "worker-3"]
     assert {outcome.stopped for peer, outcome in outcomes.items() if peer != "worker-0"} == {False}
 

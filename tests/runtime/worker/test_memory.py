@@ -107,10 +107,10 @@ def test_a_whole_model_uses_the_planned_memory(job_file: Path, case: str) -> Non
 def test_recomputation_reduces_the_memory_of_a_whole_model(job_file: Path) -> None:
     """Of eight layers one has anything saved at a time."""
     large = (*GPT, "batch={size=16, micro=4}")
-    found = [measured(job_file, (*large, f"plan.recompute={how}"), 2) for how in ("false", "true")]
-    kept, recomputed = (max(peak.values()) for *_, peak in found)
+    result = [measured(job_file, (*large, f"plan.recompute={variant}"), 2) for variant in ("false", "true")]
+    kept, recomputed = (max(peak.values()) for *_, peak in result)
     assert recomputed < 0.6 * kept
-    assert found[1][0].costs.memory_bytes == pytest.approx(recomputed, rel=0.1)
+    assert result[1][0].costs.memory_bytes == pytest.approx(recomputed, rel=0.1)
 
 
 def test_a_device_that_is_too_small_for_the_whole_model_is_named(job_file: Path) -> None:

@@ -75,9 +75,9 @@ def test_cuts_of_the_operator_graph_between_layers_run_modules_too(job_file: Pat
     assert largest_difference(trained(job, plan, 2), single_process(job, 3)) < EXACT
 
 
-@pytest.mark.parametrize("how", ['plan.execution="graph"', 'plan.layers=["enter", "layers.*", "head"]'])
-def test_parametrized_weights_work_without_spans_too(job_file: Path, how: str) -> None:
-    job = stack(job_file, "weight norm", how)
+@pytest.mark.parametrize("variant", ['plan.execution="graph"', 'plan.layers=["enter", "layers.*", "head"]'])
+def test_parametrized_weights_work_without_spans_too(job_file: Path, variant: str) -> None:
+    job = stack(job_file, "weight norm", variant)
     assert largest_difference(trained(job, plan_of(job, 2), 2), single_process(job, 3)) < EXACT
 
 

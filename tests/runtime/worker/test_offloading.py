@@ -51,8 +51,8 @@ def test_offloading_is_bit_identical_to_resident_training(job_file: Path, choice
     """With a tied embedding, accumulated gradients, and clipping by the global norm."""
     steps = Steps(job_file, (*PLAIN, *JOBS[job]), 2 + (job == "two stages on a device"))
     expected = virtual(steps)
-    found = virtual(Steps(job_file, (*steps.overrides, CHOICES[choice]), steps.workers))
-    assert all(torch.equal(v, found[peer][name]) for peer, own in expected.items() for name, v in own.items())
+    actual = virtual(Steps(job_file, (*steps.overrides, CHOICES[choice]), steps.workers))
+    assert all(torch.equal(v, actual[peer][name]) for peer, own in expected.items() for name, v in own.items())
 
 
 @pytest.mark.each_value_once
@@ -62,8 +62,8 @@ def test_recomputation_of_a_whole_model_is_bit_identical(job_file: Path, choice:
     """The same masks are drawn again, and running statistics count a pass once."""
     expected = virtual(Steps(job_file, (*PLAIN, *JOBS[job]), 1))["worker-0"]
     for more in ((), (CHOICES[choice],)):
-        found = virtual(Steps(job_file, (*PLAIN, *JOBS[job], "plan.recompute=true", *more), 1))["worker-0"]
-        assert all(torch.equal(value, found[name]) for name, value in expected.items())
+        actual = virtual(Steps(job_file, (*PLAIN, *JOBS[job], "plan.recompute=true", *more), 1))["worker-0"]
+        assert all(torch.equal(value, actual[name]) for name, value in expected.items())
 
 
 @pytest.mark.parametrize("choice", ["window and offload"])

@@ -56,7 +56,9 @@ def test_shares_are_whole_within_bounds_and_keep_their_sum(data: st.DataObject) 
     n = data.draw(st.integers(1, 8))
     least = data.draw(st.integers(0, 5))
     most = data.draw(st.integers(least + 1, 60))
-    shares = data.draw(st.lists(st.integers(least, most), min_size=n, max_size=n).filter(lambda found: sum(found) > 0))
+    shares = data.draw(
+        st.lists(st.integers(least, most), min_size=n, max_size=n).filter(lambda result: sum(result) > 0)
+    )
     controller = BatchController(shares, minimum=least, maximum=most, dead_band=data.draw(st.sampled_from([0.0, 0.2])))
     for _ in range(3):
         times = data.draw(st.lists(st.floats(1e-6, 1e6), min_size=n, max_size=n))
@@ -103,10 +105,10 @@ def test_any_shares_train_like_one_process(make_job: MakeJob) -> None:
 
     jitter = Jitter(kind="none", straggler="worker-1", slowdown=3.0)
     simulation = Simulation(cluster, seed=job.run.seed, threads=1, jitter=jitter)
-    found = simulation.run(train)
+    results = simulation.run(train)
     assert any(e.kind == "shares" for e in simulation.traces["worker-0"].events)
     expected = single_process(job, 5)
-    for values in found.values():
+    for values in results.values():
         for name, value in values.items():
             torch.testing.assert_close(value, expected[name], rtol=0, atol=1e-10)
 

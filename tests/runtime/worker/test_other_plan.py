@@ -41,31 +41,31 @@ def piped(
     workers = max(devices) + 1
     plan = planned(job, workers, lambda n: Draft(routes=(route(6, [*devices], [*cuts], n),), micro=2))
     cluster = clusters.local(workers, islands=min(2, workers))
-    said = list[Report]()
-    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=said.append).or_raise()
-    return said
+    reports = list[Report]()
+    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=reports.append).or_raise()
+    return reports
 
 
 def copied(job_file: Path, folder: Path, sets: Sequence[str], workers: int, *, resume: bool) -> list[Report]:
     job = load(job_file, sets)
     cluster = clusters.local(workers)
-    said = list[Report]()
+    reports = list[Report]()
     plan = planning.plan(job, cluster)
-    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=said.append).or_raise()
-    return said
+    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=reports.append).or_raise()
+    return reports
 
 
 def states(folder: Path, step: int) -> list[dict[str, Tensor]]:
-    found = checkpoint.find(folder / "checkpoints", step)
-    return [safetensors.torch.load_file(found.path / info.file) for _, info in sorted(found.shards.items())]
+    stored = checkpoint.find(folder / "checkpoints", step)
+    return [safetensors.torch.load_file(stored.path / info.file) for _, info in sorted(stored.shards.items())]
 
 
 def joined(folder: Path, step: int) -> dict[str, Tensor]:
     return {name: value for own in states(folder, step) for name, value in own.items()}
 
 
-def losses(said: Sequence[Report]) -> list[float]:
-    return [report.fields["loss"] for report in said if report.kind == "eval"]
+def losses(reports: Sequence[Report]) -> list[float]:
+    return [report.fields["loss"] for report in reports if report.kind == "eval"]
 
 
 @pytest.mark.each_value_once
@@ -79,9 +79,9 @@ def test_resuming_with_other_cuts_equals_the_uninterrupted_run(
     first = (1, 2, 4), (0, 1, 0, 2)
     whole = piped(job_file, tmp_path / "whole", (*sets, "run.steps=5"), *first, resume=False)
     before = piped(job_file, tmp_path / "cut", (*sets, "run.steps=3"), *first, resume=False)
-    said = piped(job_file, tmp_path / "cut", (*sets, "run.steps=5"), cuts, devices, resume=True)
-    assert said[0].fields["first_step"] == 3
-    assert losses(before) + losses(said) == pytest.approx(losses(whole), abs=1e-9)
+    reports = piped(job_file, tmp_path / "cut", (*sets, "run.steps=5"), cuts, devices, resume=True)
+    assert reports[0].fields["first_step"] == 3
+    assert losses(before) + losses(reports) == pytest.approx(losses(whole), abs=1e-9)
     one = joined(tmp_path / "whole", 5)
     other = joined(tmp_path / "cut", 5)
     assert set(one) == set(other) and any(name.startswith("optimizer.exp_avg/") for name in one)
@@ -91,22 +91,26 @@ def test_resuming_with_other_cuts_equals_the_uninterrupted_run(
 @pytest.mark.parametrize("mixing", ["all-reduce", "gossip"])
 def test_a_run_resumes_with_fewer_and_then_more_workers(job_file: Path, tmp_path: Path, mixing: str) -> None:
     """All-reduce is one process on the joined batch however many share it; gossip goes on from the workers' mean."""
-    made = 'mixing={name="all-reduce"}' if mixing == "all-reduce" else 'mixing={name="gossip", topology="ring"}'
-    sets = (*BASE, GPT, *SETS, made)
+    planned_mixing = (
+        'mixing={name="all-reduce"}' if mixing == "all-reduce" else 'mixing={name="gossip", topology="ring"}'
+    )
+    sets = (*BASE, GPT, *SETS, planned_mixing)
     alone = copied(job_file, tmp_path / "alone", (*sets, 'mixing={name="all-reduce"}', "run.steps=6"), 1, resume=False)
-    told = []
+    reported = []
     distance = []
     for workers, steps in ((4, 2), (3, 4), (6, 6)):
-        said = copied(job_file, tmp_path / "run", (*sets, f"run.steps={steps}"), workers, resume=workers != 4)
-        told += losses(said)
-        distance += [report.fields["drift"] for report in said if report.kind == "eval"]
-        assert said[0].fields["first_step"] == steps - 2
-    assert len(told) == 6
+        reports = copied(job_file, tmp_path / "run", (*sets, f"run.steps={steps}"), workers, resume=workers != 4)
+        reported += losses(reports)
+        distance += [report.fields["drift"] for report in reports if report.kind == "eval"]
+        assert reports[0].fields["first_step"] == steps - 2
+    assert len(reported) == 6
     if mixing == "all-reduce":
-        assert told == pytest.approx(losses(alone), abs=1e-9)
+        assert reported == pytest.approx(losses(alone), abs=1e-9)
     else:
         assert all(d > 0 for d in distance)
-        assert all(after < before for before, after in itertools.pairwise(told)), told  # it learns, without a jump back
+        assert all(after < before for before, after in itertools.pairwise(reported)), (
+            reported
+        )  # it learns, without a jump back
 
 
 def test_resuming_with_another_batch_or_rate_is_refused(job_file: Path, tmp_path: Path) -> None:
@@ -121,7 +125,7 @@ def test_rate_and_betas_may_change_from_all_reduce_to_gossip_alone(job_file: Pat
     """The new rate counts: with next to none the parameters stay where they were."""
     base = (*BASE, GPT, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="all-reduce"}', "run.steps=2"), 3, resume=False)
-    here = joined(tmp_path, 2)
+    merged_state = joined(tmp_path, 2)
     gossip = ('mixing={name="gossip", topology="ring"}', "run.steps=3")
     tuned = ("optimizer.lr=1e-30", "optimizer.betas=[0.95, 0.99]")
     for change, refused in (
@@ -132,8 +136,8 @@ def test_rate_and_betas_may_change_from_all_reduce_to_gossip_alone(job_file: Pat
             copied(job_file, tmp_path, (*base, *change), 3, resume=True)
     assert copied(job_file, tmp_path, (*base, *gossip, *tuned), 3, resume=True)[0].fields["first_step"] == 2
     after = joined(tmp_path, 3)
-    for name in (name for name in here if name.startswith("model/")):
-        torch.testing.assert_close(after[name], here[name], rtol=0, atol=1e-15)
+    for name in (name for name in merged_state if name.startswith("model/")):
+        torch.testing.assert_close(after[name], merged_state[name], rtol=0, atol=1e-15)
     with pytest.raises(UserError, match=r"optimizer\.lr"):
         copied(job_file, tmp_path, (*base, *gossip, "run.steps=4", tuned[1]), 3, resume=True)
 
@@ -142,20 +146,21 @@ def test_resuming_with_another_mixing_resets_its_state(job_file: Path, tmp_path:
     """DiLoCo's anchor is where the run goes on, not where it began; then on with gossip and with all-reduce."""
     base = (*BASE, GPT, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="all-reduce"}', "run.steps=2"), 3, resume=False)
-    here = joined(tmp_path, 2)
+    merged_state = joined(tmp_path, 2)
     copied(job_file, tmp_path, (*base, 'mixing={name="diloco", period=50}', "run.steps=3"), 3, resume=True)
     anchors = {k.partition("/")[2]: v for k, v in joined(tmp_path, 3).items() if k.startswith("mixing.diloco.anchor/")}
-    assert anchors and all(torch.equal(value, here[f"model/{name}"]) for name, value in anchors.items())
+    assert anchors and all(torch.equal(value, merged_state[f"model/{name}"]) for name, value in anchors.items())
     for mixing, steps in (('mixing={name="gossip", topology="ring"}', 4), ('mixing={name="all-reduce"}', 5)):
-        said = copied(job_file, tmp_path, (*base, mixing, f"run.steps={steps}"), 3, resume=True)
-        assert said[0].fields["first_step"] == steps - 1
+        reports = copied(job_file, tmp_path, (*base, mixing, f"run.steps={steps}"), 3, resume=True)
+        assert reports[0].fields["first_step"] == steps - 1
         assert not any(name.startswith("mixing") for name in joined(tmp_path, steps))
 
 
 def test_islands_may_resume_with_another_mixing_between_them(job_file: Path, tmp_path: Path) -> None:
     base = (*BASE, GPT, *SETS)
     gossip, diloco = (
-        f'mixing={{name="hierarchical", {how}}}' for how in ('topology="ring"', 'between={name="diloco", period=9}')
+        f'mixing={{name="hierarchical", {variant}}}'
+        for variant in ('topology="ring"', 'between={name="diloco", period=9}')
     )
     copied(job_file, tmp_path, (*base, gossip, "run.steps=1"), 2, resume=False)
     assert copied(job_file, tmp_path, (*base, diloco, "run.steps=2"), 2, resume=True)[0].fields["first_step"] == 1

@@ -83,13 +83,13 @@ def test_a_job_trains_as_one_process(
 ) -> None:
     """And as its simulation to the bit, unless an engine adds more than two tensors."""
     overrides = (*BASE, SIX_HEADS, f"plan={{{plan}}}")
-    made = planning.plan(load(job_file, overrides), clusters.local(workers))
-    steps = Planned(job_file, overrides, workers, made=made)
-    found, nbytes = over_gloo(crowd, steps, collective=collective)
+    built = planning.plan(load(job_file, overrides), clusters.local(workers))
+    steps = Planned(job_file, overrides, workers, made=built)
+    result, nbytes = over_gloo(crowd, steps, collective=collective)
     assert nbytes.keys() == operations
 
     shares = {n: route.share for n, route in enumerate(steps.plan().routes)}
     expected = single_process(steps.loaded(), steps.steps, micro=shares)
-    trained = whole({name: value for own in found.values() for name, value in own.items()})
+    trained = whole({name: value for own in result.values() for name, value in own.items()})
     torch.testing.assert_close(trained, expected, rtol=0.0, atol=LEAST)
-    torch.testing.assert_close(found, virtual(steps), rtol=0.0, atol=0.0 if bitwise else LEAST)
+    torch.testing.assert_close(result, virtual(steps), rtol=0.0, atol=0.0 if bitwise else LEAST)

@@ -92,10 +92,10 @@ def test_autocast_is_equal_to_the_bit_in_both_worlds(job_file: Path, crowd: Crow
 def test_whole_modules_draw_the_same_masks_wherever_they_are_cut(job_file: Path) -> None:
     base = (*BASE, SPELLER.format(dropout=0.2))
     plans = 'name="even"', 'name="even", recompute=true', 'name="manual", devices=["worker-0"], cuts=[]'
-    found = [virtual(Steps(job_file, (*base, f"plan={{{plan}, {SPELLER_LAYERS}}}"), 3)) for plan in plans]
-    for other in found[1:]:
+    result = [virtual(Steps(job_file, (*base, f"plan={{{plan}, {SPELLER_LAYERS}}}"), 3)) for plan in plans]
+    for other in result[1:]:
         merged = {name: value for values in other.values() for name, value in values.items()}
-        assert largest_difference(found[0], merged) < 1e-12
+        assert largest_difference(result[0], merged) < 1e-12
 
 
 def test_recomputation_draws_the_same_masks(job_file: Path) -> None:

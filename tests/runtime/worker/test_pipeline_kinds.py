@@ -37,8 +37,8 @@ def test_two_routes_equal_one_process_on_the_joined_batch(job_file: Path, first:
         two = route(3, [*range(a, a + b)], second, count)
         return Draft(routes=(one, two), micro=2)
 
-    found = trained(job, planned(job, a + b, make), a + b)
-    assert largest_difference(found, single_process(job, 3, micro={0: 4, 1: 3})) < 1e-10
+    actual = trained(job, planned(job, a + b, make), a + b)
+    assert largest_difference(actual, single_process(job, 3, micro={0: 4, 1: 3})) < 1e-10
 
 
 def test_gossip_between_pipelines_keeps_their_mean_near(job_file: Path) -> None:
@@ -47,10 +47,10 @@ def test_gossip_between_pipelines_keeps_their_mean_near(job_file: Path) -> None:
     def make(count: int) -> Draft:
         return Draft(routes=(route(4, [0, 1], [3], count), route(3, [2, 3], [3], count)), micro=2)
 
-    found = trained(job, planned(job, 4, make), 4)
-    for name, value in found["worker-0"].items():
-        assert torch.allclose(value, found["worker-2"][name], atol=0.2)
-        assert not torch.equal(value, found["worker-2"][name])
+    actual = trained(job, planned(job, 4, make), 4)
+    for name, value in actual["worker-0"].items():
+        assert torch.allclose(value, actual["worker-2"][name], atol=0.2)
+        assert not torch.equal(value, actual["worker-2"][name])
 
 
 @pytest.mark.parametrize(
@@ -71,8 +71,8 @@ def test_averaging_after_every_step_of_sgd_is_all_reduce(job_file: Path, mixing:
     def make(count: int) -> Draft:
         return Draft(routes=(route(4, [0, 1], [2], count), route(4, [2, 3], [3], count)), micro=2)
 
-    found, expected = (trained(each, planned(each, 4, make), 4) for each in (job, plain))
-    for peer, own in found.items():
+    result, expected = (trained(each, planned(each, 4, make), 4) for each in (job, plain))
+    for peer, own in result.items():
         assert largest_difference({peer: own}, expected[peer]) < 1e-10
 
 
@@ -136,7 +136,7 @@ def test_a_gradient_that_is_not_finite_is_left_out_at_all_stages(job_file: Path)
 def test_evaluation_is_that_of_the_whole_model(job_file: Path) -> None:
     """Case E13: and the loss that is told is the real one."""
     job = load(job_file, (*BASE, "model.args={layers=2, width=16, heads=2, dropout=0.3}", "run.eval_batches=3"))
-    told = {}
+    reported = {}
     for workers in (1, 3):
         cuts = [2, 4] if workers == 3 else []
 
@@ -144,11 +144,11 @@ def test_evaluation_is_that_of_the_whole_model(job_file: Path) -> None:
             return Draft(routes=(route(7, [*range(workers)], cuts, count),), micro=2)
 
         plan = planned(job, workers, make)
-        said = []
-        done = rehearse(job, clusters.local(workers, islands=min(2, workers)), plan, tell=said.append)
+        reports = []
+        done = rehearse(job, clusters.local(workers, islands=min(2, workers)), plan, tell=reports.append)
         assert done.error is None
-        told[workers] = [r.fields["loss"] for r in said if r.kind in ("step", "eval")]
-    assert told[1] == pytest.approx(told[3], abs=1e-10) and all(loss > 0 for loss in told[3])
+        reported[workers] = [r.fields["loss"] for r in reports if r.kind in ("step", "eval")]
+    assert reported[1] == pytest.approx(reported[3], abs=1e-10) and all(loss > 0 for loss in reported[3])
 
 
 def unlucky(seed: int, job_file: Path) -> None:

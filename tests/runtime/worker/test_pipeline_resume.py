@@ -37,16 +37,16 @@ def run(
 ) -> list[Report]:
     workers = max(devices) + 1
     plan = planned(job, workers, lambda n: Draft(routes=(route(6, [*devices], [*cuts], n),), micro=2))
-    said: list[Report] = []
+    reports: list[Report] = []
     cluster = clusters.local(workers, islands=min(2, workers))
-    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=said.append).or_raise()
-    return said
+    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=reports.append).or_raise()
+    return reports
 
 
 def shards(folder: Path, step: int) -> dict[str, dict[str, Tensor]]:
     """Each peer's part of a checkpoint."""
-    found = sorted((folder / "checkpoints" / f"step-{step:08d}").glob("*.safetensors"))
-    return {file.stem: safetensors.torch.load_file(file) for file in found}
+    result = sorted((folder / "checkpoints" / f"step-{step:08d}").glob("*.safetensors"))
+    return {file.stem: safetensors.torch.load_file(file) for file in result}
 
 
 @pytest.mark.parametrize(("model", "schedule"), [("gpt", "zero-bubble"), ("residual", "1f1b")])
@@ -57,8 +57,8 @@ def test_a_resumed_pipeline_equals_the_uninterrupted_one(
     sets = (*MODELS[model], *SETS, f'plan={{schedule="{schedule}"}}')
     run(load(job_file, (*sets, "run.steps=6")), tmp_path / "whole")
     run(load(job_file, (*sets, "run.steps=3")), tmp_path / "cut")
-    said = run(load(job_file, (*sets, "run.steps=6")), tmp_path / "cut", resume=True)
-    assert said[0].fields["first_step"] == 3
+    reports = run(load(job_file, (*sets, "run.steps=6")), tmp_path / "cut", resume=True)
+    assert reports[0].fields["first_step"] == 3
     whole = shards(tmp_path / "whole", 6)
     cut = shards(tmp_path / "cut", 6)
     assert len(whole) == 3 and {k: set(v) for k, v in whole.items()} == {k: set(v) for k, v in cut.items()}
@@ -72,7 +72,7 @@ def test_shards_make_up_the_whole_model_and_the_leader_reports_its_loss(
 ) -> None:
     """Case E13: held-out loss of the whole model with the trained parameters, dropout off and norms at rest."""
     job = load(job_file, (*MODELS[model], *SETS, "run.steps=3", "run.eval_every=1"))
-    said = run(job, tmp_path)
+    reports = run(job, tmp_path)
     loaded = loading.load(job)
     state = {
         name.removeprefix("model/"): value
@@ -87,6 +87,6 @@ def test_shards_make_up_the_whole_model_and_the_leader_reports_its_loss(
         count = min(6, len(loaded.corpus.held_out))
         batch = (t.double() if t.is_floating_point() else t for t in loaded.corpus.held_out.batch(range(count)))
         total, weight = loaded.loss(loaded.model.eval(), tuple(batch))
-    told = [report.fields["loss"] for report in said if report.kind == "eval"]
-    assert len(told) == 3 and told[-1] == pytest.approx(float(total) / float(weight), abs=1e-10)
-    assert said[-1].kind == "done" and said[-1].fields["loss"] == told[-1]
+    reported_losses = [report.fields["loss"] for report in reports if report.kind == "eval"]
+    assert len(reported_losses) == 3 and reported_losses[-1] == pytest.approx(float(total) / float(weight), abs=1e-10)
+    assert reports[-1].kind == "done" and reports[-1].fields["loss"] == reported_losses[-1]

@@ -63,9 +63,9 @@ def plans_once() -> Iterator[None]:
                 known[key] = planned(job, cluster)
             except UserError as error:
                 known[key] = error
-        if isinstance(found := known[key], UserError):
-            raise found
-        return found
+        if isinstance(result := known[key], UserError):
+            raise result
+        return result
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(placement, "planned", cached)
@@ -152,7 +152,9 @@ def storm(seed: int, seconds: float) -> tuple[list[Fault], dict[Peer, float]]:
                 leaves[peer] = at
         at += random.expovariate(1 / 0.06)
     faults += [Arrive(peer, random.uniform(0.001, at)) for peer in (D, E) if random.random() < 0.4]
-    return faults + [Delay(0.003, seed)] * (random.random() < 0.3), leaves
+    if random.random() < 0.3:
+        faults.append(Delay(0.003, seed))
+    return faults, leaves
 
 
 @pytest.mark.parametrize("seed", sorted({*some(range(2000), 20), 734}))
@@ -180,8 +182,8 @@ def test_one_copy_of_each_shard_survives_the_only_holder_of_a_stage(
     for survivor in ran.outcomes:
         first, second = ran.fields(survivor, "plan")
         assert (len(first["layers"]), len(second["layers"])) == (3, 2) and second["step"] in steps
-        found = checkpoint.latest(tmp_path / survivor / "checkpoints", peers=sorted(ran.outcomes))
-        assert found is not None and found.step == STEPS
+        stored = checkpoint.latest(tmp_path / survivor / "checkpoints", peers=sorted(ran.outcomes))
+        assert stored is not None and stored.step == STEPS
 
 
 def test_a_member_that_leaves_hands_over_its_stage(job: Job, undisturbed: Ran, loss: float, tmp_path: Path) -> None:

@@ -37,15 +37,15 @@ def sent_bytes(job: Job, *, timing: bool = False) -> int:
     return sum(span.args["bytes"] for span in sends if span.args["step"] == 1)
 
 
-@pytest.mark.parametrize("how", ["plan.recompute=false", "plan.recompute=true", "memory.name=window"])
-def test_poseidon_trains_like_one_process_and_sends_the_predicted_bytes(job_file: Path, how: str) -> None:
-    job = load(job_file, (*POSEIDON, how))
+@pytest.mark.parametrize("variant", ["plan.recompute=false", "plan.recompute=true", "memory.name=window"])
+def test_poseidon_trains_like_one_process_and_sends_the_predicted_bytes(job_file: Path, variant: str) -> None:
+    job = load(job_file, (*POSEIDON, variant))
     plan = check_exact(job, CLUSTER)
     matrices = {p.name: p.shape for b in plan.blocks for p in b.slices if p.name.startswith("blocks") and b.decay}
     wanted = {name: (m, n) for name, (m, n) in matrices.items() if ROWS * (m + n) < 2 * m * n}
     assert factored(plan) == wanted and 0 < len(wanted) < len(matrices)
     saved = sum(8 * 2 * (2 * m * n - ROWS * (m + n)) for m, n in wanted.values())
-    dense = sent_bytes(load(job_file, (*POSEIDON, how, 'mixing={name="all-reduce"}')), timing=True)
+    dense = sent_bytes(load(job_file, (*POSEIDON, variant, 'mixing={name="all-reduce"}')), timing=True)
     assert dense - sent_bytes(job) == pytest.approx(saved, rel=0.02)
 
 
@@ -70,8 +70,8 @@ def test_a_weight_with_another_use_has_no_factors() -> None:
     def loss(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, float]:
         return model(batch[0]).sum(), 1.0
 
-    found = linear_maps(model, loss, (torch.zeros(2, 3, dtype=torch.int64),), "all")
-    assert [(one.weight, one.rows) for one in found] == [("1.weight", 3)]
+    result = linear_maps(model, loss, (torch.zeros(2, 3, dtype=torch.int64),), "all")
+    assert [(one.weight, one.rows) for one in result] == [("1.weight", 3)]
 
 
 def test_the_factors_of_a_transposed_layer_multiply_to_its_gradient() -> None:

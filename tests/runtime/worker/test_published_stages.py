@@ -56,13 +56,13 @@ def difference(job: Job, workers: int) -> float:
 
 def apart(job: Job, plan: Plan) -> float:
     """The largest difference of a parameter from that of a single process, after two steps."""
-    found = trained(job, plan, len(plan.peers), 2)
-    return largest_difference(*(_parameters(found), *_parameters({"": single_process(job, 2)}).values()))
+    actual = trained(job, plan, len(plan.peers), 2)
+    return largest_difference(*(_parameters(actual), *_parameters({"": single_process(job, 2)}).values()))
 
 
-def _parameters(found: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+def _parameters(result: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
     """Without the rotary buffers, of which a graph drops those that it does not use."""
-    return {peer: {name: t for name, t in own.items() if "inv_freq" not in name} for peer, own in found.items()}
+    return {peer: {name: t for name, t in own.items() if "inv_freq" not in name} for peer, own in result.items()}
 
 
 @pytest.mark.smoke

@@ -30,24 +30,24 @@ def test_a_sender_of_invalid_contributions_is_named_once(make_job: Callable[...,
         "run.steps=6", "model.args.layers=1", 'mixing={name="gossip", topology="random-matching", mean="guarded"}'
     )
     cluster = clusters.local(4)
-    told = list[Report]()
+    reports = list[Report]()
     plan = planning.plan(job, cluster)
     liar = plan.peers[1]
 
     async def program(world: World) -> Any:
         lying = cast(World, Lying(world, nonsense)) if world.me == liar else world
-        return await work(lying, job, plan, tell=told.append)
+        return await work(lying, job, plan, tell=reports.append)
 
     Simulation(cluster, threads=1).run(program)
-    refused = [report for report in told if report.kind == "refused"]
+    refused = [report for report in reports if report.kind == "refused"]
     assert len(refused) > 1
     assert {report.fields["source"] for report in refused} == {liar}
     assert len({report.fields["by"] for report in refused}) == len(refused)
-    assert told[-1].kind == "done"
-    assert told[-1].fields["step"] == 6
+    assert reports[-1].kind == "done"
+    assert reports[-1].fields["step"] == 6
     progress = Progress()
     lines = []
-    for report in told:
+    for report in reports:
         progress(report)
         lines.append(_line(report, progress))
     (line,) = [line for line in lines if "cannot be averaged" in line]

@@ -28,11 +28,11 @@ def shares(plan: Plan) -> dict[str, int]:
 
 
 def test_newcomers_get_a_route_like_the_others(plan: Plan) -> None:
-    found = remaining(plan, Members(3, ("alpha", "worker-0", "worker-2", "zeta"), 7))
-    assert found.peers == ("alpha", "worker-0", "worker-2", "zeta")
-    assert shares(found) == {"alpha": 3, "worker-0": 3, "worker-2": 3, "zeta": 3}
-    assert found.route_of("alpha").segments[0].ops == ()
-    assert found.island == {"alpha": 1, "worker-0": 0, "worker-2": 0, "zeta": 2}
+    result = remaining(plan, Members(3, ("alpha", "worker-0", "worker-2", "zeta"), 7))
+    assert result.peers == ("alpha", "worker-0", "worker-2", "zeta")
+    assert shares(result) == {"alpha": 3, "worker-0": 3, "worker-2": 3, "zeta": 3}
+    assert result.route_of("alpha").segments[0].ops == ()
+    assert result.island == {"alpha": 1, "worker-0": 0, "worker-2": 0, "zeta": 2}
 
 
 def test_the_initial_members_get_the_initial_plan(plan: Plan) -> None:
@@ -54,5 +54,5 @@ def test_faster_members_get_larger_shares(plan: Plan) -> None:
 
 def test_there_may_be_more_workers_than_samples(plan: Plan) -> None:
     many = tuple(f"w{n:02d}" for n in range(20))
-    found = shares_by_speed(plan, Members(1, many, 4), dict.fromkeys(many, 1.0))
-    assert list(found.values()) == [1] * 12 + [0] * 8
+    result = shares_by_speed(plan, Members(1, many, 4), dict.fromkeys(many, 1.0))
+    assert list(result.values()) == [1] * 12 + [0] * 8

@@ -74,9 +74,9 @@ def test_routes_mix_like_whole_models(job_file: Path, mixing: str) -> None:
     cut = trained(job, planned(job, 4, two_routes), 4)
     whole = trained(job, planning.plan(job, clusters.local(2, islands=2)), 2)
     for n, stages in enumerate((("worker-0", "worker-2"), ("worker-1", "worker-3"))):
-        found = {name: value for stage in stages for name, value in cut[stage].items()}
+        result = {name: value for stage in stages for name, value in cut[stage].items()}
         for name, expected in whole[f"worker-{n}"].items():
-            assert float((found[name] - expected).abs().max()) < 1e-12, name
+            assert float((result[name] - expected).abs().max()) < 1e-12, name
 
 
 def test_a_pipeline_with_ad_psgd_finishes(job_file: Path) -> None:

@@ -150,11 +150,11 @@ def test_a_run_resumes_with_a_longer_corpus_and_warns(make_job: MakeJob, tmp_pat
 
 
 def test_machines_without_a_common_checkpoint_are_named() -> None:
-    said = {peer: Hello(plan="", corpus="", engine="", checkpoints=steps, model=()) for peer, steps in OFFERS.items()}
-    verdict = judge(said)
+    hellos = {peer: Hello(plan="", corpus="", engine="", checkpoints=steps, model=()) for peer, steps in OFFERS.items()}
+    verdict = judge(hellos)
     assert verdict["resume"] is None
     assert verdict["problem"] == "no checkpoint that all peers hold (newest steps: a: 20, b: none)"
-    assert judge({**said, "b": replace(said["b"], checkpoints=(10, 30))})["resume"] == 10
+    assert judge({**hellos, "b": replace(hellos["b"], checkpoints=(10, 30))})["resume"] == 10
 
 
 @pytest.mark.parametrize(

@@ -93,9 +93,9 @@ def check(job: Job, workers: Sequence[Sequence[Parameters]], shares: Sequence[Se
         ids = step_samples(job.run.seed, t, samples=seen, size=size)
         moved = dict[str, Tensor]()
         for i, b in enumerate(shares[t]):
-            mine = ids[:b]
+            share_ids = ids[:b]
             ids = ids[b:]
-            for name, d in alone[i].step(workers[i][t], mine).items():
+            for name, d in alone[i].step(workers[i][t], share_ids).items():
                 moved[name] = moved.get(name, torch.zeros_like(d)) + d * b / size
         for name, d in moved.items():
             now, then = (torch.stack([w[k][name] for w in workers]).mean(0) for k in (t, t + 1))
@@ -120,10 +120,10 @@ def test_the_mean_of_workers_weights_samples_equally(make_job: MakeJob, mixing: 
     cluster = flat(3, flops=1e7, bandwidth=1e12)
     plan = planning.plan(job, cluster)
     plan = replace(plan, routes=tuple(replace(r, share=b) for r, b in zip(plan.routes, (12, 7, 5), strict=True)))
-    found = recorded(job, cluster, plan, Jitter(kind="none", straggler="p0002", slowdown=3))
-    shares = [b for b, _ in found["p0000"]]
+    result = recorded(job, cluster, plan, Jitter(kind="none", straggler="p0002", slowdown=3))
+    shares = [b for b, _ in result["p0000"]]
     assert shares[0] == [12, 7, 5] != shares[-1]
-    check(job, [[x for _, x in found[peer]] for peer in sorted(found)], shares)
+    check(job, [[x for _, x in result[peer]] for peer in sorted(result)], shares)
 
 
 def test_the_mean_of_pipeline_replicas_weights_samples_equally(make_job: MakeJob) -> None:
@@ -133,9 +133,9 @@ def test_the_mean_of_pipeline_replicas_weights_samples_equally(make_job: MakeJob
         return Draft(routes=(route(6, [0, 2], [count // 2], count), route(2, [1, 3], [count // 2], count)), micro=2)
 
     plan = planned(job, 4, routes)
-    found = recorded(job, clusters.local(4, islands=2), plan, Jitter(kind="none"))
+    result = recorded(job, clusters.local(4, islands=2), plan, Jitter(kind="none"))
     stages = [("worker-0", "worker-2"), ("worker-1", "worker-3")]
-    whole = [[found[a][t][1] | found[b][t][1] for t in range(STEPS + 1)] for a, b in stages]
+    whole = [[result[a][t][1] | result[b][t][1] for t in range(STEPS + 1)] for a, b in stages]
     check(job, whole, [[6, 2]] * STEPS)
 
 

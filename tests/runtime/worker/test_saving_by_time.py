@@ -78,8 +78,8 @@ def test_the_others_save_a_checkpoint_that_is_due_when_a_member_leaves(make_job:
     saved = {
         step: checkpoint.find(tmp_path / "checkpoints", step) for step in checkpoint.committed(tmp_path / "checkpoints")
     }
-    assert {len(found.shards) for step, found in saved.items() if step < 5} == {3}
-    assert {tuple(found.shards) for step, found in saved.items() if step > 5} == {("worker-1", "worker-2")}
+    assert {len(result.shards) for step, result in saved.items() if step < 5} == {3}
+    assert {tuple(result.shards) for step, result in saved.items() if step > 5} == {("worker-1", "worker-2")}
     assert len([step for step in saved if step > 5]) > 2
 
 

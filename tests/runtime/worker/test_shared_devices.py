@@ -85,13 +85,13 @@ def test_a_whole_run_is_evaluated_and_resumes_from_its_checkpoint(job_file: Path
     sets = (*BASE, *SETS, "run.sample=4")
     cluster = clusters.local(2)
     expected = copied(job_file, tmp_path / "alone", (*sets, "run.steps=4"), 1, resume=False)
-    said = list[Report]()
+    reports = list[Report]()
     folder = RunFolder(tmp_path / "run").make()
     for steps in (2, 4):
         job = load(job_file, (*sets, f"run.steps={steps}"))
         plan = plan_of(job, cluster, drafted([([0, 0, 1], 4), ([1, 0, 1], 2)], [3, 4]))
-        rehearse(job, cluster, plan, folder=folder, resume=steps > 2, tell=said.append).or_raise()
-    assert losses(said) == pytest.approx(losses(expected), abs=1e-9) and len(losses(said)) == 4
+        rehearse(job, cluster, plan, folder=folder, resume=steps > 2, tell=reports.append).or_raise()
+    assert losses(reports) == pytest.approx(losses(expected), abs=1e-9) and len(losses(reports)) == 4
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)

@@ -59,9 +59,9 @@ _owner = ContextVar[Peer | None]("owner", default=None)
 class AllAllocations(Allocations):
     """Also counts the tensors that a worker makes outside its computations."""
 
-    def take(self, made: Any) -> None:
+    def take(self, tensor: Any) -> None:
         with self.of(self._owner or _owner.get()):
-            super().take(made)
+            super().take(tensor)
 
 
 @dataclass

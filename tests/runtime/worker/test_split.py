@@ -48,9 +48,9 @@ def scattered(job: Job, workers: int, rng: random.Random, share: int = 7) -> Pla
     return planning.write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
 
 
-def put_together(found: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Tensor]:
+def put_together(result: Mapping[str, Mapping[str, Tensor]]) -> dict[str, Tensor]:
     """All peers' parameters, whole."""
-    named = {name: value for own in found.values() for name, value in own.items()}
+    named = {name: value for own in result.values() for name, value in own.items()}
     for name, pieces in slices.by_whole(named).items():
         named[name] = torch.cat([named.pop(piece.name) for piece in pieces], pieces[0].dim)
     return named
@@ -62,11 +62,11 @@ def test_parts_anywhere_train_as_one_process(job_file: Path, seed: int) -> None:
     job = load(job_file, BASE)
     plan = scattered(job, 3, random.Random(seed))
     assert plan.splits and Plan.from_json(plan.to_json()) == plan
-    found = put_together(trained(job, plan, 3))
+    actual = put_together(trained(job, plan, 3))
     expected = single_process(job, 3)
-    assert found.keys() == expected.keys()
+    assert actual.keys() == expected.keys()
     for name, value in expected.items():
-        assert torch.allclose(found[name], value, rtol=0, atol=1e-10), name
+        assert torch.allclose(actual[name], value, rtol=0, atol=1e-10), name
 
 
 @pytest.mark.parametrize("workers", some([3, 2, 5], 1))
@@ -74,9 +74,9 @@ def test_layers_split_between_neighbours_train_like_one_process(job_file: Path, 
     job = load(job_file, (*BASE, 'plan.name="fpdeep"'))
     plan = planning.plan(job, clusters.local(workers, islands=2))
     assert plan.splits and len(plan.routes[0].segments) == workers
-    found = put_together(trained(job, plan, workers))
+    actual = put_together(trained(job, plan, workers))
     expected = single_process(job, 3)
-    assert all(float((found[name] - value).abs().max()) < 1e-10 for name, value in expected.items())
+    assert all(float((actual[name] - value).abs().max()) < 1e-10 for name, value in expected.items())
 
 
 def test_an_optimizer_that_needs_whole_matrices_is_refused(job_file: Path) -> None:
@@ -99,33 +99,33 @@ def run(job_file: Path, folder: Path, sets: Sequence[str], seed: int | None, *, 
     """With parts anywhere on three workers, or one worker that has the whole model."""
     job = load(job_file, (*BASE, *EVALUATED, *sets))
     workers = 1 if seed is None else 3
-    said = list[Report]()
+    reports = list[Report]()
     cluster = clusters.local(workers, islands=1)
     plan = planning.plan(job, cluster) if seed is None else scattered(job, workers, random.Random(seed))
-    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=said.append).or_raise()
-    return said
+    rehearse(job, cluster, plan, folder=RunFolder(folder).make(), resume=resume, tell=reports.append).or_raise()
+    return reports
 
 
 EVALUATED = ("run.eval_every=1", "run.eval_batches=3", 'schedule={name="constant", warmup=0}', "run.sample=5")
 
 
-def losses(said: Sequence[Report]) -> list[float]:
-    return [report.fields["loss"] for report in said if report.kind == "eval"]
+def losses(reports: Sequence[Report]) -> list[float]:
+    return [report.fields["loss"] for report in reports if report.kind == "eval"]
 
 
 def test_a_checkpoint_resumes_with_other_splits_and_unsplit(job_file: Path, tmp_path: Path) -> None:
     """Evaluation, a sample of text, moments and the exported model, too."""
     plain = run(job_file, tmp_path / "plain", ["run.steps=4"], None, resume=False)
-    told = []
+    reported = []
     for steps, seed in enumerate((0, 1, None, 2), 1):
-        told += run(job_file, tmp_path / "run", [f"run.steps={steps}"], seed, resume=steps > 1)
-    assert losses(told) == pytest.approx(losses(plain), abs=1e-9)
-    texts = [[report.fields["text"] for report in said if report.kind == "sample"] for said in (plain, told)]
+        reported += run(job_file, tmp_path / "run", [f"run.steps={steps}"], seed, resume=steps > 1)
+    assert losses(reported) == pytest.approx(losses(plain), abs=1e-9)
+    texts = [[report.fields["text"] for report in reports if report.kind == "sample"] for reports in (plain, reported)]
     assert texts[0] == texts[1][-1:]
     job = load(job_file, BASE)
     models = list[dict[str, Tensor]]()
     for name in ("plain", "run"):
-        found = checkpoint.find(tmp_path / name / "checkpoints", 4)
-        models.append(safetensors.torch.load_file(export(job, found, tmp_path / f"{name}-out").path))
+        stored = checkpoint.find(tmp_path / name / "checkpoints", 4)
+        models.append(safetensors.torch.load_file(export(job, stored, tmp_path / f"{name}-out").path))
     assert models[0].keys() == models[1].keys()
     assert all(torch.allclose(value, models[1][name], rtol=0, atol=1e-9) for name, value in models[0].items())

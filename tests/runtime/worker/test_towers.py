@@ -38,8 +38,8 @@ def test_towers_are_trained_side_by_side(job_file: Path, schedule: str) -> None:
     (route,) = plan.routes
     assert route.after == ((1, 2, 3), (3,), (3,), ())
     assert largest_difference(trained(job, plan, 4), single_process(job, 3)) < 1e-10
-    there = clusters.local(4)
-    slow = replace(there, devices=tuple(replace(device, flops=1e4) for device in there.devices))
+    cluster = clusters.local(4)
+    slow = replace(cluster, devices=tuple(replace(device, flops=1e4) for device in cluster.devices))
     picture = [line for line in plan_lines(plan, slow) if ">" in line]
     first, left, right, end = (line.index("0", len("  worker-0 0")) for line in picture)
     assert first < left == right < end

@@ -43,9 +43,9 @@ def test_every_transfer_gets_its_rank_and_all_orders_give_the_same_bits(
     unordered = trained(job, plan, 4, steps=1)
     for policy in POLICIES:
         sent.clear()
-        found = trained(load(job_file, (*BASE, f"plan.transfer_order={policy}")), plan, 4, steps=1)
+        actual = trained(load(job_file, (*BASE, f"plan.transfer_order={policy}")), plan, 4, steps=1)
         assert all(
-            torch.equal(value, found[peer][name]) for peer, own in unordered.items() for name, value in own.items()
+            torch.equal(value, actual[peer][name]) for peer, own in unordered.items() for name, value in own.items()
         )
         priorities = {
             (tag.kind, *(() if tag.kind == "reduce" else [plan.route_of(peer).name]), *tag.part): priority

@@ -47,24 +47,24 @@ def train(file: Path, *settings: str) -> tuple[dict[str, torch.Tensor], list[Rep
     """What `shoal export` writes after two workers' run, and what they said."""
     loaded = job.load(file, settings)
     cluster = clusters.local(2)
-    said = list[Report]()
+    reports = list[Report]()
     folder = RunFolder(file.parent / "run").make()
-    rehearse(loaded, cluster, planning.plan(loaded, cluster), folder=folder, tell=said.append).or_raise()
+    rehearse(loaded, cluster, planning.plan(loaded, cluster), folder=folder, tell=reports.append).or_raise()
     written = export(loaded, newest(folder.checkpoints, None), file.parent / "out")
-    return safetensors.torch.load_file(written.path), said
+    return safetensors.torch.load_file(written.path), reports
 
 
 @pytest.mark.parametrize("factory", ["weight_normed", "Holding", "Turning", "compiled"])
 def test_a_model_trains_like_the_plain_one_and_keeps_its_names(file: Path, factory: str) -> None:
     plain, _ = train(file)
-    found, said = train(file, f"model.factory=runtime.worker.brought:{factory}")
-    assert not [report for report in said if report.kind == "untrained"]
-    names = {name.removeprefix("net.") for name in found}
+    result, reports = train(file, f"model.factory=runtime.worker.brought:{factory}")
+    assert not [report for report in reports if report.kind == "untrained"]
+    names = {name.removeprefix("net.") for name in result}
     assert names >= plain.keys() - {"0.weight"}
     same = "2.bias" if factory in ("weight_normed", "compiled") else "net.2.bias"
-    torch.testing.assert_close(found[same], plain["2.bias"], rtol=0, atol=2e-4)
+    torch.testing.assert_close(result[same], plain["2.bias"], rtol=0, atol=2e-4)
     if factory == "Turning":
-        assert (found["turn"].tolist(), found["phase"].tolist()) == ([pytest.approx(0.6 + 0.8j)], [1 - 2j])
+        assert (result["turn"].tolist(), result["phase"].tolist()) == ([pytest.approx(0.6 + 0.8j)], [1 - 2j])
 
 
 def test_a_probing_pass_does_not_change_the_model() -> None:
@@ -81,14 +81,14 @@ def test_a_probing_pass_does_not_change_the_model() -> None:
 
 def test_layers_that_the_model_unfreezes_are_trained_or_reported(file: Path) -> None:
     start = loading.load(job.load(file)).model.state_dict()["0.weight"]
-    still, said = train(file, "model.factory=runtime.worker.brought:Thawing")
-    told = [report.fields for report in said if report.kind == "untrained"]
+    still, reports = train(file, "model.factory=runtime.worker.brought:Thawing")
+    reported = [report.fields for report in reports if report.kind == "untrained"]
     assert torch.equal(still["net.0.weight"], start)
-    assert len(told) == 1 and told[0]["step"] == 3
-    assert "net.0.bias and 1 more were frozen when the run began" in told[0]["text"]
-    moved, said = train(file, "model.factory=runtime.worker.brought:Thawing", "model.args.frozen=false")
+    assert len(reported) == 1 and reported[0]["step"] == 3
+    assert "net.0.bias and 1 more were frozen when the run began" in reported[0]["text"]
+    moved, reports = train(file, "model.factory=runtime.worker.brought:Thawing", "model.args.frozen=false")
     assert not torch.equal(moved["net.0.weight"], start)
-    assert not [report for report in said if report.kind == "untrained"]
+    assert not [report for report in reports if report.kind == "untrained"]
 
 
 @pytest.mark.each_value_once
@@ -105,12 +105,12 @@ def test_layers_that_the_model_unfreezes_are_trained_or_reported(file: Path) -> 
 def test_a_loss_with_a_wrong_result_is_refused_with_the_expected_form(
     file: Path, name: str, why: str, plan: str
 ) -> None:
-    asked = job.load(
+    loaded_job = job.load(
         file,
         [f"model.loss=runtime.worker.brought:{name}", f"plan={plan}" if plan.startswith("{") else f"plan.name={plan}"],
     )
     with pytest.raises(UserError, match=f"model.loss: {why}"):
-        planning.plan(asked, clusters.local(2))
+        planning.plan(loaded_job, clusters.local(2))
 
 
 @pytest.mark.parametrize("planner", ["data-parallel", "even"])

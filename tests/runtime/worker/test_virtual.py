@@ -65,8 +65,8 @@ def test_all_reduce_is_single_process_training_on_the_joined_batch(make_job: Mak
     kept: dict[str, torch.nn.Module] = {}
     run_keeping_models(job, n, kept)
     for model in kept.values():
-        for (name, got), expected in zip(model.named_parameters(), want.parameters(), strict=True):
-            assert torch.allclose(got, expected, rtol=0, atol=1e-10), name
+        for (name, actual), expected in zip(model.named_parameters(), want.parameters(), strict=True):
+            assert torch.allclose(actual, expected, rtol=0, atol=1e-10), name
 
 
 @pytest.mark.parametrize(("mixing", "n"), [("direct-all-reduce", 3), ("all-reduce", 2)])
@@ -116,8 +116,8 @@ def run_keeping_models(job: Job, n: int, kept: dict[str, torch.nn.Module]) -> No
     patch = pytest.MonkeyPatch()
 
     async def program(world: World) -> Outcome:
-        def load(job: Job, **how: Any) -> loading.LoadedJob:
-            loaded = real(job, **how)
+        def load(job: Job, **options: Any) -> loading.LoadedJob:
+            loaded = real(job, **options)
             kept[world.me] = loaded.model
             return loaded
 
@@ -158,15 +158,17 @@ def test_one_peer_asked_to_stop_stops_all_after_the_same_step(make_job: MakeJob)
         job = make_job("run.steps=12", "model.args.layers=1", mixing)
         cluster = clusters.local(4, islands=2)
         plan = planning.plan(job, cluster)
-        for asked in cluster.peers:
+        for stopped_peer in cluster.peers:
 
-            async def program(world: World, asked: str = asked, job: Job = job, plan: object = plan) -> Outcome:
+            async def program(
+                world: World, stopped_peer: str = stopped_peer, job: Job = job, plan: object = plan
+            ) -> Outcome:
                 polls = iter(range(1000))
                 return await work(
                     world,
                     job,
                     plan,  # type: ignore[arg-type]
-                    should_stop=lambda: world.me == asked and next(polls) >= 3,
+                    should_stop=lambda: world.me == stopped_peer and next(polls) >= 3,
                 )
 
             outcomes = Simulation(
@@ -183,10 +185,10 @@ def test_an_agreement_that_comes_too_late_ends_with_the_run(make_job: MakeJob) -
     cluster = clusters.local(3)
     plan = planning.plan(job, cluster)
     for seed in some(range(4), 2):
-        for asked in cluster.peers:
+        for stopped_peer in cluster.peers:
 
-            async def program(world: World, asked: str = asked) -> Outcome:
-                return await work(world, job, plan, should_stop=lambda: world.me == asked and world.now() > 0.05)
+            async def program(world: World, stopped_peer: str = stopped_peer) -> Outcome:
+                return await work(world, job, plan, should_stop=lambda: world.me == stopped_peer and world.now() > 0.05)
 
             outcomes = Simulation(cluster, network_seed=seed, faults=[Delay(0.3, seed=seed)]).run(program)
             assert len({o.step for o in outcomes.values()}) == 1

@@ -43,8 +43,8 @@ SIZES = {"float64": 8, "float32": 4, "bfloat16": 2}
 
 
 def edge(**other: Any) -> Edge:
-    told = {"value": "x", "source": 0, "targets": (1,), "per_sample": 60.0, "fixed": 0.0, "dtype": "float32"}
-    return Edge(**{**told, "gradient": True, **other})
+    fields = {"value": "x", "source": 0, "targets": (1,), "per_sample": 60.0, "fixed": 0.0, "dtype": "float32"}
+    return Edge(**{**fields, "gradient": True, **other})
 
 
 def in_a_world(fn: Callable[[World], Any]) -> Any:
@@ -77,10 +77,10 @@ def test_a_value_and_its_gradient_have_the_planned_size(codec: str, dtype: str) 
     body, mask = line.pack(x, "b", where, partial(drawn, 2))
     assert body.nbytes == sum(t.numel() * t.element_size() for t in body.tensors) == line.size("b", where, 4).nbytes
     assert body.nbytes == parse(codec).nbytes(240, SIZES[dtype])
-    got, _ = line.unpack(message(body), (4, 60), where)
-    assert got.shape == x.shape and got.dtype == x.dtype
+    actual, _ = line.unpack(message(body), (4, 60), where)
+    assert actual.shape == x.shape and actual.dtype == x.dtype
     if codec == "none":
-        assert torch.equal(got, x)
+        assert torch.equal(actual, x)
     back = line.pack_gradient(x, "b", where, mask, partial(drawn, 3))
     assert back.nbytes == line.gradient_size("b", where, 4).nbytes
 
@@ -93,9 +93,9 @@ def test_the_gradient_of_a_sparse_value_is_at_the_elements_that_were_sent() -> N
     value, mask = line.unpack(message(body), (2, 60), edge())
     assert sent is not None and mask is not None and torch.equal(sent.index, mask.index)
     back = line.pack_gradient(g, "b", edge(), mask, partial(drawn, 0))
-    got, _ = line.unpack(message(back, "gradient"), (2, 60), edge(), mask)
+    actual, _ = line.unpack(message(back, "gradient"), (2, 60), edge(), mask)
     assert int((value != 0).sum()) == 12
-    assert torch.equal(got, torch.where(value != 0, g, torch.zeros(())))
+    assert torch.equal(actual, torch.where(value != 0, g, torch.zeros(())))
 
 
 @pytest.mark.parametrize(
@@ -136,8 +136,8 @@ BAD = {
 
 @pytest.mark.parametrize("bad", sorted(BAD))
 def test_malformed_messages_are_refused(bad: str) -> None:
-    body, said = BAD[bad]
-    with pytest.raises(BadMessage, match=rf"peer 'b' at step 7: value of x: .*{said}"):
+    body, problem = BAD[bad]
+    with pytest.raises(BadMessage, match=rf"peer 'b' at step 7: value of x: .*{problem}"):
         wire("none").unpack(message(body), (2, 60), edge())
 
 
@@ -158,12 +158,12 @@ def test_a_message_can_state_its_shape(codec: str, shape: tuple[int, ...]) -> No
     expected = line.unpack(message(plain), shape, edge())[0]
     assert plain.codec in ("dense", codec) and shaped.nbytes == plain.nbytes
     for known in (None, shape):
-        got = line.unpack(message(shaped), known, edge())[0]
-        assert got.shape == shape and torch.equal(got, expected)
+        actual = line.unpack(message(shaped), known, edge())[0]
+        assert actual.shape == shape and torch.equal(actual, expected)
 
 
 @pytest.mark.parametrize(
-    ("codec", "known", "said"),
+    ("codec", "known", "problem"),
     [
         ("int8/256", None, "without its shape"),
         ("shaped/2x-60/int8/256", None, "not a shape"),
@@ -174,9 +174,9 @@ def test_a_message_can_state_its_shape(codec: str, shape: tuple[int, ...]) -> No
         ("shaped/0x9999999999x9999999999/int8/256", None, "too large"),
     ],
 )
-def test_a_wrong_shape_is_refused(codec: str, known: tuple[int, ...] | None, said: str) -> None:
+def test_a_wrong_shape_is_refused(codec: str, known: tuple[int, ...] | None, problem: str) -> None:
     body, _ = wire("int8/256").pack(torch.ones(2, 60), "b", edge(), partial(drawn, 0))
-    with pytest.raises(BadMessage, match=said):
+    with pytest.raises(BadMessage, match=problem):
         wire("none").unpack(message(Payload(body.tensors, body.nbytes, codec)), known, edge())
 
 
@@ -249,8 +249,8 @@ def test_timing_mode_sends_as_many_bytes_as_a_computed_step(job_file: Path, code
         "int4": ("block",),
         "rotated": ("bits",),
     }.get(name, ())
-    told = ", ".join(f"{k}={v}" if v[0].isdigit() else f'{k}="{v}"' for k, v in zip(keys, options, strict=False))
-    compress = f'compress={{name="{name}"{", " + told if told else ""}}}'
+    fields = ", ".join(f"{k}={v}" if v[0].isdigit() else f'{k}="{v}"' for k, v in zip(keys, options, strict=False))
+    compress = f'compress={{name="{name}"{", " + fields if fields else ""}}}'
     job = load(job_file, (*BASE, *PERCEPTRON, "batch={size=5, micro=2}", compress, f'run.precision="{precision}"'))
     plan = chain(job)
     assert set(plan.codecs.values()) == ({codec} if codec != "none" else set())
@@ -261,10 +261,10 @@ def test_bytes_are_those_of_the_codec(job_file: Path) -> None:
     """Counted by hand: per step, values there, their gradients back at the same elements, a weight and a norm."""
     job = load(job_file, (*BASE, *PERCEPTRON, "batch={size=5, micro=2}", 'compress={name="top-k", ratio=0.25}'))
     sent = steps(job, chain(job), {})
-    there = [16 * n // 4 * 8 + 16 * n // 8 for n in (2, 2, 1)]  # of 16 float64 values one in four, a bit each
+    forward_bytes = [16 * n // 4 * 8 + 16 * n // 8 for n in (2, 2, 1)]  # of 16 float64 values one in four, a bit each
     narrow = [8 * n // 4 * 8 + 8 * n // 8 for n in (2, 2, 1)]
     back = [16 * n // 4 * 8 for n in (2, 2, 1)]
-    assert sent["worker-0"][0] == 2 * (sum(there) + 2 * 8)
+    assert sent["worker-0"][0] == 2 * (sum(forward_bytes) + 2 * 8)
     assert sent["worker-1"][0] == 2 * (sum(narrow) + sum(back) + 8)
     assert sent["worker-2"][0] == 2 * (sum(8 * n // 4 * 8 for n in (2, 2, 1)) + 2 * 8 + 8)
 

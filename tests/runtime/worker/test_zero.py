@@ -53,13 +53,13 @@ def test_the_plan_does_not_overstate_the_memory_saved(job_file: Path, tmp_path: 
 
 def test_other_workers_and_mixings_resume_with_the_whole_optimizer_state(job_file: Path, tmp_path: Path) -> None:
     alone = copied(job_file, tmp_path / "alone", (*BASE, *SETS, "run.steps=5"), 1, resume=False)
-    said = []
+    reports = []
     for steps, (workers, mixing) in enumerate([(3, DIRECT), (3, ZERO), (3, ZERO), (2, ZERO), (2, DIRECT)], start=1):
         sets = (*BASE, *SETS, mixing, f"run.steps={steps}")
-        said += copied(job_file, tmp_path / "run", sets, workers, resume=steps > 1)
+        reports += copied(job_file, tmp_path / "run", sets, workers, resume=steps > 1)
         copies = 1 if mixing == ZERO else workers
         assert sum(moments(tmp_path / "run", steps)) == copies * sum(moments(tmp_path / "alone", 5))
-    assert losses(said) == pytest.approx(losses(alone), abs=1e-9)
+    assert losses(reports) == pytest.approx(losses(alone), abs=1e-9)
 
 
 def test_training_stops_without_the_optimizer_state_of_a_departed_worker(job_file: Path) -> None:
