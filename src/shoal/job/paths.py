@@ -44,9 +44,6 @@ def absolute(paths: Sequence[str], base: Path) -> list[str]:
     return [os.path.abspath(os.path.join(base, os.path.expanduser(path))) for path in paths]
 
 
-with_values = Job.with_values
-
-
 def without_local_keys(tables: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """The tables of a dumped job without `LOCAL_KEYS`."""
     return {

@@ -34,7 +34,7 @@ from shoal.runtime.launch.preparation import consent
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead, with_speed
 from shoal.runtime.launch.self_test import self_test
-from shoal.runtime.loop.sampling import can_generate
+from shoal.runtime.step.generation import can_generate
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds import fast_links
 from shoal.runtime.worlds.process import ProcessWorld, run_open, run_process

@@ -13,9 +13,7 @@ from shoal.data.text import TextCorpus
 from shoal.job import Job
 from shoal.models.decoding import Decoder, Prompt, answering
 from shoal.models.losses import IGNORE
-from shoal.runtime.step.generation import SAMPLE, Completion, can_generate
-
-__all__ = ["can_generate", "gathered", "prompt_of"]
+from shoal.runtime.step.generation import SAMPLE, Completion
 
 _CODE = "def "
 _OPENING_TOKENS = 12

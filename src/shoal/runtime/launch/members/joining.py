@@ -23,7 +23,7 @@ from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
-from shoal.job.paths import DATA_KEYS, MODEL_KEYS, absolute, paths_of, value_of, with_values
+from shoal.job.paths import DATA_KEYS, MODEL_KEYS, absolute, paths_of, value_of
 from shoal.models.partial import Copy, complete, if_partial
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
@@ -261,7 +261,7 @@ def prepare_alone(
 def _with_settings(job: Job, settings: Mapping[str, Any] | None) -> Job:
     if settings and "data.min_members" in settings and not job.data.private:
         raise UserError("only a run with private data waits for members", key="--min-members", hint="leave it out")
-    return with_values(job, settings or {})
+    return job.with_values(settings or {})
 
 
 def _stored_run(folder: RunFolder, files: Sequence[str], settings: Mapping[str, Any] | None) -> Prepared:
@@ -356,8 +356,8 @@ def _updated(own: Job, downloaded: DownloadedRun) -> Job:
         corpus = private_data.own_terms(own) if own.data.private else loading.load_corpus(own).digest()
         if json.loads(downloaded.manifest)["corpus"] == corpus:
             values = {key: value_of(own, key) for key in (*keys, *DATA_KEYS)}
-            return with_values(downloaded.job, values).with_inputs(own.inputs)
-    return with_values(downloaded.job, {key: value_of(own, key) for key in keys})
+            return downloaded.job.with_values(values).with_inputs(own.inputs)
+    return downloaded.job.with_values({key: value_of(own, key) for key in keys})
 
 
 def with_earlier_memory(resources: Resources, job: Job, folder: RunFolder) -> Resources:

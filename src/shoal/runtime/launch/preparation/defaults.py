@@ -10,7 +10,6 @@ from typing import Any
 from shoal.cluster import Cluster, local
 from shoal.errors import Notice, UserError
 from shoal.job import AUTO, Job
-from shoal.job.paths import with_values
 from shoal.planners.planning import DoesNotFit, Fitted
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
@@ -44,11 +43,11 @@ def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | Non
         if stored is None and not is_pooled(open_defaults(job)):
             if (whole := _fit_whole(job, fit)) is not None:
                 return whole
-            job = with_values(job, {"plan.name": POOLING})
+            job = job.with_values({"plan.name": POOLING})
         elif stored is not None and stored.plan.name == POOLING:
-            job = with_values(job, {"plan.name": POOLING})
+            job = job.with_values({"plan.name": POOLING})
     if is_pooled(open_defaults(job)) and job.source.value(("memory", "name")) is None:
-        job = with_values(job, {"memory.name": "resident"})  # wait for more members rather than train from disk
+        job = job.with_values({"memory.name": "resident"})  # wait for more members rather than train from disk
     return fit(job)
 
 
@@ -88,15 +87,15 @@ def ample_pool(job: Job) -> Cluster:
 
 def open_defaults(job: Job) -> Job:
     """`job` with defaults for the synchronisation algorithm, LoRA factor averaging and the peer deadline."""
-    job = with_values(job, _mixing_defaults(job))
+    job = job.with_values(_mixing_defaults(job))
     if job.plan.objective != "time" and job.mixing.name != AUTO:
         warnings.warn("plan.objective is ignored: an elastic run minimises time", Notice, stacklevel=1)
-        job = with_values(job, {"plan.objective": "time"})
+        job = job.with_values({"plan.objective": "time"})
     exact = all(traits_of(part).replicas_equal for part in job.by_mixing)
     if _is_unset(job, "model.adapt.average") and job.model.adapt.name != "none" and not exact:
-        job = with_values(job, {"model.adapt.average": "frozen-a"})  # alternating phases need a barrier
+        job = job.with_values({"model.adapt.average": "frozen-a"})  # alternating phases need a barrier
     if _is_unset(job, "run.peer_deadline"):
-        job = with_values(job, {"run.peer_deadline": SILENCE_S})
+        job = job.with_values({"run.peer_deadline": SILENCE_S})
     return job
 
 
