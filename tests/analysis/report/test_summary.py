@@ -210,3 +210,19 @@ def test_a_resumed_pretrained_model_has_its_loss_before_and_no_baseline(tmp_path
         "loss        held-out 2.1800, training 2.1000 nats per token",
         "            held-out 2.3000 before training, 2.1800 after",
     ]
+
+
+@pytest.mark.parametrize(("sample", "before"), [("2 + 2 = 4", "2 + 2 = 5"), ("3 + 3 = 6", None)])
+def test_a_resumed_run_keeps_its_sample_from_before_training_if_the_prompt_is_the_same(
+    tmp_path: Path, sample: str, before: str | None
+) -> None:
+    folder = RunFolder(tmp_path)
+    first = _progress(step=300)
+    first(Report(kind="sample", fields={"step": 0, "prompt": "2 + 2 =", "text": "2 + 2 = 5"}))
+    last = _progress(first_step=600)
+    last(Report(kind="sample", fields={"step": 900, "text": sample}))
+    for progress in (first, _progress(first_step=300, step=600), last):
+        summary = summarize(progress, name="job", folder=folder, world="lab", outcomes={}, command="")
+        summary.write(folder)
+    assert summary.sample_before == before
+    assert ("before" in summary.lines()) == (before is not None)

@@ -240,6 +240,7 @@ def summarize(
     only_baseline = step > 0 and not progress.held_out_step and held_out == progress.held_out_before
     compared = status != "failed" and before is None and not progress.pretrained
     commands = Commands(start=command) if isinstance(command, str) else command
+    prompt, sample_before = _sample_before(progress, folder)
     return Summary(
         name=name,
         folder=str(folder.root),
@@ -266,8 +267,8 @@ def summarize(
         metrics=str(folder.metrics),
         sample=progress.sample,
         held_out_before=before,
-        sample_before=progress.sample_before,
-        prompt=progress.prompt,
+        sample_before=sample_before,
+        prompt=prompt,
         data=progress.data,
         digests={e.peer: e.digest for e in ends},
         failures=tuple(failures),
@@ -282,6 +283,15 @@ def summarize(
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),
     )
+
+
+def _sample_before(progress: Progress, folder: RunFolder) -> tuple[str, str | None]:
+    """The prompt and the sample from before training. A resumed run has them in its previous summary, unless its data,
+    and thus its prompt, has changed."""
+    previous = Summary.read(folder) if progress.first_step and progress.sample_before is None else None
+    if previous is None or (progress.sample and not progress.sample.startswith(previous.prompt)):
+        return progress.prompt, progress.sample_before
+    return previous.prompt, previous.sample_before
 
 
 def data_rows(data: Any) -> list[tuple[str, str]]:
