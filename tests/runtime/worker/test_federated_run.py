@@ -244,7 +244,7 @@ def test_simulated_clients_share_the_corpus_and_the_digest_of_the_plan(make_job:
     job = make_job(*RUN, "run.steps=4", federated("clients=2"))
     plan = planning.plan(job, crowd(6))
     with (
-        patch.object(loading.data, "load", wraps=loading.data.load) as loads,
+        patch.object(loading, "_open_corpus", wraps=loading._open_corpus) as loads,
         patch.object(Plan, "to_json", autospec=True, side_effect=Plan.to_json) as serialisations,
     ):
         rehearse(job, crowd(6), plan).or_raise()
