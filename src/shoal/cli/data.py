@@ -44,7 +44,7 @@ def data(
         from shoal import job as jobs
         from shoal.core import loading
         from shoal.core.checks import with_checked_model
-        from shoal.core.epochs import with_steps
+        from shoal.core.loading import with_steps
         from shoal.data.accounting import accounting_of
         from shoal.job import published
         from shoal.runtime.launch.preparation.prepare import located

@@ -13,7 +13,7 @@ from typing import Any
 
 from shoal.core import loading, resolution
 from shoal.core.checks import with_checked_model
-from shoal.core.epochs import with_steps
+from shoal.core.loading import with_steps
 from shoal.core.tasks import load_task
 from shoal.data import Corpus, formats
 from shoal.data.accounting import TRAINING, accounting_of

@@ -17,7 +17,7 @@ from shoal import job as jobs
 from shoal.cluster import Cluster
 from shoal.core import resolution
 from shoal.core.checks import with_checked_execution, with_checked_model, without_unreachable_losses
-from shoal.core.epochs import with_steps
+from shoal.core.loading import with_steps
 from shoal.core.plan import Plan
 from shoal.core.state.checkpoint import committed
 from shoal.core.tasks import load_task, with_task
