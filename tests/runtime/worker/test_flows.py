@@ -128,3 +128,26 @@ def test_any_failure_recomputes_only_the_lost_stage(job_file: Path) -> None:
             for name, expected in whole.gradients.items():
                 assert float((result.gradients[name] - expected).abs().max()) < 1e-10, seed
     assert noticed > 0
+
+
+def test_a_peer_that_computes_nothing_keeps_its_time_per_micro_batch(job_file: Path) -> None:
+    """One micro-batch takes one peer of each pool. The others wait, and must not look slower to the next search."""
+    job = load(job_file, (*BASE, *PERCEPTRON, "batch={size=16, micro=2}"))
+    plan = planned(job, 8, lambda n: drafted(SPARE, n))
+
+    async def program(world: World) -> tuple[float, float]:
+        trainer = assemble(world, job, plan).trainer
+        assert isinstance(trainer, FlowTrainer)
+        trainer._steps = 1  # no search
+        trainer._samples = lambda t: range(2)
+        before = trainer._finder(0, 1)._seconds
+        await trainer.step(0)
+        return before, trainer._finder(1, 1)._seconds
+
+    simulation = Simulation(clusters.local(8, islands=2), threads=1)
+    results = simulation.run(program, peers=plan.peers)
+    idle = [peer for peer in plan.peers if all(span.name != "forward" for span in simulation.traces[peer].spans)]
+    assert idle
+    for peer in idle:
+        before, after = results[peer]
+        assert after == before

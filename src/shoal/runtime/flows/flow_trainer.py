@@ -48,7 +48,7 @@ class FlowTrainer(Trainer):
         self._search: tuple[Finder, Task[None]] | None = None
         self._current: FlowStep | None = None
         self._step_log: StepLog | None = None  # of an interrupted step
-        self._seconds = self._planned_seconds()
+        self._micro_batch_s = self._planned_seconds()
 
     @property
     def _begun(self) -> StepLog | None:
@@ -82,7 +82,7 @@ class FlowTrainer(Trainer):
     def take_over(self, before: Trainer | None, t: int, unfinished: FlowPaths | None) -> None:
         begun = None
         if isinstance(before, FlowTrainer):
-            self._seconds = before._seconds
+            self._micro_batch_s = before._micro_batch_s
             self.flows = [flow for flow in before.flows if all(map(contains, self._pools, flow))]
             begun = before._begun
         if unfinished is not None:
@@ -124,13 +124,13 @@ class FlowTrainer(Trainer):
             self.flows = step.found
             self._search = None
         if count := len({m for m, _ in step.step_log.done}):
-            self._seconds = self.world.decide(SECONDS, round(1e6 * step.computed_s / count)) / 1e6
+            self._micro_batch_s = self.world.decide(SECONDS, round(1e6 * step.computed_s / count)) / 1e6
         return tally
 
     def _finder(self, t: int, count: int) -> Finder:
         samples = self.pipeline.micro
         nbytes = [float(sum(edge.nbytes(samples) for edge in edges)) for edges in crossing(self.pipeline.route)]
-        return Finder(self.world, t, self._pools, count=count, seconds=self._seconds, nbytes=nbytes)
+        return Finder(self.world, t, self._pools, count=count, seconds=self._micro_batch_s, nbytes=nbytes)
 
     def _planned_seconds(self) -> float:
         """This peer's planned time per micro-batch; for a later joiner, the mean of the others."""
