@@ -74,8 +74,10 @@ PLANNER_BYTES = 250e6
 """An upper estimate of the memory that planning a published model takes: its skeleton, adapters and traces."""
 LARGE_MODEL = 4_000_000
 """Trained parameters from which a former stage is worth a garbage collection before the next is loaded."""
-REPLICATE_S, REPLICATION_SHARE = 30.0, 0.1
-"""The least time between checkpoints, and the largest share of the time for which one is being written or copied."""
+REPLICATE_S = 30.0
+"""The least time between checkpoints."""
+REPLICATION_SHARE = 0.1
+"""The largest share of the time for which a checkpoint is being written or copied."""
 
 
 def is_pooled(job: Job) -> bool:

@@ -26,9 +26,11 @@ GAIN = 1.1
 """The minimum speed-up that justifies a new epoch."""
 PATIENCE = 50
 """An epoch lasts this many times as long as a change takes, unless a member slows down suddenly."""
-CHANGE_S, CHANGE_LATENCIES = 0.15, 6
-"""An epoch change takes about this many seconds plus this many link latencies."""
-PROBE_EVERY, PROBE_STEPS = 20, 1.5
+CHANGE_S = 0.15
+CHANGE_LATENCIES = 6
+"""An epoch change takes about `CHANGE_S` seconds plus this many link latencies."""
+PROBE_EVERY = 20
+PROBE_STEPS = 1.5
 """A spare spends 1 / `PROBE_EVERY` of its time on probes, each about `PROBE_STEPS` steps long."""
 
 

@@ -26,7 +26,8 @@ from shoal.runtime.experts.placement import ExpertPlacement, Inventory, Name, ho
 from shoal.runtime.step.setup import Parts
 from shoal.runtime.step.state_transfer import ProgressText, transfer
 
-LODGING, MOVES = "expert-lodging", "expert-moves"
+LODGING = "expert-lodging"
+MOVES = "expert-moves"
 
 
 class ExpertGroup(Group):

@@ -32,7 +32,10 @@ from shoal.runtime.step.state_transfer import transfer
 from shoal.runtime.step.step import Ready
 from shoal.runtime.step.trainer import Trainer
 
-DONE, COPY, BACKUP, LAST = "experts-done", "expert-copy", "expert-backup", "expert-last"
+DONE = "experts-done"
+COPY = "expert-copy"
+BACKUP = "expert-backup"
+LAST = "expert-last"
 BACKGROUND = -1
 """Priority of copies: training does not wait for them."""
 FINISHED = Payload((), 0)

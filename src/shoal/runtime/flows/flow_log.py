@@ -13,7 +13,8 @@ from shoal.runtime.flows.stage_replicas import FlowPaths, Job
 from shoal.runtime.step.wire import Mask
 from shoal.utils.gpu import Number
 
-VALUE, GRADIENT = "flow-value", "flow-gradient"
+VALUE = "flow-value"
+GRADIENT = "flow-gradient"
 ResultKey = tuple[str, int, int]
 """`VALUE` or `GRADIENT`, the micro-batch, and the stage that made it."""
 

@@ -35,7 +35,9 @@ from shoal.runtime.step.step import Ready
 from shoal.runtime.step.tied_parameters import TiedParameters
 from shoal.utils.gpu import Number, total
 
-WANT, DONE, ANNOUNCE = "flow-want", "flow-done", "flow-word"
+WANT = "flow-want"
+DONE = "flow-done"
+ANNOUNCE = "flow-word"
 
 
 class FlowStep:

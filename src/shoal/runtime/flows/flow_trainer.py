@@ -20,7 +20,8 @@ from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.step import Ready
 from shoal.runtime.step.trainer import Trainer
 
-SECONDS, FOUND = "flow-seconds", "flow-found"
+SECONDS = "flow-seconds"
+FOUND = "flow-found"
 RECOVER = Work("recover", lane="update")
 SEARCH_EVERY = 100
 """Steps between two flow searches, since machines and links change. The first search uses the planned times."""

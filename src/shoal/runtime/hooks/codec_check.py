@@ -21,8 +21,9 @@ from shoal.runtime.step.evaluate import forward_loss
 from shoal.runtime.step.pipeline import Pipeline, Sending
 
 CHECK = "codec-check"
-HARMFUL_SHARE, HARMFUL_LOSS = 0.01, 0.01
-"""Compression is harmful if it raises the loss by more than both this fraction and this absolute amount."""
+HARMFUL_SHARE = 0.01
+HARMFUL_LOSS = 0.01
+"""Compression is harmful if it raises the loss by more than both the fraction `HARMFUL_SHARE` and this amount."""
 
 
 def lossy_activation_codecs(plan: Plan) -> list[str]:

@@ -24,11 +24,13 @@ from shoal.core.decisions import decide_at_leader
 from shoal.core.world import Tag, World
 from shoal.runtime.step.trainer import StepHook
 
-WARM_UP, MEASURED = 5, 50
+WARM_UP = 5
+MEASURED = 50
 """Warm-up steps and measured steps before "auto" chooses."""
 CHOICES = 200
 """Thresholds that "auto" tries."""
-THRESHOLD, DROP = "drop-threshold", "drop"
+THRESHOLD = "drop-threshold"
+DROP = "drop"
 
 
 def select_threshold(latencies: Tensor, communication: float) -> float:

@@ -23,7 +23,8 @@ from shoal.core.world import Peer, Tag
 from shoal.runtime.step.trainer import StepHook, Trainer
 
 DEAD_BAND = 0.2
-SHARES, SHARE = "shares", "share"
+SHARES = "shares"
+SHARE = "share"
 
 
 class BatchController:

@@ -20,7 +20,8 @@ from shoal.schedule import Action, Stages
 from shoal.utils import registry
 
 REDUCE = "reduce"
-ASSUMED_FLOPS, ASSUMED_BYTES_PER_S = 1e11, 2.5e6
+ASSUMED_FLOPS = 1e11
+ASSUMED_BYTES_PER_S = 2.5e6
 """A device's FLOP/s and bandwidth if the plan has no prediction."""
 
 

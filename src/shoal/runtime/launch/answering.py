@@ -56,12 +56,12 @@ class LocalModel:
         UserError: the checkpoint cannot be used.
     """
 
-    def __init__(self, job: Job, found: Found, peer: Peer | None = None) -> None:
+    def __init__(self, job: Job, checkpoint: Found, peer: Peer | None = None) -> None:
         job = published.pinned(job, weights=True)
         memory = min(cgroups.memory_bytes(), heap.usable_bytes())
         self._job = _widened(job, _AMPLE * memory)
-        self.step = found.step
-        self.model = export.trained(self._job, found, export.peers_of(job, found, peer)).model
+        self.step = checkpoint.step
+        self.model = export.trained(self._job, checkpoint, export.peers_of(job, checkpoint, peer)).model
         needed = weight_files.nbytes([*self.model.parameters(), *self.model.buffers()])
         usable = (gpu for gpu in devices.gpus() if gpu.float64 or job.run.precision != "float64")
         gpu = next((gpu for gpu in usable if needed <= USABLE * gpu.memory_bytes), None)

@@ -22,8 +22,13 @@ from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.generation import can_generate, generate
 from shoal.runtime.step.pipeline import Pipeline
 
-REQUEST, REPLY, CANCEL, ROUND, PASS = "chat-request", "chat-reply", "chat-cancel", "chat-round", "chat-pass"
-POLL_S, STREAMING_POLL_S = 0.2, 0.02
+REQUEST = "chat-request"
+REPLY = "chat-reply"
+CANCEL = "chat-cancel"
+ROUND = "chat-round"
+PASS = "chat-pass"
+POLL_S = 0.2
+STREAMING_POLL_S = 0.02
 LINGER_S = 1.0
 """How long the leader waits for another prompt before training goes on, or before an idle round."""
 PAUSE_SHARE = 0.5

@@ -14,7 +14,8 @@ from shoal.core.world import Message, Payload, Peer, Tag, Work, World
 from shoal.errors import Late
 from shoal.utils.tensors import to_bytes
 
-LOGS, SAVED = "logs", "saved"
+LOGS = "logs"
+SAVED = "saved"
 DEADLINE_S = 60.0
 """For all members' messages of one kind. The result of the run does not depend on them."""
 QUIET_S = 2.0

@@ -20,8 +20,14 @@ import torch
 from shoal.core.decisions import to_payload
 from shoal.core.world import Message, Payload, Tag, World, patiently
 
-ASK, WHEN, AT, AFTER = "stop-ask", "stop-when", "stop-at", "stop-after"
-OVER, STOP, SAVE, PAUSE = 0, 1, 2, 3
+ASK = "stop-ask"
+WHEN = "stop-when"
+AT = "stop-at"
+AFTER = "stop-after"
+OVER = 0
+STOP = 1
+SAVE = 2
+PAUSE = 3
 """The content of the leader's `WHEN`: the run is over, or the subject of the agreement."""
 
 

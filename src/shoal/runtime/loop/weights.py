@@ -8,7 +8,8 @@ from typing import Protocol
 from shoal.core.world import World
 from shoal.errors import ShoalError
 
-PROGRESS_S, POLL_S = 3.0, 0.1
+PROGRESS_S = 3.0
+POLL_S = 0.1
 
 
 class WeightsUnavailable(ShoalError):

@@ -22,7 +22,9 @@ from shoal.runtime.step.initial import FIXED, GIVEN, LocalTensors, align, alike,
 _HINT = "mend"
 """The key of a refusal's hint. Peers of every version must be able to read a refusal."""
 HELLO = "hello"
-WEIGHTS, PRETRAINED, UNTRAINED = "weights", "pretrained model", "set of untrained tensors"
+WEIGHTS = "weights"
+PRETRAINED = "pretrained model"
+UNTRAINED = "set of untrained tensors"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

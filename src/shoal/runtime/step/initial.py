@@ -26,8 +26,10 @@ from shoal.runtime.step.state_transfer import Move, only_tensor, transfer
 from shoal.utils import slices
 from shoal.utils.tensors import once
 
-HOLDS, VALUES = "initial-holders", "initial-values"
-GIVEN, FIXED = "given", "fixed"
+HOLDS = "initial-holders"
+VALUES = "initial-values"
+GIVEN = "given"
+FIXED = "fixed"
 _NUMBER = r"-?\d+(?:\.\d+)?(?:e[-+]\d+)?"
 _SKETCHED = re.compile(rf"(.*) ~({_NUMBER})±({_NUMBER}) \w+")
 

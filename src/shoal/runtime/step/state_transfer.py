@@ -37,7 +37,8 @@ PIECE_S = 0.1
 """A piece should take about `PIECE_S` to send, so that progress shows on any link and other messages wait little."""
 RECEIPT_S = 0.25
 """The time after which the next piece is acknowledged, even if the window is almost empty."""
-FIRST_REPORT_S, REPORT_S = 2.0, 15.0
+FIRST_REPORT_S = 2.0
+REPORT_S = 15.0
 """When the user first hears of a transfer, and how often after that."""
 
 

@@ -28,7 +28,9 @@ from shoal.runtime.step.wire import Mask
 from shoal.utils.gpu import Number, total
 
 T = TypeVar("T")
-VALUE, GRADIENT, WEIGHT = "value", "gradient", "weight"
+VALUE = "value"
+GRADIENT = "gradient"
+WEIGHT = "weight"
 Ready = Callable[[Hashable], None]
 """Called with the key of each bucket that is sealed because its gradients are complete."""
 

@@ -14,7 +14,8 @@ from shoal.core.world import Message, Peer, Tag, dense, only_bytes
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
 
-LENT, RETURNED = "value", "gradient"
+LENT = "value"
+RETURNED = "gradient"
 WHOLE_STEP = -1
 """Used in tags in place of a micro-batch number."""
 

@@ -29,7 +29,8 @@ from shoal.core.plan import Edge, Route
 from shoal.core.world import Collective, Message, Payload, Peer, World, dense, only_bytes
 from shoal.errors import BadMessage
 
-DENSE, MASKED = "dense", "masked/"
+DENSE = "dense"
+MASKED = "masked/"
 """`MASKED` is followed by the codec of the vector that holds these elements."""
 SHAPED = "shaped/"
 """Precedes the codec of a message that states its tensor's shape: ``"shaped/2x17x576/int8/256"``."""

@@ -48,7 +48,8 @@ def checked(job: Job, peers: Sequence[str], *, hosted: bool, launched: bool) -> 
 
 def _check_hosted(job: Job) -> None:
     if job.data.split is not None:
-        problem, hint = "each member of a hosted run brings its own data", "write data.private = true instead"
+        problem = "each member of a hosted run brings its own data"
+        hint = "write data.private = true instead"
         raise job.error("data.clients", problem, hint=hint, shown=False)
     if job.data.source == "stdlib":
         raise job.error("data.private", "the job has no data of its own", hint="set data.source and data.files")
@@ -64,7 +65,8 @@ def refuse_less_privacy(agreed: Job, current: Job) -> None:
     Raises:
         UserError: the members have resumed the run with such settings.
     """
-    old, new = agreed.options.get("mixing"), current.options.get("mixing")
+    old = agreed.options.get("mixing")
+    new = current.options.get("mixing")
     if not agreed.data.private or not isinstance(old, federated.Options):
         return
     if agreed.mixing.name != current.mixing.name or not isinstance(new, federated.Options):
