@@ -39,7 +39,7 @@ def told(found: Forecasts, folder: Path, objective: str = "time") -> list[str]:
 
 @pytest.mark.system
 def test_one_machine_that_beats_two_is_named_with_what_would_help(tmp_path: Path) -> None:
-    """Case D16. 100 M parameters are 400 MB: 3.2 s one way, against a second for the whole batch on one machine."""
+    """100 M parameters are 400 MB: 3.2 s one way, against a second for the whole batch on one machine."""
     found = predicted(tmp_path, parameters=100_000_000, mixings=("all-reduce", "gossip", "diloco"))
     assert found.alone["time"][1].step_s == pytest.approx(1.0, rel=0.01)
     assert found.best("time").step_s == pytest.approx(3.2, rel=0.01)

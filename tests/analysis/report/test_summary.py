@@ -95,7 +95,7 @@ def test_sample_cannot_do_anything_to_the_terminal() -> None:
 
 
 def test_summary_of_a_stopped_run_says_how_to_go_on() -> None:
-    """Case C9: Ctrl-C ends with 130 and says where the last checkpoint is."""
+    """Ctrl-C ends with 130 and says where the last checkpoint is."""
     ends = [_outcome(peer, step=120, stopped=True) for peer in "ab"]
     summary = _summary(_progress(step=100), *ends, status=130)
     lines = summary.lines()

@@ -73,7 +73,6 @@ def test_cluster_comes_from_the_option_the_job_or_this_machine(job: Path, tmp_pa
 
 
 def test_missing_cluster_file_is_no_reason_to_train_alone(job: Path, tmp_path: Path) -> None:
-    """Case B3."""
     with pytest.raises(UserError, match=r"nope\.toml"):
         prepare(job, cluster_file=tmp_path / "nope.toml", runs=tmp_path / "runs")
     assert not (tmp_path / "runs").exists()
@@ -92,7 +91,7 @@ def test_missing_cluster_file_is_no_reason_to_train_alone(job: Path, tmp_path: P
     ],
 )
 def test_mistakes_are_found_before_anything_is_written(job: Path, tmp_path: Path, override: str, key: str) -> None:
-    """Case B2: every complaint names the key, and no run folder is left."""
+    """Every complaint names the key, and no run folder is left."""
     with pytest.raises(UserError) as caught:
         prepare(job, overrides=[override], runs=tmp_path / "runs")
     assert key in str(caught.value)

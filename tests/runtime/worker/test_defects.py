@@ -131,7 +131,7 @@ def state(model: nn.Module) -> Mapping[str, torch.Tensor]:
 
 
 def test_frozen_and_unused_parameters_are_unchanged(folder: Path) -> None:
-    """Defects 11 and 12, case D4: no weight decay by accident, and no traffic for what is frozen."""
+    """No weight decay by accident, and no traffic for what is frozen."""
     job = load(folder / "job.toml")
     before = state(loading.load(job).model)
     models, _ = train(job, 3)
@@ -143,7 +143,7 @@ def test_frozen_and_unused_parameters_are_unchanged(folder: Path) -> None:
 
 
 def test_heads_that_only_some_workers_use_are_trained_alike(folder: Path) -> None:
-    """Case D4: which head a batch uses depends on its data; all replicas stay equal, and both heads move."""
+    """Which head a batch uses depends on its data; all replicas stay equal, and both heads move."""
     job = load(folder / "job.toml", ["model.args={norm=false, sometimes=true}", "batch.micro=1"])
     before = state(loading.load(job).model)
     models, _ = train(job, 3)
@@ -155,7 +155,7 @@ def test_heads_that_only_some_workers_use_are_trained_alike(folder: Path) -> Non
 
 
 def test_one_worker_equals_the_plain_optimizer(folder: Path) -> None:
-    """Case C13: nobody to wait for, nothing divided by zero, under every mixing."""
+    """Nobody to wait for, nothing divided by zero, under every mixing."""
     digests = set()
     for mixing in ('{name="all-reduce"}', '{name="none"}', '{name="gossip", topology="alternating-exponential-ring"}'):
         job = load(folder / "job.toml", [f"mixing={mixing}"])
@@ -164,7 +164,7 @@ def test_one_worker_equals_the_plain_optimizer(folder: Path) -> None:
 
 
 def test_evaluation_works_before_the_first_report_and_averages_buffers(folder: Path) -> None:
-    """Defect 8, case D8: running statistics are averaged in a copy; each worker keeps its own."""
+    """Running statistics are averaged in a copy; each worker keeps its own."""
     job = load(folder / "job.toml", ["run.steps=1", "run.eval_every=1", 'mixing={name="gossip", topology="ring"}'])
     reports: list[Report] = []
     models, _ = train(job, 2, reports)
@@ -196,7 +196,7 @@ def hello(*model: tuple[str, str], plan: str = "p", corpus: str = "c", engine: s
     ],
 )
 def test_peers_that_differ_are_named_before_the_first_step(other: Hello, expected: str) -> None:
-    """Defects 12, 15, 16; cases D5, D9: a shorter list, another order, other values, plan, data or version."""
+    """A shorter list, another order, other values, plan, data or version."""
     reference = hello(("a.weight", "(2,) x"), ("b.weight", "(3,) y"))
     verdict = judge({"w0": reference, "w1": reference, "w2": other})
     assert expected in verdict["problem"] and "'w2'" in verdict["problem"] and "'w1'" not in verdict["problem"]
@@ -204,7 +204,7 @@ def test_peers_that_differ_are_named_before_the_first_step(other: Hello, expecte
 
 
 def test_a_differing_frozen_weight_or_buffer_is_detected(folder: Path) -> None:
-    """Defect 12: what is never averaged must be equal from the start, or the run is refused."""
+    """What is never averaged must be equal from the start, or the run is refused."""
     job = load(folder / "job.toml")
     cluster = clusters.local(2)
     plan = planning.plan(job, cluster)

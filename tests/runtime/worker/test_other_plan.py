@@ -1,4 +1,4 @@
-"""A checkpoint goes on under another plan: other cuts, another number of workers, another mixing. Case E14."""
+"""A checkpoint goes on under another plan: other cuts, another number of workers, another mixing."""
 
 from __future__ import annotations
 

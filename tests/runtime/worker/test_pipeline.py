@@ -79,7 +79,7 @@ def test_whole_modules_are_equal_to_the_bit_in_both_worlds(job_file: Path, crowd
 
 @pytest.mark.parametrize("compress", ["{}", '{name="top-k", ratio=0.25}'], ids=["dense", "top-k"])
 def test_autocast_is_equal_to_the_bit_in_both_worlds(job_file: Path, crowd: Crowd, compress: str) -> None:
-    """Case E12: bfloat16 between stages, as it is and encoded."""
+    """bfloat16 between stages, as it is and encoded."""
     steps = Steps(job_file, (*BASE, *PERCEPTRON, PLANS[0], 'run.precision="bfloat16"', f"compress={compress}"), 3)
     endings = crowd.run(steps, list(steps.plan().peers))
     expected = virtual(steps)
@@ -99,7 +99,7 @@ def test_whole_modules_draw_the_same_masks_wherever_they_are_cut(job_file: Path)
 
 
 def test_recomputation_draws_the_same_masks(job_file: Path) -> None:
-    """Case E8: and the schedule does not matter either."""
+    """The schedule does not matter either."""
     overrides = (*BASE, DROPOUT)
     kept = virtual(Steps(job_file, (*overrides, PLANS[0]), 3))
     for plan in (PLANS[1], PLANS[4], 'plan={name="even", schedule="interleaved", recompute=true}'):

@@ -80,7 +80,7 @@ def test_averaging_after_every_step_of_sgd_is_all_reduce(job_file: Path, mixing:
 @pytest.mark.parametrize("recompute", ["true", "false"])
 @pytest.mark.parametrize("schedule", ["1f1b", "zero-bubble"])
 def test_running_statistics_are_those_of_one_process(job_file: Path, schedule: str, recompute: str) -> None:
-    """Case E9: no update by planning, none by recomputation."""
+    """No update by planning, none by recomputation."""
     plan_text = f'plan={{schedule="{schedule}", recompute={recompute}}}'
     job = load(job_file, (*BASE[3:], *NET, "batch={size=8, micro=2}", plan_text))
     plan = planned(job, 3, lambda n: Draft(routes=(route(8, [0, 1, 0, 2], [1, 2, 3], n),), micro=2))
@@ -89,7 +89,7 @@ def test_running_statistics_are_those_of_one_process(job_file: Path, schedule: s
 
 @pytest.mark.parametrize("frozen", ["stem", "blocks.1", "head"])
 def test_a_stage_may_have_nothing_to_train(job_file: Path, frozen: str) -> None:
-    """Case E16: and no gradient goes beyond the first trainable stage."""
+    """No gradient goes beyond the first trainable stage."""
     job = load(job_file, (*BASE[3:], *NET, f'model.args={{freeze="{frozen}"}}', "batch={size=8, micro=2}"))
     plan = planned(job, 4, lambda n: Draft(routes=(route(8, [0, 1, 2, 3], [1, 2, 3], n),), micro=2))
     assert largest_difference(trained(job, plan, 4), single_process(job, 3)) < 1e-10
@@ -97,7 +97,7 @@ def test_a_stage_may_have_nothing_to_train(job_file: Path, frozen: str) -> None:
 
 
 def test_no_gradient_goes_beyond_the_first_trainable_stage(job_file: Path) -> None:
-    """Case E16: bytes by hand, of 8 samples of 4 × 5 × 5 values in float64 that cross three cuts."""
+    """Bytes by hand, of 8 samples of 4 × 5 × 5 values in float64 that cross three cuts."""
     sent = {}
     for frozen in ("", "stem"):
         job = load(job_file, (*BASE[3:], *NET, f'model.args={{freeze="{frozen}"}}', "batch={size=8, micro=2}"))
@@ -117,7 +117,7 @@ def test_no_gradient_goes_beyond_the_first_trainable_stage(job_file: Path) -> No
 
 
 def test_a_gradient_that_is_not_finite_is_left_out_at_all_stages(job_file: Path) -> None:
-    """Case E12: the stages decide together."""
+    """The stages decide together."""
     job = load(job_file, (*BASE[3:], *NET, "batch={size=8, micro=2}", "optimizer.lr=1e200", "run.max_bad_steps=5"))
     plan = planned(job, 3, lambda n: Draft(routes=(route(8, [0, 1, 2], [1, 3], n),), micro=2))
 
@@ -134,7 +134,7 @@ def test_a_gradient_that_is_not_finite_is_left_out_at_all_stages(job_file: Path)
 
 
 def test_evaluation_is_that_of_the_whole_model(job_file: Path) -> None:
-    """Case E13: and the loss that is told is the real one."""
+    """The loss that is told is the real one."""
     job = load(job_file, (*BASE, "model.args={layers=2, width=16, heads=2, dropout=0.3}", "run.eval_batches=3"))
     reported = {}
     for workers in (1, 3):
@@ -184,7 +184,7 @@ def unlucky(seed: int, job_file: Path) -> None:
 
 
 def test_no_order_of_messages_deadlocks(job_file: Path) -> None:
-    """Cases E4 and E5: a virtual world proves a deadlock instead of hanging."""
+    """A virtual world proves a deadlock instead of hanging."""
     for seed in some(range(80), 16):
         unlucky(seed, job_file)
 

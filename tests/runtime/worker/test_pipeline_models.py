@@ -57,7 +57,7 @@ def placements(draw: st.DrawFn, graph: OpGraph, workers: int) -> tuple[Stage, ..
 
 @pytest.mark.parametrize("model", [GPT, PERCEPTRON, NET, TOWERS], ids=["gpt", "perceptron", "residual", "towers"])
 def test_any_placement_trains_like_one_process(job_file: Path, model: tuple[str, ...]) -> None:
-    """Tied embeddings, running statistics, ReLU in place, branches, skips over many stages; cases E1, E2, E9."""
+    """Tied embeddings, running statistics, ReLU in place, branches, skips over many stages."""
     trains_like_one_process(job_file, model, examples=len(some(range(12), 4)))
 
 
@@ -107,7 +107,7 @@ def trains_like_one_process(job_file: Path, model: tuple[str, ...], *, examples:
 
 
 def test_planning_does_not_change_the_model(job_file: Path) -> None:
-    """Case E9: capturing and measuring run the model, and no running statistic moves."""
+    """Capturing and measuring run the model, and no running statistic moves."""
     job = load(job_file, (*BASE, *NET, "batch={size=6, micro=2}"))
     loaded = loading.load(job)
     before = {name: t.clone() for name, t in loaded.model.state_dict().items()}

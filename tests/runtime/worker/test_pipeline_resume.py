@@ -70,7 +70,7 @@ def test_a_resumed_pipeline_equals_the_uninterrupted_one(
 def test_shards_make_up_the_whole_model_and_the_leader_reports_its_loss(
     job_file: Path, tmp_path: Path, model: str
 ) -> None:
-    """Case E13: held-out loss of the whole model with the trained parameters, dropout off and norms at rest."""
+    """Held-out loss of the whole model with the trained parameters, dropout off and norms at rest."""
     job = load(job_file, (*MODELS[model], *SETS, "run.steps=3", "run.eval_every=1"))
     reports = run(job, tmp_path)
     loaded = loading.load(job)

@@ -111,7 +111,7 @@ def test_ids_masks_and_parameters_are_never_compressed(other: Mapping[str, Any])
 
 
 def test_a_value_in_another_precision_than_planned_is_encoded_in_the_planned_one() -> None:
-    """Case E12: devices of two kinds need not agree on what autocast computes in bfloat16."""
+    """Devices of two kinds need not agree on what autocast computes in bfloat16."""
     x = torch.randn(2, 60, generator=drawn(1)).bfloat16()
     for codec in CODECS[1:]:
         line = wire(codec)
