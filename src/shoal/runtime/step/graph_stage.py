@@ -71,14 +71,16 @@ class GraphStage(Stage):
             return self._evaluation(settings, values=values, parameters=parameters, buffers=buffers, batch=inputs.batch)
 
     def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
-        buffers = self._own_statistics() if again else self._buffers
-        values = ChainMap(kept.leaves, self._parameters)  # type: ignore[arg-type]  # frozen variables are here
+        buffers = self._own_statistics() if again else self._named_buffers
+        values = ChainMap(kept.leaves, self._named_parameters)  # type: ignore[arg-type]  # frozen variables are here
         settings = Pass(samples=inputs.samples, seed=inputs.seed, later=kept.later, factors=self._factors)
-        return self._program(settings, values=values, parameters=self._parameters, buffers=buffers, batch=inputs.batch)
+        return self._program(
+            settings, values=values, parameters=self._named_parameters, buffers=buffers, batch=inputs.batch
+        )
 
     def _own_statistics(self) -> Mapping[str, Tensor]:
         """Buffers for a recomputation: what a pass writes is a copy."""
-        return {name: b.clone() if name in self._program.written else b for name, b in self._buffers.items()}
+        return {name: b.clone() if name in self._program.written else b for name, b in self._named_buffers.items()}
 
 
 def partition_graph(

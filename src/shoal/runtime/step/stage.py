@@ -91,8 +91,8 @@ class Stage(ABC):
         self.awaits = tuple(edge for edge in self.lends if edge.gradient)
         self.watch = Watch(blocks)
         self.marks = self._ready(blocks)
-        self._parameters = {} if model is None else dict(model.named_parameters())
-        self._buffers = {} if model is None else dict(model.named_buffers())
+        self._named_parameters = {} if model is None else dict(model.named_parameters())
+        self._named_buffers = {} if model is None else dict(model.named_buffers())
         self._factors = {
             id(p): partial(b.note_factors, k) for b in blocks if b.spec.rows for k, p in enumerate(b.params)
         }
@@ -122,7 +122,7 @@ class Stage(ABC):
 
     def variable(self, edge: Edge) -> Tensor:
         """The parameter that `edge` hands out."""
-        return self._parameters[edge.value].detach().to(self._device)
+        return self._named_parameters[edge.value].detach().to(self._device)
 
     def take_variable(self, edge: Edge, value: Tensor) -> None:
         self._variables[edge.value] = value.requires_grad_(edge.gradient)
@@ -188,7 +188,7 @@ class Stage(ABC):
 
     def add_to_variable(self, edge: Edge, gradient: Tensor) -> None:
         """Add another stage's gradient to a tied parameter of this one."""
-        parameter = self._parameters[edge.value]
+        parameter = self._named_parameters[edge.value]
         with self._present("variables"):
             torch.autograd.backward([parameter.view_as(parameter)], [gradient])
 
