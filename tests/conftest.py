@@ -83,8 +83,9 @@ def _graphs_of_this_file() -> dict[str, Any]:
 @pytest.fixture(autouse=True)
 def _graph_cache(request: pytest.FixtureRequest, _graphs_of_this_file: dict[str, Any]) -> Iterator[None]:
     """Preload the product's graph cache, which then evicts as usual. A test that patches code, which the cache's key
-    cannot see, neither gets graphs nor leaves any."""
-    shared = {} if "monkeypatch" in request.fixturenames else _graphs_of_this_file
+    cannot see, neither gets graphs nor leaves any, unless it is marked ``shares_graphs``."""
+    isolated = "monkeypatch" in request.fixturenames and not request.node.get_closest_marker("shares_graphs")
+    shared = {} if isolated else _graphs_of_this_file
     _graphs_of_this_file.update(loading._captured)  # from fixtures with a wider scope
     loading._captured.clear()
     loading._captured.update(shared)

@@ -16,6 +16,8 @@ from shoal.errors import Notice
 from shoal.job import load, recipes
 from task_jobs import write_images
 
+pytestmark = pytest.mark.shares_graphs
+
 Shoal = Callable[..., Ran]
 OWN_MODEL = ["feddtl", "learning-at-home", "mapl", "protocol-models"]
 DIVERGES = {"zero-one-adam": pytest.mark.xfail(strict=True, reason="signs are divided by a variance near zero")}
