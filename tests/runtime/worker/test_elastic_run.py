@@ -163,6 +163,16 @@ def test_shared_state_stays_equal_under_random_faults(
         assert all(torch.equal(shard[key], first_shard[key]) for key in alike)
 
 
+def test_a_member_that_leaves_between_the_last_step_and_the_final_model_has_stopped(
+    make_job: Callable[..., Job], tmp_path: Path
+) -> None:
+    job = make_job(*RUN, "run.checkpoint_every=3", "run.eval_every=5", MIXINGS["gossip"])
+    n, first, faults = storm(20)
+    outcomes, _ = train(job, n, *faults, first=first, seed=20, folder=tmp_path)
+    assert (outcomes["p0003"].step, outcomes["p0003"].stopped) == (STEPS, True)
+    assert (outcomes["p0000"].step, outcomes["p0000"].stopped) == (STEPS, False)
+
+
 @pytest.mark.parametrize(("seed", "mixing"), some([(seed, name) for seed in range(20) for name in MIXINGS], 3))
 def test_the_sides_of_a_network_partition_reunite(make_job: Callable[..., Job], seed: int, mixing: str) -> None:
     random = Random(seed)

@@ -299,6 +299,9 @@ class Run:
         keeps = keeps and self._membership.has_model and not self._last_round_interrupted
         if training is not None and keeps and self._world.open and not self._membership.reshards:
             await training.save_alone()
+            if not self._history.finished and training.parts.trainer.holds_whole_model:
+                # Even after the last step: the others go on to agree on the final model without this worker.
+                return replace(await self._close(), stopped=True)
         return await self._close()
 
     @property
