@@ -19,8 +19,9 @@ class SlotPool:
     free: int
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Waiting:
+    urgency: int
     called: asyncio.Event
     room: SlotPool | None
 
@@ -31,7 +32,7 @@ class PriorityScheduler:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: list[_Waiting] = []
         self._busy = False
         self._next: int | None = None  # chosen, though in a replay it may not be waiting yet
 
@@ -40,16 +41,19 @@ class PriorityScheduler:
         """Wait for the device, and hold it until the context ends.
 
         Args:
-            urgency: the lowest goes first; must be unique among waiting callers.
+            urgency: the lowest goes first, and of equal ones the earliest.
             room: also wait for a free slot and take it; `leave` returns it.
         """
-        mine = self._waiting[urgency] = _Waiting(asyncio.Event(), room)
+        waiter = _Waiting(urgency, asyncio.Event(), room)
+        self._waiting.append(waiter)
         self._dispatch()
         try:
-            await mine.called.wait()
+            await waiter.called.wait()
             yield
         finally:
-            if self._waiting.pop(urgency, None) is None:
+            if waiter in self._waiting:
+                self._waiting.remove(waiter)
+            else:
                 self._busy = False
             self._dispatch()
 
@@ -61,14 +65,16 @@ class PriorityScheduler:
     def _dispatch(self) -> None:
         if self._busy:
             return
-        ready = [urgency for urgency, each in self._waiting.items() if each.room is None or each.room.free > 0]
+        ready = [waiter for waiter in self._waiting if waiter.room is None or waiter.room.free > 0]
         if not ready:
             return
         if self._next is None:
-            self._next = self._world.decide(TURN, min(ready))
-        if self._next in ready:
-            called = self._waiting.pop(self._next)
+            self._next = self._world.decide(TURN, min(waiter.urgency for waiter in ready))
+        called = next((waiter for waiter in ready if waiter.urgency == self._next), None)
+        if called is not None:
+            self._waiting.remove(called)
             if called.room is not None:
                 called.room.free -= 1
             called.called.set()
-            self._busy, self._next = True, None
+            self._busy = True
+            self._next = None

@@ -118,7 +118,8 @@ def storm(seed: int) -> tuple[int, int, list[Fault]]:
     return n, first, faults
 
 
-@pytest.mark.parametrize("seed", [24, *some(range(400), 1)])  # 24: somebody is back just when a report is due
+# 24: a member is back just when a report is due. 193: a member wakes up after the grace period of its own experts.
+@pytest.mark.parametrize("seed", sorted({24, 193, *some(range(400), 1)}))
 def test_a_run_with_experts_finishes_under_random_faults(make_job: Callable[..., Job], seed: int) -> None:
     """Somebody freezes for so long that the others give it up, or dies in the midst of a move."""
     n, first, faults = storm(seed)
