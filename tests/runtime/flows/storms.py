@@ -13,7 +13,7 @@ import networkx as nx
 from shoal.runtime.flows import Around, Flow, Place, Router, put_together
 from shoal.runtime.flows.messages import read, written
 
-UNITS = 10**6
+UNITS = 10**9
 """The oracle's costs are whole numbers."""
 
 
