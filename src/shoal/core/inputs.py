@@ -12,10 +12,10 @@ A job that was read from a run folder knows this folder (`Job.inputs`). Nothing 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from pydantic import BaseModel, ConfigDict
 from torch import Tensor
@@ -32,6 +32,9 @@ RECORD = "inputs.json"
 TOKENS = "data.tokens"
 PRETRAINED = "pretrained"
 _SAMPLED = 64
+_RESTORES = 3
+
+T = TypeVar("T")
 
 
 class Outline(BaseModel):
@@ -184,3 +187,15 @@ def restore_model(job: Job) -> bool:
     if job.inputs is None or job.model.pretrained is None:
         return False
     return partial.restore(job.inputs / PRETRAINED, job.base / job.model.pretrained)
+
+
+def with_restored_model(job: Job, read: Callable[[], T]) -> T:
+    """Call `read`, which reads the base model, and again if the cache was cleared meanwhile."""
+    restore_model(job)
+    for _ in range(_RESTORES):
+        try:
+            return read()
+        except (UserError, OSError):
+            if not restore_model(job):
+                raise
+    return read()

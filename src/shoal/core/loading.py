@@ -113,7 +113,10 @@ def inspect_job(job: Job, find: Callable[[LoadedJob], T]) -> T:
     Raises:
         UserError: as `load`, and as `find`.
     """
-    inputs.restore_model(job)
+    return inputs.with_restored_model(job, partial(_inspect, job, find))
+
+
+def _inspect(job: Job, find: Callable[[LoadedJob], T]) -> T:
     corpus = load_corpus(job)
     lazy = assembly.has_placeholders(job)
     seen = None

@@ -202,7 +202,9 @@ def restore(kept: Path, folder: Path) -> bool:
     """
     if (manifest := manifest_in(kept)) is None:
         return False
-    if (folder / MANIFEST).is_file() and all(pieces.exists(folder / name) for name in manifest.files):
+    settings = [file.name for file in kept.iterdir() if file.suffix not in _WEIGHT_SUFFIXES]
+    has_settings = all((folder / name).is_file() for name in settings)
+    if has_settings and all(pieces.exists(folder / name) for name in manifest.files):
         return False
     try:
         folder.mkdir(parents=True, exist_ok=True)

@@ -26,6 +26,7 @@ from shoal.job import Job, published
 from shoal.models.partial import manifest_in
 from shoal.models.trained import digests
 from shoal.planners import planning
+from shoal.runtime.elastic import elastic_pipeline
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.launch.members import fetching, manifest
 from shoal.runtime.launch.members.fitting import fitted
@@ -429,6 +430,41 @@ def test_a_member_continues_after_its_cache_is_cleared_and_its_folder_holds_no_w
         shutil.rmtree(pool.root / "joiner" / "cache" / "shoal" / Path(joiner.job.model.pretrained or "").name)
         await joiner.weights.fetch(names, lambda done, of: None)
         assert_same_values(joiner, host, 1)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("reader", ["names", "planner"])
+def test_a_member_reads_its_model_again_if_the_cache_is_being_cleared_meanwhile(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch, reader: str
+) -> None:
+    """A deletion that is under way has removed only some of the files."""
+
+    async def test() -> None:
+        host = await pool.host()
+        joiner = await pool.join("joiner", host.catalogue)
+        folder = RunFolder(pool.root / "joiner")
+        network = pool.root / "joiner" / "run"
+        relocation.store(joiner.job, folder, "open", skeleton=manifest.skeleton_in(manifest.stored_in(network)))
+        job = relocation.restored(joiner.job, folder)
+        expected = elastic_pipeline._parameter_names(host.job)
+        doomed = [published.model_folder(job) / "config.json"]
+        load_corpus = loading.load_corpus
+
+        def load_corpus_and_delete(job: Job) -> Any:
+            corpus = load_corpus(job)
+            if doomed:
+                doomed.pop().unlink()
+            return corpus
+
+        monkeypatch.setattr(loading, "load_corpus", load_corpus_and_delete)
+        if reader == "names":
+            names = elastic_pipeline._parameter_names(job)
+        else:
+            names = loading.inspect_job(job, lambda loaded: [name for name, _ in loaded.model.named_parameters()])
+        assert not doomed
+        assert names == expected
         await pool.run.close()
 
     asyncio.run(test())

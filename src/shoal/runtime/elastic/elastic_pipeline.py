@@ -28,6 +28,7 @@ from typing import Any, TypeVar
 
 from shoal.core import loading
 from shoal.core.decisions import LONG_WAIT_S, all_gather, checked, read, to_payload, validated
+from shoal.core.inputs import with_restored_model
 from shoal.core.plan import Plan
 from shoal.core.world import Members, Peer, Tag, Work, World
 from shoal.errors import FINISHED, BadMessage, NotAdmitted, PeerError, PeerLost, UserError
@@ -558,7 +559,8 @@ def _planner(reports: Mapping[Peer, Status], state: State | None) -> Peer:
 
 
 def _parameter_names(job: Job) -> list[str]:
-    return [name for name, _ in loading.skeleton(job).model.named_parameters()]
+    loaded = with_restored_model(job, partial(loading.skeleton, job))
+    return [name for name, _ in loaded.model.named_parameters()]
 
 
 def _load_part(executor: Executor) -> ModelPart:

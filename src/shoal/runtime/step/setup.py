@@ -14,7 +14,7 @@ from torch import nn
 from shoal import optim, topology
 from shoal.core import loading
 from shoal.core.graph.modules.eager import keep_only
-from shoal.core.inputs import restore_model
+from shoal.core.inputs import with_restored_model
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Plan, Sync
 from shoal.core.private import own_corpus
@@ -150,12 +150,7 @@ class Executor:
     def load(self) -> ModelPart:
         """The slow part of `assemble`, which may run inside a computation. Errors as there."""
         self._check_peers()
-        try:
-            return self._load()
-        except (UserError, OSError):
-            if not restore_model(self.job):
-                raise
-        return self._load()  # the cache was cleared while the model was being read
+        return with_restored_model(self.job, self._load)
 
     # ------------------------------------------------------------------------------------------------- for subclasses
 
