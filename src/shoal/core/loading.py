@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from shoal import data, memory
 from shoal.core import assembly, inputs, resolution
 from shoal.core.assembly import LoadedJob
-from shoal.core.assembly import with_model as _with_model
 from shoal.core.graph import fake_tensors
 from shoal.core.tasks import load_task
 from shoal.data.sources import as_corpus
@@ -75,7 +74,9 @@ def skeleton(
         corpus: instead of the job's, such as that of `outline`.
     """
     inputs.restore_model(job)
-    return _with_model(published.pinned(job, weights=weights), load_corpus(job) if corpus is None else corpus, within)
+    return assembly.with_model(
+        published.pinned(job, weights=weights), load_corpus(job) if corpus is None else corpus, within
+    )
 
 
 def base_skeleton(job: Job) -> nn.Module:
@@ -126,7 +127,7 @@ def _inspect(job: Job, find: Callable[[LoadedJob], T]) -> T:
             first = (
                 assembly.preview(job, corpus, keep=False)
                 if lazy
-                else _with_model(job, corpus, fake_tensors.only_small())
+                else assembly.with_model(job, corpus, fake_tensors.only_small())
             )
         if not lazy or (_bytes_of(first.model) <= fake_tensors.LARGE_BYTES and assembly.has_weights(job)):
             placeholders.materialize(first.model)
@@ -134,7 +135,7 @@ def _inspect(job: Job, find: Callable[[LoadedJob], T]) -> T:
         seen = first
     try:
         with fake_tensors.collecting_later():
-            seen = seen or _with_model(job, corpus, None if lazy else fake_tensors.mode())
+            seen = seen or assembly.with_model(job, corpus, None if lazy else fake_tensors.mode())
             if lazy:
                 fake_tensors.strip(seen.model)
             nbytes = _bytes_of(seen.model)

@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from runtime.worlds.clusters import flat
-from shoal.core import loading
+from shoal.core import assembly, loading
 from shoal.core.world import World
 from shoal.errors import UserError
 from shoal.job import Job
@@ -43,7 +43,7 @@ def trained(job: Job, n: int, change: Change | None, *, odd: str = "p0001", firs
         first: so many begin an open run, and the others arrive; 0: a closed run.
     """
     cluster = flat(n, flops=1e7)
-    real = loading._with_model
+    real = assembly.with_model
     building = list[str]()
 
     def with_model(*args: Any, **options: Any) -> loading.LoadedJob:
@@ -59,7 +59,7 @@ def trained(job: Job, n: int, change: Change | None, *, odd: str = "p0001", firs
         return await work(world, job, plan)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(loading, "_with_model", with_model)
+        patch.setattr(assembly, "with_model", with_model)
         plan = planning.plan(job, flat(first, flops=1e7) if first else cluster)
         late = [Arrive(peer, 0.05) for peer in cluster.peers[first:]] if first else []
         outcomes = Simulation(cluster, open=bool(first), faults=late, seed=0).run(program, peers=plan.peers)
