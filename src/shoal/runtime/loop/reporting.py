@@ -75,6 +75,7 @@ class Outcome:
     """One worker's result. Losses are in nats per token; `digest` covers parameters and buffers.
 
     Args:
+        stopped: it ended without the run's final model, which may be after the last step.
         again: samples that were drawn again because their work was lost in a failure.
         twice: samples that both sides of a network partition trained on, in an elastic run.
         rounds: of an elastic run with private data, the rounds that have changed the global model, in all sessions.
