@@ -81,6 +81,18 @@ class Played:
     def seconds(self) -> float:
         return self.outcomes["p0000"].seconds
 
+    def losses(self, peers: Sequence[Peer], every: int) -> list[float]:
+        """The mean training loss of `peers` in each window of `every` steps."""
+        sums = Counter[int]()
+        weights = Counter[int]()
+        for peer in peers:
+            for event in self.simulation.traces[peer].events:
+                if event.kind == "step":
+                    window = event.fields["step"] // every
+                    sums[window] += float.fromhex(event.fields["loss"])
+                    weights[window] += event.fields["weight"]
+        return [sums[window] / weights[window] for window in sorted(weights)]
+
     def reports(self, kind: str) -> list[dict[str, Any]]:
         return [report.fields for peer, report in self.told if peer == "p0000" and report.kind == kind]
 
@@ -265,7 +277,8 @@ def test_a_run_changes_to_local_steps_and_back(
     played = train(job, homes(4, FAR), *faults, first=3, folder=RunFolder(tmp_path).make())
     assert played.local == [False, True, False]
     assert len(played.stayed) == 3 and len({outcome.digest for outcome in played.stayed}) == 1
-    losses = [fields["loss"] for fields in played.reports("step")]
+    losses = played.losses(["p0000", "p0001", "p0002"], every=4)  # a mean over changing members is not comparable
+    assert len(losses) == 12
     assert all(after < before + 0.1 for before, after in pairwise(losses)), losses  # no change sets the model back
 
 
