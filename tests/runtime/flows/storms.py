@@ -5,6 +5,8 @@ from __future__ import annotations
 import heapq
 import itertools
 import json
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
 
@@ -57,6 +59,12 @@ class Storm:
     def price(self, flow: Flow) -> float:
         places = [(peer, stage) for stage, peer in enumerate(flow)]
         return sum(self.cost[edge] for edge in itertools.pairwise(places))
+
+    def crowded_prices(self, flows: Sequence[Flow], crowding: float) -> list[float]:
+        """The prices of `flows` if each other flow on an edge adds this share of its cost."""
+        paths = [[*itertools.pairwise((peer, stage) for stage, peer in enumerate(flow))] for flow in flows]
+        load = Counter(edge for path in paths for edge in path)
+        return [sum(self.cost[edge] * (1 + crowding * (load[edge] - 1)) for edge in path) for path in paths]
 
     def run(self) -> list[Flow]:
         places = list(self.capacity)
@@ -126,12 +134,11 @@ class Storm:
 
 @dataclass(frozen=True)
 class Optimum:
-    """`count` flows are the most there can be; so many cost `total` at least. `largest` is the dearest of one such
-    set."""
+    """`count` flows are the most there can be; so many cost `total` at least. `flows` is one such set."""
 
     count: int
     total: float
-    largest: float
+    flows: list[Flow]
 
 
 def central(storm: Storm) -> Optimum:
@@ -148,15 +155,16 @@ def central(storm: Storm) -> Optimum:
                 graph.add_edge((place, "out"), (other, "in"), weight=round(storm.cost[place, other] * UNITS))
     flow = nx.max_flow_min_cost(graph, "source", "sink")
     total = nx.cost_of_flow(graph, flow)
-    costs = []
+    flows = []
     count = sum(flow["source"].values())
     for _ in range(count):
         node = "source"
-        cost = 0
+        peers = []
         while node != "sink":
             onward = next(other for other, amount in flow[node].items() if amount)
             flow[node][onward] -= 1
-            cost += graph[node][onward]["weight"]
             node = onward
-        costs.append(cost)
-    return Optimum(count, total / UNITS, max(costs, default=0) / UNITS)
+            if node[1] == "in":
+                peers.append(node[0][0])
+        flows.append(tuple(peers))
+    return Optimum(count, total / UNITS, flows)

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from runtime.flows.storms import Storm, central
-from shoal.runtime.flows import Flow
+from shoal.runtime.flows import Flow, router
 from soak import some
 
 
@@ -31,9 +31,13 @@ def test_the_flow_is_maximal_after_failures_and_joins(first: int) -> None:
 
 
 @pytest.mark.system
-def test_the_largest_cost_is_near_that_of_the_central_optimum() -> None:
-    """With one data node, so that the oracle may not end flows at another one. Measured over 60 networks: 1.4 % more
-    for the dearest flow and 2.3 % in all."""
+@pytest.mark.parametrize(("crowding", "bound"), [(0.0, 1.03), (router.CROWDED, 1.06)])
+def test_the_largest_cost_is_near_that_of_the_central_optimum(
+    monkeypatch: pytest.MonkeyPatch, crowding: float, bound: float
+) -> None:
+    """With one data node, so that the oracle may not end flows at another one. The dearest flows are compared at the
+    prices that the routers minimise, which include crowding."""
+    monkeypatch.setattr(router, "CROWDED", crowding)
     largest_ratios = []
     total_ratios = []
     for seed in some(range(200), 6):
@@ -42,9 +46,11 @@ def test_the_largest_cost_is_near_that_of_the_central_optimum() -> None:
         best = central(storm)
         check(storm, flows)
         total_ratios.append(sum(storm.price(flow) for flow in flows) / best.total)
-        largest_ratios.append(max(storm.price(flow) for flow in flows) / best.largest)
+        largest = max(storm.crowded_prices(flows, crowding))
+        largest_ratios.append(largest / max(storm.crowded_prices(best.flows, crowding)))
     assert all(ratio > 1.0 - 1e-6 for ratio in total_ratios)
-    assert sum(largest_ratios) / len(largest_ratios) < 1.06 and sum(total_ratios) / len(total_ratios) < 1.06
+    assert sum(largest_ratios) / len(largest_ratios) < bound
+    assert sum(total_ratios) / len(total_ratios) < bound
 
 
 def test_the_same_seed_gives_the_same_flows() -> None:
