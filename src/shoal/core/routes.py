@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from shoal.core.graph import spans
@@ -34,6 +34,15 @@ class Work(Passes):
         passes, efficiency = (self, self.efficiency) if self.timed is None else (self.timed, 1.0)
         flops, touched = Passes.cost(passes, kind, samples, recompute * self.recomputed)
         return flops / efficiency, touched / efficiency
+
+    def scaled(self, factor: float) -> Work:
+        """The work of samples that take `factor` times as long. Memory is unchanged."""
+
+        def times(passes: Passes) -> dict[str, Any]:
+            names = ("forward_flops", "backward_flops", "weight_flops", "touched_bytes")
+            return {name: factor * getattr(passes, name) for name in names}
+
+        return replace(self, **times(self), timed=self.timed and replace(self.timed, **times(self.timed)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from shoal.core.loading import DTYPES, LoadedJob
+from shoal.data.packing import dynamically_packed
 from shoal.job import Job
 from shoal.utils.gpu import autocast
 
@@ -32,17 +33,27 @@ def micro_batches(samples: Sequence[int], micro: int) -> list[Sequence[int]]:
 
 
 def fetch(
-    loaded: LoadedJob, job: Job, device: torch.device, samples: Sequence[int], *, train: bool, tight: bool = False
+    loaded: LoadedJob,
+    job: Job,
+    device: torch.device,
+    samples: Sequence[int],
+    *,
+    train: bool,
+    tight: bool = False,
+    row: int = 0,
 ) -> tuple[Tensor, ...]:
     """The batch of these samples on `device`, floating-point inputs in the parameters' dtype.
 
     Args:
         tight: the batch may have any shape, so a dataset that pads its samples pads them only to the longest of these.
+        row: the most positions to which a tight batch may join samples; see `Packed.joined_batch`.
     """
     source = loaded.corpus.train if train else loaded.corpus.held_out
     dtype = DTYPES[job.run.precision]
     if isinstance(samples, MadeBatch):
         batch = samples.tensors
+    elif tight and (packed := dynamically_packed(source)) is not None:
+        batch = packed.joined_batch(samples, row)
     elif tight:
         batch = getattr(source, "tight_batch", source.batch)(samples)
     else:
