@@ -41,6 +41,7 @@ from shoal.runtime.worlds.process import ProcessWorld, run_open, run_process
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.utils.files import write_whole
+from shoal.utils.gpu import precision_on
 from shoal.utils.trace import Event, Trace
 
 if TYPE_CHECKING:
@@ -90,11 +91,11 @@ def run_session(
     member = None if isinstance(through, Coordinator) else through
     session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
 
-    self_test(device, job.run.precision)
+    self_test(device, precision_on(device, job.run.precision))
     pooled = (member is not None or job.run.on_failure == "continue") and is_pooled(job)
     cluster = prepared.cluster
     if pooled and member is not None:
-        cluster = with_speed(cluster, peer, device, job.run.threads or 1)
+        cluster = with_speed(cluster, peer, device, job.run.threads or 1, job.run.precision)
         cluster = less_overhead(cluster, pretrained=job.model.pretrained is not None, joined=prepared.joined)
 
     if member is not None:

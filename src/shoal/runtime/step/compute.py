@@ -16,7 +16,7 @@ from torch import Tensor
 from shoal.core.loading import DTYPES, LoadedJob
 from shoal.data.packing import dynamically_packed
 from shoal.job import Job
-from shoal.utils.gpu import autocast
+from shoal.utils.gpu import autocast, precision_on
 
 
 class MadeBatch(list[int]):
@@ -61,6 +61,7 @@ def fetch(
     return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in batch)
 
 
-def precision(job: Job, device: torch.device) -> AbstractContextManager[object]:
-    """Autocast, if the job asks for a 16-bit precision."""
-    return autocast(device, job.run.precision)
+def precision(job: Job, device: torch.device, *, graph: bool = False) -> AbstractContextManager[object]:
+    """Autocast, if `device` computes in 16 bits. An operator `graph` is captured alike for all devices, so it cannot
+    use a precision of their own."""
+    return autocast(device, job.run.precision if graph else precision_on(device, job.run.precision))

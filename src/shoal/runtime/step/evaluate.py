@@ -66,7 +66,7 @@ async def forward_loss(
 
     def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
         counting = pipeline.evaluated.counting(stage) if tag.kind == EVALUATED else nullcontext()
-        with precision(pipeline.job, pipeline.world.device), counting:
+        with precision(pipeline.job, pipeline.world.device, graph=stage.runs_graph), counting:
             return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
 
     outputs = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)

@@ -180,7 +180,7 @@ class Pipeline:
         self, stage: Stage, t: int, m: int, samples: Sequence[int], values: Mapping[str, Tensor], *, split: bool = False
     ) -> dict[str, Tensor]:
         """The forward pass of micro-batch `m` of step `t` on the activations `values`. Call it inside a computation."""
-        with precision(self.job, self.world.device), self.trained.counting(stage):
+        with precision(self.job, self.world.device, graph=stage.runs_graph), self.trained.counting(stage):
             return stage.forward(m, values, self.inputs(stage, samples, t, m), split=split)
 
     def backward(
@@ -195,7 +195,7 @@ class Pipeline:
         gradients = {**gradients, **seeds}
         if stage.fused or not stage.recomputes:
             return stage.backward(m, gradients, None)
-        with precision(self.job, device):  # for the recomputed forward pass
+        with precision(self.job, device, graph=stage.runs_graph):  # for the recomputed forward pass
             return stage.backward(m, gradients, self.inputs(stage, samples, t, m))
 
     def inputs(self, stage: Stage, samples: Sequence[int], t: int, m: int, *, train: bool = True) -> Inputs:
