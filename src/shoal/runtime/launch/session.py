@@ -32,7 +32,7 @@ from shoal.runtime.launch.mailbox import FolderMailbox
 from shoal.runtime.launch.monitors import DiskWatch, PeakMemory, checkpoint_bytes
 from shoal.runtime.launch.preparation import consent
 from shoal.runtime.launch.preparation.prepare import Prepared
-from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead, with_speed
+from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead, traffic_byte_s, with_speed
 from shoal.runtime.launch.self_test import self_test
 from shoal.runtime.step.generation import can_generate
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
@@ -127,6 +127,7 @@ def run_session(
             last_step=-1 if only_chat else None,
             mailbox=mailbox,
             serve=job.run.serve,
+            byte_s=0.0 if member is None else traffic_byte_s(job, plan, device),
         )
 
     offer = own_device if member is None else less_launcher(prepared.cluster).device(peer)
