@@ -328,6 +328,8 @@ class Plan:
         for segment in (segment for route in raw["routes"] for segment in route["segments"]):
             if segment["span"] is None:  # omitting defaults keeps the digests of older plans
                 del segment["span"]
+            if not segment["kept_bytes"]:
+                del segment["kept_bytes"]
             if segment["work"] is not None and segment["work"]["recomputed"] == 1.0:
                 del segment["work"]["recomputed"]
         if not self.costs.smaller:

@@ -72,6 +72,7 @@ class Segment:
         layers: names of the layers that `ops` make up, for display.
         work: None for the whole model, whose cost is in `Plan.costs`.
         recompute: use activation checkpointing.
+        kept_bytes: with checkpointing by block, the memory for activations of blocks that are then not recomputed.
         memory: the memory (offloading) strategy: a name, or a table with its options.
         blocks: names of the buckets that hold its parameters.
         pages: its parameters in forward order, if anything is offloaded.
@@ -91,6 +92,7 @@ class Segment:
     pages: tuple[Page, ...] = ()
     team: int | None = None
     span: spans.Span | None = None
+    kept_bytes: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -30,12 +30,14 @@ from shoal.runtime.step.offloading import OffloadManager
 
 @dataclass(slots=True)
 class Kept:
-    """The saved activations of one micro-batch. `later` holds its deferred weight gradients."""
+    """The saved activations of one micro-batch. `later` holds its deferred weight gradients, and `block_bytes` is its
+    part of `Segment.kept_bytes`."""
 
     leaves: dict[str, Tensor]
     outputs: dict[str, Tensor] = field(default_factory=dict)
     later: list[Weights] | None = None
     shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    block_bytes: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -176,6 +178,7 @@ class Stage(ABC):
         leaves = kept.leaves
         kept.outputs = {}  # what may still wait for `weights` needs neither
         kept.leaves = {}
+        kept.block_bytes = 0.0
         if kept.later is None:
             del self._kept[m]
         return {edge.value: _gradient(leaves[edge.value]) for edge in self.takes if edge.gradient}
