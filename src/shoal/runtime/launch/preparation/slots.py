@@ -11,9 +11,10 @@ from dataclasses import asdict, dataclass, replace
 
 from shoal.cluster import Cluster
 from shoal.cluster.local import gathered
+from shoal.runtime.launch.preparation.devices import cpu_has_bfloat16
 from shoal.runtime.worlds.process_addresses import machine_name
 from shoal.utils import cgroups
-from shoal.utils.devices import GpuInfo, cpu_has_bfloat16, gpus
+from shoal.utils.devices import GpuInfo, gpus
 
 DEFAULT_WORKERS = 2
 """Workers on a machine without GPUs. A fixed number: what a job computes must not depend on its processors."""
