@@ -70,10 +70,10 @@ timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
 	[ $$took -le $(2) ] || echo "Over budget: make slowest lists the slowest tests"; exit $$status
 
 test: $(READY) ## lint, types, unit and simulated tests, a few real runs
-	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,280)
+	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,220)
 
 test-system: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) ## whole runs, real processes and networks, published models; CI runs it after make test
-	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu',$(SYSTEM_WORKERS)),3300)
+	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu',$(SYSTEM_WORKERS)),2300)
 
 test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
