@@ -61,7 +61,7 @@ def explain(
 def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json: bool) -> None:
     """Explain torch.profiler traces of another training loop."""
     from shoal.analysis.profiled import read_ranks
-    from shoal.analysis.report.ranks import rank_lines, ranks_json
+    from shoal.analysis.report.explaining import rank_lines, ranks_json
     from shoal.cli.waiting import waiting
     from shoal.utils.text import to_json
 

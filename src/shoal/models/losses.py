@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from abc import ABC, abstractmethod
 from typing import Any, ClassVar
 
@@ -10,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from shoal.errors import UserError
-from shoal.models import accuracy, routing
+from shoal.models import accuracy
 from shoal.models.lean.head import Logits, deferring
 
 _MASKED_PERCENT = 15
@@ -52,7 +53,7 @@ def next_token(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Ten
     with deferring(model):
         output = _forward_packed(model, inputs, batch[2]) if len(batch) > 2 else model(inputs)
     total, count = of_tokens(logits_of(output), targets)
-    if (balancing := routing.balancing_loss(model, output, targets)) is not None:
+    if (balancing := _balancing_loss(model, output, targets)) is not None:
         total = total + balancing * count
     return total, count
 
@@ -194,3 +195,28 @@ def _cross_entropy(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
 def _at_least_float32(x: Tensor) -> Tensor:
     """Upcast 16-bit outputs of autocast: a bfloat16 sum over many tokens has only three significant digits."""
     return x.float() if x.dtype in (torch.bfloat16, torch.float16) else x
+
+
+def _is_balanced(config: Any) -> bool:
+    """Whether transformers adds the loss to that of a model with this configuration."""
+    text = config.get_text_config() if hasattr(config, "get_text_config") else config
+    return bool(getattr(text, "output_router_logits", False) and getattr(text, "router_aux_loss_coef", 0))
+
+
+def _balancing_loss(model: nn.Module, output: Any, targets: Tensor) -> Tensor | None:
+    """The weighted loss of a training pass over one micro-batch; None if the model has none.
+
+    Args:
+        targets: [B, T], negative where there is none. Positions after a window's last are padding, and left out.
+    """
+    config: Any = getattr(model, "config", None)
+    if not model.training or getattr(output, "aux_loss", None) is None or not _is_balanced(config):
+        return None
+    base = getattr(model, "get_base_model", lambda: model)()
+    loss = output.aux_loss
+    compute = getattr(sys.modules[type(base).__module__], "load_balancing_loss_func", None)
+    if compute is not None and hasattr(base, "num_experts") and hasattr(base, "num_experts_per_tok"):
+        tokens = (targets >= 0).flip(1).cumsum(1).flip(1) > 0
+        tokens = tokens | ~tokens.any()  # the loss of nothing is not a number
+        loss = compute(output.router_logits, base.num_experts, base.num_experts_per_tok, tokens)
+    return config.get_text_config().router_aux_loss_coef * loss

@@ -1,4 +1,9 @@
-"""Plan a job: build its problem, run its planner with memory settings that fit, and write out the result."""
+"""Plan a job: build its problem, run its planner with memory settings that fit, and write out the result.
+
+If a job leaves the settings open, smaller micro-batches are tried first, since they cost no additional computation;
+then checkpointing, again with the largest micro-batches first. Planning takes seconds, so settings that cannot fit are
+ruled out beforehand.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +20,22 @@ from shoal.core.loading import LoadedJob
 from shoal.core.plan import BlockSpec, Plan, Segment
 from shoal.core.streaming import refusal
 from shoal.job import AUTO, Job
-from shoal.planners import _fitting, _late, data_parallel, sync
+from shoal.memory import make
+from shoal.planners import _late, data_parallel, sync
+from shoal.planners._chain import Chain
 from shoal.planners._check import DoesNotFit
 from shoal.planners._estimate import Estimator
+from shoal.planners._fences import Fences
 from shoal.planners._fusion import fusion_notes
 from shoal.planners._memory import Memory
 from shoal.planners._problem import has_flag, micro_size, pose, pose_cut, pose_whole, problem_of, with_memory
 from shoal.planners._protocol import Draft, Problem, Score, Stage
+from shoal.planners._squeeze import MANY, squeezed
 from shoal.planners._teams import as_run
 from shoal.planners._write_out import check_job, prediction, write_out
 from shoal.utils import registry
 from shoal.utils.text import clock, size
+from shoal.utils.torch_private import BatchNormBase
 
 __all__ = [
     "DoesNotFit",
@@ -80,10 +90,10 @@ def fit(
     """
     progress("planning: measuring the model's layers")
     attempts = _Attempts(job, cluster, None, judge)
-    sizes = _fitting.smaller(
+    sizes = _smaller_micro_batches(
         job, attempts.loaded.model, micro_size(job, cluster) if attempts.whole else job.batch.micro
     )
-    again = [] if attempts.spreads else [each for size in sizes for each in _fitting.checkpointed(size)]
+    again = [] if attempts.spreads else [each for size in sizes for each in _checkpointed(size)]
     fitting_job, fitting_plan = attempts.first_to_fit([*sizes, *again], sizes, progress)
     policy = [f'mixing.policy = "{job.mixing.policy}": {job.mixing.reason}'] if job.mixing.reason else []
     return Fitted(
@@ -92,7 +102,7 @@ def fit(
         (
             *policy,
             *fusion_notes(fitting_job, fitting_plan),
-            *_fitting.chosen(job, fitting_job),
+            *_choice_notes(job, fitting_job),
             *_faster_alone(attempts.posed(fitting_job), fitting_plan),
         ),
     )
@@ -154,13 +164,13 @@ class _Attempts:
 
     def _worth_trying(self, jobs: Sequence[Job], offloading: Sequence[Job]) -> Iterator[tuple[Job, Problem]]:
         """The settings that may fit, and always the last, whose error reports how much memory is lacking."""
-        possible = _fitting.state_fits(self.posed(self._job))
+        possible = _state_fits(self.posed(self._job))
         screened = self.posed(self._job).graph.of_modules  # else tensor parallelism may fit where no pipeline does
         for job in jobs:
             last = job is jobs[-1] and not offloading
             if last or (possible and ((job is jobs[0] and not screened) or self._may_fit(job, jobs))):
                 yield job, self.posed(job)
-        if offloading and not _fitting.state_fits(replace(self.posed(self._job), memory=AUTO)):
+        if offloading and not _state_fits(replace(self.posed(self._job), memory=AUTO)):
             offloading = offloading[-1:]
         for job in offloading:
             yield job, with_memory(job, self._cluster, self.loaded, self.posed(job), AUTO)
@@ -168,7 +178,7 @@ class _Attempts:
     def _may_fit(self, job: Job, jobs: Sequence[Job]) -> bool:
         largest = next(each for each in jobs if each.plan.recompute == job.plan.recompute)
         samples = micro_size(largest, self._cluster) if self.whole else largest.batch.micro
-        return _fitting.may_fit(replace(self.posed(largest), micro=samples), min(samples, job.batch.micro))
+        return _may_fit(replace(self.posed(largest), micro=samples), min(samples, job.batch.micro))
 
 
 def _best(job: Job, problem: Problem, model: nn.Module, judge: Judge | None) -> Plan:
@@ -251,7 +261,7 @@ def _explained(error: DoesNotFit, job: Job, problem: Problem) -> DoesNotFit:
     if worst.what == "device" and lacking > 0.0 and len(cluster.devices) > 1 and not problem.graph.whole:
         message = f"all {len(cluster.devices)} devices together lack {size(lacking)}: {error.problem}"
     elif worst.what != "device":
-        message = f"weights, gradients and optimizer state take {size(_fitting.state_bytes(problem))} in all; {message}"
+        message = f"weights, gradients and optimizer state take {size(_state_bytes(problem))} in all; {message}"
     *first, last = _fixes(error, job, problem, short=lacking > 0.0)
     hint = f"{', '.join(first)}, or {last}" if first else last
     return DoesNotFit(message, hint=hint, shortage=worst, memory=error.memory)
@@ -262,7 +272,7 @@ def _fixes(error: DoesNotFit, job: Job, problem: Problem, *, short: bool) -> Ite
     planner = registry.load("planners", job.plan.name)
     worst = error.shortage
     spreads = getattr(planner, "spreads", False)
-    if _fitting.state_fits(problem) or (worst.what == "device" and _fitting.offloads_state(problem)):
+    if _state_fits(problem) or (worst.what == "device" and _offloads_state(problem)):
         if problem.micro > 1:
             yield "take smaller micro-batches (batch.micro)"
         if not problem.recompute and problem.memory != AUTO and not spreads:
@@ -278,7 +288,7 @@ def _fixes(error: DoesNotFit, job: Job, problem: Problem, *, short: bool) -> Ite
     if problem.graph.whole and not spreads:
         memory = Memory(problem.cluster, problem.overhead)
         peers = problem.cluster.peers
-        enough = len(peers) > 1 and _fitting.state_bytes(problem) < sum(map(memory.capacity, peers))
+        enough = len(peers) > 1 and _state_bytes(problem) < sum(map(memory.capacity, peers))
         yield f'{"" if enough else "add devices and "}cut the model: plan.name = "op-fence"'
         return
     if not (short or spreads or hasattr(planner, "most_devices") or job.plan.name in (AUTO, "metainf")):
@@ -305,3 +315,73 @@ def _faster_alone(problem: Problem, plan: Plan) -> list[str]:
         f' instead of {clock(plan.prediction.step_s)}; train there with memory.name = "{how}" and a cluster of that'
         " device"
     ]
+
+
+def _smaller_micro_batches(job: Job, model: nn.Module, largest: int) -> list[Job]:
+    """`job`, followed by copies with micro-batches of `largest` / 2, / 4, … unless it sets ``batch.micro``."""
+    variants = [job]
+    micro = largest // 2
+    least = 2 if any(isinstance(module, BatchNormBase) for module in model.modules()) else 1
+    while micro >= least and "micro" not in job.batch.model_fields_set:
+        variants.append(job.with_values({"batch.micro": micro}))
+        micro //= 2
+    return variants
+
+
+def _checkpointed(job: Job) -> list[Job]:
+    """`job` with activation checkpointing; empty if it sets ``plan.recompute``."""
+    if "recompute" in job.plan.model_fields_set:
+        return []
+    return [job.with_values({"plan.recompute": True})]
+
+
+def _choice_notes(original: Job, job: Job) -> list[str]:
+    """A note that lists the settings in which `job` differs from `original`, if any."""
+    settings: list[str] = []
+    if job.batch.micro != original.batch.micro:
+        settings.append(f"batch.micro = {job.batch.micro}")
+    if job.plan.recompute != original.plan.recompute:
+        settings.append("plan.recompute = true (activation checkpointing)")
+    return [f"chosen to fit into memory: {', '.join(settings)}"] if settings else []
+
+
+def _state_bytes(problem: Problem) -> float:
+    """Bytes of one copy of the weights, gradients and optimizer state."""
+    chain = Chain(problem)
+    return chain.kept(range(chain.count)).state
+
+
+def _offloads_state(problem: Problem) -> bool:
+    """Whether weights and optimizer state may be offloaded."""
+    return problem.memory == AUTO or make(problem.memory).updates_below
+
+
+def _state_fits(problem: Problem) -> bool:
+    """False if no plan fits even without any activations."""
+    memory = Memory(problem.cluster, problem.overhead)
+    rooms = [memory.capacity(name) for name in problem.cluster.peers]
+    if _offloads_state(problem):
+        hosts = problem.cluster.hosts
+        for k, device in enumerate(problem.cluster.devices):
+            limited = device.kind != "cpu" and not hosts[device.host].memory_assumed
+            rooms[k] += min(device.below_bytes, hosts[device.host].memory_bytes) if limited else device.below_bytes
+    needed = _state_bytes(problem)
+    if not problem.graph.whole:
+        return needed <= sum(rooms)
+    return bool(problem.sharded.vectors) or needed <= min(rooms)
+
+
+def _may_fit(problem: Problem, micro: int) -> bool:
+    """False if micro-batches of `micro` samples, at most `Problem.micro`, are known not to fit."""
+    if not _state_fits(problem):
+        return False
+    if problem.memory != "resident" or problem.sharded.vectors:
+        return True
+    if problem.graph.whole:  # a part of a pass does not shrink with the samples, so this is a lower bound
+        memory = Memory(problem.cluster, problem.overhead)
+        passing = (problem.graph.layers[0].saved_fixed_bytes - problem.forgotten_bytes) * micro / problem.micro
+        return _state_bytes(problem) + passing <= min(map(memory.capacity, problem.cluster.peers))
+    if len(problem.cluster.peers) > MANY:
+        return True
+    fences = Fences(Estimator(replace(problem, micro=micro)), tolerance=0.0)
+    return any(squeezed(fences, problem.batch, micro))

@@ -14,7 +14,6 @@ from shoal.core.state import Block, transfer
 from shoal.core.world import Peer, Tag, Work
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.loop import sampling
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
@@ -22,7 +21,7 @@ from shoal.runtime.loop.gathering import gather, small
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.stopping import Stopping
-from shoal.runtime.step.generation import SAMPLE, can_generate, generate
+from shoal.runtime.step.generation import SAMPLE, can_generate, complete_with, generate, sample_prompt
 from shoal.runtime.step.meter import Meter, Tally
 from shoal.runtime.step.predictions import accuracy_field
 from shoal.runtime.step.setup import Parts
@@ -442,7 +441,7 @@ class Training:
             leader = world.me
         devices = self.parts.trainer.holders(leader)
         answer = None
-        prompt = sampling.prompt_of(world, self.job, corpus)
+        prompt = sample_prompt(world, self.job, corpus)
         if world.me not in devices:
             return
         stages_hold_model = plan.pipelined or self.parts.trainer.holds_whole_model
@@ -453,7 +452,7 @@ class Training:
             text = 'no sample: the model is too large for one worker; set plan.execution = "modules" to get one'
             self.tell(Report(kind="note", fields={"step": done, "text": text}))
         elif (whole := await gather(world, self.job, plan, devices, mean.copy, done)) is not None:
-            answer = await sampling.gathered(world, whole, prompt)
+            answer = await complete_with(world, whole, prompt)
         if answer is not None and answer.problem:
             self.run_options.tell(Report(kind="note", fields={"step": done, "text": f"no sample: {answer.problem}"}))
         elif answer is not None and answer.tokens:
