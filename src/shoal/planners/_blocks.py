@@ -117,7 +117,7 @@ def _with_smaller_buckets(job: Job, blocks: Sequence[BlockSpec], mixing: Mapping
             sizes.append(min(sum(map(block_bytes, own)) // wanted, max(map(block_bytes, divisible)) // 2))
     if not sizes or job.mixing.bucket == 1:
         return None
-    return job.model_copy(update={"mixing": job.mixing.model_copy(update={"bucket": max(1, min(sizes))})})
+    return job.with_values({"mixing.bucket": max(1, min(sizes))})
 
 
 def _fragments(job: Job) -> int:

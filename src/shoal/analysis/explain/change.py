@@ -210,7 +210,7 @@ def with_schedule(case: Case, name: str) -> Change:
     registry.strategy("schedule", name)
     if not has_stages(case.plan):
         raise WrongValueError("only a pipeline has a schedule", "try another algorithm instead: mixing.name=gossip")
-    job = case.job.model_copy(update={"plan": case.job.plan.model_copy(update={"schedule": name})})
+    job = case.job.with_values({"plan.schedule": name})
     return Change(
         what=f"schedule {name}",
         case=replace(case, job=job, plan=replace(case.plan, schedule=name), same=False),

@@ -143,9 +143,8 @@ class Replayer:
         steps = [step - self.recorded.first for step in self.recorded.steps]
         if not case.same:  # all cycles take the same time
             steps = [step for step in steps if step < steps[0] + self.recorded.cycle]
-        run = case.job.run.model_copy(update={"steps": steps[-1] + 1, "threads": 1, "wait_deadline": FOREVER_S})
-        steady = case.job.simulate.model_copy(update={"jitter": "none", "straggler": None})
-        job = case.job.model_copy(update={"run": run, "simulate": steady})
+        job = case.job.with_values({"run.steps": steps[-1] + 1, "run.threads": 1, "run.wait_deadline": FOREVER_S})
+        job = job.with_values({"simulate.jitter": "none", "simulate.straggler": None})
         paces = {peer: self._paced(peer, case) for peer in case.plan.peers}
         later_s = self._handling.message_s
         cluster = with_links(case.cluster, lambda *_: (1.0, 1.0), later_s) if later_s else case.cluster

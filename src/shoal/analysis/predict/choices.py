@@ -92,9 +92,7 @@ class Choice:
             **self.options,
             **coded,
         }
-        plan = job.plan.model_copy(update={"objective": "time"})
-        mixing = type(job.mixing).model_validate(table)
-        return job.model_copy(update={"mixing": mixing, "plan": plan})
+        return job.with_values({"mixing": type(job.mixing).model_validate(table), "plan.objective": "time"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -312,7 +312,7 @@ def best_alone(job: Job, cluster: Cluster, plan: Plan) -> Mapping[Objective, tup
         device = cluster.device(peer)
         kinds.setdefault((device.flops, device.memory_bandwidth_bytes_per_s, hourly(cluster, [peer])), peer)
     choice, found = Choice(mixing="none", agrees=False), []
-    job = job.model_copy(update={"mixing": job.mixing.model_copy(update={"group": None})})
+    job = job.with_values({"mixing.group": None})
     for peer in kinds.values():
         by_itself = plan_of(job, cluster, alone(plan, peer), choice)
         found.append((peer, _forecast(job, cluster, by_itself, choice, "formula")))

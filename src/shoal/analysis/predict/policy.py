@@ -244,7 +244,7 @@ def with_policy(job: Job, cluster: Cluster, *, progress: Progress = lambda *_: N
     name = job.mixing.policy
     if job.plan.name != "data-parallel" or len(cluster.peers) == 1:
         why = "there is one worker" if len(cluster.peers) == 1 else "only data-parallel plans have other choices"
-        return job.model_copy(update={"mixing": job.mixing.model_copy(update={"reason": f"{RING}: {why}"})})
+        return job.with_values({"mixing.reason": f"{RING}: {why}"})
     search = search_of(job, cluster, progress)
     best = search.best(lossy=name == "fastest", buckets=bucket_sizes(job, search.plan))
     return best.job(job, policy=name, reason=search.reason(best))

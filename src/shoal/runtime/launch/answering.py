@@ -101,8 +101,7 @@ def _widened(job: Job, limit_bytes: float) -> Job:
     sources = hugging_face.sources_in(published.model_folder(job))
     if not 0 < sum(4 * torch.Size(source.shape).numel() for source in sources.values()) <= limit_bytes:
         return job
-    adapt = job.model.adapt.model_copy(update={"frozen": "float32"})
-    return job.model_copy(update={"model": job.model.model_copy(update={"adapt": adapt})})
+    return job.with_values({"model.adapt.frozen": "float32"})
 
 
 def of_active_run(prepared: Prepared) -> Answerer:

@@ -85,8 +85,7 @@ def run_session(
     plan = prepared.plan
     own_device = prepared.cluster.device(peer)
     if only_chat:  # as a run that is stopped at once, so that it neither evaluates nor saves
-        idle = {"steps": job.run.steps + 1, "on_failure": "stop", "serve": True}
-        job = job.model_copy(update={"run": job.run.model_copy(update=idle)})
+        job = job.with_values({"run.steps": job.run.steps + 1, "run.on_failure": "stop", "run.serve": True})
     member = None if isinstance(through, Coordinator) else through
     session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
 

@@ -35,8 +35,8 @@ def rehearsed(job: Job, cluster: Cluster, plan: Plan, counts: tuple[int, int] | 
         ShoalError: the simulation failed.
     """
     steps, warmup = counts or measured_steps(job, plan)
-    run = job.run.model_copy(update={"steps": warmup + steps, "threads": 1, "wait_deadline": FOREVER_S})
-    rehearsal = rehearse(job.model_copy(update={"run": run}), cluster, plan, timing=True).or_raise()
+    short = job.with_values({"run.steps": warmup + steps, "run.threads": 1, "run.wait_deadline": FOREVER_S})
+    rehearsal = rehearse(short, cluster, plan, timing=True).or_raise()
     loads, seconds, ways, computed = {}, [], Counter[tuple[str, str]](), list[Span]()
     for peer, trace in rehearsal.traces.items():
         ends = [event.at for event in trace.events if event.kind == "step"]

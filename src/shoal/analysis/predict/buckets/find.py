@@ -53,7 +53,7 @@ def find(job: Job, cluster: Cluster, *, progress: Progress = lambda done, total,
 
 def with_bucket(job: Job, bucket: Bucket) -> Job:
     """`job` with ``mixing.bucket`` set to `bucket`."""
-    return job.model_copy(update={"mixing": job.mixing.model_copy(update={"bucket": bucket})})
+    return job.with_values({"mixing.bucket": bucket})
 
 
 def _rehearsed(job: Job, cluster: Cluster, plan: Plan, groups: Groups, blocks: tuple[BlockSpec, ...]) -> float:

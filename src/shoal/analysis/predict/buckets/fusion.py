@@ -124,4 +124,4 @@ def with_fusion(job: Job, cluster: Cluster) -> Job:
 
 def with_regions(job: Job, regions: list[str] | None) -> Job:
     """`job` with ``plan.fuse`` set to `regions`."""
-    return job.model_copy(update={"plan": job.plan.model_copy(update={"fuse": regions})})
+    return job.with_values({"plan.fuse": regions})

@@ -35,7 +35,7 @@ from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
 from shoal.errors import BadMessage, ShoalError, UserError
 from shoal.job import Job, published
-from shoal.job.model import PRETRAINED, Model
+from shoal.job.model import PRETRAINED
 from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in, restore
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.launch.members import published_files
@@ -112,15 +112,15 @@ def pack(prepared: Prepared, folder: Path) -> None:
         name = "images.tokens" if isinstance(corpus, ImageCorpus) else "texts.tokens"
         changes["data"] = inputs.with_token_file(job, name).data
     if isinstance(corpus, ImageCorpus):
-        changes["data"] = changes["data"].model_copy(update={"tokenizer": "bytes"})
+        changes["data.tokenizer"] = "bytes"
     elif isinstance(corpus, TextCorpus | SequenceCorpus) and job.data.tokenizer != "bytes":
         named = job.base / published.tokenizer(job)
         held |= published_files.tokenizer_of(named) if named.is_dir() else {"tokenizer": named}
-        changes["data"] = changes["data"].model_copy(update={"tokenizer": _TOKENIZER})
+        changes["data.tokenizer"] = _TOKENIZER
     if _has_template_file(job):
         held["template"] = folder / "template.jinja"
         write_whole(held["template"], read_template(str(job.data.template), job.base))
-        changes["data"] = changes.get("data", job.data).model_copy(update={"template": held["template"].name})
+        changes["data.template"] = held["template"].name
     held |= published_files.weights_of(job, folder)
     skeleton: list[Extent] = []
     tensors: dict[str, list[Extent]] = {}
@@ -129,14 +129,12 @@ def pack(prepared: Prepared, folder: Path) -> None:
         held[_WEIGHTS_MANIFEST], skeleton, tensors = published_files.survey(job, files, folder)
         held[published_files.PRETRAINED] = files[0].parent
     initial_weights = {"pretrained": published_files.PRETRAINED, "weights": published_files.WEIGHTS}
-    named_here = {key: name for key, name in initial_weights.items() if getattr(job.model, key) is not None}
-    changes["model"] = job.model.model_copy(update=named_here)
+    changes |= {f"model.{key}": name for key, name in initial_weights.items() if getattr(job.model, key) is not None}
     if adapter := published_files.adapter_of(job, folder):
         held |= adapter
-        changes["model"] = _with_adapter(changes["model"], published_files.ADAPTER)
-    changes["run"] = job.run.model_copy(update={"threads": None, "serve": False})
-    changes["plan"] = job.plan.model_copy(update={"profile": None})
-    write_whole(held["job"], jobs.dump(job.model_copy(update={"folder": ".", "cluster": None, **changes})))
+        changes["model.adapt.initial"] = published_files.ADAPTER
+    changes |= {"folder": ".", "cluster": None, "run.threads": None, "run.serve": False, "plan.profile": None}
+    write_whole(held["job"], jobs.dump(job.with_values(changes)))
     write_whole(held["plan"], prepared.plan.to_json())
     manifest = RunManifest(
         protocol=shoal.PROTOCOL,
@@ -340,7 +338,8 @@ async def take(
     text = (await get("job")).read_text(encoding="utf-8")
     job = _validated(host, lambda: Source.parse(text, file="the run's job").validate(Job))
     job = job.model_copy(update={"folder": str(home)})
-    consent.check(_changed(job, "data", files=[], validation=None) if job.data.private else job, allowed, home)
+    public = job.with_values({"data.files": [], "data.validation": None}) if job.data.private else job
+    consent.check(public, allowed, home)
     job = private_data.with_files(job, data)
     check_extras(job)
     written = (await get("plan")).read_text(encoding="utf-8")
@@ -358,9 +357,9 @@ async def take(
         wanted = manifest.skeleton if pooled and job.model.factory == PRETRAINED else copy.everything
         fetcher = Fetcher(copy, {}, downloader)
         coming_bytes = copy.bytes_of(copy.missing(wanted))
-        job = _changed(job, "model", pretrained=str(copy.folder))
+        job = job.with_values({"model.pretrained": str(copy.folder)})
     if job.model.adapt.initial is not None:
-        job = job.model_copy(update={"model": _with_adapter(job.model, str(await get_folder(published_files.ADAPTER)))})
+        job = job.with_values({"model.adapt.initial": str(await get_folder(published_files.ADAPTER))})
     shared = job.data.source in ("tokens", "images") and not job.data.private
     large: list[str] = []
     if shared:
@@ -375,11 +374,11 @@ async def take(
     if sent and job.data.tokenizer != "bytes":
         whole = "tokenizer" in manifest.artifacts
         tokenizer = await (get("tokenizer") if whole else get_folder(published_files.TOKENIZER))
-        job = _changed(job, "data", tokenizer=str(tokenizer))
+        job = job.with_values({"data.tokenizer": str(tokenizer)})
     if shared:
-        job = _changed(job, "data", files=[str(await get("tokens"))], validation=None)
+        job = job.with_values({"data.files": [str(await get("tokens"))], "data.validation": None})
     if _has_template_file(job):
-        job = _changed(job, "data", template=str(await get("template")))
+        job = job.with_values({"data.template": str(await get("template"))})
     if job.data.private and (terms := await asyncio.to_thread(private_data.own_terms, job)) != manifest.corpus:
         problem = f"the data here is {terms}, but the run needs {manifest.corpus!r}"
         raise UserError(problem, key="--data", hint="use the same tokenizer and classes as the host")
@@ -393,13 +392,13 @@ async def take(
 
     own = None
     try:
-        own = await asyncio.to_thread(examine, _changed(job, "model", weights=None))
+        own = await asyncio.to_thread(examine, job.with_values({"model.weights": None}))
     except UserError as error:  # a model may need its values to be built or measured
         if isinstance(error, TooSmall) or not coming_bytes or error.key == "data.source":
             raise
     await get_weights(wanted)
     if job.model.weights is not None:
-        job = _changed(job, "model", weights=str(await get(published_files.WEIGHTS)))
+        job = job.with_values({"model.weights": str(await get(published_files.WEIGHTS))})
     own = own or await asyncio.to_thread(examine, job)
     downloaded = downloader.received_bytes + (fetcher.hub_bytes if fetcher else 0)
     return DownloadedRun(job=job, plan=own, manifest=content, held=held, downloaded_bytes=downloaded)
@@ -407,14 +406,6 @@ async def take(
 
 def _has_template_file(job: Job) -> bool:
     return job.data.template not in (None, *BUILT_IN)
-
-
-def _changed(job: Job, table: str, **values: Any) -> Job:
-    return job.model_copy(update={table: getattr(job, table).model_copy(update=values)})
-
-
-def _with_adapter(model: Model, folder: str) -> Model:
-    return model.model_copy(update={"adapt": model.adapt.model_copy(update={"initial": folder})})
 
 
 def _checked_copy(held: Mapping[str, Path], manifest: RunManifest) -> Copy:

@@ -80,9 +80,8 @@ def survey(job: Job, files: Sequence[Path], aside: Path) -> tuple[Path, list[Ext
     headers = [(file.name, 0, min((s.offset for s in weight_files.index(file).values()), default=8)) for file in files]
     with weight_files.recording() as reads:
         if job.model.factory == FACTORY:
-            data = job.data.model_copy(update={"tokenizer": published.tokenizer(job)})
-            local_model = job.model.model_copy(update={"pretrained": str(folder.absolute())})
-            model = loading.skeleton(job.model_copy(update={"model": local_model, "data": data})).model
+            paths = {"data.tokenizer": published.tokenizer(job), "model.pretrained": str(folder.absolute())}
+            model = loading.skeleton(job.with_values(paths)).model
             tensors = {name: weight_files.extents_of(p) for name, p in model.named_parameters(remove_duplicate=False)}
     if manifest_in(folder) is None:
         named = published.origin(job)

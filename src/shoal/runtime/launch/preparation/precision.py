@@ -28,7 +28,7 @@ def with_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> Job:
         precision = "float16"
     else:
         return job
-    return job.model_copy(update={"run": job.run.model_copy(update={"precision": precision})})
+    return job.with_values({"run.precision": precision})
 
 
 def check_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> None:

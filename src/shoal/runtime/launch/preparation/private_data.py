@@ -41,7 +41,7 @@ def checked(job: Job, peers: Sequence[str], *, hosted: bool, launched: bool) -> 
         if launched:
             hint = "use `shoal host` and `shoal join --data`; to split one dataset instead, set data.clients"
             raise job.error("data.private", "workers of an external launcher have no data of their own", hint=hint)
-        job = _with_data(job, clients=Clients(by="random"))
+        job = job.with_values({"data.clients": Clients(by="random")})
     private.overview(job, loading.load_corpus(job), peers)
     return job
 
@@ -128,7 +128,7 @@ def with_files(job: Job, files: Sequence[str]) -> Job:
         kind = {"files": "plain text", "images": "a folder of images per class"}.get(job.data.source, "records")
         hint = f"join again with --data PATH ({kind}); it stays on this machine"
         raise UserError("each member of this run trains on its own private data", key="--data", hint=hint)
-    return _with_data(job, files=list(files), validation=None)
+    return job.with_values({"data.files": list(files), "data.validation": None})
 
 
 def own_terms(job: Job) -> str:
@@ -182,7 +182,3 @@ def protection(job: Job) -> str:
     if options.privacy is not None:
         noise = f"differential privacy up to ε {options.privacy.epsilon:g} at δ {options.privacy.delta:g}"
     return f"privacy: {secure}; {group}; {noise}"
-
-
-def _with_data(job: Job, **values: object) -> Job:
-    return job.model_copy(update={"data": job.data.model_copy(update=values)})

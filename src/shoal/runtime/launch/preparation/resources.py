@@ -39,7 +39,7 @@ class Resources:
     def job(self, job: Job) -> Job:
         if self.threads is None:
             return job
-        return job.model_copy(update={"run": job.run.model_copy(update={"threads": self.threads})})
+        return job.with_values({"run.threads": self.threads})
 
 
 def joined_launcher_bytes(*, pretrained: bool) -> float:
