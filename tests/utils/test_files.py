@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 from shoal.errors import UserError
-from shoal.utils.files import LogFile, Source, check, read_toml, several, write_whole, writing
+from shoal.utils.files import LogFile, Source, check, several, write_whole, writing
 from shoal.utils.units import Bandwidth, WrongValueError
 
 
@@ -47,6 +47,10 @@ class File(Strict):
     title: str = Field(default="x", min_length=1)
     run: Course = Field(default_factory=Course)
     link: list[Link] = Field(default_factory=list)
+
+
+def read_toml(path: Path, model: type[File], *, overrides: tuple[str, ...] = ()) -> File:
+    return Source.read(path, overrides=overrides).validate(model)
 
 
 def refused(tmp_path: Path, text: str, *overrides: str) -> list[str]:

@@ -108,7 +108,7 @@ class Coded:
         """Decode this worker's own payload exactly as its receivers do; call it inside a computation."""
         return self.codec.decode(_packet(body, like), like)
 
-    def unpack_from(self, message: Message, like: Tensor, *, finite_only: bool = True) -> Tensor:
+    def unpack_from(self, message: Message, like: Tensor) -> Tensor:
         """The vector of a message; call it inside a computation.
 
         Raises:
@@ -116,7 +116,7 @@ class Coded:
         """
         with self._checked(message):
             got = self.unpack(message.body, like)
-            if finite_only and not finite(got):
+            if not finite(got):
                 raise ValueError("not finite")
         return got
 

@@ -1,8 +1,8 @@
 """Read users' TOML files with precise error messages, and write files atomically.
 
-`read_toml` returns a validated pydantic model, or raises a `UserError` with file, line, key, value and hint for every
-problem. `Source` does the same in two steps and remembers each key's line, so that checks beyond the schema can point
-at it (`Source.error`). Overrides (``--set run.steps=20``) are applied before validation; their errors name the flag.
+`Source.validate` returns a pydantic model, or raises a `UserError` with file, line, key, value and hint for every
+problem. A `Source` remembers each key's line, so that checks beyond the schema can point at it (`Source.error`).
+Overrides (``--set run.steps=20``) are applied before validation; their errors name the flag.
 
 `write_whole` and `writing` write a temporary file and rename it, so readers never see a partial file.
 """
@@ -51,18 +51,6 @@ _TYPES = {
     "string_too_short": "must not be empty",
     "too_short": "must not be empty",
 }
-
-
-def read_toml(path: str | Path, model: type[M], *, overrides: Sequence[str] = ()) -> M:
-    """Read and validate a TOML file.
-
-    Args:
-        overrides: ``"dotted.key=TOML value"`` texts, as given to ``--set``; quotes around plain text may be left out.
-
-    Raises:
-        UserError: lists all problems, each with file, line, key, value and hint.
-    """
-    return Source.read(path, overrides=overrides).validate(model)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
