@@ -268,8 +268,7 @@ class _RunOptions:
 
     def _mention_earlier_run(self, new: RunFolder, world: str) -> None:
         """Say if ``--resume`` found nothing, or if the run before the `new` one was interrupted and can be resumed."""
-        from shoal.runtime.launch.preparation.prepare import interrupted_step
-        from shoal.runtime.launch.preparation.resuming import COMMANDS
+        from shoal.runtime.launch.preparation.resuming import COMMANDS, interrupted_step
 
         runs = new.root.parent
         if self.resume:

@@ -22,7 +22,7 @@ from typing import Any
 from shoal.analysis.report.summary import Summary
 from shoal.errors import ShoalError, UserError
 from shoal.runtime.launch.preparation import finetuning
-from shoal.runtime.launch.preparation.prepare import last_ended
+from shoal.runtime.launch.preparation.resuming import last_ended
 from shoal.utils import toml
 from shoal.utils.files import write_whole
 

@@ -31,7 +31,8 @@ from shoal.runtime.export.export import export, newest
 from shoal.runtime.launch.members import fetching, manifest
 from shoal.runtime.launch.members.fitting import fitted
 from shoal.runtime.launch.preparation import relocation
-from shoal.runtime.launch.preparation.prepare import Prepared, here, prepare
+from shoal.runtime.launch.preparation.prepare import Prepared, prepare
+from shoal.runtime.launch.preparation.slots import here
 from shoal.runtime.loop.weights import Weights, WeightsUnavailable
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import rehearse

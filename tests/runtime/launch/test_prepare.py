@@ -7,7 +7,8 @@ import pytest
 from shoal.core.state import checkpoint
 from shoal.errors import UserError
 from shoal.runtime.launch.preparation import devices, slots
-from shoal.runtime.launch.preparation.prepare import interrupted_step, prepare, read
+from shoal.runtime.launch.preparation.prepare import prepare, read
+from shoal.runtime.launch.preparation.resuming import interrupted_step
 from shoal.runtime.launch.preparation.slots import DEFAULT_WORKERS, on_this_machine
 from shoal.runtime.worker import RunFolder
 from shoal.utils import cgroups

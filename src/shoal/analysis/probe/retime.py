@@ -16,8 +16,7 @@ from shoal.core.plan import Plan, Segment
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._durations import measured_on
-from shoal.runtime.launch.preparation.prepare import with_threads
-from shoal.runtime.launch.preparation.slots import on_this_machine
+from shoal.runtime.launch.preparation.slots import on_this_machine, with_threads
 
 SHORTEST_S, LONGEST_S = 0.02, 60.0
 """A plan is timed if one micro-batch through the whole model is expected to take between these. Below, the measurement

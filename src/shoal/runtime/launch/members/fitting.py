@@ -19,8 +19,7 @@ from shoal.planners import planning
 from shoal.planners._check import DoesNotFit
 from shoal.planners._overhead import TORCH_BYTES, is_miniature
 from shoal.runtime.launch import heap
-from shoal.runtime.launch.preparation.prepare import within_limit
-from shoal.runtime.launch.preparation.resources import joined_launcher_bytes, less_launcher
+from shoal.runtime.launch.preparation.resources import joined_launcher_bytes, less_launcher, within_limit
 from shoal.utils.text import size
 
 T = TypeVar("T", bound=BaseModel)

@@ -35,18 +35,9 @@ from shoal.runtime.launch.members.visit import GuestConnection, JoinResult, Unre
 from shoal.runtime.launch.preparation import consent, private_data, relocation, resuming
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.preparation.precision import check_precision
-from shoal.runtime.launch.preparation.prepare import (
-    Prepared,
-    cannot_write,
-    here,
-    offered,
-    read,
-    texts,
-    with_threads,
-    write,
-)
-from shoal.runtime.launch.preparation.resources import Resources
-from shoal.runtime.launch.preparation.slots import numbered, on_this_machine
+from shoal.runtime.launch.preparation.prepare import Prepared, cannot_write, read, texts, write
+from shoal.runtime.launch.preparation.resources import Resources, offered
+from shoal.runtime.launch.preparation.slots import here, numbered, on_this_machine, with_threads
 from shoal.runtime.loop.resume_checks import refuse_to_resume
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.address import MOST_PLACES, Address

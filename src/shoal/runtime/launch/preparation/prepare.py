@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import json
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -31,18 +30,26 @@ from shoal.runtime.launch import heap
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.preparation import private_data, relocation, resuming
 from shoal.runtime.launch.preparation.defaults import ample_pool, open_defaults, whole_or_pooled
-from shoal.runtime.launch.preparation.devices import check_devices, warn_of_unusable_gpus
+from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.preparation.precision import check_precision, with_precision
-from shoal.runtime.launch.preparation.resources import Resources, less_launcher
+from shoal.runtime.launch.preparation.resources import Resources, less_launcher, offered, within_limit
 from shoal.runtime.launch.preparation.resuming import Request, World
-from shoal.runtime.launch.preparation.slots import Slot, cluster_for, numbered, on_this_machine, sharers, threads_each
+from shoal.runtime.launch.preparation.slots import (
+    Slot,
+    cluster_of,
+    gpu_count,
+    here,
+    named_cluster_file,
+    numbered,
+    on_this_machine,
+    with_threads,
+)
 from shoal.runtime.loop.resume_checks import refuse_to_resume
 from shoal.runtime.step.generation import can_generate
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worlds.fast_links import priced
 from shoal.utils import limits, registry
 from shoal.utils.files import write_whole
-from shoal.utils.text import size
 
 T = TypeVar("T")
 
@@ -131,7 +138,7 @@ def prepare(
         wanted = job_file
     else:
         wanted = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
-    described = _file(wanted.job, cluster_file)
+    described = named_cluster_file(wanted.job, cluster_file)
     if wanted.named and wanted.folder is not None and not (cluster_file or workers or slots or names):
         described = described if described is not None and described.is_file() else None
         cluster_file = described or wanted.folder.cluster
@@ -139,7 +146,7 @@ def prepare(
     taken = _slots_for(cluster, slots, world)
     gpus = 0
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
-        gpus = _gpus(cluster, taken, ours=not (slots or names) and described is not None)
+        gpus = gpu_count(cluster, taken, ours=not (slots or names) and described is not None)
         if gpus < sum(device.kind != "cpu" for device in cluster.devices):
             cluster = priced(written, cluster, shared_gpus=True)
 
@@ -386,76 +393,6 @@ def read(folder: RunFolder) -> Prepared:
     )
 
 
-def cluster_of(
-    job: Job, file: Path | None = None, workers: int | None = None, slots: Sequence[Slot] | None = None
-) -> Cluster:
-    """The cluster in `file`, else the one that `job` names, else that of `slots`, else `workers` on this machine.
-
-    Raises:
-        UserError: the file is invalid, or `workers` contradicts the file or the slots.
-    """
-    named = _file(job, file)
-    if named is None and slots and workers not in (None, len(slots)):
-        hint = "leave it out: each process that was started is a worker"
-        raise UserError(f"{len(slots)} processes were started", key="--workers", value=workers, hint=hint)
-    if named is None:
-        return cluster_for(slots or on_this_machine(workers))
-    if workers is not None:
-        raise UserError(
-            f"the cluster {named} says how many workers there are", key="--workers", value=workers, hint="leave it out"
-        )
-    return clusters.load(named)
-
-
-def _file(job: Job, file: Path | None) -> Path | None:
-    return file or (job.base / job.cluster if job.cluster is not None else None)
-
-
-def _gpus(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
-    """How many GPUs there are for the workers.
-
-    Args:
-        ours: Shoal starts the workers, on the devices that a cluster file names.
-
-    Raises:
-        UserError: this machine lacks a device.
-    """
-    if ours:
-        check_devices(cluster)
-    return len(sharers([slot for slot, device in zip(slots, cluster.devices, strict=True) if device.kind != "cpu"]))
-
-
-def here(names: Sequence[str]) -> Cluster:
-    """A cluster of local workers with these names."""
-    cluster = cluster_for(on_this_machine(len(names)))
-    return replace(
-        cluster, devices=tuple(replace(d, name=name) for d, name in zip(cluster.devices, names, strict=True))
-    )
-
-
-def offered(job: Job, cluster: Cluster, resources: Resources) -> Cluster:
-    """This machine's `cluster` with the memory that its user and its limits allow."""
-    cluster = resources.cluster(cluster)
-    return cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
-
-
-def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:
-    """`cluster` with the memory of its CPU devices capped at `usable_bytes`."""
-    short = [device for device in cluster.devices if device.kind == "cpu" and device.memory_bytes > usable_bytes]
-    if not short:
-        return cluster
-    warnings.warn(f"ulimit -d leaves each worker {size(usable_bytes)}: planning for that", Notice, stacklevel=2)
-    devices = tuple(replace(d, memory_bytes=usable_bytes) if d in short else d for d in cluster.devices)
-    return replace(cluster, devices=devices)
-
-
-def with_threads(job: Job, slots: Sequence[Slot]) -> Job:
-    """`job` with an explicit thread count: results depend on it bitwise, so a replay needs the same."""
-    if job.run.threads is not None:
-        return job
-    return job.with_values({"run.threads": threads_each(slots)})
-
-
 def located(job: Job, make: Callable[[], T]) -> T:
     """Call `make`, adding the location in the job file to any error about a job key."""
     try:
@@ -481,24 +418,6 @@ def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan
 def _planned_by(job: Job) -> dict[str, Any]:
     """The settings that the plan of an elastic run depends on."""
     return without_local_keys(job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"}))
-
-
-def last_ended(runs: Path, name: str) -> RunFolder | None:
-    """The run of this name whose summary was written last."""
-    ended = [folder for folder in RunFolder.newest_first(runs, name) if folder.summary.is_file()]
-    return max(ended, key=lambda folder: folder.summary.stat().st_mtime_ns, default=None)
-
-
-def interrupted_step(before: RunFolder) -> int:
-    """The step of the newest checkpoint if the run ended without a summary (its machine went down or its launcher was
-    killed); otherwise 0."""
-    saved = committed(before.checkpoints)
-    try:
-        with before.claimed():  # fails while the run is active
-            summarised = json.loads(before.summary.read_bytes())["step"] if before.summary.exists() else -1
-    except (UserError, OSError, ValueError, LookupError, TypeError):
-        return 0
-    return saved[-1] if saved and saved[-1] > summarised else 0
 
 
 def cannot_write(error: OSError, folder: Path) -> UserError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -11,9 +12,11 @@ import torch
 
 from shoal.cluster import Cluster, Device
 from shoal.data import tokenizer
+from shoal.errors import Notice
 from shoal.job import Job
 from shoal.planners._overhead import TORCH_BYTES, TRANSFORMERS_BYTES
 from shoal.runtime.launch import heap
+from shoal.utils.text import size
 
 LAUNCHER_BYTES = 110e6
 """The launcher's memory while its workers run, without the pages that it shares with them since the fork."""
@@ -102,3 +105,19 @@ def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int) 
         seconds = min(seconds, time.perf_counter() - began)
     flops = 1.25 ** round(math.log(2 * size**3 / seconds, 1.25))
     return replace(cluster, devices=tuple(replace(d, flops=flops) if d.name == peer else d for d in cluster.devices))
+
+
+def offered(job: Job, cluster: Cluster, resources: Resources) -> Cluster:
+    """This machine's `cluster` with the memory that its user and its limits allow."""
+    cluster = resources.cluster(cluster)
+    return cluster if job.model.pretrained is None else within_limit(cluster, heap.usable_bytes())
+
+
+def within_limit(cluster: Cluster, usable_bytes: float) -> Cluster:
+    """`cluster` with the memory of its CPU devices capped at `usable_bytes`."""
+    short = [device for device in cluster.devices if device.kind == "cpu" and device.memory_bytes > usable_bytes]
+    if not short:
+        return cluster
+    warnings.warn(f"ulimit -d leaves each worker {size(usable_bytes)}: planning for that", Notice, stacklevel=2)
+    devices = tuple(replace(d, memory_bytes=usable_bytes) if d in short else d for d in cluster.devices)
+    return replace(cluster, devices=devices)

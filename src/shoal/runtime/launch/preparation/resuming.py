@@ -6,6 +6,7 @@ was in it before, or if the user names both the run and the data.
 
 from __future__ import annotations
 
+import json
 import shlex
 import warnings
 from collections.abc import Sequence
@@ -343,3 +344,21 @@ def refuse_replaced_private_data(job: Job, folder: RunFolder) -> None:
         return
     hint = f"name the data for this run: shoal join {shlex.quote(str(folder.root))} --data PATH"
     raise UserError(problem, key="--data", hint=hint)
+
+
+def last_ended(runs: Path, name: str) -> RunFolder | None:
+    """The run of this name whose summary was written last."""
+    ended = [folder for folder in RunFolder.newest_first(runs, name) if folder.summary.is_file()]
+    return max(ended, key=lambda folder: folder.summary.stat().st_mtime_ns, default=None)
+
+
+def interrupted_step(before: RunFolder) -> int:
+    """The step of the newest checkpoint if the run ended without a summary (its machine went down or its launcher was
+    killed); otherwise 0."""
+    saved = checkpoint.committed(before.checkpoints)
+    try:
+        with before.claimed():  # fails while the run is active
+            summarised = json.loads(before.summary.read_bytes())["step"] if before.summary.exists() else -1
+    except (UserError, OSError, ValueError, LookupError, TypeError):
+        return 0
+    return saved[-1] if saved and saved[-1] > summarised else 0

@@ -8,10 +8,14 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 
+from shoal import cluster as clusters
 from shoal.cluster import Cluster
 from shoal.cluster.local import gathered
-from shoal.runtime.launch.preparation.devices import cpu_has_bfloat16
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.runtime.launch.preparation.devices import check_devices, cpu_has_bfloat16
 from shoal.runtime.worlds.process_addresses import machine_name
 from shoal.utils import cgroups
 from shoal.utils.devices import GpuInfo, gpus
@@ -115,3 +119,57 @@ def threads_each(slots: Sequence[Slot]) -> int:
     shares = [sum(1 / users[slot.machine, processor] for processor in slot.processors) for slot in slots]
     granted = [slot.quota / workers[slot.machine] for slot in slots if slot.quota is not None]
     return max(1, int(min([*shares, *granted]) + 1e-9))
+
+
+def cluster_of(
+    job: Job, file: Path | None = None, workers: int | None = None, slots: Sequence[Slot] | None = None
+) -> Cluster:
+    """The cluster in `file`, else the one that `job` names, else that of `slots`, else `workers` on this machine.
+
+    Raises:
+        UserError: the file is invalid, or `workers` contradicts the file or the slots.
+    """
+    named = named_cluster_file(job, file)
+    if named is None and slots and workers not in (None, len(slots)):
+        hint = "leave it out: each process that was started is a worker"
+        raise UserError(f"{len(slots)} processes were started", key="--workers", value=workers, hint=hint)
+    if named is None:
+        return cluster_for(slots or on_this_machine(workers))
+    if workers is not None:
+        raise UserError(
+            f"the cluster {named} says how many workers there are", key="--workers", value=workers, hint="leave it out"
+        )
+    return clusters.load(named)
+
+
+def named_cluster_file(job: Job, file: Path | None) -> Path | None:
+    return file or (job.base / job.cluster if job.cluster is not None else None)
+
+
+def gpu_count(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
+    """How many GPUs there are for the workers.
+
+    Args:
+        ours: Shoal starts the workers, on the devices that a cluster file names.
+
+    Raises:
+        UserError: this machine lacks a device.
+    """
+    if ours:
+        check_devices(cluster)
+    return len(sharers([slot for slot, device in zip(slots, cluster.devices, strict=True) if device.kind != "cpu"]))
+
+
+def here(names: Sequence[str]) -> Cluster:
+    """A cluster of local workers with these names."""
+    cluster = cluster_for(on_this_machine(len(names)))
+    return replace(
+        cluster, devices=tuple(replace(d, name=name) for d, name in zip(cluster.devices, names, strict=True))
+    )
+
+
+def with_threads(job: Job, slots: Sequence[Slot]) -> Job:
+    """`job` with an explicit thread count: results depend on it bitwise, so a replay needs the same."""
+    if job.run.threads is not None:
+        return job
+    return job.with_values({"run.threads": threads_each(slots)})
