@@ -13,6 +13,9 @@ import pytest
 INSTALLED = Path(__file__).parent.parent / ".llama" / "bin"
 END = "[end of text]"
 """What ``llama-completion`` prints when the model has written an end token."""
+STATISTICS = "sampling time"
+"""What it logs after the text. Text and log share one queue, for which it does not wait when it exits."""
+ATTEMPTS = 20
 
 
 def program(name: str) -> str:
@@ -23,15 +26,18 @@ def program(name: str) -> str:
     return found or pytest.skip("needs llama.cpp")
 
 
-def _run(name: str, model: Path, text: str, *words: object) -> str:
+def _run(name: str, model: Path, text: str, *words: object) -> tuple[str, str]:
+    """The program's output and its log."""
     argv = [program(name), "-m", str(model), "--no-escape", "-p", text, *map(str, words)]
     ran = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=200, check=False)
-    assert ran.returncode == 0, ran.stderr.decode(errors="replace")[-2000:]
-    return ran.stdout.decode(errors="replace")
+    log = ran.stderr.decode(errors="replace")
+    assert ran.returncode == 0, log[-2000:]
+    return ran.stdout.decode(errors="replace"), log
 
 
 def tokenize(model: Path, text: str) -> list[int]:
-    return json.loads(_run("llama-tokenize", model, text, "--ids", "--log-disable"))
+    output, _ = _run("llama-tokenize", model, text, "--ids", "--log-disable")
+    return json.loads(output)
 
 
 def complete(model: Path, text: str, tokens: int, *, chat: bool = False) -> str:
@@ -39,7 +45,8 @@ def complete(model: Path, text: str, tokens: int, *, chat: bool = False) -> str:
     mode = ("--jinja", "--conversation", "--single-turn") if chat else ("--no-conversation",)
     settings = ("--temp", 0, "--threads", 1, "--ctx-size", 256, "--cache-type-k", "f32", "--cache-type-v", "f32")
     quiet = ("--offline", "--no-warmup", "--no-display-prompt", "--simple-io", "--flash-attn", "off")
-    for _ in range(5):  # it prints from a thread, for which it does not wait when it exits
-        if (out := _run("llama-completion", model, text, "-n", tokens, *mode, *settings, *quiet)).endswith("\n\n"):
-            return out
-    pytest.fail(f"llama-completion has not printed all of its output: {out!r}")
+    for _ in range(ATTEMPTS):
+        output, log = _run("llama-completion", model, text, "-n", tokens, *mode, *settings, *quiet)
+        if STATISTICS in log:
+            return output
+    pytest.fail(f"llama-completion has not printed all of its output: {output!r}")
