@@ -103,6 +103,32 @@ def test_the_run_continues_after_a_member_leaves() -> None:
     assert [count for _, _, count in seen[B]] == [3] * until + [2] * (STEPS - until)
 
 
+@pytest.mark.parametrize("in_last_step", [True, False])
+def test_a_departing_member_learns_that_the_others_have_aborted_their_work(in_last_step: bool) -> None:
+    """Its departure is agreed, so the ballot that follows the failure does not include it."""
+
+    async def work(world: World) -> None:
+        if world.me == A:
+            world.depart()
+        await world.sleep(STEP_S)
+        if not in_last_step:
+            assert (await world.regroup(1)).peers == (B,)
+        if world.me == B:
+            raise PeerLost(C, 0, "an earlier failure")
+        await world.recv(Tag("never sent"), source=B)
+
+    async def program(world: World) -> float:
+        await world.regroup(0)
+        with pytest.raises(PeerLost):
+            await world.attempt(work(world))
+        if world.me in (await world.regroup(1)).peers:
+            await world.sleep(10.0)
+        return world.now()
+
+    ended = Simulation(flat(2, latency=1e-3), open=True, wait_deadline=20.0).run(program)
+    assert ended[A] < 2 * STEP_S
+
+
 @pytest.mark.parametrize("peer", [A, C])
 def test_survivors_of_a_crash_agree_and_finish_every_step(peer: Peer) -> None:
     seen = run(3, Crash(peer, at=1.05))

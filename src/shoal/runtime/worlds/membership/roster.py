@@ -430,6 +430,8 @@ class Roster:
         self._promised = None
         if self._current is not None and members.mark != self._current.mark:
             self._interrupt(members.leader if members.peers else self._me, "takes this peer in")
+            for peer in sorted(self.here - {*members.peers}):  # one that is departing may wait for the aborted work
+                self._notify(peer)
         if self._me in members.peers:
             for peer in members.peers:
                 if peer not in self.here:
