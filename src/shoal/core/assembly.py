@@ -19,7 +19,7 @@ from shoal.core.costs import Loss
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
 from shoal.core.tasks import load_task
-from shoal.data.packing import Packed
+from shoal.data.packing import Packed, fill_of
 from shoal.data.tokenizer import file_of, has_tokenizer, load_tokenizer
 from shoal.errors import UserError
 from shoal.job import Job, published
@@ -201,7 +201,7 @@ def _labelled(corpus: data.Corpus) -> float:
     if not isinstance(windows := corpus.train, Packed):
         return 1.0
     targets = windows.batch(range(0, len(windows), -(-len(windows) // 64)))[1].numpy()
-    return float((targets != IGNORE).mean())
+    return min(1.0, float((targets != IGNORE).mean()) / fill_of(corpus))
 
 
 def may_slice(job: Job) -> bool:

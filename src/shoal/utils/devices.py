@@ -13,6 +13,7 @@ import re
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -157,6 +158,21 @@ def describe(kind: str, index: int) -> GpuInfo:
         problem=problem,
         fix=fix,
     )
+
+
+def cpu_has_bfloat16() -> bool:
+    """Whether the CPU has bfloat16 matrix instructions. ``SHOAL_CPU_BFLOAT16`` = 0 or 1 overrides the detection."""
+    if (override := os.environ.get("SHOAL_CPU_BFLOAT16")) in ("0", "1"):
+        return override == "1"
+    return _cpu_lists_bfloat16()
+
+
+@cache
+def _cpu_lists_bfloat16() -> bool:
+    try:
+        return not {"avx512_bf16", "amx_bf16"}.isdisjoint(Path("/proc/cpuinfo").read_text().split())
+    except OSError:
+        return False
 
 
 def torch_build() -> str | None:

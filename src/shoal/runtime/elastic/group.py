@@ -59,6 +59,9 @@ LAST_RESORT_LINK = (1e9, 1.0)
 """(latency in s, bandwidth in B/s) that makes a link the last resort."""
 MEASURED = 3
 """Micro-batches that `Group.measure` computes. Only the last is timed; the others warm up memory and kernels."""
+CPU_PROBE_FLOPS = 1e11
+GPU_PROBE_FLOPS = 1e13
+"""About a second of computing. A micro-batch with more is measured on fewer samples, after a single warm-up."""
 MAX_ANCESTORS = 64
 """The number of ancestor lineages that a state records."""
 _MEMBER_STATES = TypeAdapter(MemberState)
@@ -86,6 +89,7 @@ class Group:
         self._pace = pace
         self._executor = run_options.executor
         self._tell = run_options.tell
+        self._byte_s = run_options.byte_s
         self._folder = None if run_options.folder is None else run_options.folder.root
         self._pending = PendingTransfers(world)
         self.world = self._pending.world
@@ -133,8 +137,17 @@ class Group:
 
     async def measure(self, parts: Parts) -> None:
         """Measure this member's speed before it starts training."""
-        if self._tunes:
-            await self._pace.measure(parts.trainer, [parts.trainer.pipeline.micro] * MEASURED)
+        if not self._tunes:
+            return
+        micro = parts.trainer.pipeline.micro
+        size = self._probe_size(micro)
+        await self._pace.measure(parts.trainer, [micro] * MEASURED if size == micro else [1, max(1, size)])
+
+    def _probe_size(self, most: int) -> int:
+        """The samples, up to `most`, that can be timed without a noticeable wait; possibly none."""
+        costs = self._first_plan.costs
+        budget = CPU_PROBE_FLOPS if self._world.device.type == "cpu" else GPU_PROBE_FLOPS
+        return min(most, int(budget / max(1.0, costs.forward_flops + costs.backward_flops)))
 
     def distrust(self, peer: Peer) -> None:
         """Take state from `peer` only if no other member has it."""
@@ -159,7 +172,7 @@ class Group:
         Args:
             parts: those of the previous epoch.
             done: the steps that this worker has completed.
-            earliest: the step at which the members have agreed to begin, unless one of them is further.
+            earliest: the clock at which the members have agreed to begin, unless one of them is further.
             fields: further fields of `MemberState`.
 
         Returns:
@@ -173,9 +186,9 @@ class Group:
         members = self._world.members
         self._training_on = False
         if not self._pace.speed and len(members.peers) > 1 and self._tunes:
-            half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
-            await self._pace.measure(parts.trainer, [1, min(parts.trainer.pipeline.micro, half_share)])
+            await self._measure_briefly(parts)
         reports = await self._gather_states(parts, done, fields)
+        earliest -= max(report.ahead for report in reports.values())
         self.since = since = max(earliest, *(report.done for report in reports.values()))
         tuner = self._tuner(reports)
         choice = tuner.choose()
@@ -218,10 +231,20 @@ class Group:
         new = self._executor(self.world, self._job, self.plan).assemble(before=parts)
         shares = {route.name: route.share for route in self.plan.routes}
         new.trainer.drawn = Drawn(leases=recovery.leases, since=since, shares=((since, shares),))
+        new.trainer.speeds = tuner.estimated_speeds() if self._tunes else {}
         self.doing = since
         first = await self._begin(new, recovery, receivers)
         self._start_lineage(members, recovery, local=local)  # last, since a joiner may still be interrupted until here
         return new, first
+
+    async def _measure_briefly(self, parts: Parts) -> None:
+        """Measure while the others wait. That is left to the first step if it would take long, and that step can be
+        divided by cost."""
+        pipeline = parts.trainer.pipeline
+        half_share = -(-self._job.batch.size // (2 * len(self._world.members.peers)))
+        size = min(pipeline.micro, half_share)
+        if pipeline.costs is None or self._probe_size(size) == size:
+            await self._pace.measure(parts.trainer, [1, max(1, self._probe_size(size))])
 
     async def _transfer(
         self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], *, local: bool
@@ -284,13 +307,14 @@ class Group:
             links={peer: report.near for peer, report in reports.items()},
             fixed=self._job.mixing.extra if self._adaptive else None,
             everyone=self._job.data.private,
+            byte_s={peer: report.byte_s for peer, report in reports.items()},
         )
         return tuner.after_local_steps(self._job.run.steps - self.since) if uses_local_steps(reports) else tuner
 
     def _apply_choice(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
         """Apply `choice`."""
         self.plan = planned(self.plan, choice, adaptive=self._adaptive)
-        self._pace.begin(tuner, choice)
+        self._pace.begin(tuner, choice, learns=parts.trainer.pipeline.costs is not None)
         if self._adaptive:
             freeze_a(self._job, parts, rests=choice.options is None)
         chosen = choice.shares, choice.options
@@ -353,6 +377,7 @@ class Group:
             first=self._first,
             speed=self._pace.speed or parts.trainer.speed,
             micro=parts.trainer.pipeline.micro,
+            byte_s=self._byte_s,
             near=near,
             hello=compared,
         )

@@ -50,6 +50,7 @@ class MemberState:
         local: whether this lineage takes local steps, in a run with adaptive synchronisation.
         founder: whether this member began the run.
         done: completed steps.
+        ahead: by how much its clock for `World.regroup` is ahead of its steps.
         seen_to: the last step whose reports, evaluation and checkpoint are complete.
         unsaved: whether a checkpoint was interrupted.
         merged: worker → how many of its steps this state contains, even if that worker fails.
@@ -59,6 +60,7 @@ class MemberState:
         first: late joiner → its first step, where known.
         speed: samples per second; 0.0 if unknown.
         micro: micro-batch size.
+        byte_s: the computing time that it loses for each byte that it sends or receives.
         near: peer → (latency in seconds, bytes per second).
         unmeasured: the members whose links it wants to measure.
         hello: name → digest of its job, data and model.
@@ -73,6 +75,7 @@ class MemberState:
     local: bool = False
     founder: bool = False
     done: int = 0
+    ahead: int = 0
     seen_to: int = 0
     unsaved: bool = False
     merged: Mapping[Peer, int] = field(default_factory=dict)
@@ -82,6 +85,7 @@ class MemberState:
     first: Mapping[Peer, int] = field(default_factory=dict)
     speed: float = 0.0
     micro: int = 1
+    byte_s: float = 0.0
     near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
     unmeasured: tuple[Peer, ...] = ()
     hello: Mapping[str, str] = field(default_factory=dict)

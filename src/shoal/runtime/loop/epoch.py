@@ -41,6 +41,7 @@ class RunOptions:
     mailbox: Mailbox | None
     serve: bool
     local_workers: Collection[Peer] | None
+    byte_s: float
 
 
 @dataclass(slots=True, kw_only=True)
@@ -79,6 +80,11 @@ class History:
     attendance: Attendance = field(default_factory=Attendance)
     thawed: set[str] = field(default_factory=set[str])
     named: set[str] = field(default_factory=set[str])
+
+    @property
+    def has_baseline(self) -> bool:
+        """Whether the initial model has been evaluated, and no step is done."""
+        return self.done == self.evaluated == 0
 
     def record_checkpoint(self, step: int, result: Path | str, tell: Callable[[Report], None]) -> None:
         """Report a checkpoint's folder, or why there is none. Consecutive failures are reported once."""

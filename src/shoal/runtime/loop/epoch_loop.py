@@ -16,6 +16,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
+from shoal.runtime.loop.contributions import contribution, contribution_fields
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
 from shoal.runtime.loop.gathering import gather, small
 from shoal.runtime.loop.membership import Membership
@@ -241,7 +242,10 @@ class Training:
             await hook.prepare_step(t)
         tally = await self.parts.trainer.step(t)
         self.world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
-        self.history.since.add(tally.loss, tally.weight)
+        since = self.history.since
+        since.add(tally.loss, tally.weight)
+        since.flops += tally.flops
+        since.computing_s += tally.computing_s
 
     async def _after_step(self, done: int) -> None:
         """The periodic work after `done` steps: reports, evaluation, checkpoints."""
@@ -306,6 +310,8 @@ class Training:
         values = [since.loss, since.weight, float(world.sent_bytes), float(world.received_bytes)]
         if world.open:  # members may be steps apart, so each measures its own throughput
             values.append(since.weight / since.seconds if since.seconds > 0 else 0.0)
+            values += contribution(since)
+        peers = world.peers
         predictions = self.parts.trainer.pipeline.trained.take()
         self.history.train_loss = since.mean()
         self.history.since = Tally()
@@ -326,6 +332,11 @@ class Training:
                 "received_bytes": int(received),
                 "seconds": self.world.now(),
             }
+            if world.open:
+                contributions = {peer: row[5 : len(values)] for peer, row in zip(peers, rows, strict=True)}
+                shares = contribution_fields(contributions, world.me)
+                world.event("contributions", step=done, own_flops=since.flops, **shares)
+                fields |= shares
             self.tell(Report(kind="step", fields=fields))
 
         self.meter.gather("metric", done, [*values, *predictions], then)

@@ -147,6 +147,11 @@ class Membership(ABC):
     def outcome(self, outcome: Outcome) -> Outcome:
         return outcome
 
+    def _admits_before_first_step(self) -> bool:
+        """Whether members have asked to join while this one, alone, has evaluated the initial model. `World.regroup`
+        admits them with its next number, so a clock must advance for them to take part in the first step."""
+        return self._history.has_baseline and len(self._world.peers) == 1 and self._world.change_agreed()
+
     def _executor(self, plan: Plan) -> Executor:
         return self._run_options.executor(self._world, self._job, plan)
 

@@ -279,7 +279,9 @@ class Run:
         loaded = epoch.parts.loaded
         task = task_of(job)
         accounting = None if loaded is None else accounting_of(loaded.corpus)
-        tokens = plan.tokens_per_sample if loaded is None else loaded.corpus.tokens_per_sample
+        tokens = plan.tokens_per_sample
+        if loaded is not None and epoch.parts.trainer.pipeline.costs is None:
+            tokens = loaded.corpus.tokens_per_sample
         return {
             "peers": list(plan.peers),
             "steps": job.run.steps,

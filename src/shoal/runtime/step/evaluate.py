@@ -1,7 +1,8 @@
 """The held-out loss of the mean model, divided among the pipeline replicas. Training state is never modified.
 
 Every evaluation uses the first `eval_batches` micro-batches of the held-out set. Batch k goes to replica k mod n; in an
-elastic run batches are assigned in proportion to the replicas' shares. The leader sums the results.
+elastic run batches are assigned in proportion to the replicas' shares. Samples of unequal cost are divided one by one.
+The leader sums the results.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from torch import Tensor, nn
 
 from shoal.core.world import Tag, Work, dense
 from shoal.runtime.step.compute import micro_batches, precision
+from shoal.runtime.step.division import divide
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
 from shoal.utils.gpu import Number, total
@@ -64,7 +66,7 @@ async def forward_loss(
 
     def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
         counting = pipeline.evaluated.counting(stage) if tag.kind == EVALUATED else nullcontext()
-        with precision(pipeline.job, pipeline.world.device), counting:
+        with precision(pipeline.job, pipeline.world.device, graph=stage.runs_graph), counting:
             return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
 
     outputs = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)
@@ -132,6 +134,12 @@ def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
     count = min(job.run.eval_batches, -(-len(held_out) // micro))
     if pipeline.route not in routes:
         return []
+    if pipeline.costs is not None:
+        samples = range(min(count * micro, len(held_out)))
+        if not own:
+            speeds = {route.name: float(route.share) for route in routes if route.share}
+            samples = divide(pipeline.costs.of(samples, train=False), speeds).get(pipeline.route.name, [])
+        return [*pipeline.micro_batches(samples, train=False)]
     numbers = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
     if pipeline.world.open and not own and any(route.share for route in routes):
         numbers = _assigned(count, [route.share for route in routes], routes.index(pipeline.route))

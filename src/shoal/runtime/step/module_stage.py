@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.core.graph.deferred import Deferring
+from shoal.core.graph.layers import repeated
 from shoal.core.graph.loss import total_and_weight
 from shoal.core.graph.modules import eager
 from shoal.core.graph.modules.recomputing import own_statistics, recomputing
@@ -18,6 +19,7 @@ from shoal.core.graph.operators.export import weight_tensor
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
+from shoal.data.packing import dynamically_packed
 from shoal.errors import BadMessage
 from shoal.models.losses import ReferenceLoss
 from shoal.runtime.step.offloading import OffloadManager
@@ -51,6 +53,9 @@ class ModuleStage(Stage):
             self.losses = (self.loss,)
             self.targets = self.weight
         self.recomputes = self.segment.recompute and not self._span.by_block
+        self._blocks = _own_blocks(loaded.model, self._span.own) if self.segment.kept_bytes else []
+        self._joined_tokens = loaded.corpus.tokens_per_sample if dynamically_packed(loaded.corpus.train) else 0
+        """Positions of a planned sample, if batches join samples; otherwise 0."""
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
         with eager.borrowing(self._own, self._span, self._variables):  # for blocks that are recomputed
@@ -77,11 +82,23 @@ class ModuleStage(Stage):
         by_block = self.segment.recompute and self._span.by_block
         contexts: list[AbstractContextManager[object]] = [
             own_statistics(model) if again else nullcontext(),
-            recomputing(model) if by_block else nullcontext(),
+            recomputing(model, self._blocks_to_keep(kept, inputs)) if by_block else nullcontext(),
             nullcontext() if kept.later is None else Deferring(kept.later),
         ]
         with contexts[0], contexts[1], contexts[2]:
             return self._loss_pass(kept.leaves, inputs, model)
+
+    def _blocks_to_keep(self, kept: Kept, inputs: Inputs) -> Sequence[nn.Module]:
+        """The last blocks, as many as the memory allows that other micro-batches have left. Records it in `kept`."""
+        work = self.segment.work
+        if not self._blocks or work is None or not work.saved_bytes:
+            return ()
+        samples = inputs.batch[0].numel() / self._joined_tokens if self._joined_tokens else inputs.samples
+        block_bytes = samples * work.saved_bytes / len(self._blocks)
+        free_bytes = self.segment.kept_bytes - sum(other.block_bytes for other in self._kept.values())
+        count = max(0, min(len(self._blocks), int(free_bytes / block_bytes)))
+        kept.block_bytes = count * block_bytes
+        return self._blocks[len(self._blocks) - count :]
 
     def _loss_pass(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
         """A loss with a reference runs the model twice. The reference's activations follow the others in the edges."""
@@ -117,3 +134,8 @@ class ModuleStage(Stage):
             edge = takes[wrong.position]
             source = self.route.segments[edge.source].device
             raise BadMessage(source, inputs.step, f"value of {edge.value}: {wrong}") from None
+
+
+def _own_blocks(model: nn.Module, paths: Sequence[str]) -> list[nn.Module]:
+    blocks = {*repeated(model)}
+    return [module for module in map(model.get_submodule, paths) if module in blocks]

@@ -19,6 +19,7 @@ from shoal.mixing.federated import Federated
 from shoal.runtime.elastic.elastic_pipeline import Pool, is_pooled
 from shoal.runtime.elastic.group import Group
 from shoal.runtime.elastic.pace import SpeedMonitor
+from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
 from shoal.runtime.elastic.replicas import Replicas
 from shoal.runtime.elastic.tuning import is_adaptive
 from shoal.runtime.experts.expert_group import ExpertGroup
@@ -66,6 +67,7 @@ async def work(
     mailbox: Mailbox | None = None,
     serve: bool = False,
     local_workers: Collection[Peer] | None = None,
+    byte_s: float = 0.0,
 ) -> Outcome:
     """Train as one peer of a run.
 
@@ -77,7 +79,7 @@ async def work(
     of the model replan at each change: `cluster` describes at least this peer's device, `weights` fetches its stages'
     pretrained weights, and `check_plan` may refuse another member's plan. Members with separate folders all pass
     `logs`, and exchange them when the run ends. They also pass `local_workers`, the workers that share their folder,
-    whose checkpoints then depend on no other member.
+    whose checkpoints then depend on no other member. `byte_s` is the computing time that each byte of traffic takes.
 
     If all peers have a `mailbox`, they answer its prompts between steps. With `serve` they go on answering after the
     last step, until this peer is stopped. With `serve` and `local_workers`, members that come after the last step are
@@ -104,6 +106,7 @@ async def work(
         mailbox=mailbox,
         serve=serve,
         local_workers=local_workers,
+        byte_s=byte_s,
     )
     history = History(reported_at=world.now())
     membership: Membership
@@ -140,6 +143,8 @@ def _step_hooks(trainer: Trainer, *, pace: SpeedMonitor | None) -> list[StepHook
     hooks: list[StepHook] = []
     if pace is not None:
         hooks.append(pace)
+    if trainer.world.open and rebalances(trainer):
+        hooks.append(Rebalancing(trainer))
     if isinstance(trainer.mixing, Federated):
         hooks.append(BatchLimit(trainer.mixing))
     if job.compress.policy == "adaptive" and job.compress.every:

@@ -7,7 +7,7 @@ Source: Chen, Xu, Zhang and Guestrin, "Training Deep Nets with Sublinear Memory 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -20,9 +20,10 @@ from shoal.utils.torch_private import own_buffers
 
 
 @contextmanager
-def recomputing(model: nn.Module) -> Iterator[None]:
-    """Checkpoint the repeated layers of `model` during a forward pass in this context."""
+def recomputing(model: nn.Module, kept: Collection[nn.Module] = ()) -> Iterator[None]:
+    """Checkpoint the repeated layers of `model`, except those that are `kept`, in a forward pass in this context."""
     parts = [part for part in repeated(model) if "forward" not in vars(part)]  # skip layers that are already patched
+    parts = [part for part in parts if part not in kept]
     for part in parts:
         part.forward = partial(_checkpointed, part, part.forward)
     try:
