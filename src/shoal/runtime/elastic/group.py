@@ -216,7 +216,7 @@ class Group:
         if continues and not self._state.local:
             for block in parts.blocks:
                 block.mixing_state.clear()
-        receivers = await self._transfer(parts, recovery, reports, local=local)
+        receivers = await self._transfer(parts, recovery, reports, choice)
         for block in parts.blocks:
             forgets = not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets
             if forgets:
@@ -247,15 +247,18 @@ class Group:
             await self._pace.measure(parts.trainer, [1, max(1, self._probe_size(size))])
 
     async def _transfer(
-        self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], *, local: bool
+        self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], choice: Choice
     ) -> dict[Peer, Task[None]]:
         """Take part in the moves of `recovery`; as `ReplicaTransfer.run`."""
         if self._world.me in recovery.late and self.since:
             self._is_joiner = True  # its initial model is overwritten, so it can no longer begin the run
         keep_training = parts.mixing.traits.alone or parts.mixing.awaited(self.since) > self.since
-        receivers = await ReplicaTransfer(self._world, parts, reports, self._folder).run(
+        compact = _sends_compactly(recovery, reports, choice)
+        if compact:
+            self._state = replace(self._state, rounded_at=self.since)
+        receivers = await ReplicaTransfer(self._world, parts, reports, self._folder, compact=compact).run(
             recovery.transfers,
-            keep_training=local if self._adaptive else keep_training,
+            keep_training=choice.options is None if self._adaptive else keep_training,
             on_progress=ProgressText(self._world, "the model", self._show_waiting),
         )
         self._pending.add(receivers)
@@ -414,6 +417,7 @@ class Group:
             | {name: recovery.leases},
             trunk=recovery.trunk or name,
             local=local,
+            rounded_at=self._state.rounded_at,
             alone=recovery.alone,
             again=recovery.again,
             twice=recovery.twice,
@@ -441,6 +445,15 @@ class Group:
             current_step=lambda: self.doing,
             first_steps=self._first,
         )
+
+
+def _sends_compactly(recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], choice: Choice) -> bool:
+    """Whether the members round their optimizers' moments to send fewer bytes to a joiner. They do if their gradients
+    are lossy anyway, and if a failure may have left only some of them rounded."""
+    if any(report.rounded_at == report.done for report in reports.values()):
+        return True
+    lossy = choice.options is not None and choice.options.get("codec", "none") != "none"
+    return lossy and any(move.whole for move in recovery.transfers)
 
 
 def _period(parts: Parts) -> int:

@@ -53,6 +53,7 @@ class MemberState:
         ahead: by how much its clock for `World.regroup` is ahead of its steps.
         seen_to: the last step whose reports, evaluation and checkpoint are complete.
         unsaved: whether a checkpoint was interrupted.
+        rounded_at: the completed steps at which it last rounded its optimizer's moments for a joiner.
         merged: worker → how many of its steps this state contains, even if that worker fails.
         rested: ranges of steps that it has skipped since the last change.
         met: per bucket, the version of the shared state (see `Block.met`); -1 if nothing is shared.
@@ -78,6 +79,7 @@ class MemberState:
     ahead: int = 0
     seen_to: int = 0
     unsaved: bool = False
+    rounded_at: int = -1
     merged: Mapping[Peer, int] = field(default_factory=dict)
     rested: tuple[tuple[int, int], ...] = ()
     met: tuple[int, ...] = ()
