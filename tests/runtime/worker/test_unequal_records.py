@@ -24,6 +24,7 @@ from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic import pool_plans, stage_speeds
 from shoal.runtime.elastic.pool_plans import planned
+from shoal.runtime.loop import samples
 from shoal.runtime.worker import Outcome, Report, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
@@ -84,6 +85,43 @@ def train(job: Job, cluster: Cluster, *faults: Fault, first: int | None = None, 
 def steady_s(played: Played, steps: int) -> float:
     """The time of the last `steps` steps."""
     return played.ends[-1] - played.ends[-1 - steps]
+
+
+def samples_of(played: Played) -> list[tuple[int, str]]:
+    return [(fields["step"], fields["text"]) for fields in played.reports("sample")]
+
+
+@pytest.mark.quick_cases("whole")
+@pytest.mark.parametrize("settings", [ADAPTIVE, POOLED], ids=["whole", "pooled"])
+def test_the_base_models_sample_is_generated_at_the_end(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch, settings: tuple[str, ...]
+) -> None:
+    job = records(*settings, "run.steps=3", "run.sample=6", "optimizer.lr=0.3")
+    deferred = train(job, homes(2))
+    monkeypatch.setattr(samples, "keeps_base_model", lambda job: False)
+    first = train(job, homes(2))
+    before, after = samples_of(deferred)
+    assert [before, after] == samples_of(first)
+    assert before[1] != after[1]
+    kinds = [report.kind for peer, report in deferred.told if peer == A]
+    assert kinds.index("sample") > kinds.index("step")
+
+
+@pytest.mark.parametrize(("speed", "helps"), [(1.0, True), (0.2, False)])
+def test_a_friend_generates_one_of_the_samples_unless_it_is_slow(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch, speed: float, helps: bool
+) -> None:
+    generated = []
+    generate = samples.generate
+
+    def recording(pipeline: Any, model: Any, prompt: Any, *arguments: Any, **named: Any) -> Any:
+        generated.append((pipeline.world.me, prompt.base))
+        return generate(pipeline, model, prompt, *arguments, **named)
+
+    monkeypatch.setattr(samples, "generate", recording)
+    played = train(records(*ADAPTIVE, "run.steps=2", "run.sample=2"), homes(2, p1=speed))
+    assert sorted(generated) == [(A, False), (B if helps else A, True)]
+    assert [step for step, _ in samples_of(played)] == [0, 2]
 
 
 @pytest.mark.quick_cases("llama-3-whole")

@@ -11,18 +11,18 @@ from torch import Tensor, nn
 
 from shoal.core import loading
 from shoal.core.state import Block, transfer
-from shoal.core.world import Peer, Tag, Work
+from shoal.core.world import Peer, Work
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.loop.contributions import contribution, contribution_fields
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
-from shoal.runtime.loop.gathering import gather, small
+from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.samples import Sampler
 from shoal.runtime.loop.stopping import Stopping
-from shoal.runtime.step.generation import SAMPLE, can_generate, complete_with, generate, sample_prompt
 from shoal.runtime.step.meter import Meter, Tally
 from shoal.runtime.step.predictions import accuracy_field
 from shoal.runtime.step.setup import Parts
@@ -115,7 +115,9 @@ class Training:
             await hook.begin_epoch(done)
         if self.baseline_due and (self.job.model.pretrained or self.job.model.weights):
             await self._evaluate(0)
-            await self._show_sample(0)
+            if (sampler := self._sampler()) is not None:
+                with interlude(self.world, "samples"):
+                    await sampler.before_training()
         if done == self.history.first:
             self.history.reported_at = self.world.now()  # start-up is excluded from the throughput
         if epoch.report_pending:
@@ -173,8 +175,9 @@ class Training:
         await self._flush()
         if self.saver is not None and self.saver.problem and self.saver.all_or_nothing:
             await self._retry_save(self.saver, done)
-        if not stopped:
-            await self._show_sample(done)
+        if not stopped and (sampler := self._sampler()) is not None:
+            with interlude(self.world, "samples"):
+                await sampler.after_training(done)
 
     @property
     def _keeps_own_result(self) -> bool:
@@ -298,7 +301,8 @@ class Training:
     async def _flush(self) -> None:
         """Wait for pending checkpoints and reports."""
         if self.saver is not None:
-            await self.saver.flush()
+            with interlude(self.world, "checkpoints"):
+                await self.saver.flush()
         await self.meter.flush()
 
     def _report(self, done: int) -> None:
@@ -349,11 +353,12 @@ class Training:
         if self.history.evaluated == done or loaded is None or not (private or len(loaded.corpus.held_out)):
             return
         self.history.evaluated = done
-        mean = await self._mean_model(done)
+        agrees = self.parts.mixing.traits.agrees
+        with interlude(self.world, "evaluation"):
+            mean = await self._mean_model(done)
+            loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=private or not agrees)
         apart = self._distance
         unlike = mean.unlike
-        agrees = self.parts.mixing.traits.agrees
-        loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=private or not agrees)
         agrees = agrees and self._global_model is None  # distances from the global model are private
 
         def then(rows: list[list[float]]) -> None:
@@ -423,9 +428,10 @@ class Training:
     async def _save(self, done: int, *, counted: bool = True) -> None:
         if self.saver is not None and self.history.saved != done:
             self.history.saved = done
-            await self.finish_updates()
-            await self.digest(done)
-            await self.saver.save(done, counted=counted)
+            with interlude(self.world, "checkpoints"):
+                await self.finish_updates()
+                await self.digest(done)
+                await self.saver.save(done, counted=counted)
         self.stopping.saved()
 
     def _on_saved(self, step: int, path: Path) -> None:
@@ -435,40 +441,23 @@ class Training:
         self.world.event("unsaved", step=step, why=why)
         self.history.record_checkpoint(step, why, self.tell)
 
-    async def _show_sample(self, done: int) -> None:
-        """Generate text with the mean model, through the leader's pipeline or gathered at the leader."""
+    def _sampler(self) -> Sampler | None:
+        """None if the run generates no text."""
         loaded = self.parts.loaded
-        mean = self._mean
-        world = self.world
-        plan = self.plan
-        if not self.job.run.sample or loaded is None or mean is None or loaded.corpus.vocab is None:
-            return
-        if not loaded.task.continues_text:
-            return
-        leader = world.peers[0]
-        pipeline = self.parts.trainer.pipeline
-        corpus = loaded.corpus
-        if self.job.data.private and world.open:  # the prompt is private, so each member makes its own sample
-            leader = world.me
-        devices = self.parts.trainer.holders(leader)
-        answer = None
-        prompt = sample_prompt(world, self.job, corpus)
-        if world.me not in devices:
-            return
-        stages_hold_model = plan.pipelined or self.parts.trainer.holds_whole_model
-        if stages_hold_model and can_generate(pipeline.route):
-            tag = Tag(SAMPLE, done)
-            answer = await generate(pipeline, mean.copy, prompt, tag, route=pipeline.route, peers=devices)
-        elif not small(self.job, plan, devices, pipeline.captured):
-            text = 'no sample: the model is too large for one worker; set plan.execution = "modules" to get one'
-            self.tell(Report(kind="note", fields={"step": done, "text": text}))
-        elif (whole := await gather(world, self.job, plan, devices, mean.copy, done)) is not None:
-            answer = await complete_with(world, whole, prompt)
-        if answer is not None and answer.problem:
-            self.run_options.tell(Report(kind="note", fields={"step": done, "text": f"no sample: {answer.problem}"}))
-        elif answer is not None and answer.tokens:
-            text = corpus.decode([*prompt.ids, *answer.tokens])
-            self.tell(Report(kind="sample", fields={"step": done, "prompt": corpus.decode(prompt.ids), "text": text}))
+        if not self.job.run.sample or loaded is None or self._mean is None:
+            return None
+        if loaded.corpus.vocab is None or not loaded.task.continues_text:
+            return None
+        return Sampler(
+            world=self.world,
+            job=self.job,
+            plan=self.plan,
+            parts=self.parts,
+            corpus=loaded.corpus,
+            model=self._mean.copy,
+            tell=self.tell,
+            warn=self.run_options.tell,
+        )
 
     async def digest(self, done: int) -> str:
         """Hash the model. This runs off the event loop, since a large model would delay heartbeats, and on the update
