@@ -243,3 +243,11 @@ def _check_tokens(job: Job, corpus: data.Corpus) -> None:
     if own.vocab != corpus.vocab and "vocab_size" not in job.model.args and not added_tokens.extends(used, folder):
         problem = f"the data's vocabulary has {corpus.vocab} tokens, but the pretrained model's has {own.vocab}"
         raise UserError(problem, key="data.tokenizer", value=named, hint="leave it out, to use the model's own")
+
+
+def keeps_base_model(job: Job) -> bool:
+    """Whether switching the adapter off gives the model with which training began."""
+    model = job.model
+    if model.adapt.name != "lora" or model.adapt.initial is not None:
+        return False
+    return model.pretrained is not None and model.weights is None

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, replace
 
 from torch import nn
 
+from shoal.core.assembly import keeps_base_model
 from shoal.core.decisions import read, to_payload, validated
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, Tag, World
@@ -31,14 +32,6 @@ class _Sample:
 
     text: str = ""
     problem: str = ""
-
-
-def keeps_base_model(job: Job) -> bool:
-    """Whether switching the adapter off gives the model with which training began."""
-    model = job.model
-    if model.adapt.name != "lora" or model.adapt.initial is not None:
-        return False
-    return model.pretrained is not None and model.weights is None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,7 +84,7 @@ class Sampler:
     def _second(self) -> Peer:
         """The member that generates with the base model: another one if it is more than half as fast as the leader."""
         leader = self._leader
-        if self.job.data.private or self.plan.pipelined or self.plan.experts is not None:
+        if self.job.data.private or not self.parts.trainer.holds_whole_model:
             return leader
         shares = {route.devices[0]: route.share for route in self.plan.routes}
         leaders_share = shares.pop(leader, 0)
