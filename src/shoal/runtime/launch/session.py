@@ -90,8 +90,11 @@ def run_session(
     member = None if isinstance(through, Coordinator) else through
     session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
 
-    self_test(device, precision_on(device, job.run.precision))
+    if job.model.pretrained is not None and job.data.source != "images":
+        heap.keep_few_kernels()
     pooled = (member is not None or job.run.on_failure == "continue") and is_pooled(job)
+    own_float16 = job.run.precision == AUTO and not pooled and prefers_float16(device)
+    self_test(device, "float16" if own_float16 else precision_on(device, job.run.precision))
     cluster = prepared.cluster
     if pooled and member is not None:
         cluster = with_speed(cluster, peer, device, job.run.threads or 1, job.run.precision)
