@@ -203,9 +203,52 @@ def test_a_member_that_comes_during_the_first_evaluation_takes_part_in_the_first
     assert together.outcomes[A].eval_loss == pytest.approx(alone.outcomes[A].eval_loss, rel=1e-5)
 
 
+@pytest.mark.quick_cases("whole")
+@pytest.mark.parametrize("layout", [ADAPTIVE, POOLED], ids=["whole", "stages"])
+def test_the_first_evaluation_gives_way_to_a_member_that_then_shares_the_rest(
+    records: MakeJob, layout: tuple[str, ...]
+) -> None:
+    job = records(*layout, "run.steps=1", "batch.micro=2", "data.held_out=0.4", "run.eval_batches=24")
+    cluster = flat(2, latency=1e-4, bandwidth=1e9, flops=2e5, memory_bandwidth=1e12)
+    alone = train(job, replace(cluster, devices=cluster.devices[:1]))
+    together = train(job, cluster, Arrive(B, 0.1), first=1)
+
+    def evaluation_s(played: Played, peer: Peer) -> float:
+        events = played.simulation.traces[peer].events
+        return sum(event.fields["seconds"] for event in events if event.fields.get("activity") == "evaluation")
+
+    joined_at = next(event.at for event in together.simulation.traces[B].events if event.kind == "start")
+    assert joined_at < 0.3 * evaluation_s(alone, A) / 2  # it evaluates twice
+    assert evaluation_s(together, A) < 0.7 * evaluation_s(alone, A)
+    losses = [[(fields["step"], fields["loss"]) for fields in played.reports("eval")] for played in (alone, together)]
+    assert losses[1] == [(step, pytest.approx(loss, rel=1e-5)) for step, loss in losses[0]]
+
+
 def test_a_pool_runs_ahead_with_small_micro_batches_and_uses_both_members(records: MakeJob) -> None:
     plan = planned(records(*POOLED), homes(2))
     assert (plan.peers, plan.micro, plan.schedule) == ((A, B), 1, "eager-1f1b")
+
+
+def test_a_pool_joins_records_into_micro_batches_that_grow_and_shrink(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chosen = []
+
+    def recording(samples: Any, costs: Any, *arguments: Any, **named: Any) -> Any:
+        batches = tapering.tapered(samples, costs, *arguments, **named)
+        assert sorted(sample for batch in batches for sample in batch) == sorted(samples)
+        chosen.append([sum(costs.lengths(batch)) for batch in batches])
+        return batches
+
+    job = records(*POOLED, "run.steps=3", "data.sequence=64")
+    alone = train(job, homes(1))
+    monkeypatch.setattr(pipeline, "tapered", recording)
+    together = train(job, homes(2))
+    assert len(chosen) == 2 * 3  # stages, steps
+    for lengths in chosen:
+        assert len(lengths) < 8
+        assert max(lengths[0], lengths[-1]) < max(lengths) <= 64
+    assert together.outcomes[A].eval_loss == pytest.approx(alone.outcomes[A].eval_loss, rel=1e-5)
 
 
 def test_a_pool_moves_its_cut_when_a_stage_is_slower_than_estimated(

@@ -311,6 +311,7 @@ class Pool(Membership):
             serves=self._run_options.serve,
             speeds=self._planner.speeds.known,
             has_baseline=self._history.has_baseline,
+            baseline_batches=self._history.baseline.batches,
             ways=None if parts is None else parts.trainer.unfinished(self._history.done),
         )
         reports = await self._gather("status", own_status)
@@ -382,6 +383,7 @@ class Pool(Membership):
             parts=self._holdings.parts,
             report_pending=report_pending,
             baseline=not any(status.has_baseline for status in reports.values()),
+            baseline_from=max(reports[peer].baseline_batches for peer in plan.peers),
             saves_last=True,
             fields=counts,
         )

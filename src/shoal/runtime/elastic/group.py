@@ -116,6 +116,8 @@ class Group:
         self._chosen: object = None
         self.fresh = False
         """Whether the run begins with this epoch for all members."""
+        self.baseline_from = 0
+        """As in `Epoch`."""
         self.note = ""
         """A message for the user about a new choice of synchronisation or shares."""
         self.since = self.doing = 0
@@ -225,6 +227,7 @@ class Group:
                 block.met = max(since, *(max(report.met) for report in reports.values())) + 1
                 block.merged = {}
         self.fresh = not recovery.lines
+        self.baseline_from = max(report.baseline_batches for report in reports.values())
         self.plan = self._remaining({peer: report.speed for peer, report in reports.items() if report.speed})
         if self._tunes:
             self._apply_choice(parts, tuner, choice)

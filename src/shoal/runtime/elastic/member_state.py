@@ -53,6 +53,7 @@ class MemberState:
         ahead: by how much its clock for `World.regroup` is ahead of its steps.
         seen_to: the last step whose reports, evaluation and checkpoint are complete.
         unsaved: whether a checkpoint was interrupted.
+        baseline_batches: the batches of the initial model's evaluation that it has done, if that was cut short.
         rounded_at: the completed steps at which it last rounded its optimizer's moments for a joiner.
         merged: worker → how many of its steps this state contains, even if that worker fails.
         rested: ranges of steps that it has skipped since the last change.
@@ -79,6 +80,7 @@ class MemberState:
     ahead: int = 0
     seen_to: int = 0
     unsaved: bool = False
+    baseline_batches: int = 0
     rounded_at: int = -1
     merged: Mapping[Peer, int] = field(default_factory=dict)
     rested: tuple[tuple[int, int], ...] = ()

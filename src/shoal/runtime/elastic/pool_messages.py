@@ -32,6 +32,7 @@ class Status:
         serves: it keeps the run up after the last step, to answer prompts.
         speeds: its `StageSpeeds.known`.
         has_baseline: it has just evaluated the initial model.
+        baseline_batches: the batches of that evaluation which it has done, if it was cut short.
     """
 
     machine: Machine
@@ -48,6 +49,7 @@ class Status:
     serves: bool = False
     speeds: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     has_baseline: bool = False
+    baseline_batches: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -239,6 +239,7 @@ class Replicas(Membership):
             self._prepare_handover(parts)
         earliest = 0 if finished or has_sites(self._job) else members.since
         fields = {"ahead": self._ahead, "seen_to": history.reported_step, "unsaved": history.unsaved}
+        fields["baseline_batches"] = history.baseline.batches
         parts, begins = await group.enter(parts, history.done, earliest=earliest, **fields)
         history.done = group.since
         self._awaits_final_model = False
@@ -254,7 +255,8 @@ class Replicas(Membership):
             plan=group.plan,
             parts=parts,
             begins=begins,
-            baseline=group.fresh,
+            baseline=group.fresh or group.baseline_from > 0,
+            baseline_from=group.baseline_from,
             note="" if finished or self.lacks_members() else group.note,
             saves_last=finished or history.done >= self._job.run.steps,
             idle=finished and all(call.idle for call in calls),

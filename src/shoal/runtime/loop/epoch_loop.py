@@ -14,6 +14,7 @@ from shoal.core.state import Block, transfer
 from shoal.core.world import Peer, Work
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.runtime.loop.baseline import Evaluated, evaluate, evaluate_until_joined
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.loop.contributions import contribution, contribution_fields
@@ -23,6 +24,7 @@ from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.samples import Sampler
 from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.evaluate import batch_count
 from shoal.runtime.step.meter import Meter, Tally
 from shoal.runtime.step.predictions import accuracy_field
 from shoal.runtime.step.setup import Parts
@@ -115,7 +117,7 @@ class Training:
             await hook.begin_epoch(done)
         if self.baseline_due and (self.job.model.pretrained or self.job.model.weights):
             await self._evaluate(0)
-            if (sampler := self._sampler()) is not None:
+            if not self.history.baseline.batches and (sampler := self._sampler()) is not None:
                 with interlude(self.world, "samples"):
                     await sampler.before_training()
         if done == self.history.first:
@@ -352,11 +354,16 @@ class Training:
         peers = self.world.peers
         if self.history.evaluated == done or loaded is None or not (private or len(loaded.corpus.held_out)):
             return
-        self.history.evaluated = done
         agrees = self.parts.mixing.traits.agrees
         with interlude(self.world, "evaluation"):
             mean = await self._mean_model(done)
-            loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=private or not agrees)
+            evaluated = await self._held_out(done, mean.copy, own=private or not agrees)
+        if evaluated.batches < batch_count(self.parts.trainer.pipeline):
+            self.history.baseline = evaluated
+            return
+        self.history.evaluated = done
+        self.history.baseline = Evaluated()
+        loss, weight, *predictions = evaluated.sums
         apart = self._distance
         unlike = mean.unlike
         agrees = agrees and self._global_model is None  # distances from the global model are private
@@ -386,7 +393,19 @@ class Training:
             if fields["drift"] is not None:
                 self._warn_drift(done, fields["drift"], unlike)
 
-        self.meter.gather("eval", done, [loss, weight, *apart, *self.parts.trainer.pipeline.evaluated.take()], then)
+        self.meter.gather("eval", done, [loss, weight, *apart, *predictions], then)
+
+    async def _held_out(self, done: int, mean: nn.Module, *, own: bool) -> Evaluated:
+        """This worker's part of an evaluation. That of the initial model may be cut short; see `baseline`."""
+        trainer = self.parts.trainer
+        count = batch_count(trainer.pipeline)
+        if done or own or not self.world.open:
+            return await evaluate(trainer, done, mean, range(count), own=own)
+        first = self._epoch.baseline_from
+        earlier = self.history.baseline if first else Evaluated()
+        if self.world.founder and self._membership.is_alone:
+            return earlier.plus(await evaluate_until_joined(trainer, mean, first))
+        return earlier.plus(await evaluate(trainer, done, mean, range(first, count), own=False))
 
     def _warn_drift(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
         """Warn if the workers' models have diverged so far that their mean may be worse than any of them."""

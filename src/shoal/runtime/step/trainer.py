@@ -267,9 +267,9 @@ class Trainer:
         self._seconds = step.clock[-1] - step.clock[-2]
         return self._seconds
 
-    async def held_out(self, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
+    async def held_out(self, t: int, mean: nn.Module, *, own: bool, part: range | None = None) -> tuple[float, float]:
         """This worker's part of an evaluation; see `held_out_loss`."""
-        return await held_out_loss(self.pipeline, t, mean, own=own)
+        return await held_out_loss(self.pipeline, t, mean, own=own, part=part)
 
     # ------------------------------------------------------------------------------------- the state, for checkpoints
 
