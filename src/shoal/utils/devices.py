@@ -36,6 +36,7 @@ class GpuInfo:
 
     Args:
         bfloat16: it supports bfloat16 natively.
+        float16: it multiplies faster in float16 than in float32.
         kind, index: its torch device in this process.
         model: the product's name.
         problem, fix: why the installed torch cannot compute on it, and what to do; empty if it can.
@@ -50,6 +51,7 @@ class GpuInfo:
     model: str = ""
     problem: str = ""
     fix: str = ""
+    float16: bool = True
 
     def __str__(self) -> str:
         return f"{self.kind}:{self.index} ({self.model})"
@@ -157,6 +159,7 @@ def describe(kind: str, index: int) -> GpuInfo:
         model=found.name,
         problem=problem,
         fix=fix,
+        float16=kind != "cuda" or torch.version.hip is not None or found.major >= 7,
     )
 
 

@@ -28,8 +28,8 @@ class Run(Table):
         description='Compute precision. "bfloat16" keeps float32 parameters and computes under autocast; it is the'
         " default for a pretrained model if all devices support it natively."
         ' "float16" also scales the loss, and skips steps that overflow; it is that default if all devices are GPUs and'
-        ' some lack bfloat16. "auto" lets each worker use bfloat16 if its device has it natively, and else float32; it'
-        " is that default under `shoal host`.",
+        ' some lack bfloat16. "auto" lets each worker use the fastest of these three that is native and safe; it is'
+        " that default under `shoal host`.",
     )
     threads: int | None = Field(
         default=None,

@@ -23,6 +23,7 @@ from shoal.compress._fused import load_kernels
 from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer
 from shoal.errors import Notice, UserError
+from shoal.job import AUTO
 from shoal.planners._overhead import compresses_gradients
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.launch import heap
@@ -41,7 +42,7 @@ from shoal.runtime.worlds.process import ProcessWorld, run_open, run_process
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.utils.files import write_whole
-from shoal.utils.gpu import precision_on
+from shoal.utils.gpu import precision_on, prefers_float16
 from shoal.utils.trace import Event, Trace
 
 if TYPE_CHECKING:

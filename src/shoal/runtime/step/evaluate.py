@@ -15,7 +15,7 @@ from functools import partial
 from torch import Tensor, nn
 
 from shoal.core.world import Tag, Work, dense
-from shoal.runtime.step.compute import micro_batches, precision
+from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
@@ -69,7 +69,7 @@ async def forward_loss(
 
     def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
         counting = pipeline.evaluated.counting(stage) if tag.kind == EVALUATED else nullcontext()
-        with precision(pipeline.job, pipeline.world.device, graph=stage.runs_graph), counting:
+        with pipeline.precision(graph=stage.runs_graph), counting:
             return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
 
     outputs = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)

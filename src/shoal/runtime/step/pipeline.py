@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import cache, partial
 
 import torch
@@ -176,11 +177,15 @@ class Pipeline:
         at = self.devices.__getitem__ if m is None else partial(self.paths.at, m=m)
         return sorted({at(k) for k in edge.targets} - {self.world.me})
 
+    def precision(self, *, graph: bool = False) -> AbstractContextManager[object]:
+        """The context for this device's forward passes; see `shoal.runtime.step.compute.precision`."""
+        return precision(self.job, self.world.device, graph=graph)
+
     def forward(
         self, stage: Stage, t: int, m: int, samples: Sequence[int], values: Mapping[str, Tensor], *, split: bool = False
     ) -> dict[str, Tensor]:
         """The forward pass of micro-batch `m` of step `t` on the activations `values`. Call it inside a computation."""
-        with precision(self.job, self.world.device, graph=stage.runs_graph), self.trained.counting(stage):
+        with self.precision(graph=stage.runs_graph), self.trained.counting(stage):
             return stage.forward(m, values, self.inputs(stage, samples, t, m), split=split)
 
     def backward(
@@ -195,7 +200,7 @@ class Pipeline:
         gradients = {**gradients, **seeds}
         if stage.fused or not stage.recomputes:
             return stage.backward(m, gradients, None)
-        with precision(self.job, device, graph=stage.runs_graph):  # for the recomputed forward pass
+        with self.precision(graph=stage.runs_graph):  # for the recomputed forward pass
             return stage.backward(m, gradients, self.inputs(stage, samples, t, m))
 
     def inputs(self, stage: Stage, samples: Sequence[int], t: int, m: int, *, train: bool = True) -> Inputs:

@@ -25,6 +25,7 @@ from shoal.runtime.elastic.tuning import is_adaptive
 from shoal.runtime.experts.expert_group import ExpertGroup
 from shoal.runtime.experts.expert_trainer import ExpertExecutor
 from shoal.runtime.flows.flow_trainer import FlowExecutor
+from shoal.runtime.hooks import own_float16
 from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
 from shoal.runtime.hooks.codec_check import CodecCheck, lossy_activation_codecs
 from shoal.runtime.hooks.drop_compute import DropCompute
@@ -91,7 +92,7 @@ async def work(
     refuse_unfederated_plan(job, plan, pooled=pooled)
     pace = SpeedMonitor(world, job.run.steps) if world.open and not pooled else None
     run_options = RunOptions(
-        executor=partial(select_executor, pace=pace),
+        executor=partial(select_executor, pace=pace, float16=None if pooled else own_float16.Float16State(tell)),
         folder=folder,
         resume=resume,
         tell=tell,
@@ -125,14 +126,24 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None)
     return select_executor(world, job, plan).assemble(before=before)
 
 
-def select_executor(world: World, job: Job, plan: Plan, *, pace: SpeedMonitor | None = None) -> Executor:
-    """The executor of `plan`, with the job's step hooks. `pace` is the hook of a member that holds the whole model."""
+def select_executor(
+    world: World,
+    job: Job,
+    plan: Plan,
+    *,
+    pace: SpeedMonitor | None = None,
+    float16: own_float16.Float16State | None = None,
+) -> Executor:
+    """The executor of `plan`, with the job's step hooks. `pace` and `float16` are those of a member that holds the
+    whole model."""
     if plan.flows:
         kind = FlowExecutor
     elif plan.experts is not None:
         kind = ExpertExecutor
     elif any(traits_of(registry.split(sync.mixing)[0], mixing_options(job, sync)).windows for sync in plan.sync):
         kind = WindowedExecutor
+    elif float16 is not None and own_float16.suits(world, job, plan):
+        kind = partial(own_float16.Float16Executor, state=float16)
     else:
         kind = Executor
     return kind(world, job, plan, partial(_step_hooks, pace=pace), with_transfer_order)

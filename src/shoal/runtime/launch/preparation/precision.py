@@ -50,8 +50,11 @@ def own_precision(job: Job, cluster: Cluster) -> str:
     """The precision in which the workers of `cluster`, which is this machine, compute; float32 if they differ."""
     if job.run.precision != AUTO:
         return job.run.precision
-    workers = zip(cluster.devices, on_this_machine(len(cluster.devices)), strict=True)
-    return "bfloat16" if all(_has_bfloat16(device.kind, slot) for device, slot in workers) else "float32"
+    workers = [*zip(cluster.devices, on_this_machine(len(cluster.devices)), strict=True)]
+    if all(_has_bfloat16(device.kind, slot) for device, slot in workers):
+        return "bfloat16"
+    float16 = all(device.kind != "cpu" and slot.gpu is not None and slot.gpu.float16 for device, slot in workers)
+    return "float16" if float16 and not is_pooled(job) and job.plan.name not in WITHOUT_LOSS_SCALING else "float32"
 
 
 def fit_here(job: Job, cluster: Cluster, fit: Callable[[Job], Fitted]) -> Fitted:
