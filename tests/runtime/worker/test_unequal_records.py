@@ -11,6 +11,7 @@ from random import Random
 from typing import Any
 
 import pytest
+import torch
 
 from runtime.worker.test_adaptive import Played
 from runtime.worker.test_module_stages import held_out_loss, plan_of
@@ -286,6 +287,15 @@ def test_only_the_blocks_that_lack_memory_are_recomputed(records: MakeJob, monke
         assert apart(job, with_kept_bytes(plan, share)) < 1e-4
     assert calls[0.0] == 2 * 8 * 4  # steps, records, blocks
     assert 0 == calls[2.0] < calls[0.5] < calls[0.0]
+
+
+def test_saved_activations_are_measured_in_their_precision_and_without_parameters() -> None:
+    part = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Tanh())
+    for dtype in (torch.float32, torch.bfloat16):
+        with recomputing.saved_storages([part.to(dtype)]) as sizes:
+            output = part(torch.ones(5, 8, dtype=dtype, requires_grad=True))
+        assert sum(sizes.values()) == 2 * output.nbytes  # the input and the output
+    assert "forward" not in vars(part)
 
 
 def test_a_pool_gives_its_unused_memory_to_activations(records: MakeJob) -> None:
