@@ -26,6 +26,7 @@ from shoal.planners import planning
 from shoal.runtime.elastic import pool_plans, stage_speeds
 from shoal.runtime.elastic.pool_plans import planned
 from shoal.runtime.loop import samples
+from shoal.runtime.step import pipeline, tapering
 from shoal.runtime.worker import Outcome, Report, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation

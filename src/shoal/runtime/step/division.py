@@ -48,6 +48,13 @@ class SampleCosts:
     def of(self, samples: Sequence[int], *, train: bool = True) -> list[float]:
         return [units / self._mean for units in self._units(self._dataset(train), samples)]
 
+    def of_tokens(self, count: int) -> float:
+        """The cost of this many tokens in the blocks alone."""
+        return count / self._mean
+
+    def lengths(self, samples: Sequence[int]) -> list[int]:
+        return self._dataset(True).lengths(samples)
+
     def micro_batches(self, samples: Sequence[int], micro: int, *, train: bool = True) -> list[list[int]]:
         """As few micro-batches as possible, of similar length, with one row of at most `micro` samples each. The
         shortest comes first."""

@@ -32,6 +32,7 @@ from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.predictions import Predictions
 from shoal.runtime.step.stage import Inputs, Stage, TimingStage, Whole
+from shoal.runtime.step.tapering import tapered
 from shoal.runtime.step.wire import Mask, TeamCollectives, Wire
 from shoal.schedule import Action, Schedule, Stages, in_turns, shared_orders
 from shoal.utils import registry
@@ -109,6 +110,7 @@ class Pipeline:
         uniform = not (plan.shared or _compresses_within_teams(plan, self.route))
         self.collectives = TeamCollectives(self.route, captured.graph if captured is not None and uniform else None)
         self._schedule = registry.strategy("schedule", plan.schedule or "1f1b")
+        self._orders = cache(partial(self._schedule, self.devices))
         self.order = cache(self._order)
 
     def _stage(self, plan: Plan, route: Route, place: int, blocks: Sequence[Block]) -> Stage:
@@ -148,6 +150,9 @@ class Pipeline:
         """The micro-batches in which this replica computes `samples`."""
         if self.costs is None:
             return micro_batches(samples, self.micro)
+        if train and len({*self.devices}) > 1:
+            most = max(self.micro, self.job.batch.micro)
+            return tapered(samples, self.costs, self.devices, self._orders, micro=self.micro, most=most)
         ascending = self.costs.micro_batches(samples, self.micro, train=train)
         return ascending if len(self.devices) == 1 else pipeline_order(ascending)
 
