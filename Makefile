@@ -116,7 +116,7 @@ docs: $(READY) ## regenerate the reference and the generated parts of the guides
 	@SHOAL_WRITE_DOCS=1 $(BIN)/python -m pytest -n 0 -m 'not gpu' tests/cli/test_feature_matrix.py \
 		tests/house/test_snippets.py::test_the_example_plan_is_current
 
-ON_RECORDS := $(addprefix benchmarks/,capped_stages.py finetune_defaults.py lean_step.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py)
+ON_RECORDS := $(addprefix benchmarks/,capped_stages.py finetune_defaults.py lean_step.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py with_a_friend.py)
 # These compare with projects that `make setup` does not install; each script says how to run it.
 WITH_PEERS := $(addprefix benchmarks/,flower.py two_machines.py)
 

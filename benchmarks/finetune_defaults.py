@@ -22,8 +22,6 @@ from typing import Any
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 RECORDS_PER_STEP = 8
-EPOCHS = 0.95
-"""Shoal rounds up to whole steps. Asked for this much, it sees at most one epoch of 128 or more records."""
 
 
 def chats(path: Path) -> list[dict[str, Any]]:
@@ -40,6 +38,8 @@ def with_trl(mode: str) -> None:
 
     job = tomllib.loads(Path("runs/train/1/job.toml").read_text(encoding="utf-8"))
     adapt, packing = job["model"]["adapt"], mode == "packed"
+    record_tokens = json.loads(Path("runs/train/1/plan.json").read_text(encoding="utf-8"))["tokens_per_sample"]
+    windows = max(1, job["batch"]["size"] * record_tokens // job["data"]["sequence"])
     config = trl.SFTConfig(  # pyright: ignore[reportPrivateImportUsage]
         output_dir=mode,
         num_train_epochs=1,
@@ -48,7 +48,7 @@ def with_trl(mode: str) -> None:
         lr_scheduler_kwargs={"min_lr_rate": job["schedule"]["floor"]},
         warmup_steps=job["schedule"]["warmup"],
         per_device_train_batch_size=1 if packing else RECORDS_PER_STEP,
-        gradient_accumulation_steps=job["batch"]["size"] if packing else 1,
+        gradient_accumulation_steps=windows if packing else 1,
         packing=packing,
         eval_packing=False,
         max_length=job["data"]["sequence"],
@@ -111,7 +111,7 @@ def main() -> None:
         (work / "train.jsonl").write_text("".join(lines[: asked.train]), encoding="utf-8")
         (work / "held.jsonl").write_text("".join(lines[-asked.held_out :]), encoding="utf-8")
         print(f"{'untrained':<14}{held_out_loss(None, work / 'held.jsonl'):8.4f}", flush=True)  # also downloads it
-        command = ["-m", "shoal", "finetune", MODEL, "train.jsonl", "--validation=held.jsonl", f"--epochs={EPOCHS}"]
+        command = ["-m", "shoal", "finetune", MODEL, "train.jsonl", "--validation=held.jsonl", "--epochs=1"]
         ours = timed(command, work)
         timed(["-m", "shoal", "export", "runs/train", "--out", "shoal"], work)
         precision = tomllib.loads((work / "runs/train/1/job.toml").read_text(encoding="utf-8"))["run"]["precision"]

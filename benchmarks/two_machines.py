@@ -45,8 +45,8 @@ from shoal.core import loading
 from shoal.data.order import samples_of
 from shoal.job import Job, published
 from shoal.runtime.launch.logs import read_events
-from shoal.runtime.launch.preparation.devices import cpu_has_bfloat16
 from shoal.simulation import lab as labs
+from shoal.utils.devices import cpu_has_bfloat16
 
 JOB = """
 model = {{ pretrained = "{model}" }}

@@ -62,6 +62,18 @@ def test_what_if_says_what_the_changed_run_takes(shoal: Shoal, simulated: Callab
     assert 'from = "far-north"' in found["what_if"][0]["lines"]
 
 
+def test_the_whole_run_is_accounted_for_and_frequent_evaluation_is_named(shoal: Shoal, tiny_job: Path) -> None:
+    Path("cluster.toml").write_text('device = [{ name = "pc", speed = "1 GFLOP/s", memory = "1 GiB" }]')
+    often = ("--steps", "8", "--set", "batch.size=3", "--set", "run.eval_every=1", "--set", "run.eval_batches=16")
+    summary = json.loads(
+        shoal("simulate", "job.toml", "--cluster", "cluster.toml", *often, "--json").out.splitlines()[-1]
+    )
+    seconds = json.loads(shoal("explain", "runs/tiny-virtual/1", "--json").out)["whole_run"]["seconds"]
+    assert sum(seconds.values()) == pytest.approx(summary["seconds"], rel=1e-6)
+    assert seconds["evaluation"] > 0.2 * seconds["steps"] > 0
+    assert re.search(r"^ *evaluation .* lower run.eval_batches", shoal("explain", "runs/tiny-virtual/1").out, re.M)
+
+
 def test_a_slow_link_is_what_was_waited_for(shoal: Shoal, simulated: Callable[..., str]) -> None:
     run = simulated("1 Mbps")
     found = json.loads(shoal("explain", run, "--json").out)

@@ -103,9 +103,36 @@ def test_the_sequence_holds_the_records_but_not_an_outlier(home):
 
 
 def test_a_step_has_at_most_eight_records_unless_more_workers_need_samples(home):
-    packed = "data.sequence=128"
-    assert [chosen(packed, **options)["batch.size"] for options in ({}, {"workers": 3}, {"pooled": True})] == [1, 3, 4]
+    packed = ("data.sequence=128", "data.pack=true")
+    assert [chosen(*packed, **options)["batch.size"] for options in ({}, {"workers": 3})] == [1, 3]
     assert chosen("data.pack=false")["batch.size"] == 8
+    assert chosen().items() >= {"data.pack": "dynamic", "batch.size": 8}.items()
+    assert "data.pack" not in chosen(private=True)
+
+
+@pytest.mark.parametrize("given", [(), ("data.sequence=128", "data.pack=true")])
+def test_hosting_changes_no_setting(home, given):
+    assert chosen(*given, pooled=True) == chosen(*given)
+
+
+def test_a_run_that_was_begun_with_windows_resumes_with_them(shoal, home):
+    command = ("finetune", "model", "fish.jsonl", "--set", "run.sample=0", "--json")
+    assert shoal(*command, "--steps", "2", "--set", "data.pack=true").status == 0
+    resumed = shoal(*command, "--steps", "3", "--resume")
+    assert resumed.status == 0, resumed.err
+    lines = [json.loads(line) for line in resumed.out.splitlines()]
+    assert [line["first_step"] for line in lines if line["kind"] == "start"] == [2]
+    assert jobs.load(home / "runs/fish/1/job.toml").data.pack is True
+
+
+def test_a_hosted_run_that_was_begun_with_a_window_for_each_of_four_members_keeps_its_batch(home):
+    given = ("data.sequence=128",)
+    file = finetuning.write_job(finetuning.choose("model", ["fish.jsonl"], [*given, "data.pack=true", "batch.size=4"]))
+    folder = home / "runs/fish-open/1"
+    folder.mkdir(parents=True)
+    (folder / "job.toml").write_text(jobs.dump(jobs.load(file)))
+    resumed = chosen(*given, pooled=True, resumed_in=home / "runs")
+    assert (resumed.get("data.pack"), resumed["batch.size"]) == (None, 4)
 
 
 def test_given_values_are_kept_and_the_others_adapt(home):

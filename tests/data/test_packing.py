@@ -62,6 +62,18 @@ def test_samples_are_fitted_into_few_windows(sizes: list[int]) -> None:
     assert len(full) == len(plain)
 
 
+def test_dynamic_packing_joins_the_samples_of_a_micro_batch_without_padding() -> None:
+    dataset = Packed(row_of(CHAT), vocab=256, sequence=32, together="dynamic")
+    lengths = dataset.lengths(range(4))
+    assert lengths == [sum(len(text) for text, _ in sample) - 1 for sample in CHAT]
+    _, targets, positions = dataset.joined_batch(range(4), width=sum(lengths))
+    assert positions.tolist() == [[position for length in lengths for position in range(length)]]
+    assert sorted(targets[targets != IGNORE].tolist()) == answers(CHAT)
+    _, padded, _ = dataset.joined_batch([0, 2], width=lengths[0])
+    assert padded.shape == (2, lengths[0])
+    assert (padded != IGNORE).sum(1).tolist() == dataset.target_counts([0, 2])
+
+
 @pytest.mark.parametrize("together", [True, False])
 @pytest.mark.parametrize("chunk", [7, 1 << 24])
 def test_every_answer_is_learned_once(monkeypatch: pytest.MonkeyPatch, together: bool, chunk: int) -> None:

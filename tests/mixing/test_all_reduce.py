@@ -69,6 +69,14 @@ def test_all_reduce_does_not_depend_on_bucket_size() -> None:
         assert_close(parts, whole, 1e-13)
 
 
+@pytest.mark.quick
+def test_the_norms_of_all_buckets_take_one_computation_and_their_updates_another() -> None:
+    trained = train(Problem(2, equal_start=True), replace(SETTING, clip=0.7, bucket_bytes=1))
+    names = [span.name for span in trained.simulation.traces["p0000"].spans]
+    assert names.count("reduce") > 2 * names.count("norm")
+    assert names.count("norm") == names.count("update") == len(trained.xs) - 1
+
+
 def test_clipping_is_by_the_norm_of_the_mean_gradient() -> None:
     problem, clip = Problem(3, equal_start=True), 0.7
 

@@ -123,11 +123,11 @@ class _MembershipNotifier:
             self._watching.note(text)
 
     def _report_download(self, view: View) -> None:
-        """Report the progress of the model download."""
+        """Report what a joiner has received: the traffic that measures its links, and the training state."""
         received = view.doing.get("received_bytes", 0)
         if received > self._received + DOWNLOAD_NOTE_BYTES and time.monotonic() > self._told_at + DOWNLOAD_NOTE_S:
             self._received, self._told_at = received, time.monotonic()
-            self._watching.note(f"downloading the model: {size(received)} so far")
+            self._watching.note(f"joining: {size(received)} received so far")
 
     def _report_stall(self, view: View) -> None:
         contacts = [contact.peer for contact in self._network.contacts() if contact.peer != view.me]

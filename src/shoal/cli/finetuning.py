@@ -102,6 +102,7 @@ def finetune(
                 private=private,
                 workers=workers,
                 memory_bytes=memory_bytes,
+                resumed_in=runs if resume else None,
             )
         file = finetuning.write_job(settings)
         if as_json:

@@ -34,14 +34,19 @@ def peer_lines(views: Sequence[View], former: Sequence[MemberView] = ()) -> list
     seen = {other.peer: other for view in views for other in view.others} | mine
     machines = machines_of({peer: one.doing for peer, one in seen.items()})
     machines.sort(key=lambda workers: (workers[0] not in mine, seen[workers[0]].part != "member"))
-    rows: list[tuple[str, ...]] = [("peer", "state", "throughput", "round trip", "sent", "received", "layers")]
+    rows: list[tuple[str, ...]] = [("peer", "state", "throughput", "work", "round trip", "sent", "received", "layers")]
     pipeline_speed = _pipeline_speed(seen.values())
     for workers in machines:
         links = ("here", "", "") if workers[0] in mine else _links(workers, views)
         held = (re.sub(r"[^\w.,* -]", "", str(seen[peer].doing.get("holds", ""))) for peer in workers)
         layers = "; ".join(dict.fromkeys(filter(None, held)))[:100]
-        rows.append((*_state([seen[peer] for peer in workers], pipeline_speed), *links, layers))
+        members = [seen[peer] for peer in workers]
+        rows.append((*_state(members, pipeline_speed), _share(members), *links, layers))
     lines = aligned(rows if any(row[-1] for row in rows[1:]) else [row[:-1] for row in rows])
+    speed_ups = [speed_up for speed_up in _numbers(mine.values(), "speed_up") if speed_up > 0]
+    if speed_ups and len(machines) > 1:
+        together = 1 / sum(1 / speed_up for speed_up in speed_ups)
+        lines.append(f"steps are about {together:.2f} times as fast as on this machine alone")
     if former:
         left = machines_of({member.peer: member.doing for member in former})
         lines.append(f"left: {', '.join(workers[0] for workers in left)}")
@@ -70,8 +75,18 @@ def resolve_machine(word: str, *groups: Sequence[MemberView]) -> list[MemberView
     return [MemberView(peer=word, part="member")]
 
 
+def _numbers(workers: Iterable[MemberView], key: str) -> list[float]:
+    return [number for each in workers if isinstance(number := each.doing.get(key), int | float)]
+
+
 def _speeds(workers: Iterable[MemberView]) -> list[float]:
-    return [speed for each in workers if isinstance(speed := each.doing.get("tokens_per_s"), int | float)]
+    return _numbers(workers, "tokens_per_s")
+
+
+def _share(workers: Iterable[MemberView]) -> str:
+    """A machine's share of the recent work, as its workers report it."""
+    shares = [share for share in _numbers(workers, "share") if 0 <= share <= 1]
+    return f"{sum(shares):.0%}" if shares else ""
 
 
 def _pipeline_speed(workers: Iterable[MemberView]) -> float:

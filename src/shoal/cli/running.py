@@ -36,6 +36,7 @@ from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.log_reader import SIMULATED
 from shoal.runtime.launch.logs import EventLog, last_session, read_events, write_spans
 from shoal.runtime.launch.messages import Failure, failure
+from shoal.runtime.launch.preparation.precision import own_precision
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.preparation.private_data import protection
 from shoal.runtime.launch.preparation.resources import shrink_launcher
@@ -329,7 +330,7 @@ def _opening_line(prepared: Prepared) -> str:
     mixing = mix.name if mix.topology is None else f"{mix.name} on {registry.split(mix.topology)[0]}"
     said = f"run in {prepared.folder.root}: {mixing}, {plural(threads, 'thread')} per worker"
     if prepared.job.model.pretrained is not None:
-        said += f", {prepared.job.run.precision}"
+        said += f", {own_precision(prepared.job, prepared.cluster)}"
     workers = sum(device.kind != "cpu" for device in prepared.cluster.devices)
     if not prepared.gpus:
         return said

@@ -19,7 +19,7 @@ from shoal.core.costs import Loss
 from shoal.core.graph import fake_tensors
 from shoal.core.graph.layers import module_layers
 from shoal.core.tasks import load_task
-from shoal.data.packing import Packed
+from shoal.data.packing import Packed, fill_of
 from shoal.data.tokenizer import file_of, has_tokenizer, load_tokenizer
 from shoal.errors import UserError
 from shoal.job import Job, published
@@ -201,7 +201,7 @@ def _labelled(corpus: data.Corpus) -> float:
     if not isinstance(windows := corpus.train, Packed):
         return 1.0
     targets = windows.batch(range(0, len(windows), -(-len(windows) // 64)))[1].numpy()
-    return float((targets != IGNORE).mean())
+    return min(1.0, float((targets != IGNORE).mean()) / fill_of(corpus))
 
 
 def may_slice(job: Job) -> bool:
@@ -243,3 +243,11 @@ def _check_tokens(job: Job, corpus: data.Corpus) -> None:
     if own.vocab != corpus.vocab and "vocab_size" not in job.model.args and not added_tokens.extends(used, folder):
         problem = f"the data's vocabulary has {corpus.vocab} tokens, but the pretrained model's has {own.vocab}"
         raise UserError(problem, key="data.tokenizer", value=named, hint="leave it out, to use the model's own")
+
+
+def keeps_base_model(job: Job) -> bool:
+    """Whether switching the adapter off gives the model with which training began."""
+    model = job.model
+    if model.adapt.name != "lora" or model.adapt.initial is not None:
+        return False
+    return model.pretrained is not None and model.weights is None

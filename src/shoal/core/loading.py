@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-DTYPES = {"float32": torch.float32, "bfloat16": torch.float32, "float16": torch.float32, "float64": torch.float64}
+DTYPES = dict.fromkeys(("float32", "bfloat16", "float16", "auto"), torch.float32) | {"float64": torch.float64}
 """Dtype of parameters by ``run.precision``; the 16-bit ones mean float32 parameters under autocast."""
 
 

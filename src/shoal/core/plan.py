@@ -205,7 +205,7 @@ class Plan:
         micro: samples per micro-batch; the last of a step may have fewer.
         codecs: link (``"from>to"``) → codec of its activations and gradients; other links are uncompressed.
         graph_digest: digest of the graph whose operators `Segment.ops` names; empty if none are named.
-        tokens_per_sample: 1 if samples are not sequences.
+        tokens_per_sample: the positions that are computed for an average sample; 1 if samples are not sequences.
         flows: each micro-batch is routed on its own through a pool of peers per stage, made of the devices that any
             route has for that stage. All routes then have the same cuts, and a device may be in several.
         experts: the placement of experts; None: every device holds all that it trains.
@@ -328,6 +328,8 @@ class Plan:
         for segment in (segment for route in raw["routes"] for segment in route["segments"]):
             if segment["span"] is None:  # omitting defaults keeps the digests of older plans
                 del segment["span"]
+            if not segment["kept_bytes"]:
+                del segment["kept_bytes"]
             if segment["work"] is not None and segment["work"]["recomputed"] == 1.0:
                 del segment["work"]["recomputed"]
         if not self.costs.smaller:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from shoal.core.graph import spans
@@ -35,6 +35,15 @@ class Work(Passes):
         flops, touched = Passes.cost(passes, kind, samples, recompute * self.recomputed)
         return flops / efficiency, touched / efficiency
 
+    def scaled(self, factor: float) -> Work:
+        """The work of samples that take `factor` times as long. Memory is unchanged."""
+
+        def times(passes: Passes) -> dict[str, Any]:
+            names = ("forward_flops", "backward_flops", "weight_flops", "touched_bytes")
+            return {name: factor * getattr(passes, name) for name in names}
+
+        return replace(self, **times(self), timed=self.timed and replace(self.timed, **times(self.timed)))
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Page:
@@ -63,6 +72,7 @@ class Segment:
         layers: names of the layers that `ops` make up, for display.
         work: None for the whole model, whose cost is in `Plan.costs`.
         recompute: use activation checkpointing.
+        kept_bytes: with checkpointing by block, the memory for activations of blocks that are then not recomputed.
         memory: the memory (offloading) strategy: a name, or a table with its options.
         blocks: names of the buckets that hold its parameters.
         pages: its parameters in forward order, if anything is offloaded.
@@ -82,6 +92,7 @@ class Segment:
     pages: tuple[Page, ...] = ()
     team: int | None = None
     span: spans.Span | None = None
+    kept_bytes: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -81,7 +81,7 @@ class Passes:
         if parts:
             self._streams = memory.make(segments[0].memory).streams(parts)
 
-    def moves(self, segment: Segment, kind: str, samples: int, t: int) -> Sequence[Move]:
+    def moves(self, segment: Segment, kind: str, samples: float, t: int) -> Sequence[Move]:
         """The transfers that overlap one action of step `t`. `kind` is F, B, I, W, or FB (F and B together)."""
         if self._streams is None or kind == "W" or not self._of[segment.name]:
             return ()

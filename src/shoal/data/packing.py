@@ -4,6 +4,9 @@ The samples' tokens are stored in one array, marked with whether they count towa
 sample of n tokens takes n - 1 positions, since its last token is only a target. Windows are filled by best-fit
 decreasing, for all samples of one length at once (Krell et al. 2021, arXiv 2107.02027). Apart from sorting, the time
 depends on the window length and not on the number of samples.
+
+With *dynamic* packing each sample has a window of its own, so that a step can be divided sample by sample. The samples
+of a micro-batch are joined into one row, without padding, when it is computed.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from array import array
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -22,6 +25,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from shoal.data.accounting import Accounting, Place
+from shoal.data.corpus import Corpus
 from shoal.data.tokenizer import Part, Tokenizer, encoded, with_opening
 
 LEARNED, READ, BEGINS, BEGINS_TEXT = range(4)
@@ -32,6 +36,9 @@ IGNORE = -100
 """The target of positions that do not count; equal to `shoal.models.losses.IGNORE`."""
 CHUNK = 1 << 24
 """Tokens processed at a time."""
+DYNAMIC = "dynamic"
+Packing = bool | Literal["dynamic"]
+"""The values of ``data.pack``."""
 
 
 class Marking:
@@ -107,14 +114,18 @@ class Packed:
 
     Args:
         vocab: the vocabulary size, without marks.
-        together: pack several samples per window. Batches then include positions, which restart at 0 with each sample.
+        together: pack several samples per window, or with `DYNAMIC` only in `joined_batch`. Batches then include
+            positions, which restart at 0 with each sample.
         begin: the beginning-of-text token, if there is one. It replaces the first input where a text continues.
     """
 
     def __init__(
-        self, tokens: NDArray[Any], *, vocab: int, sequence: int, together: bool, begin: int | None = None
+        self, tokens: NDArray[Any], *, vocab: int, sequence: int, together: Packing, begin: int | None = None
     ) -> None:
-        self._tokens, self._vocab, self._sequence, self.together = tokens, vocab, sequence, together
+        self._tokens = tokens
+        self._vocab = vocab
+        self._sequence = sequence
+        self.together: Packing = together
         self._begin = begin
         starts, goes_on, learned = _find(tokens, vocab)
         sizes = np.diff(starts, append=len(tokens)) - 1
@@ -126,7 +137,7 @@ class Packed:
         self._useful = useful
         self.cut, self.unlearned = int(long.sum()), int((~useful & (sizes > 0)).sum())
         starts, sizes = _parts(starts[useful], sizes[useful], sequence)
-        window = fit(sizes, sequence) if together else np.arange(len(sizes))
+        window = fit(sizes, sequence) if together is True else np.arange(len(sizes))
         order = np.argsort(window, kind="stable")
         self._starts, self._sizes = starts[order], sizes[order]
         self._first = np.searchsorted(window[order], np.arange(window.max(initial=-1) + 2))
@@ -174,15 +185,48 @@ class Packed:
         Raises:
             IndexError: a sample is not in 0 … len-1.
         """
-        inputs = np.zeros((len(samples), self._sequence), np.int64)
-        targets, positions = np.full_like(inputs, IGNORE), np.zeros_like(inputs)
-        for row, sample in enumerate(samples):
-            if not 0 <= sample < len(self):
-                raise IndexError(f"sample {sample} of a dataset of {len(self)}")
+        return self._rows([self._parts_of(sample) for sample in samples], self._sequence)
+
+    def joined_batch(self, samples: Sequence[int], width: int) -> tuple[Tensor, ...]:
+        """As `batch`, but in a single row if that has at most `width` positions; else padded to the longest sample."""
+        rows = [self._parts_of(sample) for sample in samples]
+        lengths = self.lengths(samples)
+        if sum(lengths) > width:
+            return self._rows(rows, max(lengths))
+        return self._rows([[part for row in rows for part in row]], sum(lengths))
+
+    def lengths(self, samples: Sequence[int]) -> list[int]:
+        """The positions of each window, without its padding."""
+        return [int(self._sizes[self._parts_of(sample)].sum()) for sample in samples]
+
+    def target_counts(self, samples: Sequence[int]) -> list[int]:
+        """The positions of each window that count towards the loss."""
+        windows = ([self._marked(part)[1:] for part in self._parts_of(sample)] for sample in samples)
+        return [sum(int((marked < self._vocab).sum()) for marked in window) for window in windows]
+
+    @property
+    def mean_length(self) -> float:
+        """The mean of all `lengths`."""
+        return int(self._sizes.sum()) / max(1, len(self))
+
+    def _parts_of(self, sample: int) -> range:
+        if not 0 <= sample < len(self):
+            raise IndexError(f"sample {sample} of a dataset of {len(self)}")
+        return range(self._first[sample], self._first[sample + 1])
+
+    def _marked(self, part: int) -> NDArray[np.int64]:
+        start = self._starts[part]
+        return self._tokens[start : start + self._sizes[part] + 1].astype(np.int64)
+
+    def _rows(self, rows: Sequence[Sequence[int]], width: int) -> tuple[Tensor, ...]:
+        inputs = np.zeros((len(rows), width), np.int64)
+        targets = np.full_like(inputs, IGNORE)
+        positions = np.zeros_like(inputs)
+        for row, parts in enumerate(rows):
             at = 0
-            for k in range(self._first[sample], self._first[sample + 1]):
-                start, size = self._starts[k], self._sizes[k]
-                marked = self._tokens[start : start + size + 1].astype(np.int64)
+            for part in parts:
+                size = self._sizes[part]
+                marked = self._marked(part)
                 ids, here = marked % self._vocab, slice(at, at + size)
                 inputs[row, here] = ids[:-1]
                 if self._begin is not None and marked[0] < BEGINS * self._vocab:
@@ -190,9 +234,20 @@ class Packed:
                 targets[row, here] = np.where(marked[1:] < self._vocab, ids[1:], IGNORE)
                 positions[row, here] = np.arange(size)
                 at += size
-            positions[row, at:] = np.arange(self._sequence - at)
-        made = (inputs, targets, positions) if self.together else (inputs, targets)
-        return tuple(torch.from_numpy(each) for each in made)
+            positions[row, at:] = np.arange(width - at)
+        arrays = (inputs, targets, positions) if self.together else (inputs, targets)
+        return tuple(torch.from_numpy(each) for each in arrays)
+
+
+def dynamically_packed(dataset: object) -> Packed | None:
+    """`dataset`, if it uses dynamic packing."""
+    return dataset if isinstance(dataset, Packed) and dataset.together == DYNAMIC else None
+
+
+def fill_of(corpus: Corpus) -> float:
+    """The mean share of a training sample's positions that is computed: less than all only with dynamic packing."""
+    dataset = dynamically_packed(corpus.train)
+    return 1.0 if dataset is None else dataset.mean_length / corpus.tokens_per_sample
 
 
 def fit(sizes: NDArray[np.int64], room: int) -> NDArray[np.int64]:

@@ -12,6 +12,7 @@ from torch.utils.data import default_collate
 from shoal.data import formats, samples, stdlib, text
 from shoal.data.chat import load_template
 from shoal.data.corpus import Corpus
+from shoal.data.packing import Packing
 from shoal.data.records import legacy, load_records
 from shoal.data.splits import find_files, find_splits
 from shoal.data.tokenizer import RENDERING, load_tokenizer
@@ -32,7 +33,7 @@ def load(
     collate: str | None = None,
     fields: Sequence[str] | None = None,
     template: str | None = None,
-    pack: bool = True,
+    pack: Packing = True,
     validation: Sequence[str] | None = None,
     rendering: int = RENDERING,
     labels: Sequence[str] | None = None,

@@ -20,7 +20,7 @@ from shoal.data.accounting import Accounting, Place
 from shoal.data.baselines import LIMIT, entropies
 from shoal.data.corpus import Corpus, Example
 from shoal.data.documents import Document
-from shoal.data.packing import Origins, Packed
+from shoal.data.packing import Origins, Packed, Packing
 from shoal.data.splits import Splits, find_files
 from shoal.data.tokenizer import Tokenizer, decoded_parts
 from shoal.errors import UserError
@@ -69,7 +69,7 @@ class TextCorpus(Corpus):
     `rows` holds the tokens.
 
     Args:
-        pack: whether short records share windows.
+        pack: whether and how short records are packed.
         splits: the files, to name them in the accounting. Without it they are numbered.
     """
 
@@ -79,7 +79,7 @@ class TextCorpus(Corpus):
         *,
         tokenizer: Tokenizer,
         sequence: int,
-        pack: bool = True,
+        pack: Packing = True,
         splits: Splits | None = None,
     ) -> None:
         self.rows, self._name_of = found, str if splits is None else splits.unalias
@@ -237,7 +237,7 @@ def cached(splits: Splits, parts: Sequence[object], write: Callable[[Path], None
         ) from error
 
 
-def load_tokens(path: Path, *, tokenizer: Tokenizer, sequence: int, pack: bool = True) -> TextCorpus:
+def load_tokens(path: Path, *, tokenizer: Tokenizer, sequence: int, pack: Packing = True) -> TextCorpus:
     """The corpus in a token file, possibly from another machine's cache. The file fixes the held-out split.
 
     Raises:

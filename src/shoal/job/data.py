@@ -121,10 +121,12 @@ class Data(Table):
         description="Version of the rules that turn data into tokens. A resumed run keeps its own. Version 1, of Shoal"
         " 0.1.0, has no beginning-of-text token and ignores system fields, tools and marks.",
     )
-    pack: bool = Field(
+    pack: bool | Literal["dynamic"] = Field(
         default=True,
-        description="Pack several short records into one sequence, with no attention between them. Turn it off for"
-        " models that do not accept position_ids; each record is then padded.",
+        description="Pack several short records into one sequence, with no attention between them. With true, a sample"
+        ' is such a sequence. With "dynamic", a sample is one record and each micro-batch is packed, so workers can'
+        " divide a step more evenly. Write false for models that do not accept position_ids; each record is then"
+        " padded.",
     )
     collate: str | None = Field(
         default=None,

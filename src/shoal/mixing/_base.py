@@ -35,6 +35,9 @@ class Base:
         self.world, self.blocks, self.gate = context.world, context.blocks, context.gate
         self._flight: dict[Key, Task[Any]] = {}
         """Bucket → the exchange that is in flight from one step to the next."""
+        self._released: list[Block] = []
+        """The buckets that the gate has released, and that `_stepping` has yet to take."""
+        self._stepping: Task[None] | None = None
         self.guard = Guard(self.world, getattr(context.options, "mean", "plain"), self._refuse)
         """Validates contributions, for algorithms that read them individually."""
 
@@ -103,6 +106,29 @@ class Base:
             base = await self.world.run(base, work)
         await lent(block, base, scale)
         return cast(T, None) if then is _nothing else await self.world.run(then, work)
+
+    async def clip_and_step(self, block: Block, t: int, *, square: float | None = None) -> None:
+        """Pass the gate and `step`, where nothing follows the step. The gate releases all buckets at once, so their
+        norms take one computation, and their updates another. `square` is as for `Gate.scale`."""
+        scale = await self.gate.scale(block, t, square=square, unchanged=True)
+        if not self.gate.checks or self.context.local_step is not None:
+            await self.step(block, scale=scale)
+            return
+        if not self._released:
+            self._stepping = self.world.spawn(self._step_released(scale), "update")
+        self._released.append(block)
+        assert self._stepping is not None
+        await self._stepping
+
+    async def _step_released(self, scale: float) -> None:
+        blocks = self._released
+        self._released = []
+
+        def step_all() -> None:
+            for block in blocks:
+                block.step(scale=scale)
+
+        await self.world.run(step_all, Work("update", touched_bytes=sum(b.update_bytes for b in blocks), lane="update"))
 
 
 def _step(block: Block, base: Tensor | Callable[[], Tensor] | None, scale: float, then: Callable[[], T]) -> T:

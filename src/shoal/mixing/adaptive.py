@@ -92,7 +92,7 @@ class Adaptive(Base):
     async def update(self, block: Block, t: int) -> None:
         if not self.traits.lags:
             await self._reduce(block, block.wire, t)
-            await self.step(block, scale=await self.gate.scale(block, t))
+            await self.clip_and_step(block, t)
             return
         flight = self._flight.pop(block.key, None)
         total = None if flight is None else await flight
@@ -144,7 +144,7 @@ class Adaptive(Base):
     async def _clip(self, block: Block, total: Tensor, t: int) -> None:
         """Record the sum of step `t`, and wait for its clipping factor."""
         self._arrived[block.key] = t, total
-        self._scale = await self.gate.scale(block, t, wire=total)
+        self._scale = await self.gate.scale(block, t, wire=total, unchanged=True)
 
     def _copy(self, block: Block) -> Tensor:
         """A copy of the local gradient, to be summed in place."""

@@ -59,7 +59,7 @@ class AllReduce(Base):
         if self.guard.on and not self.gate.expects_overflow:
             await self.compute("guard", partial(self._leave_out, block, t), 0.0)
         square = await (sum_by_factors(self.world, block, t) if block.spec.rows else self.reduce(block, block.wire, t))
-        await self.step(block, scale=await self.gate.scale(block, t, square=square))
+        await self.clip_and_step(block, t, square=square)
 
     def _leave_out(self, block: Block, t: int) -> None:
         """Replace a non-finite local gradient by that of a worker without samples."""

@@ -17,7 +17,7 @@ class Alone(Base):
     traits = Traits(lends=True, hides=True, agrees=False, reforms=True)
 
     async def update(self, block: Block, t: int) -> None:
-        await self.step(block, scale=await self.gate.scale(block, t))
+        await self.clip_and_step(block, t)
 
 
 strategy = Alone

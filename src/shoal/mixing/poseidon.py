@@ -40,7 +40,7 @@ class Poseidon(AllReduce):
         if self.guard.on and not self.gate.expects_overflow:
             await self.compute("guard", partial(self._leave_out, block, t), 0.0)
         await sum_by_factors(self.world, block, t, otherwise=partial(self.reduce, block, block.wire, t))
-        await self.step(block, scale=await self.gate.scale(block, t))
+        await self.clip_and_step(block, t)
 
 
 strategy = Poseidon

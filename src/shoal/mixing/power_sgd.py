@@ -96,7 +96,7 @@ class PowerSGD(Base):
     async def update(self, block: Block, t: int) -> None:
         if len(block.owners.peers) > 1:
             await self._sum(block, t)
-        await self.step(block, scale=await self.gate.scale(block, t))
+        await self.clip_and_step(block, t)
 
     async def _sum(self, block: Block, t: int) -> None:
         """Replace ``block.wire`` by the low-rank approximation of its sum over workers."""

@@ -104,13 +104,19 @@ class Copy:
 
     def link_cached(self) -> None:
         """Use the files in this machine's Hugging Face cache that have the right hashes."""
-        for name, artifact in self.files.items() if self._origin else ():
-            assert self._origin is not None
-            path, cached = self.folder / name, hub.cached_file(self._origin.name, self._origin.commit, name)
-            if cached is not None and not path.is_file() and Artifact.of(cached) == artifact:
+        for name, artifact in self.files.items():
+            path = self.folder / name
+            if not path.is_file() and (cached := self.cached(name, artifact)) is not None:
                 with suppress(OSError):  # without links it is downloaded
                     path.unlink(missing_ok=True)  # a link to a file that has been deleted
                     path.symlink_to(cached)
+
+    def cached(self, name: str, artifact: Artifact) -> Path | None:
+        """The model's file of this name in the Hugging Face cache, if it is there with the hashes of `artifact`."""
+        if self._origin is None:
+            return None
+        path = hub.cached_file(self._origin.name, self._origin.commit, name)
+        return path if path is not None and Artifact.of(path) == artifact else None
 
     def from_hub(
         self,

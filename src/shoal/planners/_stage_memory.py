@@ -47,11 +47,15 @@ class StageBytes(Generic[Bytes]):
 
 ALL_AT_A_TIME = ("gpipe", "ministages")
 """Schedules in which a stage finishes all forward passes before its first backward pass."""
+EAGER = "eager-1f1b"
 
 
 def in_flight(schedule: str, place: int, after: After, count: int) -> int:
     """The maximum number of micro-batches in flight at stage `place`, assuming one stage per device."""
-    return count if schedule in ALL_AT_A_TIME else min(count, waits(after).behind[place] + 1)
+    if schedule in ALL_AT_A_TIME:
+        return count
+    ahead = waits(after).behind[place] * (2 if schedule == EAGER else 1)
+    return min(count, ahead + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +76,7 @@ def occupancy(schedule: str, place: int, after: After, count: int, *, team: bool
         alone = occupancy(schedule, place, after, count)
         more = (tuple((min(n + 1, count), late) for n, late in pairs) for pairs in (alone.computing, alone.resting))
         return Occupancy(*more)
-    if schedule in (*ALL_AT_A_TIME, "1f1b"):
+    if schedule in (*ALL_AT_A_TIME, "1f1b", EAGER):
         flying = in_flight(schedule, place, after, count)
         return Occupancy(((flying - 1, 0),), ((flying, 0),))
     count = min(count, 3 * len(after))  # from then on the order repeats itself

@@ -14,6 +14,8 @@ from shoal.core.graph import OpGraph
 from shoal.core.graph.operators.slicing import sliced
 from shoal.core.graph.spans import Cuts, Span
 from shoal.core.plan import Costs, Load, Plan, Prediction, Route, Segment
+from shoal.data import Corpus
+from shoal.data.packing import fill_of
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import _late, sync
@@ -85,6 +87,38 @@ def write_out(
         graph_digest=graph.digest(),
         prediction=prediction(score, "estimate"),
     )
+
+
+def for_mean_sample(plan: Plan, corpus: Corpus) -> Plan:
+    """`plan`, which was made for samples of full length, with the times of an average sample of `corpus`. Memory and
+    the sizes of edges remain upper bounds."""
+    fill = fill_of(corpus)
+    if fill == 1.0 or any(segment.ops and segment.span is None for route in plan.routes for segment in route.segments):
+        return replace(plan, tokens_per_sample=corpus.tokens_per_sample)
+
+    def shortened(segment: Segment) -> Segment:
+        return segment if segment.work is None else replace(segment, work=segment.work.scaled(fill))
+
+    routes = tuple(replace(route, segments=tuple(map(shortened, route.segments))) for route in plan.routes)
+    costs = plan.costs
+    costs = replace(costs, forward_flops=fill * costs.forward_flops, backward_flops=fill * costs.backward_flops)
+    return replace(
+        plan,
+        routes=routes,
+        costs=costs,
+        tokens_per_sample=round(fill * corpus.tokens_per_sample),
+        prediction=plan.prediction and _scaled(plan.prediction, fill),
+    )
+
+
+def _scaled(predicted: Prediction, factor: float) -> Prediction:
+    loads = {
+        device: replace(
+            load, compute_s=factor * load.compute_s, send_s=factor * load.send_s, sent_bytes=factor * load.sent_bytes
+        )
+        for device, load in predicted.loads.items()
+    }
+    return Prediction(step_s=factor * predicted.step_s, source=predicted.source, loads=loads)
 
 
 def check_job(job: Job, graph: OpGraph, draft: Draft) -> None:

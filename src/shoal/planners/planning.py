@@ -32,7 +32,7 @@ from shoal.planners._problem import has_flag, micro_size, pose, pose_cut, pose_w
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._squeeze import MANY, squeezed
 from shoal.planners._teams import as_run
-from shoal.planners._write_out import check_job, prediction, write_out
+from shoal.planners._write_out import check_job, for_mean_sample, prediction, write_out
 from shoal.utils import registry
 from shoal.utils.text import clock, size
 from shoal.utils.torch_private import BatchNormBase
@@ -158,7 +158,7 @@ class _Attempts:
             except DoesNotFit as error:
                 refused = error, job, problem
             else:
-                return job, replace(best, tokens_per_sample=self.loaded.corpus.tokens_per_sample)
+                return job, for_mean_sample(best, self.loaded.corpus)
         assert refused is not None
         raise _explained(*refused)
 

@@ -13,6 +13,7 @@ import re
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,7 @@ class GpuInfo:
 
     Args:
         bfloat16: it supports bfloat16 natively.
+        float16: it multiplies faster in float16 than in float32.
         kind, index: its torch device in this process.
         model: the product's name.
         problem, fix: why the installed torch cannot compute on it, and what to do; empty if it can.
@@ -49,6 +51,7 @@ class GpuInfo:
     model: str = ""
     problem: str = ""
     fix: str = ""
+    float16: bool = True
 
     def __str__(self) -> str:
         return f"{self.kind}:{self.index} ({self.model})"
@@ -156,7 +159,23 @@ def describe(kind: str, index: int) -> GpuInfo:
         model=found.name,
         problem=problem,
         fix=fix,
+        float16=kind != "cuda" or torch.version.hip is not None or found.major >= 7,
     )
+
+
+def cpu_has_bfloat16() -> bool:
+    """Whether the CPU has bfloat16 matrix instructions. ``SHOAL_CPU_BFLOAT16`` = 0 or 1 overrides the detection."""
+    if (override := os.environ.get("SHOAL_CPU_BFLOAT16")) in ("0", "1"):
+        return override == "1"
+    return _cpu_lists_bfloat16()
+
+
+@cache
+def _cpu_lists_bfloat16() -> bool:
+    try:
+        return not {"avx512_bf16", "amx_bf16"}.isdisjoint(Path("/proc/cpuinfo").read_text().split())
+    except OSError:
+        return False
 
 
 def torch_build() -> str | None:

@@ -25,7 +25,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from shoal.utils.devices import describe
+from shoal.utils.devices import GpuInfo, cpu_has_bfloat16, describe
 from shoal.utils.torch_private import DispatchMode
 
 THREADS = 8
@@ -261,8 +261,29 @@ def norm_in_float64(tensor: Tensor) -> float:
     return float(torch.linalg.vector_norm(tensor.to(device_for(torch.float64, tensor.device)), dtype=torch.float64))
 
 
+def precision_on(device: torch.device, precision: str) -> str:
+    """What `device` computes in at this value of ``run.precision``."""
+    if precision != "auto":
+        return precision
+    native = cpu_has_bfloat16() if device.type == "cpu" else _described(device.type, device.index or 0).bfloat16
+    return "bfloat16" if native else "float32"
+
+
+def prefers_float16(device: torch.device) -> bool:
+    """Whether float16 is the only fast 16-bit type of `device`."""
+    if device.type == "cpu":
+        return False
+    gpu = _described(device.type, device.index or 0)
+    return gpu.float16 and not gpu.bfloat16
+
+
+@cache
+def _described(kind: str, index: int) -> GpuInfo:
+    return describe(kind, index)
+
+
 def autocast(device: torch.device, precision: str) -> AbstractContextManager[object]:
-    """The context for forward passes at this value of ``run.precision``."""
+    """The context for forward passes at this value of ``run.precision``; "auto" counts as float32."""
     return torch.autocast(device.type, AUTOCAST[precision]) if precision in AUTOCAST else nullcontext()
 
 

@@ -280,16 +280,21 @@ def test_the_hugging_face_cache_is_used_first(pool: Pool) -> None:
     async def test() -> None:
         host = await pool.host()
         shutil.copytree(pool.root / "host" / "hf", pool.root / "joiner" / "hf", symlinks=True)
-        joiner = await pool.join("joiner", host.catalogue)
+        labels = []
+        joiner = await pool.join("joiner", host.catalogue, progress=lambda done, total, label: labels.append(label))
         assert joiner.weights.missing_bytes(joiner.parameters()) == 0
         assert joiner.lobby.downloader.received_bytes < pieces.PIECE_BYTES
         assert digests(Path(joiner.job.model.pretrained or "")) == digests(Path(host.job.model.pretrained or ""))
+        assert "tokenizer/tokenizer.json" not in labels
+        assert (Path(joiner.job.data.tokenizer) / "tokenizer.json").is_file()
 
         shutil.copytree(pool.root / "host" / "hf", pool.root / "second" / "hf", symlinks=True)
         with next((pool.root / "second" / "hf").rglob("model.safetensors")).open("r+b") as damaged:
             damaged.seek(5_000_000)
             damaged.write(b"damaged")
-        second = await pool.join("second", host.catalogue)
+        next((pool.root / "second" / "hf").rglob("tokenizer.json")).write_text("damaged")
+        second = await pool.join("second", host.catalogue, progress=lambda done, total, label: labels.append(label))
+        assert "tokenizer/tokenizer.json" in labels
         await second.fetch(0, 1, 2, 3)
         assert_same_values(second, host, 0, 1, 2, 3)
         await pool.run.close()

@@ -7,13 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from miniatures import miniature
 from shoal.job import Job
-from shoal.runtime.launch.preparation.precision import with_precision
+from shoal.runtime.launch.preparation.precision import with_members_precision, with_precision
 from shoal.runtime.launch.preparation.prepare import prepare, read
 from shoal.runtime.launch.preparation.slots import Slot, cluster_for
 from shoal.runtime.launch.processes import launch
+from shoal.runtime.step.compute import precision
 from shoal.utils.devices import GpuInfo
 
 OLD = Slot(machine="a", local=0, processors=(0,))
@@ -40,6 +42,31 @@ PRETRAINED = {"model": {"pretrained": "folder"}}
 def test_bfloat16_needs_every_device(tables: dict[str, Any], slots: list[Slot], wanted: str) -> None:
     slots = [Slot.from_json(slot.to_json()) for slot in slots]
     assert with_precision(Job.model_validate(tables), cluster_for(slots), slots).run.precision == wanted
+
+
+@pytest.mark.parametrize(
+    ("tables", "wanted"),
+    [
+        (PRETRAINED, "auto"),
+        ({"model": {"pretrained": "folder", "adapt": {"name": "lora"}}, "plan": {"name": "op-fence"}}, "auto"),
+        ({**PRETRAINED, "plan": {"name": "op-fence"}}, "float32"),
+        ({**PRETRAINED, "run": {"precision": "float32"}}, "float32"),
+        ({}, "float32"),
+    ],
+)
+def test_the_members_of_a_hosted_run_choose_for_themselves(tables: dict[str, Any], wanted: str) -> None:
+    assert with_members_precision(Job.model_validate(tables)).run.precision == wanted
+
+
+@pytest.mark.parametrize(
+    ("native", "graph", "dtype"), [("1", False, "bfloat16"), ("0", False, "float32"), ("1", True, "float32")]
+)
+def test_each_member_computes_in_what_its_device_has_natively(
+    monkeypatch: pytest.MonkeyPatch, native: str, graph: bool, dtype: str
+) -> None:
+    monkeypatch.setenv("SHOAL_CPU_BFLOAT16", native)
+    with precision(Job.model_validate({"run": {"precision": "auto"}}), torch.device("cpu"), graph=graph):
+        assert (torch.ones(2, 2) @ torch.ones(2, 2)).dtype == getattr(torch, dtype)
 
 
 @pytest.mark.system

@@ -23,6 +23,7 @@ from shoal.core.world import Peer, World
 from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.elastic.group import Group
 from shoal.runtime.elastic.tuning import Tuner
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
@@ -209,6 +210,42 @@ def test_a_spare_that_stalls_is_waited_for_only_after_a_window_of_steps(make_job
     plain, stalled = (train(job, cluster, *faults, numeric=False) for faults in ((), (Freeze("p0001", 3.0, 0.4),)))
     assert plain.choices[0]["shares"]["p0001"] == 0
     assert stalled.seconds == pytest.approx(plain.seconds, rel=1e-3)
+
+
+def state_bytes(played: Played) -> float:
+    """The bytes of state that the first member has sent."""
+    spans = played.simulation.traces["p0000"].spans
+    return sum(span.args["bytes"] for span in spans if (span.lane, span.name) == ("send", "state"))
+
+
+@pytest.mark.quick
+def test_a_joiner_gets_compact_moments_only_under_a_lossy_codec(make_job: MakeJob) -> None:
+    exact, lossy = (
+        train(make_job(*RUN, "run.steps=8", f"mixing.codec={codec}"), homes(2, FAST), Arrive("p0001", 1.0), first=1)
+        for codec in ("none", "int8")
+    )
+    assert state_bytes(lossy) < 0.8 * state_bytes(exact)  # two thirds, and the same headers
+    assert lossy.stayed[0].digest == lossy.stayed[1].digest
+    assert lossy.stayed[0].eval_loss == pytest.approx(exact.stayed[0].eval_loss, rel=1e-3)
+
+
+@pytest.mark.quick
+def test_replicas_stay_equal_if_only_one_has_rounded_its_moments(
+    make_job: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The joiner fails, and one member notices that before it has learned of the transfer."""
+    gather_states = Group._gather_states
+
+    async def interrupted(self: Group, *arguments: Any) -> Any:
+        reports = await gather_states(self, *arguments)
+        if "p0002" in reports and self._world.me == "p0001":
+            await self._world.sleep(100.0)
+        return reports
+
+    monkeypatch.setattr(Group, "_gather_states", interrupted)
+    faults = Arrive("p0002", 0.6), Crash("p0002", at=3.0)
+    played = train(make_job(*RUN, "mixing.codec=int8"), homes(3, FAST), *faults, first=2)
+    assert played.outcomes["p0000"].digest == played.outcomes["p0001"].digest
 
 
 def storm(seed: int, seconds: float) -> tuple[int, int, list[Fault]]:

@@ -15,7 +15,7 @@ from shoal.core.decisions import decide_at_leader, to_payload
 from shoal.core.world import Payload, Tag, World
 from shoal.errors import Late, PeerError
 from shoal.job import Job
-from shoal.runtime.elastic import elastic_pipeline
+from shoal.runtime.elastic import pool_planner
 from shoal.runtime.elastic.group import Group
 from shoal.runtime.loop.run import Run
 from shoal.simulation.virtual.faults import Arrive
@@ -81,6 +81,6 @@ def test_a_bad_plan_is_blamed_on_its_planner(
             order = order | {"plan": "{}" if fault == "unreadable" else order["plan"].replace(pooled.C, pooled.E)}
         return to_payload(order)
 
-    monkeypatch.setattr(elastic_pipeline, "to_payload", spoiled)
+    monkeypatch.setattr(pool_planner, "to_payload", spoiled)
     pooled.train(make_job(*pooled.RUN, "run.steps=20"), tmp_path, Arrive(pooled.A, 0.05), first=(pooled.B, pooled.C))
     assert set(blamed) == {pooled.B}

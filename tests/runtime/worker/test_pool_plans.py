@@ -10,7 +10,9 @@ import pytest
 from runtime.worker.pipelines import BASE
 from shoal.core.world import Link
 from shoal.job import load
-from shoal.runtime.elastic.placement import Chooser, Machine, Placement, assumed, cluster_of, planned
+from shoal.runtime.elastic.placement import Chooser, Machine, Placement, assumed, cluster_of
+from shoal.runtime.elastic.pool_plans import planned
+from shoal.runtime.elastic.stage_speeds import StageSpeeds
 
 pytestmark = pytest.mark.system
 
@@ -44,6 +46,14 @@ def test_a_lost_group_moves_to_one_machine(job_file: Path) -> None:
 
 def with_device(machine: Machine, **values: float) -> Machine:
     return replace(machine, device=replace(machine.device, **values))
+
+
+def test_similar_estimates_count_as_equal_machines_but_stated_speeds_are_kept() -> None:
+    speeds = {"a": 1.0e9, "b": 1.25e9, "c": 2e9}
+    members = {name: with_device(one, flops=speeds[name]) for name, one in machines(("a",), ("b",), ("c",)).items()}
+    for estimated, expected in ((True, [1e9, 1e9, 2e9]), (False, [1e9, 1.25e9, 2e9])):
+        agreed = StageSpeeds(estimated=estimated).agree(members, {"gone": 5e9})
+        assert [machine.device.flops for machine in agreed.values()] == expected
 
 
 def test_members_of_unequal_speed_train_although_the_faster_cannot_hold_a_larger_share(job_file: Path) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
 
+from shoal.analysis.explain.account import Account, account_of
 from shoal.analysis.explain.advice import Advice, advise
 from shoal.analysis.explain.causes import Cause, Worker, causes_of, critical_path_of, workers_of
 from shoal.analysis.explain.change import Change, asked
@@ -52,6 +53,7 @@ class Explanation:
         links_measured: the replay uses link speeds measured from the run's messages instead of the cluster file's.
         epoch: the analysed membership epoch of an elastic run.
         missing: why an elastic run has only per-worker totals.
+        account: of the whole session, with the time outside the steps.
     """
 
     folder: str
@@ -68,6 +70,7 @@ class Explanation:
     links_measured: bool = False
     epoch: Epoch | None = None
     missing: str = ""
+    account: Account | None = None
 
     def to_json(self) -> dict[str, Any]:
         seconds = sum(cause.seconds for cause in self.causes) or 1.0
@@ -78,6 +81,7 @@ class Explanation:
             "steps": {"first": first, "last": last, "count": len(self.steps)},
             "epoch": self.epoch and self.epoch.to_json(),
             "missing": self.missing or None,
+            "whole_run": self.account and {"peer": self.account.peer, "seconds": dict(self.account.seconds)},
             "step_s": self.step_s,
             "replayed_s": self.replayed_s,
             "links_measured": self.links_measured,
@@ -149,6 +153,7 @@ def explain(
         answers=answers,
         links_measured=replayer is not None and replayer.links_measured,
         epoch=run.epoch,
+        account=account_of(logs),
     )
 
 
@@ -172,6 +177,7 @@ def _totals_only(logs: Logs, reason: UserError) -> Explanation:
         answers=(),
         epoch=epoch,
         missing=f"{reason.problem}; {reason.hint}" if epoch else reason.problem,
+        account=account_of(logs),
     )
 
 

@@ -6,6 +6,7 @@ question is answered by the same replay with one change.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -18,6 +19,7 @@ from shoal.analysis.steps import StepTable
 from shoal.cluster import Cluster, Link
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, Work
+from shoal.data.packing import DYNAMIC
 from shoal.job import Job
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.speed import Seconds
@@ -160,7 +162,27 @@ class Replayer:
         for span in sorted(self.recorded.spans[peer], key=lambda s: s.start):
             if span.start >= since and span.lane not in ("send", "wait"):
                 durations[span.lane, span.name].append(span.stop - span.start)
+        if self.recorded.prepared.job.data.pack == DYNAMIC:
+            return durations | self._as_planned_passes(peer, since)
         return durations
+
+    def _as_planned_passes(self, peer: Peer, since: float) -> dict[Key, list[float]]:
+        """The durations of `peer`'s passes, with as many in each step as a replay computes. The number of real ones
+        depends on the lengths of the step's records."""
+        plan = self.recorded.prepared.plan
+        if plan.pooled or peer not in plan.peers:
+            return {}
+        micro = plan.micro or self.recorded.prepared.job.batch.micro
+        count = max(1, -(-plan.route_of(peer).share // micro)) * len(plan.segments_of(peer))
+        ends = sorted(self.recorded.ends[peer].values())
+        by_step = defaultdict[tuple[Key, int], list[float]](list)
+        for span in sorted(self.recorded.spans[peer], key=lambda s: s.start):
+            if span.start >= since and span.lane == "compute" and span.name.startswith(("forward", "backward")):
+                by_step[(span.lane, span.name), bisect_left(ends, span.stop)].append(span.stop - span.start)
+        passes = defaultdict[Key, list[float]](list)
+        for (key, _), seconds in by_step.items():
+            passes[key] += seconds if len(seconds) == count else [sum(seconds) / count] * count
+        return passes
 
     def _pace_of(self, peer: Peer, key: Key) -> float:
         """`pace`, also for a computation that the run did not have, such as one half of a split backward pass.

@@ -35,7 +35,7 @@ from shoal.planners._profile import Profile, Timing, read, shapes_of
 from shoal.runtime.step.compute import fetch, precision
 from shoal.runtime.worlds.process import run_process
 from shoal.utils.files import write_whole
-from shoal.utils.gpu import is_out_of_memory, seed_generators, synchronize
+from shoal.utils.gpu import is_out_of_memory, precision_on, seed_generators, synchronize
 from shoal.utils.placeholders import values as values_of
 
 SECONDS = 120.0
@@ -139,7 +139,8 @@ async def time_layers(world: World, asked: Asked, tell: Tell) -> tuple[Timing, .
 
 async def _speed(world: World, job: Job, memory_bytes: float, repeats: int) -> Device:
     """Measure this device at the job's precision."""
-    settings, dtype = Settings(repeats=repeats), job.run.precision
+    settings = Settings(repeats=repeats)
+    dtype = precision_on(world.device, job.run.precision)
     found = await measure_device(world, memory_bytes, settings, precisions=(dtype,))
     if dtype not in found["flops"]:
         problem = "this device cannot multiply matrices of that dtype"

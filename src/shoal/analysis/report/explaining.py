@@ -25,13 +25,19 @@ REMARKS = {
     "copying": "exposed copying: pin the data's memory, and copy with non_blocking=True",
     "data": "waiting for samples: give the DataLoader more workers",
 }
+REMEDIES = {
+    "evaluation": "lower run.eval_batches, or raise run.eval_every",
+    "samples": "lower run.sample",
+    "checkpoints": "raise run.checkpoint_every or run.checkpoint_interval",
+    "membership": "have members join at the start, and stay",
+}
 
 
 def explanation_lines(found: Explanation) -> list[str]:
     """The answers to what-if questions; without any, where the time went and what would help."""
     if found.answers:
         return [_answer(answer, found) for answer in found.answers] + ["", _accuracy(found)]
-    lines = [*_heading(found), ""]
+    lines = [*_heading(found), *_whole_run(found), ""]
     if not found.path:
         return [*lines, *_workers(found).lines(), "", f"no critical path, replay or advice: {found.missing}"]
     lines += [*cause_table(found.causes).lines(), "", *_workers(found).lines(), ""]
@@ -55,6 +61,21 @@ def _heading(found: Explanation) -> list[str]:
         lines.append(f"in the membership epoch that began at step {epoch.steps.start}")
         lines += ["", *layer_table(epoch).lines()] if epoch.layers else []
     return lines
+
+
+def _whole_run(found: Explanation) -> list[str]:
+    """The worker's whole session by activity, and how to shorten what is notable besides the steps."""
+    account = found.account
+    if account is None:
+        return []
+    rows = []
+    for activity, seconds in account.seconds.items():
+        share = seconds / account.total_s
+        if share >= LEAST:
+            remedy = REMEDIES.get(activity, "") if share > NOTABLE else ""
+            rows.append((activity, clock(seconds), show_share(share), remedy))
+    table = Table((f"whole run of {account.peer}", "time", "share", "to shorten it"), rows)
+    return ["", *(table if any(row[-1] for row in rows) else table.without("to shorten it")).lines()]
 
 
 def _answer(answer: Answer, found: Explanation) -> str:

@@ -19,6 +19,7 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
+from shoal.analysis.report.contributions import Contributions, shares_text, speed_up_text
 from shoal.analysis.report.members import Results, result_lines
 from shoal.core.tasks import described_task
 from shoal.runtime.worker import Report
@@ -88,6 +89,9 @@ class Progress:
     """The last report on the privacy budget."""
     privacy_shown: bool = False
     """Whether there was one before it. Only the first gets a line of its own."""
+    recent: Contributions = field(default_factory=Contributions)
+    overall: Contributions = field(default_factory=Contributions)
+    """The members' work since the previous report, and in all reports."""
     _timed_from: tuple[int, float] | None = field(default=None, init=False)
     """Step and wall-clock time of the first step report since the start or the last membership change."""
 
@@ -110,6 +114,9 @@ class Progress:
                 self.step, self.loss, self.tokens_per_s = fields["step"], fields["loss"], fields["tokens_per_s"]
                 self.sent_bytes, self.received_bytes = fields["sent_bytes"], fields["received_bytes"]
                 self.seconds, self.accuracy = fields["seconds"], fields.get("accuracy")
+                self.recent = Contributions()
+                self.recent.add(fields)
+                self.overall.add(fields)
                 self._timed_from = self._timed_from or (self.step, self.clock())
             case "eval":
                 self.held_out, self.held_out_step = fields["loss"], fields["step"]
@@ -268,9 +275,10 @@ class Live(Plain):
         figures.add_row("speed", _speed(p), "sent", size(p.sent_bytes), f"received {size(p.received_bytes)}")
         if p.privacy:
             figures.add_row("privacy", epsilon_text(p.privacy))
+        lines = [Text(f"work   {_work(p)}")] if p.recent.shares else []
         if p.waiting or p.cause:
-            return Group(head, figures, Text(p.activity, style="bold"))
-        return Group(head, figures)
+            lines.append(Text(p.activity, style="bold"))
+        return Group(head, figures, *lines)
 
 
 def display(progress: Progress, *, as_json: bool = False, console: Console | None = None) -> Display:
@@ -297,6 +305,12 @@ def _speed(p: Progress) -> str:
     return f"{show_seconds(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
 
 
+def _work(p: Progress) -> str:
+    speed_up = p.recent.speed_up
+    shares = shares_text(p.recent.shares)
+    return shares if speed_up is None else f"{shares}: {speed_up_text(speed_up)}"
+
+
 def _line(report: Report, p: Progress) -> str:
     """The text for `report`; empty if the summary will show it."""
     fields = report.fields
@@ -315,7 +329,8 @@ def _line(report: Report, p: Progress) -> str:
             moved = f"sent {size(p.sent_bytes)}  received {size(p.received_bytes)}"
             loss = f"loss {nats(p.loss)}{_accuracy(p.accuracy, p.task)}  " if p.loss is not None else ""
             moved += f"  {epsilon_text(p.privacy)}" if p.privacy else ""
-            return f"step {p.step}/{p.steps}  {loss}{_speed(p)}  {moved}{left}"
+            work = f"  ({_work(p)})" if p.recent.shares else ""
+            return f"step {p.step}/{p.steps}  {loss}{_speed(p)}  {moved}{left}{work}"
         case "privacy":
             allowed = f"this member can take part in {plural(fields['rounds_left'], 'round')}"
             return (

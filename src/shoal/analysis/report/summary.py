@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 from typing import Any, Literal
 
+from shoal.analysis.report.contributions import shares_text, speed_up_text
 from shoal.analysis.report.members import Results, result_lines, round_lines
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
@@ -46,6 +47,8 @@ class Summary:
         rounds, member_rounds: of an elastic run with private data, the rounds over all its sessions, and how many of
             them had each member's update.
         missing: the members of a finished elastic run that are not known to have its model.
+        work_shares: member of an elastic run → its fraction of the computation.
+        speed_up: of their steps over this worker alone, estimated from its own speed in them.
         task: says what a loss is counted per, and what the accuracies (from 0 to 1) mean.
     """
 
@@ -89,6 +92,8 @@ class Summary:
     rounds: int = 0
     member_rounds: Mapping[str, int] = field(default_factory=dict)
     missing: Sequence[str] = field(default_factory=list)
+    work_shares: Mapping[str, float] = field(default_factory=dict)
+    speed_up: float | None = None
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -173,7 +178,13 @@ class Summary:
         name = described_task(self.task).sample_name
         rate = self.samples_per_s if name else self.tokens_per_s
         speed = "" if rate is None else f"{count(rate)} {name or 'input token'}s/s including start-up, "
-        return [("speed", f"{speed}{moved}"), *self._pace()]
+        return [("speed", f"{speed}{moved}"), *self._work(), *self._pace()]
+
+    def _work(self) -> list[tuple[str, str]]:
+        rows = [("work", shares_text(self.work_shares))] if self.work_shares else []
+        if self.speed_up is not None:
+            rows.append(("", f"steps were about {speed_up_text(self.speed_up)}"))
+        return rows
 
     def _memory(self) -> list[tuple[str, str]]:
         return [("" if n else "memory", line) for n, line in enumerate(excess_lines(self.memory_above_plan))]
@@ -280,6 +291,8 @@ def summarize(
         rounds=max([0, *(e.rounds for e in ends)]),
         member_rounds=next((e.member_rounds for e in ends), {}),
         missing=next((list(e.missing) for e in ends), []),
+        work_shares=progress.overall.shares,
+        speed_up=progress.overall.speed_up,
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),
     )

@@ -96,7 +96,7 @@ def _is_checked(job: Job) -> bool:
 
 
 def _is_packed(job: Job) -> bool:
-    return job.data.pack and job.data.source in ("records", "tokens") and load_task(job).continues_text
+    return bool(job.data.pack) and job.data.source in ("records", "tokens") and load_task(job).continues_text
 
 
 def _operators(job: Job) -> dict[str, bool]:

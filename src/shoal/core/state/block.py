@@ -218,15 +218,8 @@ class Block:
         Args:
             wire: a vector to read instead of the bucket's own `wire`.
         """
-        wire = self.wire if wire is None else wire
-        g = wire[: self.numel]
-        weight, norm = torch.stack([wire[self.numel], torch.linalg.vector_norm(g)]).tolist()  # one wait
-        if weight == 0.0:
-            return 0.0
-        if norm == float("inf"):  # the squares may have overflowed in float32
-            norm = norm_in_float64(g)
-        mean = norm / weight
-        return mean * mean
+        (square,) = square_norms([(self, wire)])
+        return square
 
     def own_gradient_finite(self) -> bool:
         """Whether this worker's own gradient was finite at `seal`, before any reduction."""
@@ -444,6 +437,28 @@ def _check_fields(spec: BlockSpec, states: Sequence[Mapping[str, Value]]) -> Non
 def _strides(p: Tensor) -> tuple[int, ...]:
     """The strides that `p` keeps inside a bucket: its own if it is dense in memory, else contiguous ones."""
     return torch.empty_like(p, device="meta", memory_format=torch.preserve_format).stride()
+
+
+def square_norms(gradients: Sequence[tuple[Block, Tensor | None]]) -> list[float]:
+    """`Block.square_norm` of each bucket with its `wire`, with a single wait for the device."""
+    vectors = []
+    numbers = []
+    for block, other in gradients:
+        wire = block.wire if other is None else other
+        vectors.append(wire[: block.numel])
+        numbers += [wire[block.numel], torch.linalg.vector_norm(vectors[-1])]
+    device = numbers[0].device  # offloaded buckets may be on another
+    pairs = torch.stack([number.to(device) for number in numbers]).view(-1, 2).tolist()
+    return [_square_of_mean(g, weight, norm) for g, (weight, norm) in zip(vectors, pairs, strict=True)]
+
+
+def _square_of_mean(g: Tensor, weight: float, norm: float) -> float:
+    if weight == 0.0:
+        return 0.0
+    if norm == float("inf"):  # the squares may have overflowed in float32
+        norm = norm_in_float64(g)
+    mean = norm / weight
+    return mean * mean
 
 
 def _is_vector(value: Value) -> bool:

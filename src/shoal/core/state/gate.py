@@ -16,7 +16,7 @@ from functools import partial, reduce
 import torch
 
 from shoal.core.decisions import decide_at_leader
-from shoal.core.state.block import Block
+from shoal.core.state.block import Block, square_norms
 from shoal.core.state.loss_scale import MINIMUM, LossScale, newest
 from shoal.core.world import Key, Peer, Tag, Work, World
 from shoal.errors import Diverged, Late, ShoalError
@@ -26,13 +26,17 @@ DEADLINE_S = 600.0
 
 @dataclass(slots=True)
 class _Round:
-    """The state of one step's decision."""
+    """The state of one step's decision. A bucket that has arrived is in `squares` or, with its wire, `unmeasured`."""
 
+    unmeasured: dict[Key, torch.Tensor | None] = field(default_factory=dict)
     squares: dict[Key, float] = field(default_factory=dict)
     opened: asyncio.Event = field(default_factory=asyncio.Event)
     timer: asyncio.TimerHandle | None = None
     scale: float = 1.0
     error: ShoalError | None = None
+
+    def has(self, block: Block) -> bool:
+        return block.key in self.squares or block.key in self.unmeasured
 
 
 class Gate:
@@ -103,6 +107,11 @@ class Gate:
         return found.value
 
     @property
+    def checks(self) -> bool:
+        """Whether `scale` waits for all buckets of a step."""
+        return self._clip is not None or self._refuse
+
+    @property
     def expects_overflow(self) -> bool:
         """Whether a non-finite gradient must reach this gate on all workers, so that they lower the loss scale."""
         return self._loss_scale is not None and self._loss_scale.value > MINIMUM
@@ -113,7 +122,13 @@ class Gate:
             block.loss_scale = scale
 
     async def scale(
-        self, block: Block, t: int, *, square: float | None = None, wire: torch.Tensor | None = None
+        self,
+        block: Block,
+        t: int,
+        *,
+        square: float | None = None,
+        wire: torch.Tensor | None = None,
+        unchanged: bool = False,
     ) -> float:
         """The factor for `block`'s gradient at step `t`: 1.0, a clipping factor, or 0.0 if the step must be skipped.
 
@@ -123,23 +138,26 @@ class Gate:
         Args:
             square: that gradient's `Block.square_norm`, if it is already known or only another peer has the sum.
             wire: holds that gradient, if the bucket does not.
+            unchanged: that gradient stays as it is until this returns, so its norm is computed with the last bucket's.
 
         Raises:
             Diverged: too many steps in a row were skipped.
             Late: the step's other buckets did not arrive in time.
         """
-        if self._clip is None and not self._refuse:
+        if not self.checks:
             return 1.0
-        if square is None:
-            work = Work("norm", touched_bytes=float(block.wire_nbytes), lane="update")
-            square = await self._world.run(partial(block.square_norm, wire), work, timing=0.0)
+        if square is None and not unchanged:
+            (square,) = await self._square_norms([(block, wire)])
         round_ = self._rounds.setdefault(t, _Round())
-        if block.key in round_.squares:
+        if round_.has(block):
             raise ValueError(f"{block.spec.name} asked twice at step {t}")
-        round_.squares[block.key] = square
+        if square is None:
+            round_.unmeasured[block.key] = wire
+        else:
+            round_.squares[block.key] = square
         if round_.timer is not None:
             round_.timer.cancel()
-        if len(round_.squares) == len(self._blocks):
+        if len(round_.squares) + len(round_.unmeasured) == len(self._blocks):
             del self._rounds[t]
             await self._close(round_, t)
         else:
@@ -160,11 +178,14 @@ class Gate:
 
     async def attend(self, t: int) -> None:
         """Take part in the pipeline's decision for step `t` on a device that has no buckets."""
-        if self._clip is not None or self._refuse:
+        if self.checks:
             await self._close(_Round(), t)
 
     async def _close(self, round_: _Round, t: int) -> None:
         """Decide the step, once all buckets have arrived."""
+        late = [(block, round_.unmeasured[block.key]) for block in self._blocks if block.key in round_.unmeasured]
+        if late:
+            round_.squares.update(zip((block.key for block, _ in late), await self._square_norms(late), strict=True))
         square = sum(round_.squares[key] for key in self._counted)
         try:
             self._decide(round_, t, math.sqrt(await self._over_route(square, t)))
@@ -172,6 +193,10 @@ class Gate:
             round_.error = error
             round_.opened.set()
             raise
+
+    async def _square_norms(self, gradients: Sequence[tuple[Block, torch.Tensor | None]]) -> list[float]:
+        work = Work("norm", touched_bytes=float(sum(block.wire_nbytes for block, _ in gradients)), lane="update")
+        return await self._world.run(partial(square_norms, gradients), work, timing=[0.0] * len(gradients))
 
     async def _over_route(self, square: float, t: int) -> float:
         """The sum over the route's devices, in their order."""
@@ -204,7 +229,7 @@ class Gate:
         round_.opened.set()
 
     def _give_up(self, round_: _Round, t: int) -> None:
-        missing = [block.spec.name for block in self._blocks if block.key not in round_.squares]
+        missing = [block.spec.name for block in self._blocks if not round_.has(block)]
         round_.error = Late(self._world.me, t, f"no gradient of {', '.join(missing)} for {self._deadline_s:g} s")
         round_.opened.set()
 

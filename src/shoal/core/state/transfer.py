@@ -21,6 +21,10 @@ from shoal.utils.tensors import Role, fill, is_dense, role_of
 from shoal.utils.torch_private import own_buffers
 
 OPTIMIZER = "optimizer."
+MOMENTS = tuple(f"{OPTIMIZER}{name}/" for name in ("exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer"))
+"""The optimizer state that tolerates rounding. Other vectors may be copies of parameters."""
+COMPACT = "compact."
+"""Prefix of a float32 vector that is sent in bfloat16."""
 State = Mapping[str, Value]
 """``"FIELD/NAME"`` → value, as in `snapshot.capture`."""
 
@@ -43,6 +47,30 @@ def export_state(block: Block, common: Sequence[str], *, equal: bool, whole: boo
         for field, value in state.items()
         if field in wanted or field.partition(".")[0] in wanted
     }
+
+
+def compacted(state: State) -> dict[str, Value]:
+    """`state` with its optimizer's moments in bfloat16, which loses nothing after `round_moments`."""
+    compact: dict[str, Value] = {}
+    for key, value in state.items():
+        if key.startswith(MOMENTS) and isinstance(value, Tensor) and value.dtype == torch.float32:
+            compact[COMPACT + key] = value.bfloat16()
+        else:
+            compact[key] = value
+    return compact
+
+
+def expanded(state: State) -> dict[str, Value]:
+    """The inverse of `compacted`. Any other state is returned as it is."""
+    return {
+        key.removeprefix(COMPACT): value.float() if key.startswith(COMPACT) and isinstance(value, Tensor) else value
+        for key, value in state.items()
+    }
+
+
+def round_moments(block: Block) -> None:
+    """Round the optimizer's moments to the values of bfloat16."""
+    take(block, expanded(compacted(export_state(block, (), equal=True, whole=True))), (), goes_on=False)
 
 
 def buffers(model: nn.Module) -> dict[str, Value]:

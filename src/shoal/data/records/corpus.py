@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from shoal.data import text, tokens
 from shoal.data.accounting import Accounting
-from shoal.data.packing import MARKS, Marking, Origins
+from shoal.data.packing import MARKS, Marking, Origins, Packing
 from shoal.data.records import forms, legacy
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
 from shoal.data.splits import Splits
@@ -42,7 +42,7 @@ def load_records(
     held_out: float,
     encoding: str | None = None,
     fields: Sequence[str] | None = None,
-    pack: bool = True,
+    pack: Packing = True,
     rendering: int = RENDERING,
 ) -> TextCorpus:
     """The corpus of the records in `splits`. Tokens and accounting are read from the cache, or written there first.

@@ -23,12 +23,13 @@ class Run(Table):
         description="Passes over the training data, such as 3 or 0.5. It replaces steps, unless --steps is given.",
     )
     seed: int = Field(default=0, ge=0, description="Seeds everything random: initial weights, data order and dropout.")
-    precision: Literal["float32", "bfloat16", "float16", "float64"] = Field(
+    precision: Literal["float32", "bfloat16", "float16", "float64", "auto"] = Field(
         default="float32",
         description='Compute precision. "bfloat16" keeps float32 parameters and computes under autocast; it is the'
         " default for a pretrained model if all devices support it natively."
         ' "float16" also scales the loss, and skips steps that overflow; it is that default if all devices are GPUs and'
-        " some lack bfloat16.",
+        ' some lack bfloat16. "auto" lets each worker use the fastest of these three that is native and safe; it is'
+        " that default under `shoal host`.",
     )
     threads: int | None = Field(
         default=None,

@@ -100,7 +100,9 @@ def shares_keys(query: Tensor) -> bool:
 
 def _by_segments(query: Tensor, key: Tensor, value: Tensor, lengths: list[int], scale: float | None) -> Tensor:
     """Causal attention within each segment of the flattened batch; [batch, tokens, heads, width]."""
-    if compute_dtype(query) == torch.float32 and max(lengths) <= causal.LONGEST:
+    dtype = compute_dtype(query)
+    if dtype in (torch.float32, torch.bfloat16) and max(lengths) <= causal.LONGEST:
+        query, key, value = (t.to(dtype) for t in (query, key, value))
         return causal.attend(query, key, value, lengths, query.shape[-1] ** -0.5 if scale is None else scale)
     pieces = (t.transpose(1, 2).flatten(0, 1).split(lengths) for t in (query, key, value))
     attend = partial(F.scaled_dot_product_attention, is_causal=True, scale=scale, enable_gqa=True)

@@ -1,7 +1,8 @@
-"""Causal attention within short segments, in float32 on a CPU.
+"""Causal attention within short segments on a CPU.
 
 torch's kernel skips masked scores only in steps of 512 keys. This one takes a few queries at a time with the keys up to
-them, and all query heads that share a key head in one product. It saves neither scores nor its output.
+them, and all query heads that share a key head in one product. It saves neither scores nor its output. Inputs in
+bfloat16 are saved as they are and computed in float32, which is faster than torch's bfloat16 kernel.
 """
 
 from __future__ import annotations
@@ -32,25 +33,32 @@ class _Causal(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, query: Tensor, key: Tensor, value: Tensor, lengths: Sequence[int], scale: float) -> Tensor:
         heads = key.shape[1]
-        q, k, v = _grouped(query, heads), _grouped(key, heads) * scale, _grouped(value, heads)
+        q = _grouped(query, heads)
+        k = _grouped(key, heads)
+        v = _grouped(value, heads)
+        k = k.float() * scale
         ctx.save_for_backward(q, k, v)
+        q = q.float()
+        v = v.float()
         ctx.lengths, ctx.scale, ctx.batch = lengths, scale, len(query)
         y = q.new_empty((*q.shape[:2], v.shape[-1]))
-        for rows, keys, weights in _weights(q, k, lengths):
-            y[:, rows] = weights @ v[:, keys]
-        return _ungrouped(y, ctx.batch, k.shape[1]).contiguous()  # models take views of it
+        with torch.autocast("cpu", enabled=False):
+            for rows, keys, weights in _weights(q, k, lengths):
+                y[:, rows] = weights @ v[:, keys]
+        return _ungrouped(y.to(query.dtype), ctx.batch, k.shape[1]).contiguous()  # models take views of it
 
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
-        q, k, v = ctx.saved_tensors
-        dy = _grouped(gradients[0].transpose(1, 2), len(k))
+        q, k, v = (saved.float() for saved in ctx.saved_tensors)
+        dy = _grouped(gradients[0].transpose(1, 2), len(k)).float()
         dq, dk, dv = q.new_empty(q.shape), torch.zeros_like(k), torch.zeros_like(v)
-        for rows, keys, weights in _weights(q, k, ctx.lengths):
-            dv[:, keys].add_(weights.mT @ dy[:, rows])
-            scores = SOFTMAX_BACKWARD(dy[:, rows] @ v[:, keys].mT, weights, -1, weights.dtype)
-            dq[:, rows] = scores @ k[:, keys]
-            dk[:, keys].add_(scores.mT @ q[:, rows])
+        with torch.autocast("cpu", enabled=False):
+            for rows, keys, weights in _weights(q, k, ctx.lengths):
+                dv[:, keys].add_(weights.mT @ dy[:, rows])
+                scores = SOFTMAX_BACKWARD(dy[:, rows] @ v[:, keys].mT, weights, -1, weights.dtype)
+                dq[:, rows] = scores @ k[:, keys]
+                dk[:, keys].add_(scores.mT @ q[:, rows])
         grouped = (dq, dk.mul_(ctx.scale), dv)
         return *(_ungrouped(t, ctx.batch, k.shape[1]).transpose(1, 2) for t in grouped), None, None
 

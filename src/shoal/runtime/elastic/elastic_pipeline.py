@@ -4,7 +4,7 @@ At each change the members
 
 1. tell each other their devices, links and which shards of the training state they have;
 2. find the latest whole state, live or in a checkpoint (`shoal.runtime.elastic.resharding`);
-3. get a plan from a member that knows the last one (`shoal.runtime.elastic.placement`), or wait for more members;
+3. get a plan from a member that knows the last one (`shoal.runtime.elastic.pool_planner`), or wait for more members;
 4. download and load their stages, and fetch their parameters' state from its holders.
 
 A failure at any point starts this over. Samples and random numbers are functions of the step, so steps that were rolled
@@ -21,17 +21,17 @@ import hashlib
 import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 from shoal.core import loading
-from shoal.core.decisions import LONG_WAIT_S, all_gather, checked, read, to_payload, validated
+from shoal.core.decisions import LONG_WAIT_S, all_gather
 from shoal.core.inputs import with_restored_model
 from shoal.core.plan import Plan
-from shoal.core.world import Members, Peer, Tag, Work, World
-from shoal.errors import FINISHED, BadMessage, NotAdmitted, PeerError, PeerLost, UserError
+from shoal.core.world import Members, Peer, Tag, World
+from shoal.errors import FINISHED, NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic import replication, resharding
@@ -39,7 +39,6 @@ from shoal.runtime.elastic.links import LinkMeter
 from shoal.runtime.elastic.local_state import Holdings
 from shoal.runtime.elastic.placement import (
     ANY,
-    Chooser,
     Machine,
     Placement,
     assumed,
@@ -49,6 +48,7 @@ from shoal.runtime.elastic.placement import (
     parameters_of,
 )
 from shoal.runtime.elastic.pool_messages import Loaded, Order, Status, Unmeasured, interrupted
+from shoal.runtime.elastic.pool_planner import PoolPlanner
 from shoal.runtime.elastic.replication import Replicator
 from shoal.runtime.elastic.resharding import Shard, State, Version
 from shoal.runtime.elastic.spares import Notices, among
@@ -97,7 +97,7 @@ class Pool(Membership):
             raise UserError("a pooled elastic run cannot be simulated in timing mode", hint="leave out --timing")
         self._own = run_options.cluster or assumed({*plan.peers, world.me})
         self._links = LinkMeter(world)
-        self._chooser = Chooser(job, self._make_room)
+        self._planner = PoolPlanner(world, job, self._make_room, estimated=run_options.local_workers is not None)
         traits = [traits_of(part) for part in job.by_mixing]
         self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
         """Whether the state between steps is only parameters and optimizer state, equal at all replicas."""
@@ -141,7 +141,12 @@ class Pool(Membership):
                 self._leaving = True  # the next epoch saves this member's state, and then it departs
                 self._world.renew()
             self._poll_downloads()
-        return await self._world.regroup(self._clock)
+        before = self._world.members
+        members = await self._world.regroup(self._clock)
+        if members == before and self._version is not None and self._admits_before_first_step():
+            self._offset += 1
+            return await self._world.regroup(self._clock)
+        return members
 
     @property
     def _clock(self) -> int:
@@ -185,8 +190,11 @@ class Pool(Membership):
         return self._stopping
 
     def reported(self, report: Report) -> None:
+        if report.kind == "step":
+            self._planner.time_stages(report.fields)
         if report.kind in Notices.FORWARDED:
-            self._notices.tell(kind=report.kind, fields=report.fields)
+            fields = {key: value for key, value in report.fields.items() if key != "alone_s"}  # it is this member's
+            self._notices.tell(kind=report.kind, fields=fields)
 
     def saves_on_change(self) -> bool:
         return not self._synchronous
@@ -246,7 +254,7 @@ class Pool(Membership):
             self._servers = {peer for peer, status in reports.items() if status.serves and not status.leaving}
             if state is not None and state.saved and state.step >= self._job.run.steps:
                 reports = await self._hand_over(reports, state)
-            order = await self._order(reports, state)
+            order = await self._planner.order(reports, state, self._placement, self._names)
             entered = await self._reshard(reports, state, order) if order.plan else order.why
             if isinstance(entered, Epoch):
                 return entered
@@ -301,35 +309,21 @@ class Pool(Membership):
             move_s=self._move_s,
             leaving=self._leaving,
             serves=self._run_options.serve,
+            speeds=self._planner.speeds.known,
+            has_baseline=self._history.has_baseline,
+            baseline_batches=self._history.baseline.batches,
             ways=None if parts is None else parts.trainer.unfinished(self._history.done),
         )
         reports = await self._gather("status", own_status)
         if not any(status.admitted for status in reports.values()):
             raise NotAdmitted  # they would begin another run from step 0
-        return reports
+        return self._planner.with_agreed_speeds(reports)
 
     async def _gather(self, subject: str, own: T) -> dict[Peer, T]:
         return await all_gather(self._world, self._tag(subject), own, within=LONG_WAIT_S)
 
     def _tag(self, subject: str) -> Tag:
         return Tag(f"pool-{subject}", part=(self._world.members.epoch,))
-
-    async def _order(self, reports: Mapping[Peer, Status], state: State | None) -> Order:
-        world = self._world
-        step = 0 if state is None else state.step
-        if any(status.leaving for status in reports.values()):
-            return Order()
-        if step < self._confirmed:
-            return Order(why=f"no member has all of the checkpoint of step {self._confirmed}")
-        planner = _planner(reports, state)
-        if world.me != planner:
-            payload = read(await world.recv(self._tag("order"), source=planner, within=LONG_WAIT_S), {})
-            return validated(planner, self._tag("order"), Order, payload)
-        order = await world.run(partial(self._choose, reports, self._job.run.steps - step), Work("plan", slow=True))
-        for peer in world.peers:
-            if peer != world.me:
-                await world.send(peer, self._tag("order"), to_payload(asdict(order)))
-        return order
 
     def _make_room(self) -> None:
         """Free this member's stages if the planner would not fit beside them."""
@@ -339,31 +333,11 @@ class Pool(Membership):
             self._holdings.unload()
             gc.collect()  # modules and their hooks form reference cycles
 
-    def _choose(self, reports: Mapping[Peer, Status], steps: int) -> Order:
-        def missing(peer: Peer, parameters: Collection[str]) -> float:
-            sizes = zip(self._names, reports[peer].missing, strict=False)
-            return sum(nbytes for name, nbytes in sizes if name in parameters or ANY in parameters)
-
-        machines = {p: status.machine for p, status in reports.items()}
-        move_s = max(s.move_s for s in reports.values())
-        choice = self._chooser.choose(machines, self._placement, steps=steps, move_s=move_s, missing=missing)
-        if self._job.model.pretrained:
-            gc.collect()  # the planner's skeleton of the model
-        upcoming = choice.upcoming and {p: tuple(parameters_of(choice.upcoming, p)) for p in choice.upcoming.peers}
-        return Order(plan="" if choice.plan is None else choice.plan.to_json(), why=choice.why, upcoming=upcoming)
-
-    def _plan_of(self, order: Order, planner: Peer) -> Plan:
-        """Parse and validate the plan that `planner` has made."""
-        plan = checked(planner, self._tag("order"), partial(Plan.from_json, order.plan))
-        if not {*plan.peers} <= {*self._world.peers}:
-            raise BadMessage(planner, self._history.done, "plan: it is for other members")
-        return plan
-
     async def _reshard(self, reports: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
         """Carry out `order`. Returns this worker's epoch, None for a spare, or the reason why training cannot start."""
         world = self._world
         history = self._history
-        plan = self._plan_of(order, _planner(reports, state))
+        plan = self._planner.plan_of(order, reports, state)
         self._run_options.check_plan(plan)
         placement = Placement(plan, cluster_of({peer: status.machine for peer, status in reports.items()}))
         step = 0 if state is None else state.step
@@ -408,7 +382,8 @@ class Pool(Membership):
             plan=plan,
             parts=self._holdings.parts,
             report_pending=report_pending,
-            baseline=True,
+            baseline=not any(status.has_baseline for status in reports.values()),
+            baseline_from=max(reports[peer].baseline_batches for peer in plan.peers),
             saves_last=True,
             fields=counts,
         )
@@ -482,6 +457,7 @@ class Pool(Membership):
         history.saved = -1
         self._admitted = True
         self._placement = placement
+        self._planner.speeds.begin(placement)
         self._waiting_since = None
         self._offset = world.members.since - step
         self._notices = Notices(world, plan.peers[0], spares)
@@ -550,12 +526,6 @@ class Pool(Membership):
         self._run_options.tell(
             Report(kind=kind, fields={"step": self._history.done, "steps": self._job.run.steps, **fields})
         )
-
-
-def _planner(reports: Mapping[Peer, Status], state: State | None) -> Peer:
-    """The member that makes the next plan: preferably one that knows the last."""
-    holders = () if state is None else state.holders
-    return max(reports, key=lambda peer: (reports[peer].knows_plan, peer in holders, reports[peer].epoch))
 
 
 def _parameter_names(job: Job) -> list[str]:

@@ -59,6 +59,9 @@ LAST_RESORT_LINK = (1e9, 1.0)
 """(latency in s, bandwidth in B/s) that makes a link the last resort."""
 MEASURED = 3
 """Micro-batches that `Group.measure` computes. Only the last is timed; the others warm up memory and kernels."""
+CPU_PROBE_FLOPS = 1e11
+GPU_PROBE_FLOPS = 1e13
+"""About a second of computing. A micro-batch with more is measured on fewer samples, after a single warm-up."""
 MAX_ANCESTORS = 64
 """The number of ancestor lineages that a state records."""
 _MEMBER_STATES = TypeAdapter(MemberState)
@@ -86,6 +89,7 @@ class Group:
         self._pace = pace
         self._executor = run_options.executor
         self._tell = run_options.tell
+        self._byte_s = run_options.byte_s
         self._folder = None if run_options.folder is None else run_options.folder.root
         self._pending = PendingTransfers(world)
         self.world = self._pending.world
@@ -112,6 +116,8 @@ class Group:
         self._chosen: object = None
         self.fresh = False
         """Whether the run begins with this epoch for all members."""
+        self.baseline_from = 0
+        """As in `Epoch`."""
         self.note = ""
         """A message for the user about a new choice of synchronisation or shares."""
         self.since = self.doing = 0
@@ -133,8 +139,17 @@ class Group:
 
     async def measure(self, parts: Parts) -> None:
         """Measure this member's speed before it starts training."""
-        if self._tunes:
-            await self._pace.measure(parts.trainer, [parts.trainer.pipeline.micro] * MEASURED)
+        if not self._tunes:
+            return
+        micro = parts.trainer.pipeline.micro
+        size = self._probe_size(micro)
+        await self._pace.measure(parts.trainer, [micro] * MEASURED if size == micro else [1, max(1, size)])
+
+    def _probe_size(self, most: int) -> int:
+        """The samples, up to `most`, that can be timed without a noticeable wait; possibly none."""
+        costs = self._first_plan.costs
+        budget = CPU_PROBE_FLOPS if self._world.device.type == "cpu" else GPU_PROBE_FLOPS
+        return min(most, int(budget / max(1.0, costs.forward_flops + costs.backward_flops)))
 
     def distrust(self, peer: Peer) -> None:
         """Take state from `peer` only if no other member has it."""
@@ -159,7 +174,7 @@ class Group:
         Args:
             parts: those of the previous epoch.
             done: the steps that this worker has completed.
-            earliest: the step at which the members have agreed to begin, unless one of them is further.
+            earliest: the clock at which the members have agreed to begin, unless one of them is further.
             fields: further fields of `MemberState`.
 
         Returns:
@@ -173,9 +188,9 @@ class Group:
         members = self._world.members
         self._training_on = False
         if not self._pace.speed and len(members.peers) > 1 and self._tunes:
-            half_share = -(-self._job.batch.size // (2 * len(members.peers)))  # the others wait for it
-            await self._pace.measure(parts.trainer, [1, min(parts.trainer.pipeline.micro, half_share)])
+            await self._measure_briefly(parts)
         reports = await self._gather_states(parts, done, fields)
+        earliest -= max(report.ahead for report in reports.values())
         self.since = since = max(earliest, *(report.done for report in reports.values()))
         tuner = self._tuner(reports)
         choice = tuner.choose()
@@ -203,7 +218,7 @@ class Group:
         if continues and not self._state.local:
             for block in parts.blocks:
                 block.mixing_state.clear()
-        receivers = await self._transfer(parts, recovery, reports, local=local)
+        receivers = await self._transfer(parts, recovery, reports, choice)
         for block in parts.blocks:
             forgets = not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets
             if forgets:
@@ -212,27 +227,41 @@ class Group:
                 block.met = max(since, *(max(report.met) for report in reports.values())) + 1
                 block.merged = {}
         self.fresh = not recovery.lines
+        self.baseline_from = max(report.baseline_batches for report in reports.values())
         self.plan = self._remaining({peer: report.speed for peer, report in reports.items() if report.speed})
         if self._tunes:
             self._apply_choice(parts, tuner, choice)
         new = self._executor(self.world, self._job, self.plan).assemble(before=parts)
         shares = {route.name: route.share for route in self.plan.routes}
         new.trainer.drawn = Drawn(leases=recovery.leases, since=since, shares=((since, shares),))
+        new.trainer.speeds = tuner.estimated_speeds() if self._tunes else {}
         self.doing = since
         first = await self._begin(new, recovery, receivers)
         self._start_lineage(members, recovery, local=local)  # last, since a joiner may still be interrupted until here
         return new, first
 
+    async def _measure_briefly(self, parts: Parts) -> None:
+        """Measure while the others wait. That is left to the first step if it would take long, and that step can be
+        divided by cost."""
+        pipeline = parts.trainer.pipeline
+        half_share = -(-self._job.batch.size // (2 * len(self._world.members.peers)))
+        size = min(pipeline.micro, half_share)
+        if pipeline.costs is None or self._probe_size(size) == size:
+            await self._pace.measure(parts.trainer, [1, max(1, self._probe_size(size))])
+
     async def _transfer(
-        self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], *, local: bool
+        self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], choice: Choice
     ) -> dict[Peer, Task[None]]:
         """Take part in the moves of `recovery`; as `ReplicaTransfer.run`."""
         if self._world.me in recovery.late and self.since:
             self._is_joiner = True  # its initial model is overwritten, so it can no longer begin the run
         keep_training = parts.mixing.traits.alone or parts.mixing.awaited(self.since) > self.since
-        receivers = await ReplicaTransfer(self._world, parts, reports, self._folder).run(
+        compact = _sends_compactly(recovery, reports, choice)
+        if compact:
+            self._state = replace(self._state, rounded_at=self.since)
+        receivers = await ReplicaTransfer(self._world, parts, reports, self._folder, compact=compact).run(
             recovery.transfers,
-            keep_training=local if self._adaptive else keep_training,
+            keep_training=choice.options is None if self._adaptive else keep_training,
             on_progress=ProgressText(self._world, "the model", self._show_waiting),
         )
         self._pending.add(receivers)
@@ -284,13 +313,14 @@ class Group:
             links={peer: report.near for peer, report in reports.items()},
             fixed=self._job.mixing.extra if self._adaptive else None,
             everyone=self._job.data.private,
+            byte_s={peer: report.byte_s for peer, report in reports.items()},
         )
         return tuner.after_local_steps(self._job.run.steps - self.since) if uses_local_steps(reports) else tuner
 
     def _apply_choice(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
         """Apply `choice`."""
         self.plan = planned(self.plan, choice, adaptive=self._adaptive)
-        self._pace.begin(tuner, choice)
+        self._pace.begin(tuner, choice, learns=parts.trainer.pipeline.costs is not None)
         if self._adaptive:
             freeze_a(self._job, parts, rests=choice.options is None)
         chosen = choice.shares, choice.options
@@ -353,6 +383,7 @@ class Group:
             first=self._first,
             speed=self._pace.speed or parts.trainer.speed,
             micro=parts.trainer.pipeline.micro,
+            byte_s=self._byte_s,
             near=near,
             hello=compared,
         )
@@ -389,6 +420,7 @@ class Group:
             | {name: recovery.leases},
             trunk=recovery.trunk or name,
             local=local,
+            rounded_at=self._state.rounded_at,
             alone=recovery.alone,
             again=recovery.again,
             twice=recovery.twice,
@@ -416,6 +448,15 @@ class Group:
             current_step=lambda: self.doing,
             first_steps=self._first,
         )
+
+
+def _sends_compactly(recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], choice: Choice) -> bool:
+    """Whether the members round their optimizers' moments to send fewer bytes to a joiner. They do if their gradients
+    are lossy anyway, and if a failure may have left only some of them rounded."""
+    if any(report.rounded_at == report.done for report in reports.values()):
+        return True
+    lossy = choice.options is not None and choice.options.get("codec", "none") != "none"
+    return lossy and any(move.whole for move in recovery.transfers)
 
 
 def _period(parts: Parts) -> int:

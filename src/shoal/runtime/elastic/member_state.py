@@ -50,8 +50,11 @@ class MemberState:
         local: whether this lineage takes local steps, in a run with adaptive synchronisation.
         founder: whether this member began the run.
         done: completed steps.
+        ahead: by how much its clock for `World.regroup` is ahead of its steps.
         seen_to: the last step whose reports, evaluation and checkpoint are complete.
         unsaved: whether a checkpoint was interrupted.
+        baseline_batches: the batches of the initial model's evaluation that it has done, if that was cut short.
+        rounded_at: the completed steps at which it last rounded its optimizer's moments for a joiner.
         merged: worker → how many of its steps this state contains, even if that worker fails.
         rested: ranges of steps that it has skipped since the last change.
         met: per bucket, the version of the shared state (see `Block.met`); -1 if nothing is shared.
@@ -59,6 +62,7 @@ class MemberState:
         first: late joiner → its first step, where known.
         speed: samples per second; 0.0 if unknown.
         micro: micro-batch size.
+        byte_s: the computing time that it loses for each byte that it sends or receives.
         near: peer → (latency in seconds, bytes per second).
         unmeasured: the members whose links it wants to measure.
         hello: name → digest of its job, data and model.
@@ -73,8 +77,11 @@ class MemberState:
     local: bool = False
     founder: bool = False
     done: int = 0
+    ahead: int = 0
     seen_to: int = 0
     unsaved: bool = False
+    baseline_batches: int = 0
+    rounded_at: int = -1
     merged: Mapping[Peer, int] = field(default_factory=dict)
     rested: tuple[tuple[int, int], ...] = ()
     met: tuple[int, ...] = ()
@@ -82,6 +89,7 @@ class MemberState:
     first: Mapping[Peer, int] = field(default_factory=dict)
     speed: float = 0.0
     micro: int = 1
+    byte_s: float = 0.0
     near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
     unmeasured: tuple[Peer, ...] = ()
     hello: Mapping[str, str] = field(default_factory=dict)

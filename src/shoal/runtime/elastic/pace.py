@@ -68,14 +68,15 @@ class SpeedMonitor(StepHook):
         seconds = await trainer.probe(sizes)
         self._recent.clear()
         self._probe_at = self._world.now() + PROBE_EVERY * max(seconds, self._change_s)
-        self._record(sizes[-1], seconds)
+        self._record(trainer.pipeline.amount(trainer.probe_samples(sizes[-1])), seconds)
 
-    def _record(self, samples: int, seconds: float) -> None:
+    def _record(self, samples: float, seconds: float) -> None:
         if samples and seconds > 0:
             self._recent.append(seconds / samples)
 
-    def begin(self, tuner: Tuner, choice: Choice) -> None:
-        """An epoch begins, for which `tuner` has made `choice`."""
+    def begin(self, tuner: Tuner, choice: Choice, *, learns: bool = False) -> None:
+        """An epoch begins, for which `tuner` has made `choice`. With `learns`, this member's speed may be unknown until
+        its first step or probe."""
         if self._recent and self._slowed:
             self._recent = deque([self._recent[-1]], maxlen=RECENT)
         elif self._alarmed:
@@ -84,7 +85,7 @@ class SpeedMonitor(StepHook):
         self._change_s = CHANGE_S + CHANGE_LATENCIES * latency_s
         self._alarmed = False
         self._began = self._probe_at = self._world.now()
-        self._epoch = (tuner, choice) if len(choice.shares) > 1 and self._recent else None
+        self._epoch = (tuner, choice) if len(choice.shares) > 1 and (self._recent or learns) else None
 
     async def admits(self, trainer: Trainer, t: int) -> bool:
         traits = trainer.mixing.traits
@@ -96,9 +97,9 @@ class SpeedMonitor(StepHook):
         return True
 
     @contextmanager
-    def computing(self, samples: int) -> Generator[None]:
+    def computing(self, samples: float) -> Generator[None]:
         """Asks for a new epoch if the samples take far too long."""
-        if self._epoch is None or not samples or self._alarmed:
+        if self._epoch is None or not samples or self._alarmed or not self._recent:
             yield
             return
         allowed_s = max(SUDDEN * samples / self.speed, self._epoch[1].step_s) + self._caution * self._change_s
@@ -108,7 +109,7 @@ class SpeedMonitor(StepHook):
         finally:
             alarm.cancel()
 
-    async def after_passes(self, t: int, samples: int, clock: Sequence[float]) -> None:
+    async def after_passes(self, t: int, samples: float, clock: Sequence[float]) -> None:
         self._record(samples, clock[-1] - clock[0])
 
     def _excused_until(self) -> int:
@@ -123,6 +124,8 @@ class SpeedMonitor(StepHook):
         if choice.options is None:
             return 0
         received = tuner.step_bytes(choice.options["codec"]) * len(choice.shares)
+        if not self._recent:
+            return 1
         if window_of(received) * choice.step_s * self.speed < 1:  # the others would have to wait for it
             return 0
         return max(1, min(micro, int(PROBE_STEPS * choice.step_s * self.speed)))
@@ -133,7 +136,7 @@ class SpeedMonitor(StepHook):
             return
         (tuner, choice) = self._epoch
         me = self._world.me
-        if abs(self.speed - tuner.speeds[me]) <= DEAD_BAND * tuner.speeds[me]:
+        if not self._recent or abs(self.speed - tuner.speeds[me]) <= DEAD_BAND * tuner.speeds[me]:
             return
         gain = tuner.gain(choice, me, self.speed)
         if gain > GAIN and (self._steps - t) * choice.step_s * (1 - 1 / gain) > SUDDEN * self._change_s:

@@ -6,11 +6,9 @@ a spare takes the place of a lost member; and of members that could hold a stage
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import combinations
 from pathlib import Path
 
@@ -21,9 +19,8 @@ from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.elastic.pool_plans import planned, step_s
 from shoal.runtime.flows.stage_replicas import pools, reformed
-from shoal.runtime.hooks.omnilearn import by_speed
-from shoal.runtime.loop.replanning import remaining
 from shoal.utils.files import write_whole
 from shoal.utils.text import size
 
@@ -31,11 +28,6 @@ LEAST_GAIN = 0.05
 """The minimum predicted gain, as a fraction of a step, for which layers are moved."""
 SLOW = 0.5
 """The planner is also run without members below this fraction of the fastest device's speed."""
-MICROS_PER_STAGE = 4
-"""Micro-batches per stage that a pipeline aims for; its devices then idle for less than a fifth of a step."""
-CPU_TOKENS = 256
-GPU_TOKENS = 1024
-"""The smallest micro-batch that is chosen for speed. Below it, reading the weights takes much of a pass."""
 ANY = "*"
 """Stands for all parameters, where a stage runs an operator graph or the whole model."""
 
@@ -155,43 +147,6 @@ def neighbours_of(plan: Plan, device: Peer) -> set[Peer]:
     return {b for route in routes for k, a in enumerate(route) if a == device for b in route[max(0, k - 1) : k + 2]}
 
 
-def planned(job: Job, cluster: Cluster) -> Plan:
-    """The plan of the job's planner. ``batch.micro`` is an upper limit, and activations are recomputed if need be.
-
-    Raises:
-        UserError: there is none.
-    """
-    plan = _fitted(job, cluster, job.batch.micro)
-    if (micro := _micro_for_overlap(job, plan, cluster)) < plan.micro:
-        with suppress(UserError):
-            plan = min(plan, _fitted(job, cluster, micro), key=lambda each: step_s(each, cluster))
-    speeds = {peer: cluster.device(peer).flops for peer in plan.peers}
-    if job.plan.name != "data-parallel" or len({*speeds.values()}) == 1 or not all(r.share for r in plan.routes):
-        return plan
-    rebalance = partial(by_speed, speeds=speeds)  # the planner itself gives equal shares
-    return remaining(plan, Members(0, plan.peers), rebalance)
-
-
-def _fitted(job: Job, cluster: Cluster, largest_micro: int) -> Plan:
-    batch = job.batch.model_copy(update={"micro": largest_micro})
-    table = job.plan.model_copy()
-    batch.model_fields_set.discard("micro")
-    if not table.recompute:
-        table.model_fields_set.discard("recompute")
-    fitted = planning.fit(job.model_copy(update={"batch": batch, "plan": table}), cluster)
-    return replace(fitted.plan, micro=fitted.plan.micro or fitted.job.batch.micro)
-
-
-def _micro_for_overlap(job: Job, plan: Plan, cluster: Cluster) -> int:
-    """The micro-batch size with which the stages of `plan` mostly compute at the same time."""
-    route = max(plan.routes, key=lambda route: route.share)
-    stages = len({segment.device for segment in route.segments if segment.team is None})
-    if stages < 2 or plan.flows:
-        return job.batch.micro
-    tokens = CPU_TOKENS if all(cluster.device(peer).kind == "cpu" for peer in plan.peers) else GPU_TOKENS
-    return max(route.share // (MICROS_PER_STAGE * stages), math.ceil(tokens / plan.tokens_per_sample))
-
-
 class Chooser:
     """Chooses plans for one job, and remembers the planner's last answers.
 
@@ -237,7 +192,7 @@ class Chooser:
         if best is None or kept is None:
             return PlanChoice(plan=best or kept, why="" if best or kept else _lacking(answers[0], cluster))
         gain = step_s(kept, cluster) - step_s(best, cluster)
-        if current is None or kept != current.plan:  # layers move anyway
+        if current is None or kept.routes != current.plan.routes:  # layers move anyway
             return PlanChoice(plan=min(kept, best, key=costs.total_s))
         if (
             gain < LEAST_GAIN * step_s(kept, cluster)
@@ -298,7 +253,7 @@ class _Costs:
         """Whether planning can be skipped: no member is new, and `kept` starts at once and is no slower than before."""
         known = {*self.cluster.peers} <= {*current.cluster.peers} and {*self.cluster.peers} <= {*kept.peers}
         fast = step_s(kept, self.cluster) <= (1 + LEAST_GAIN) * step_s(current.plan, current.cluster)
-        return known and fast and not self.download_s(kept)
+        return known and fast and not self.download_s(kept) and not _speeds_differ(current, self.cluster)
 
     def continued(self, current: Placement) -> Plan | None:
         """The current plan, with spares in place of lost members; None if there are none that fit."""
@@ -307,9 +262,11 @@ class _Costs:
         if plan.flows and all(present & {*pool} for pool in pools(plan)):
             return self._refilled(plan)
         lost = [peer for peer in plan.peers if peer not in present]
-        if not lost or not plan.pipelined:
+        if not plan.pipelined:
             return None if lost else plan
         holder = {peer: peer for peer in plan.peers}
+        if not lost:
+            return _reassigned(current, holder, self.cluster)
         spares = sorted(present - {*plan.peers}, key=lambda peer: (-self.cluster.device(peer).flops, peer))
         for role in sorted(lost, key=lambda role: -_memory(plan, role)):
             if (spare := next((peer for peer in spares if self._fits(current, role, peer)), None)) is None:
@@ -387,14 +344,6 @@ def _memory(plan: Plan, peer: Peer) -> float:
     return plan.prediction.loads[peer].memory_bytes if plan.prediction else plan.costs.memory_of(peer)
 
 
-def step_s(plan: Plan, cluster: Cluster) -> float:
-    """The predicted time of a step; for whole models without a prediction, the slowest member's computing."""
-    if plan.prediction is not None:
-        return plan.prediction.step_s
-    works = [(cluster.device(r.segments[0].device), plan.work(r.segments[0]), r.share) for r in plan.routes]
-    return max(sum(device.seconds(*work.cost(kind, share)) for kind in "FB") for device, work, share in works)
-
-
 def _bottleneck_s(plan: Plan, prediction: Prediction, cluster: Cluster) -> float:
     """The time that the busiest device or link needs for a step."""
     links = [each for route in plan.routes for each in route.link_bytes(route.share).items()]
@@ -404,11 +353,18 @@ def _bottleneck_s(plan: Plan, prediction: Prediction, cluster: Cluster) -> float
     return max([1e-12, *sending, *(load.compute_s for load in prediction.loads.values())])
 
 
+def _speeds_differ(placed: Placement, cluster: Cluster) -> bool:
+    """Whether `cluster` has another speed for a device than the plan's prediction assumes."""
+    present = [peer for peer in placed.plan.peers if peer in cluster.peers]
+    changed = any(cluster.device(peer).flops != placed.cluster.device(peer).flops for peer in present)
+    return changed and placed.plan.prediction is not None
+
+
 def _reassigned(placed: Placement, holder: Mapping[Peer, Peer], cluster: Cluster) -> Plan:
     """The same stages on other devices of `cluster`. The prediction is scaled by the change of the bottleneck."""
     plan = placed.plan
     before = placed.plan.prediction
-    if all(role == peer for role, peer in holder.items()):
+    if all(role == peer for role, peer in holder.items()) and not _speeds_differ(placed, cluster):
         return plan
     assert before is not None
     speed = {role: cluster.device(peer).flops / placed.cluster.device(role).flops for role, peer in holder.items()}

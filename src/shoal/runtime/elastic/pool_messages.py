@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.placement import Machine
@@ -30,6 +30,9 @@ class Status:
         move_s: how long it last took to load a stage and take its state.
         ways: the micro-batch paths of an interrupted flow-routed step.
         serves: it keeps the run up after the last step, to answer prompts.
+        speeds: its `StageSpeeds.known`.
+        has_baseline: it has just evaluated the initial model.
+        baseline_batches: the batches of that evaluation which it has done, if it was cut short.
     """
 
     machine: Machine
@@ -44,6 +47,9 @@ class Status:
     leaving: bool
     ways: FlowPaths | None
     serves: bool = False
+    speeds: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
+    has_baseline: bool = False
+    baseline_batches: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -26,6 +26,7 @@ from shoal.runtime.step.state_transfer import Progress, transfer
 
 STATE = "state"
 STATE_VECTORS = 3
+COMPACT_STATE_VECTORS = 2
 """Size of a bucket's state in timing mode, as a multiple of its parameters."""
 
 
@@ -34,9 +35,13 @@ class ReplicaTransfer:
 
     Args:
         folder: where state is spooled; see `Spool`.
+        compact: the optimizer's moments are sent in bfloat16. Every member rounds its own, so replicas stay equal.
     """
 
-    def __init__(self, world: World, parts: Parts, reports: Mapping[Peer, MemberState], folder: Path | None) -> None:
+    def __init__(
+        self, world: World, parts: Parts, reports: Mapping[Peer, MemberState], folder: Path | None, *, compact: bool
+    ) -> None:
+        self._compact = compact
         self._world = world
         self._parts = parts
         self._reports = reports
@@ -54,6 +59,9 @@ class ReplicaTransfer:
             Other receiver → a task that ends when it has everything.
         """
         world = self._world
+        if self._compact:
+            touched = sum(block.update_bytes for block in self._parts.blocks)
+            await world.run(self._round_moments, Work("copy", touched_bytes=touched, lane="update", slow=True))
         moves = [replace(move, nbytes=self._nbytes(move)) for move in moves]
         outgoing = [move for move in moves if world.me in move.senders and move.to != world.me]
         snapshot = None
@@ -91,7 +99,12 @@ class ReplicaTransfer:
         return tasks
 
     def _nbytes(self, move: BucketMove) -> int:
-        return 0 if move.block is None else STATE_VECTORS * self._parts.blocks[move.block].nbytes
+        vectors = COMPACT_STATE_VECTORS if self._compact else STATE_VECTORS
+        return 0 if move.block is None else vectors * self._parts.blocks[move.block].nbytes
+
+    def _round_moments(self) -> None:
+        for block in self._parts.blocks:
+            bucket_state.round_moments(block)
 
     def _snapshot(self, moves: Sequence[BucketMove]) -> dict[tuple[int | None, bool], Packed] | None:
         """Copies of the states that `moves` need; None if the disk is full."""
@@ -111,12 +124,14 @@ class ReplicaTransfer:
         if isinstance(parts.mixing, Federated):
             return parts.mixing.public_state(block)
         traits = self._traits(block, move)
-        return bucket_state.export_state(block, traits.common, equal=traits.replicas_equal, whole=move.whole)
+        state = bucket_state.export_state(block, traits.common, equal=traits.replicas_equal, whole=move.whole)
+        return bucket_state.compacted(state) if self._compact else state
 
     def _receive(self, move: BucketMove, states: Mapping[Peer, State]) -> None:
         if move.to in move.senders:
             states = {**states, move.to: self._state(move)}
-        state = bucket_state.mean([(weight, states[sender]) for sender, weight in move.senders.items()])
+        weighted = [(weight, bucket_state.expanded(states[sender])) for sender, weight in move.senders.items()]
+        state = bucket_state.mean(weighted)
         if self._reports[move.to].line == NEW:
             self._install(move, state)
         else:

@@ -115,7 +115,13 @@ class Replicas(Membership):
 
     async def regroup(self) -> Members:
         self._depart_if_asked()
-        return await self._world.regroup(self._history.done + self._ahead)
+        world = self._world
+        before = world.members
+        members = await world.regroup(self._history.done + self._ahead)
+        if members == before and self._admits_before_first_step():
+            self._ahead += 1
+            return await world.regroup(self._ahead)
+        return members
 
     def _depart_if_asked(self) -> None:
         if self._run_options.should_stop() and len(self._world.peers) > 1 and not self._departing:
@@ -232,9 +238,9 @@ class Replicas(Membership):
             history.finished = by_member[self._world.me].has_final_model(calls)
             self._prepare_handover(parts)
         earliest = 0 if finished or has_sites(self._job) else members.since
-        parts, begins = await group.enter(
-            parts, history.done, earliest=earliest, seen_to=history.reported_step, unsaved=history.unsaved
-        )
+        fields = {"ahead": self._ahead, "seen_to": history.reported_step, "unsaved": history.unsaved}
+        fields["baseline_batches"] = history.baseline.batches
+        parts, begins = await group.enter(parts, history.done, earliest=earliest, **fields)
         history.done = group.since
         self._awaits_final_model = False
         self._restored = self._restored and len(members.peers) == 1
@@ -249,7 +255,8 @@ class Replicas(Membership):
             plan=group.plan,
             parts=parts,
             begins=begins,
-            baseline=group.fresh,
+            baseline=group.fresh or group.baseline_from > 0,
+            baseline_from=group.baseline_from,
             note="" if finished or self.lacks_members() else group.note,
             saves_last=finished or history.done >= self._job.run.steps,
             idle=finished and all(call.idle for call in calls),

@@ -20,6 +20,7 @@ from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.planners._collectives import DirectAllReduce, MeasuredLinks, all_to_all_byte_s
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
+from shoal.utils.text import plural
 from shoal.utils.units import show_seconds
 
 ADAPTIVE = "adaptive"
@@ -69,6 +70,7 @@ class Tuner:
         fixed: the options that the job sets, which also rule out local steps; None: the job names another algorithm.
         leaving_s: what it costs, per remaining step, to change from local steps to gradients.
         everyone: each member has its own data, so it gets a sample even if the batch has to grow.
+        byte_s: member → the computing time that it loses for each byte that it sends or receives.
     """
 
     plan: Plan
@@ -78,6 +80,7 @@ class Tuner:
     fixed: Mapping[str, Any] | None
     leaving_s: float = 0.0
     everyone: bool = False
+    byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     _sizes: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
 
     def choose(self) -> Choice:
@@ -112,8 +115,19 @@ class Tuner:
         if max(shares.values()) > min(shares.values()) + 1:
             parts.append("samples per step follow measured speed: " + ", ".join(f"{p} {n}" for p, n in shares.items()))
         if spares := [peer for peer in choice.shares if peer not in shares]:
-            parts.append(f"no samples for {', '.join(spares)}, since that would not make the run faster")
+            reason = self._spare_reason(choice, max(spares, key=self._speed))
+            parts.append(f"no samples for {', '.join(spares)}, since that would not make the run faster: {reason}")
         return "; ".join(parts)
+
+    def _spare_reason(self, choice: Choice, spare: Peer) -> str:
+        workers = [peer for peer, share in choice.shares.items() if share]
+        if len(workers) >= self._batch:
+            return f"a step has only {plural(self._batch, 'sample')}"
+        saved_s = choice.compute_s - self._compute_s(self._shares([*workers, spare]))
+        if saved_s > (MEMBER - 1) * choice.compute_s:
+            return f"{spare} would save {show_seconds(saved_s)} of a step, and exchanging gradients with it costs more"
+        one_s = show_seconds(1 / self._speed(spare))
+        return f"{spare} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
 
     def step_bytes(self, codec: str) -> int:
         """The size of one encoded gradient."""
@@ -149,6 +163,10 @@ class Tuner:
             return self.speeds[peer]
         known = [speed for speed in self.speeds.values() if speed > 0]
         return sum(known) / len(known) if known else 1.0
+
+    def estimated_speeds(self) -> dict[Peer, float]:
+        """The speed of every member, measured or not."""
+        return {peer: self._speed(peer) for peer in self.speeds}
 
     def _subsets(self) -> list[tuple[Peer, ...]]:
         """The k fastest members, and the k nearest to the fastest one; the largest sets first."""
@@ -211,11 +229,18 @@ class Tuner:
             exposed_s = max(0.0, *(nbytes * byte_s - early for nbytes, early in zip(queued, hidden, strict=True)))
             sum_s = all_reduce.latency_s + exposed_s
             busy_s = sum(sizes) * (byte_s + to_spares_s / all_reduce.chunks)
-            step_s = max(compute_s, sum_s, busy_s) if late else max(compute_s + sum_s, busy_s)
+            slowed_s = compute_s + self._handling_s(peers, sum(sizes), hops)
+            step_s = max(slowed_s, sum_s, busy_s) if late else max(slowed_s + sum_s, busy_s)
             steps = steps_per_exact_step(codec, late=late) * (1 + (MEMBER - 1) * len(peers))
             options = {"codec": codec, "hops": hops, "late": late}
             cost_s = step_s * steps + self.leaving_s
             yield Choice(shares=shares, options=options, compute_s=compute_s, step_s=step_s, cost_s=cost_s)
+
+    def _handling_s(self, peers: Sequence[Peer], nbytes: int, hops: int) -> float:
+        """The computing time that a sum of `nbytes` takes from its members."""
+        others = len(peers) - 1
+        each_way = nbytes * others * (1 if hops == 1 else 2 / len(peers))
+        return 2 * each_way * max(self.byte_s.get(peer, 0.0) for peer in peers)
 
     def _block_bytes(self, codec: str) -> list[int]:
         if codec not in self._sizes:

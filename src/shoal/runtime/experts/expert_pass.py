@@ -17,7 +17,6 @@ from shoal.core.plan import Plan
 from shoal.core.priority_scheduler import SlotPool
 from shoal.core.world import Payload, Peer, Work, dense, only_bytes
 from shoal.runtime.experts import BACKWARD_FLOPS, FORWARD_FLOPS, Ask, Asking, Passage, Question
-from shoal.runtime.step.compute import precision
 from shoal.runtime.step.pipeline import Pipeline
 
 
@@ -131,7 +130,7 @@ class ExpertPass:
     def _go(self, go: Callable[..., Question | None]) -> Question | None:
         assert self._passage is not None
         with (
-            precision(self._pipeline.job, self._pipeline.world.device),
+            self._pipeline.precision(),
             nullcontext() if self._train else torch.no_grad(),
         ):
             return go(self._passage)

@@ -293,10 +293,10 @@ class ExpertTrainer(Trainer):
 
         return ExpertStep(self.pipeline, t, micros, ready, begin=begin)
 
-    async def held_out(self, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
+    async def held_out(self, t: int, mean: nn.Module, *, own: bool, part: range | None = None) -> tuple[float, float]:
         self.serve()
         loss = weight = 0.0
-        for k, samples in enumerate(batches(self.pipeline, own=own)):
+        for k, samples in enumerate(batches(self.pipeline, own=own, part=part)):
             expert_pass = ExpertPass(self.pipeline, self.plan, self._asking, t, k, samples, model=mean)
             batch_loss, targets = await expert_pass.forward()
             loss += batch_loss

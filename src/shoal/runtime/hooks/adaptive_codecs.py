@@ -52,7 +52,7 @@ class CodecAdapter(StepHook):
         if nbytes >= LEAST_BYTES and seconds > 0 and link in self._seen.nbytes:
             self._seen = self._seen.observe(link, nbytes, seconds)
 
-    async def after_passes(self, t: int, samples: int, clock: Sequence[float]) -> None:
+    async def after_passes(self, t: int, samples: float, clock: Sequence[float]) -> None:
         if (t + 1) % self._every or not self._world.numeric or len(self._route.devices) < 2:
             return
         report = {"seconds": {to: seconds for (_, to), seconds in self._seen.dense_s().items()}}

@@ -28,6 +28,7 @@ MEMBER_BYTES = 110e6
 TRIMMED_MEMBER_BYTES = 45e6
 """The resident part of that overhead when the heap is trimmed."""
 STACK_BYTES = 2 << 20
+KEPT_KERNELS = 32
 POLL_S = 0.01
 _STATM = Path("/proc/self/statm")
 _ARENA_MAX = -8
@@ -82,6 +83,13 @@ def _trim_above(limit: float, trim: Callable[[], object], over: threading.Event)
 def _glibc() -> Any:
     libc = ctypes.CDLL(None) if _STATM.exists() else None
     return libc if hasattr(libc, "malloc_trim") else None
+
+
+def keep_few_kernels() -> None:
+    """Bound oneDNN's caches, before its first product. It compiles a kernel of about 0.7 MB for each shape of a 16-bit
+    product, and keeps 1,024 of them. Texts bring new shapes with every batch, and all layers share the same few."""
+    for variable in ("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "LRU_CACHE_CAPACITY"):
+        os.environ.setdefault(variable, str(KEPT_KERNELS))
 
 
 def reserve_less() -> None:

@@ -23,6 +23,7 @@ from shoal.compress._fused import load_kernels
 from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer
 from shoal.errors import Notice, UserError
+from shoal.job import AUTO
 from shoal.planners._overhead import compresses_gradients
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.launch import heap
@@ -32,7 +33,7 @@ from shoal.runtime.launch.mailbox import FolderMailbox
 from shoal.runtime.launch.monitors import DiskWatch, PeakMemory, checkpoint_bytes
 from shoal.runtime.launch.preparation import consent
 from shoal.runtime.launch.preparation.prepare import Prepared
-from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead, with_speed
+from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead, traffic_byte_s, with_speed
 from shoal.runtime.launch.self_test import self_test
 from shoal.runtime.step.generation import can_generate
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
@@ -41,6 +42,7 @@ from shoal.runtime.worlds.process import ProcessWorld, run_open, run_process
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.utils.files import write_whole
+from shoal.utils.gpu import precision_on, prefers_float16
 from shoal.utils.trace import Event, Trace
 
 if TYPE_CHECKING:
@@ -89,11 +91,14 @@ def run_session(
     member = None if isinstance(through, Coordinator) else through
     session = through.attempt if isinstance(through, Coordinator) else secrets.token_hex(8)
 
-    self_test(device, job.run.precision)
+    if job.model.pretrained is not None and job.data.source != "images":
+        heap.keep_few_kernels()
     pooled = (member is not None or job.run.on_failure == "continue") and is_pooled(job)
+    own_float16 = job.run.precision == AUTO and not pooled and prefers_float16(device)
+    self_test(device, "float16" if own_float16 else precision_on(device, job.run.precision))
     cluster = prepared.cluster
     if pooled and member is not None:
-        cluster = with_speed(cluster, peer, device, job.run.threads or 1)
+        cluster = with_speed(cluster, peer, device, job.run.threads or 1, job.run.precision)
         cluster = less_overhead(cluster, pretrained=job.model.pretrained is not None, joined=prepared.joined)
 
     if member is not None:
@@ -125,6 +130,7 @@ def run_session(
             last_step=-1 if only_chat else None,
             mailbox=mailbox,
             serve=job.run.serve,
+            byte_s=0.0 if member is None else traffic_byte_s(job, plan, device),
         )
 
     offer = own_device if member is None else less_launcher(prepared.cluster).device(peer)

@@ -13,6 +13,7 @@ from shoal.core.privacy.noise import Budget, Ledger
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.loop.attendance import Attendance
+from shoal.runtime.loop.baseline import Evaluated
 from shoal.runtime.loop.chat import Mailbox
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.log_exchange import SharedLogs
@@ -41,6 +42,7 @@ class RunOptions:
     mailbox: Mailbox | None
     serve: bool
     local_workers: Collection[Peer] | None
+    byte_s: float
 
 
 @dataclass(slots=True, kw_only=True)
@@ -52,6 +54,7 @@ class History:
         reported_step: the last step after which reports, evaluation and checkpoint were completed.
         since: losses since the last report.
         reporting: losses of a report that is still under way.
+        baseline: the part of the initial model's evaluation that this worker did before others joined it.
         unsaved: a checkpoint was interrupted.
         save_problem: why the newest checkpoint has failed, if it has.
         budget: its privacy budget, in a run with differential privacy.
@@ -65,6 +68,7 @@ class History:
     first: int = -1
     reported_step: int = 0
     evaluated: int = -1
+    baseline: Evaluated = field(default_factory=Evaluated)
     saved: int = -1
     unsaved: bool = False
     save_problem: str = ""
@@ -79,6 +83,11 @@ class History:
     attendance: Attendance = field(default_factory=Attendance)
     thawed: set[str] = field(default_factory=set[str])
     named: set[str] = field(default_factory=set[str])
+
+    @property
+    def has_baseline(self) -> bool:
+        """Whether the initial model has been evaluated, and no step is done."""
+        return self.done == self.evaluated == 0
 
     def record_checkpoint(self, step: int, result: Path | str, tell: Callable[[Report], None]) -> None:
         """Report a checkpoint's folder, or why there is none. Consecutive failures are reported once."""
@@ -110,6 +119,7 @@ class Epoch:
         saves_last: write the last checkpoint even if this worker has done no step.
         idle: the run has finished, and all these members have evaluated and saved its model.
         baseline: evaluate the pretrained model before the first step.
+        baseline_from: the batches of that evaluation which a member has done already.
         note: shown to the user when the epoch begins.
         fields: added to the report that announces the epoch.
     """
@@ -121,6 +131,7 @@ class Epoch:
     report_pending: bool = False
     checkpoint_pending: bool = False
     baseline: bool = False
+    baseline_from: int = 0
     saves_last: bool = False
     idle: bool = False
     note: str = ""

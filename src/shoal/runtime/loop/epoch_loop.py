@@ -11,17 +11,20 @@ from torch import Tensor, nn
 
 from shoal.core import loading
 from shoal.core.state import Block, transfer
-from shoal.core.world import Peer, Tag, Work
+from shoal.core.world import Peer, Work
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.runtime.loop.baseline import Evaluated, evaluate, evaluate_until_joined
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
+from shoal.runtime.loop.contributions import contribution, contribution_fields
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
-from shoal.runtime.loop.gathering import gather, small
+from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.samples import Sampler
 from shoal.runtime.loop.stopping import Stopping
-from shoal.runtime.step.generation import SAMPLE, can_generate, complete_with, generate, sample_prompt
+from shoal.runtime.step.evaluate import batch_count
 from shoal.runtime.step.meter import Meter, Tally
 from shoal.runtime.step.predictions import accuracy_field
 from shoal.runtime.step.setup import Parts
@@ -114,7 +117,9 @@ class Training:
             await hook.begin_epoch(done)
         if self.baseline_due and (self.job.model.pretrained or self.job.model.weights):
             await self._evaluate(0)
-            await self._show_sample(0)
+            if not self.history.baseline.batches and (sampler := self._sampler()) is not None:
+                with interlude(self.world, "samples"):
+                    await sampler.before_training()
         if done == self.history.first:
             self.history.reported_at = self.world.now()  # start-up is excluded from the throughput
         if epoch.report_pending:
@@ -172,8 +177,9 @@ class Training:
         await self._flush()
         if self.saver is not None and self.saver.problem and self.saver.all_or_nothing:
             await self._retry_save(self.saver, done)
-        if not stopped:
-            await self._show_sample(done)
+        if not stopped and (sampler := self._sampler()) is not None:
+            with interlude(self.world, "samples"):
+                await sampler.after_training(done)
 
     @property
     def _keeps_own_result(self) -> bool:
@@ -241,7 +247,10 @@ class Training:
             await hook.prepare_step(t)
         tally = await self.parts.trainer.step(t)
         self.world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
-        self.history.since.add(tally.loss, tally.weight)
+        since = self.history.since
+        since.add(tally.loss, tally.weight)
+        since.flops += tally.flops
+        since.computing_s += tally.computing_s
 
     async def _after_step(self, done: int) -> None:
         """The periodic work after `done` steps: reports, evaluation, checkpoints."""
@@ -294,7 +303,8 @@ class Training:
     async def _flush(self) -> None:
         """Wait for pending checkpoints and reports."""
         if self.saver is not None:
-            await self.saver.flush()
+            with interlude(self.world, "checkpoints"):
+                await self.saver.flush()
         await self.meter.flush()
 
     def _report(self, done: int) -> None:
@@ -306,6 +316,8 @@ class Training:
         values = [since.loss, since.weight, float(world.sent_bytes), float(world.received_bytes)]
         if world.open:  # members may be steps apart, so each measures its own throughput
             values.append(since.weight / since.seconds if since.seconds > 0 else 0.0)
+            values += contribution(since)
+        peers = world.peers
         predictions = self.parts.trainer.pipeline.trained.take()
         self.history.train_loss = since.mean()
         self.history.since = Tally()
@@ -326,6 +338,11 @@ class Training:
                 "received_bytes": int(received),
                 "seconds": self.world.now(),
             }
+            if world.open:
+                contributions = {peer: row[5 : len(values)] for peer, row in zip(peers, rows, strict=True)}
+                shares = contribution_fields(contributions, world.me)
+                world.event("contributions", step=done, own_flops=since.flops, **shares)
+                fields |= shares
             self.tell(Report(kind="step", fields=fields))
 
         self.meter.gather("metric", done, [*values, *predictions], then)
@@ -337,12 +354,18 @@ class Training:
         peers = self.world.peers
         if self.history.evaluated == done or loaded is None or not (private or len(loaded.corpus.held_out)):
             return
+        agrees = self.parts.mixing.traits.agrees
+        with interlude(self.world, "evaluation"):
+            mean = await self._mean_model(done)
+            evaluated = await self._held_out(done, mean.copy, own=private or not agrees)
+        if evaluated.batches < batch_count(self.parts.trainer.pipeline):
+            self.history.baseline = evaluated
+            return
         self.history.evaluated = done
-        mean = await self._mean_model(done)
+        self.history.baseline = Evaluated()
+        loss, weight, *predictions = evaluated.sums
         apart = self._distance
         unlike = mean.unlike
-        agrees = self.parts.mixing.traits.agrees
-        loss, weight = await self.parts.trainer.held_out(done, mean.copy, own=private or not agrees)
         agrees = agrees and self._global_model is None  # distances from the global model are private
 
         def then(rows: list[list[float]]) -> None:
@@ -370,7 +393,19 @@ class Training:
             if fields["drift"] is not None:
                 self._warn_drift(done, fields["drift"], unlike)
 
-        self.meter.gather("eval", done, [loss, weight, *apart, *self.parts.trainer.pipeline.evaluated.take()], then)
+        self.meter.gather("eval", done, [loss, weight, *apart, *predictions], then)
+
+    async def _held_out(self, done: int, mean: nn.Module, *, own: bool) -> Evaluated:
+        """This worker's part of an evaluation. That of the initial model may be cut short; see `baseline`."""
+        trainer = self.parts.trainer
+        count = batch_count(trainer.pipeline)
+        if done or own or not self.world.open:
+            return await evaluate(trainer, done, mean, range(count), own=own)
+        first = self._epoch.baseline_from
+        earlier = self.history.baseline if first else Evaluated()
+        if self.world.founder and self._membership.is_alone:
+            return earlier.plus(await evaluate_until_joined(trainer, mean, first))
+        return earlier.plus(await evaluate(trainer, done, mean, range(first, count), own=False))
 
     def _warn_drift(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
         """Warn if the workers' models have diverged so far that their mean may be worse than any of them."""
@@ -412,9 +447,10 @@ class Training:
     async def _save(self, done: int, *, counted: bool = True) -> None:
         if self.saver is not None and self.history.saved != done:
             self.history.saved = done
-            await self.finish_updates()
-            await self.digest(done)
-            await self.saver.save(done, counted=counted)
+            with interlude(self.world, "checkpoints"):
+                await self.finish_updates()
+                await self.digest(done)
+                await self.saver.save(done, counted=counted)
         self.stopping.saved()
 
     def _on_saved(self, step: int, path: Path) -> None:
@@ -424,40 +460,23 @@ class Training:
         self.world.event("unsaved", step=step, why=why)
         self.history.record_checkpoint(step, why, self.tell)
 
-    async def _show_sample(self, done: int) -> None:
-        """Generate text with the mean model, through the leader's pipeline or gathered at the leader."""
+    def _sampler(self) -> Sampler | None:
+        """None if the run generates no text."""
         loaded = self.parts.loaded
-        mean = self._mean
-        world = self.world
-        plan = self.plan
-        if not self.job.run.sample or loaded is None or mean is None or loaded.corpus.vocab is None:
-            return
-        if not loaded.task.continues_text:
-            return
-        leader = world.peers[0]
-        pipeline = self.parts.trainer.pipeline
-        corpus = loaded.corpus
-        if self.job.data.private and world.open:  # the prompt is private, so each member makes its own sample
-            leader = world.me
-        devices = self.parts.trainer.holders(leader)
-        answer = None
-        prompt = sample_prompt(world, self.job, corpus)
-        if world.me not in devices:
-            return
-        stages_hold_model = plan.pipelined or self.parts.trainer.holds_whole_model
-        if stages_hold_model and can_generate(pipeline.route):
-            tag = Tag(SAMPLE, done)
-            answer = await generate(pipeline, mean.copy, prompt, tag, route=pipeline.route, peers=devices)
-        elif not small(self.job, plan, devices, pipeline.captured):
-            text = 'no sample: the model is too large for one worker; set plan.execution = "modules" to get one'
-            self.tell(Report(kind="note", fields={"step": done, "text": text}))
-        elif (whole := await gather(world, self.job, plan, devices, mean.copy, done)) is not None:
-            answer = await complete_with(world, whole, prompt)
-        if answer is not None and answer.problem:
-            self.run_options.tell(Report(kind="note", fields={"step": done, "text": f"no sample: {answer.problem}"}))
-        elif answer is not None and answer.tokens:
-            text = corpus.decode([*prompt.ids, *answer.tokens])
-            self.tell(Report(kind="sample", fields={"step": done, "prompt": corpus.decode(prompt.ids), "text": text}))
+        if not self.job.run.sample or loaded is None or self._mean is None:
+            return None
+        if loaded.corpus.vocab is None or not loaded.task.continues_text:
+            return None
+        return Sampler(
+            world=self.world,
+            job=self.job,
+            plan=self.plan,
+            parts=self.parts,
+            corpus=loaded.corpus,
+            model=self._mean.copy,
+            tell=self.tell,
+            warn=self.run_options.tell,
+        )
 
     async def digest(self, done: int) -> str:
         """Hash the model. This runs off the event loop, since a large model would delay heartbeats, and on the update

@@ -147,6 +147,18 @@ class Membership(ABC):
     def outcome(self, outcome: Outcome) -> Outcome:
         return outcome
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether there is no other member, not even a spare."""
+        return len(self._world.peers) == 1
+
+    def _admits_before_first_step(self) -> bool:
+        """Whether members have asked to join while this one, alone, was evaluating the initial model. `World.regroup`
+        admits them with its next number, so a clock must advance for them to take part in the first step."""
+        history = self._history
+        evaluating = history.has_baseline or (history.done == 0 and history.baseline.batches > 0)
+        return evaluating and self.is_alone and self._world.change_agreed()
+
     def _executor(self, plan: Plan) -> Executor:
         return self._run_options.executor(self._world, self._job, plan)
 

@@ -21,6 +21,7 @@ from shoal.job import Job
 from shoal.runtime.loop.chat import Chat
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
+from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.log_exchange import exchange_results, receive_logs, send_logs
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Outcome, Report
@@ -140,7 +141,8 @@ class Run:
         history.unsaved = self._training is not None and self._training.unsaved
         if self._membership.reshards:
             self._training = None  # so that its stages can be freed
-        epoch = await self._membership.enter(self._parts)
+        with interlude(self._world, "membership"):
+            epoch = await self._membership.enter(self._parts)
         if epoch is None:
             return None
         self._training = Training(
@@ -173,7 +175,8 @@ class Run:
         if history.first < history.done < self._job.run.steps:
             await training.save_alone()
             history.saved = -1  # the members of the next epoch must agree on it
-        return not await self._membership.await_members()
+        with interlude(self._world, "membership"):
+            return not await self._membership.await_members()
 
     async def _train(self, training: Training) -> bool:
         """The steps of one epoch. True if the run has ended for this worker."""
@@ -188,8 +191,9 @@ class Run:
             if not await training.stopping.may_begin(history.done):
                 break
             if self._chat is not None and training.stopping.pauses_before(history.done):
-                await training.finish_updates()
-                await self._chat.answer_all(training.parts.trainer.pipeline, history.done)
+                with interlude(self._world, "chat"):
+                    await training.finish_updates()
+                    await self._chat.answer_all(training.parts.trainer.pipeline, history.done)
             await training.advance()
         await training.end()
         if not await self._serve(training):
@@ -279,7 +283,9 @@ class Run:
         loaded = epoch.parts.loaded
         task = task_of(job)
         accounting = None if loaded is None else accounting_of(loaded.corpus)
-        tokens = plan.tokens_per_sample if loaded is None else loaded.corpus.tokens_per_sample
+        tokens = plan.tokens_per_sample
+        if loaded is not None and epoch.parts.trainer.pipeline.costs is None:
+            tokens = loaded.corpus.tokens_per_sample
         return {
             "peers": list(plan.peers),
             "steps": job.run.steps,

@@ -14,8 +14,9 @@ import torch
 from torch import Tensor
 
 from shoal.core.loading import DTYPES, LoadedJob
+from shoal.data.packing import dynamically_packed
 from shoal.job import Job
-from shoal.utils.gpu import autocast
+from shoal.utils.gpu import autocast, precision_on
 
 
 class MadeBatch(list[int]):
@@ -32,17 +33,27 @@ def micro_batches(samples: Sequence[int], micro: int) -> list[Sequence[int]]:
 
 
 def fetch(
-    loaded: LoadedJob, job: Job, device: torch.device, samples: Sequence[int], *, train: bool, tight: bool = False
+    loaded: LoadedJob,
+    job: Job,
+    device: torch.device,
+    samples: Sequence[int],
+    *,
+    train: bool,
+    tight: bool = False,
+    row: int = 0,
 ) -> tuple[Tensor, ...]:
     """The batch of these samples on `device`, floating-point inputs in the parameters' dtype.
 
     Args:
         tight: the batch may have any shape, so a dataset that pads its samples pads them only to the longest of these.
+        row: the most positions to which a tight batch may join samples; see `Packed.joined_batch`.
     """
     source = loaded.corpus.train if train else loaded.corpus.held_out
     dtype = DTYPES[job.run.precision]
     if isinstance(samples, MadeBatch):
         batch = samples.tensors
+    elif tight and (packed := dynamically_packed(source)) is not None:
+        batch = packed.joined_batch(samples, row)
     elif tight:
         batch = getattr(source, "tight_batch", source.batch)(samples)
     else:
@@ -50,6 +61,7 @@ def fetch(
     return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in batch)
 
 
-def precision(job: Job, device: torch.device) -> AbstractContextManager[object]:
-    """Autocast, if the job asks for a 16-bit precision."""
-    return autocast(device, job.run.precision)
+def precision(job: Job, device: torch.device, *, graph: bool = False) -> AbstractContextManager[object]:
+    """Autocast, if `device` computes in 16 bits. An operator `graph` is captured alike for all devices, so it cannot
+    use a precision of their own."""
+    return autocast(device, job.run.precision if graph else precision_on(device, job.run.precision))

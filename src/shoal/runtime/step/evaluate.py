@@ -1,7 +1,8 @@
 """The held-out loss of the mean model, divided among the pipeline replicas. Training state is never modified.
 
 Every evaluation uses the first `eval_batches` micro-batches of the held-out set. Batch k goes to replica k mod n; in an
-elastic run batches are assigned in proportion to the replicas' shares. The leader sums the results.
+elastic run batches are assigned in proportion to the replicas' shares. Samples of unequal cost are divided one by one.
+The leader sums the results.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from functools import partial
 from torch import Tensor, nn
 
 from shoal.core.world import Tag, Work, dense
-from shoal.runtime.step.compute import micro_batches, precision
+from shoal.runtime.step.compute import micro_batches
+from shoal.runtime.step.division import divide
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
 from shoal.utils.gpu import Number, total
@@ -22,17 +24,20 @@ from shoal.utils.gpu import Number, total
 EVALUATED = "eval-value"
 
 
-async def held_out_loss(pipeline: Pipeline, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
+async def held_out_loss(
+    pipeline: Pipeline, t: int, mean: nn.Module, *, own: bool, part: range | None = None
+) -> tuple[float, float]:
     """This worker's part of the held-out evaluation: (sum of losses, weight); zeros except at the last stage.
 
     Args:
         mean: the local part of the model to evaluate.
         own: replicas are not meant to agree, so each evaluates its own model on all batches.
+        part: the numbers of the batches to evaluate; by default all of them.
     """
     results: list[tuple[Number, Number]] = []
     send = Sending(pipeline.world, None)
     lent = None if pipeline.job.plan.execution == "graph" else dict[str, Tensor]()  # older runs keep their traffic
-    for k, samples in enumerate(batches(pipeline, own=own)):
+    for k, samples in enumerate(batches(pipeline, own=own, part=part)):
         result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, lent=lent)
         if result is not None:
             results.append(result)
@@ -64,7 +69,7 @@ async def forward_loss(
 
     def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
         counting = pipeline.evaluated.counting(stage) if tag.kind == EVALUATED else nullcontext()
-        with precision(pipeline.job, pipeline.world.device), counting:
+        with pipeline.precision(graph=stage.runs_graph), counting:
             return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
 
     outputs = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)
@@ -122,19 +127,34 @@ async def forward(
     return result
 
 
-def batches(pipeline: Pipeline, *, own: bool) -> list[Sequence[int]]:
-    """The held-out batches that this pipeline replica evaluates."""
+def batch_count(pipeline: Pipeline) -> int:
+    """The number of batches in an evaluation."""
+    assert pipeline.loaded is not None
+    job = pipeline.job
+    return min(job.run.eval_batches, -(-len(pipeline.loaded.corpus.held_out) // job.batch.micro))
+
+
+def batches(pipeline: Pipeline, *, own: bool, part: range | None = None) -> list[Sequence[int]]:
+    """The held-out batches that this pipeline replica evaluates. Arguments as for `held_out_loss`."""
     assert pipeline.loaded is not None
     held_out = pipeline.loaded.corpus.held_out
-    job = pipeline.job
-    micro = job.batch.micro
+    micro = pipeline.job.batch.micro
     routes = pipeline.routes
-    count = min(job.run.eval_batches, -(-len(held_out) // micro))
+    if part is None:
+        part = range(batch_count(pipeline))
     if pipeline.route not in routes:
         return []
-    numbers = range(count) if own else range(routes.index(pipeline.route), count, len(routes))
+    if pipeline.costs is not None:
+        samples = range(part.start * micro, min(part.stop * micro, len(held_out)))
+        if not own:
+            speeds = {route.name: float(route.share) for route in routes if route.share}
+            places = divide(pipeline.costs.of(samples, train=False), speeds).get(pipeline.route.name, [])
+            samples = [samples[k] for k in places]
+        return [*pipeline.micro_batches(samples, train=False)]
+    numbers = part if own else part[routes.index(pipeline.route) :: len(routes)]
     if pipeline.world.open and not own and any(route.share for route in routes):
-        numbers = _assigned(count, [route.share for route in routes], routes.index(pipeline.route))
+        places = _assigned(len(part), [route.share for route in routes], routes.index(pipeline.route))
+        numbers = [part[k] for k in places]
     assigned: list[Sequence[int]] = [range(k * micro, min((k + 1) * micro, len(held_out))) for k in numbers]
     if pipeline.route.segments[0].ops:
         return assigned

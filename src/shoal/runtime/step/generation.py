@@ -23,7 +23,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.models.decoding import Decoder, Prompt, answering
 from shoal.models.losses import IGNORE
-from shoal.runtime.step.compute import MadeBatch, precision
+from shoal.runtime.step.compute import MadeBatch
 from shoal.runtime.step.evaluate import forward
 from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.pipeline import Pipeline, Sending
@@ -168,7 +168,7 @@ class _Stages:
         """The stage's activations for the next token, or that token at the last stage."""
         if not any(values[edge.value].shape == (0,) for edge in stage.takes):
             try:
-                with precision(self._pipeline.job, self._pipeline.world.device):
+                with self._pipeline.precision():
                     return self._compute(stage, values)
             except Exception as error:  # the model's own code may raise anything
                 self._answer.problem = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"

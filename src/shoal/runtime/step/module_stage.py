@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -11,13 +11,15 @@ import torch
 from torch import Tensor, nn
 
 from shoal.core.graph.deferred import Deferring
+from shoal.core.graph.layers import repeated
 from shoal.core.graph.loss import total_and_weight
 from shoal.core.graph.modules import eager
-from shoal.core.graph.modules.recomputing import own_statistics, recomputing
+from shoal.core.graph.modules.recomputing import own_statistics, recomputing, saved_storages
 from shoal.core.graph.operators.export import weight_tensor
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
+from shoal.data.packing import dynamically_packed
 from shoal.errors import BadMessage
 from shoal.models.losses import ReferenceLoss
 from shoal.runtime.step.offloading import OffloadManager
@@ -51,6 +53,13 @@ class ModuleStage(Stage):
             self.losses = (self.loss,)
             self.targets = self.weight
         self.recomputes = self.segment.recompute and not self._span.by_block
+        self._blocks = _own_blocks(loaded.model, self._span.own) if self.segment.kept_bytes else []
+        work = self.segment.work
+        self._block_bytes = work.saved_bytes / len(self._blocks) if self._blocks and work is not None else 0.0
+        """What a block saves for a planned sample: as planned, and then as measured in this device's precision."""
+        self._measured_samples = 0.0
+        self._joined_tokens = loaded.corpus.tokens_per_sample if dynamically_packed(loaded.corpus.train) else 0
+        """Positions of a planned sample, if batches join samples; otherwise 0."""
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
         with eager.borrowing(self._own, self._span, self._variables):  # for blocks that are recomputed
@@ -77,11 +86,27 @@ class ModuleStage(Stage):
         by_block = self.segment.recompute and self._span.by_block
         contexts: list[AbstractContextManager[object]] = [
             own_statistics(model) if again else nullcontext(),
-            recomputing(model) if by_block else nullcontext(),
+            self._recomputing(kept, inputs) if by_block else nullcontext(),
             nullcontext() if kept.later is None else Deferring(kept.later),
         ]
         with contexts[0], contexts[1], contexts[2]:
             return self._loss_pass(kept.leaves, inputs, model)
+
+    @contextmanager
+    def _recomputing(self, kept: Kept, inputs: Inputs) -> Iterator[None]:
+        """Checkpoint all blocks but the last ones, as many as the memory allows that other micro-batches have left.
+        Their size is measured on the largest micro-batch so far."""
+        samples = inputs.batch[0].numel() / self._joined_tokens if self._joined_tokens else inputs.samples
+        free_bytes = self.segment.kept_bytes - sum(other.block_bytes for other in self._kept.values())
+        count = int(free_bytes / (samples * self._block_bytes)) if self._block_bytes else 0
+        blocks = self._blocks[-count:] if count > 0 else []
+        measured = blocks if samples > self._measured_samples else []
+        with recomputing(self._own, blocks), saved_storages(measured) as sizes:
+            yield
+        if sizes:
+            self._block_bytes = sum(sizes.values()) / (samples * len(blocks))
+            self._measured_samples = samples
+        kept.block_bytes = len(blocks) * samples * self._block_bytes
 
     def _loss_pass(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
         """A loss with a reference runs the model twice. The reference's activations follow the others in the edges."""
@@ -117,3 +142,8 @@ class ModuleStage(Stage):
             edge = takes[wrong.position]
             source = self.route.segments[edge.source].device
             raise BadMessage(source, inputs.step, f"value of {edge.value}: {wrong}") from None
+
+
+def _own_blocks(model: nn.Module, paths: Sequence[str]) -> list[nn.Module]:
+    blocks = {*repeated(model)}
+    return [module for module in map(model.get_submodule, paths) if module in blocks]

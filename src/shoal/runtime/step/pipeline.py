@@ -5,8 +5,10 @@ Data parallelism is the one-stage case: that stage computes the whole model and 
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import cache, partial
 
 import torch
@@ -19,14 +21,18 @@ from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
 from shoal.core.streaming import Passes
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work, World, only_bytes
+from shoal.data.packing import dynamically_packed
 from shoal.errors import PeerLost
 from shoal.job import Job
-from shoal.runtime.step.compute import fetch, precision
+from shoal.runtime.step.compute import fetch, micro_batches, precision
+from shoal.runtime.step.division import SampleCosts, pipeline_order
 from shoal.runtime.step.graph_stage import GraphStage
+from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.predictions import Predictions
 from shoal.runtime.step.stage import Inputs, Stage, TimingStage, Whole
+from shoal.runtime.step.tapering import tapered
 from shoal.runtime.step.wire import Mask, TeamCollectives, Wire
 from shoal.schedule import Action, Schedule, Stages, in_turns, shared_orders
 from shoal.utils import registry
@@ -75,6 +81,8 @@ class Pipeline:
         self.part = self.route.part_of(world.me)
         self.fetching_s = 0.0
         """Time spent waiting for samples since the last reset."""
+        self.computed = Tally()
+        """The work of the passes since the last reset."""
         self.first_evaluated: tuple[int, Sequence[int], tuple[Number, Number] | None] | None = None
         """Step, samples and local result of the latest evaluation's first micro-batch."""
         self.trained = Predictions(loaded)
@@ -92,6 +100,8 @@ class Pipeline:
         self.stages = stages or {
             place: self._stage(plan, route, place, blocks) for place, route in plan.places_of(world.me).items()
         }
+        self.costs = self._sample_costs(plan)
+        """None if all samples cost the same."""
         self._passes = Passes([stage.segment for stage in self.stages.values()], self.micro)
         devices = self.paths.partners if plan.shared else self.route.devices
         outgoing = {to: codec for to in devices if (codec := plan.codec(world.me, to)) is not None}
@@ -100,6 +110,7 @@ class Pipeline:
         uniform = not (plan.shared or _compresses_within_teams(plan, self.route))
         self.collectives = TeamCollectives(self.route, captured.graph if captured is not None and uniform else None)
         self._schedule = registry.strategy("schedule", plan.schedule or "1f1b")
+        self._orders = cache(partial(self._schedule, self.devices))
         self.order = cache(self._order)
 
     def _stage(self, plan: Plan, route: Route, place: int, blocks: Sequence[Block]) -> Stage:
@@ -121,6 +132,29 @@ class Pipeline:
         return GraphStage(
             plan, route, place, blocks, captured=self.captured, model=loaded.model, device=device, offload=self.offload
         )
+
+    def _sample_costs(self, plan: Plan) -> SampleCosts | None:
+        loaded = self.loaded
+        train = None if loaded is None else dynamically_packed(loaded.corpus.train)
+        pads = any(segment.ops and segment.span is None for route in plan.routes for segment in route.segments)
+        if loaded is None or train is None or pads or loaded.task.makes_batches:
+            return None
+        largest_share = self.job.batch.size if self.world.open else max(plan.shares.values())
+        return SampleCosts(loaded, train, min(self.micro, largest_share))
+
+    def amount(self, samples: Sequence[int], *, train: bool = True) -> float:
+        """The number of average samples that cost as much as `samples`."""
+        return len(samples) if self.costs is None else math.fsum(self.costs.of(samples, train=train))
+
+    def micro_batches(self, samples: Sequence[int], *, train: bool = True) -> Sequence[Sequence[int]]:
+        """The micro-batches in which this replica computes `samples`."""
+        if self.costs is None:
+            return micro_batches(samples, self.micro)
+        if train and len({*self.devices}) > 1:
+            most = max(self.micro, self.job.batch.micro)
+            return tapered(samples, self.costs, self.devices, self._orders, micro=self.micro, most=most)
+        ascending = self.costs.micro_batches(samples, self.micro, train=train)
+        return ascending if len(self.devices) == 1 else pipeline_order(ascending)
 
     def _order(self, microbatches: int) -> Sequence[Action]:
         """This device's actions in a step with this many micro-batches."""
@@ -148,11 +182,15 @@ class Pipeline:
         at = self.devices.__getitem__ if m is None else partial(self.paths.at, m=m)
         return sorted({at(k) for k in edge.targets} - {self.world.me})
 
+    def precision(self, *, graph: bool = False) -> AbstractContextManager[object]:
+        """The context for this device's forward passes; see `shoal.runtime.step.compute.precision`."""
+        return precision(self.job, self.world.device, graph=graph)
+
     def forward(
         self, stage: Stage, t: int, m: int, samples: Sequence[int], values: Mapping[str, Tensor], *, split: bool = False
     ) -> dict[str, Tensor]:
         """The forward pass of micro-batch `m` of step `t` on the activations `values`. Call it inside a computation."""
-        with precision(self.job, self.world.device), self.trained.counting(stage):
+        with self.precision(graph=stage.runs_graph), self.trained.counting(stage):
             return stage.forward(m, values, self.inputs(stage, samples, t, m), split=split)
 
     def backward(
@@ -167,7 +205,7 @@ class Pipeline:
         gradients = {**gradients, **seeds}
         if stage.fused or not stage.recomputes:
             return stage.backward(m, gradients, None)
-        with precision(self.job, device):  # for the recomputed forward pass
+        with self.precision(graph=stage.runs_graph):  # for the recomputed forward pass
             return stage.backward(m, gradients, self.inputs(stage, samples, t, m))
 
     def inputs(self, stage: Stage, samples: Sequence[int], t: int, m: int, *, train: bool = True) -> Inputs:
@@ -176,7 +214,9 @@ class Pipeline:
         if stage.reads_batch:
             assert self.loaded is not None
             began = self.world.now()
-            batch = fetch(self.loaded, self.job, self.world.device, samples, train=train, tight=not stage.runs_graph)
+            row = 0 if self.costs is None else self.costs.row
+            device = self.world.device
+            batch = fetch(self.loaded, self.job, device, samples, train=train, tight=not stage.runs_graph, row=row)
             self.fetching_s += self.world.now() - began
             if self.captured is not None and not self.any_shape:
                 self.captured.check_batch(batch)
@@ -187,8 +227,8 @@ class Pipeline:
         number = self.world.rng("compute", self._seed_key, t, m, op).initial_seed()
         seed_generators(number, self.world.device)
 
-    def work(self, stage: Stage, kind: str, samples: int, t: int, m: int) -> Work:
-        """The label and cost of an action."""
+    def work(self, stage: Stage, kind: str, samples: float, t: int, m: int) -> Work:
+        """The label and cost of an action on this `amount` of samples."""
         flops, touched = stage.cost(kind, samples)
         if stage.fused:
             label = "forward-backward"

@@ -21,6 +21,7 @@ from shoal.core.fusion import Fusion
 from shoal.core.graph.deferred import Weights
 from shoal.core.graph.modules.factors import recording
 from shoal.core.graph.modules.recomputing import recomputing
+from shoal.core.graph.opgraph import Passes
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan, Route, Segment
 from shoal.core.state import Block, Watch
@@ -29,12 +30,14 @@ from shoal.runtime.step.offloading import OffloadManager
 
 @dataclass(slots=True)
 class Kept:
-    """The saved activations of one micro-batch. `later` holds its deferred weight gradients."""
+    """The saved activations of one micro-batch. `later` holds its deferred weight gradients, and `block_bytes` is its
+    part of `Segment.kept_bytes`."""
 
     leaves: dict[str, Tensor]
     outputs: dict[str, Tensor] = field(default_factory=dict)
     later: list[Weights] | None = None
     shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    block_bytes: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,13 +115,19 @@ class Stage(ABC):
         total = sum(block.numel for block in blocks) or 1
         return {block.key: n / total for block, n in zip(order, accumulate(b.numel for b in order), strict=True)}
 
-    def cost(self, kind: str, samples: int) -> tuple[float, float]:
+    def cost(self, kind: str, samples: float) -> tuple[float, float]:
         """(FLOPs, bytes touched) of an action on a micro-batch."""
         flops, touched = segment_work(self.segment, kind, samples)
         if not self.fused or kind == "F":
             return flops, touched
         forward_flops, forward_touched = segment_work(self.segment, "F", samples)
         return forward_flops + flops, forward_touched + touched
+
+    def nominal_flops(self, kind: str, samples: float) -> float:
+        """The FLOPs of an action, whatever the device's efficiency, and without recomputation."""
+        work = self.segment.work
+        kinds = ("F", kind) if self.fused else (kind,)
+        return 0.0 if work is None else sum(Passes.cost(work, each, samples)[0] for each in kinds)
 
     def variable(self, edge: Edge) -> Tensor:
         """The parameter that `edge` hands out."""
@@ -169,6 +178,7 @@ class Stage(ABC):
         leaves = kept.leaves
         kept.outputs = {}  # what may still wait for `weights` needs neither
         kept.leaves = {}
+        kept.block_bytes = 0.0
         if kept.later is None:
             del self._kept[m]
         return {edge.value: _gradient(leaves[edge.value]) for edge in self.takes if edge.gradient}
@@ -287,6 +297,6 @@ def _gradient(leaf: Tensor) -> Tensor:
     return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
 
 
-def segment_work(segment: Segment, kind: str, samples: int) -> tuple[float, float]:
+def segment_work(segment: Segment, kind: str, samples: float) -> tuple[float, float]:
     """(FLOPs, bytes touched) of an action on a micro-batch, scaled by the measured slowdown."""
     return (0.0, 0.0) if segment.work is None else segment.work.cost(kind, samples, segment.recompute)

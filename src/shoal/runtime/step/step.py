@@ -10,7 +10,8 @@ once, so its communication overlaps with the rest of the pass.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Protocol, TypeVar
@@ -117,7 +118,7 @@ class Step:
             if action.kind == "F":
                 await self._forward(stage, m)
             elif action.kind == "W":
-                work = self.pipeline.work(stage, "W", len(self.micros[m]), self.t, m)
+                work = self._work(stage, "W", m)
                 await self._compute(stage, partial(stage.weights, m), work, None, ends=ends)
             else:
                 await self._backward(stage, m, action.kind, ends=ends)
@@ -130,6 +131,18 @@ class Step:
                 work = Work("backward", touched_bytes=12.0 * sum(edge.fixed for edge in stage.awaits))
                 await self._compute(stage, partial(self.variables.add, stage, messages), work, None, ends=True)
         await self.send.done()
+
+    def _work(self, stage: Stage, kind: str, m: int) -> Work:
+        """The cost of an action that is about to be computed."""
+        amount = self.pipeline.amount(self.micros[m])
+        self.pipeline.computed.flops += stage.nominal_flops(kind, amount)
+        return self.pipeline.work(stage, kind, amount, self.t, m)
+
+    @contextmanager
+    def _timed(self) -> Iterator[None]:
+        began = self.world.now()
+        yield
+        self.pipeline.computed.computing_s += self.world.now() - began
 
     def _drop_if_late(self, m: int) -> None:
         """Drop micro-batch `m` and later ones if that is wanted. They count as zero gradients."""
@@ -148,7 +161,8 @@ class Step:
             from_hooks: every parameter gets exactly one gradient in it, so buckets can be sealed from gradient hooks.
         """
         if not ends:
-            return await self.world.run(compute, work, timing=timing)
+            with self._timed():
+                return await self.world.run(compute, work, timing=timing)
         await self._receive_weight(stage)
         result = timing
 
@@ -167,21 +181,22 @@ class Step:
             stage.watch.flush()
 
         marks = (work.marks or stage.marks) if from_hooks else dict.fromkeys(stage.marks, 1.0)
-        async for key in self.world.reach(run, replace(work, marks=marks)):
-            self.ready(key)
+        with self._timed():
+            async for key in self.world.reach(run, replace(work, marks=marks)):
+                self.ready(key)
         return result
 
     # ------------------------------------------------------------------------------------------------ forward
 
     async def _forward(self, stage: Stage, m: int) -> None:
-        samples = self.micros[m]
         await self.pipeline.queues.wait(self.t, m, stage.gives)
         values = {e.value: await self._value(e, m) for e in stage.takes}
-        outputs, bodies = await self.world.run(
-            partial(self._compute_forward, stage, m, values),
-            self.pipeline.work(stage, "F", len(samples), self.t, m),
-            timing=({}, self._sizes(stage, m)),
-        )
+        with self._timed():
+            outputs, bodies = await self.world.run(
+                partial(self._compute_forward, stage, m, values),
+                self._work(stage, "F", m),
+                timing=({}, self._sizes(stage, m)),
+            )
         for edge in stage.takes:
             self._read(edge, m)
         for edge in stage.gives:
@@ -265,7 +280,7 @@ class Step:
         bodies = await self._compute(
             stage,
             partial(self._compute_backward, stage, m, messages),
-            self.pipeline.work(stage, kind, samples, self.t, m),
+            self._work(stage, kind, m),
             {
                 e.value: self.wire.gradient_size(self._at(e.source, m), e, samples)
                 for e in stage.takes

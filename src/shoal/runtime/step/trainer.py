@@ -19,6 +19,7 @@ from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, Traits, mixing_of
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
+from shoal.runtime.step.division import divide
 from shoal.runtime.step.evaluate import held_out_loss
 from shoal.runtime.step.generation import with_batches
 from shoal.runtime.step.meter import Tally
@@ -31,7 +32,8 @@ FETCHING = 0.02
 
 
 class StepHook:
-    """Optional work within a step, in the order of these methods. `clock` is as in `Computation`."""
+    """Optional work within a step, in the order of these methods. `clock` is as in `Computation`, and numbers of
+    samples are as in `Pipeline.amount`."""
 
     async def admits(self, trainer: Trainer, t: int) -> bool:
         """Called before step `t`; false makes this worker skip it."""
@@ -41,7 +43,7 @@ class StepHook:
         """Those of this replica's samples that it trains on."""
         return samples
 
-    def computing(self, samples: int) -> AbstractContextManager[object]:
+    def computing(self, samples: float) -> AbstractContextManager[object]:
         """A context around the forward and backward passes of this many samples."""
         return nullcontext()
 
@@ -52,7 +54,7 @@ class StepHook:
     def sent(self, to: Peer, nbytes: int, seconds: float) -> None:
         """A message between stages has been sent."""
 
-    async def after_passes(self, t: int, samples: int, clock: Sequence[float]) -> None:
+    async def after_passes(self, t: int, samples: float, clock: Sequence[float]) -> None:
         """The gradients are complete, and their updates have started."""
 
     async def after_step(self, t: int, clock: Sequence[float]) -> None:
@@ -90,11 +92,13 @@ class Trainer:
         self._blocks = {block.key: block for block in blocks}
         self._gate = gate
         self._rate = rate
-        self._computed = 0
+        self._computed = 0.0
         self._seconds = 0.0
         self.hooks: Sequence[StepHook] = ()
         self.shares = plan.shares
         """Each replica's samples in the next step. Hooks may replace it, equally at all workers."""
+        self.speeds: Mapping[str, float] = {}
+        """If set, the replicas' speeds by which this trainer `divides` a step; otherwise it uses `shares`."""
         self.drawn = Drawn(leases=Leases(), since=0, shares=((0, plan.shares),))
         """Which samples each worker takes."""
         self.rested: tuple[Span, ...] = ()
@@ -118,6 +122,7 @@ class Trainer:
     async def _train(self, t: int) -> Tally:
         if self.world.numeric:
             self._prepare_step(t)
+        tally = self.pipeline.computed = Tally()
         self.pipeline.loss_scale = await self._gate.loss_scale(t)
         updates: dict[Any, Task[None]] = {}
 
@@ -125,7 +130,7 @@ class Trainer:
             updates[key] = self.world.spawn(self.mixing.update(self._blocks[key], t), "update")  # type: ignore[index]
 
         micros = await with_batches(self.pipeline, t, self._micros(t))
-        count = sum(map(len, micros))
+        count = sum(map(self.pipeline.amount, micros))
         step = self._begin(t, micros or [()], ready)  # without samples, blocks are still sealed and updated
         with self.world.undisturbed() if self.mixing.traits.alone else nullcontext():
             with ExitStack() as contexts:
@@ -143,7 +148,7 @@ class Trainer:
             await hook.after_step(t, step.clock)
         if self.shares != self.drawn.shares[-1][1]:
             self.drawn = replace(self.drawn, shares=(*self.drawn.shares, (t + 1, dict(self.shares))))
-        return Tally(step.loss, step.weight)
+        return replace(tally, loss=step.loss, weight=step.weight)
 
     def _prepare_step(self, t: int) -> None:
         """Prepare the stages for a step, and set the learning rates of step `t`."""
@@ -165,7 +170,7 @@ class Trainer:
             samples = self._samples(t)
             for hook in self.hooks:
                 samples = hook.select(samples)
-            return micro_batches(samples, pipeline.micro)
+            return [*pipeline.micro_batches(samples)]
         by_route = {
             n: micro_batches(self._samples(t, route.name), pipeline.micro)
             for n, route in enumerate(self.plan.routes)
@@ -181,8 +186,28 @@ class Trainer:
         if loaded is None:
             return range(share)
         job = self.pipeline.job
+        if share and self.divides:
+            return self._part_by_cost(t, name)
         spans = [(t * share, (t + 1) * share)] if job.data.private else self.drawn.spans(t, name)
         return samples_at(loaded.corpus.train, job.run.seed, spans)
+
+    @property
+    def divides(self) -> bool:
+        """Whether a step is divided by the samples' costs. That needs a step that counts for all replicas or none."""
+        plan = self.plan
+        traits = self.mixing.traits
+        if self.pipeline.costs is None or self.pipeline.job.data.private or plan.pooled:
+            return False
+        return traits.replicas_equal and traits.gradients and len(plan.routes) > 1
+
+    def _part_by_cost(self, t: int, name: str) -> list[int]:
+        pipeline = self.pipeline
+        assert pipeline.loaded is not None
+        assert pipeline.costs is not None
+        speeds = {route: self.speeds.get(route, float(share)) for route, share in self.shares.items() if share}
+        spans = [span for route in speeds for span in self.drawn.spans(t, route)]
+        samples = samples_at(pipeline.loaded.corpus.train, pipeline.job.run.seed, spans)
+        return [samples[k] for k in divide(pipeline.costs.of(samples), speeds)[name]]
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
         """The computation of the gradients of step `t`."""
@@ -199,7 +224,7 @@ class Trainer:
         for update in updates.values():
             await update
 
-    def _record_time(self, t: int, samples: int, seconds: float) -> None:
+    def _record_time(self, t: int, samples: float, seconds: float) -> None:
         if self.pipeline.fetching_s > FETCHING * seconds:
             self.world.event("data", step=t, seconds=self.pipeline.fetching_s)
         self.pipeline.fetching_s = 0.0
@@ -218,26 +243,33 @@ class Trainer:
         for hook in self.hooks:
             await hook.left_out(t)
 
+    def probe_samples(self, size: int) -> Sequence[int]:
+        """The micro-batch that `probe` computes for `size`."""
+        if self.pipeline.costs is None or self.pipeline.loaded is None:
+            return range(size)
+        count = len(self.pipeline.loaded.corpus.train)
+        return self.pipeline.micro_batches([k % count for k in range(size)])[-1]
+
     async def probe(self, sizes: Sequence[int]) -> float:
         """Compute micro-batches of these sizes and discard the gradients. Returns the seconds that the last took."""
         loaded = self.pipeline.loaded
         buffers = [] if loaded is None else [(b, b.detach().clone()) for b in loaded.model.buffers()]
         if self.world.numeric:
             self._prepare_step(0)
-        micros: list[Sequence[int]] = [range(size) for size in sizes]
+        micros = [self.probe_samples(size) for size in sizes]
         step = Step(self.pipeline, 0, micros, lambda key: None, drops=self._drops, on_sent=self._sent)
         await step.go()
         for block in self._blocks.values():
             block.drop()
         for buffer, before in buffers:
             fill(buffer, before)
-        self._computed = sizes[-1]
+        self._computed = self.pipeline.amount(micros[-1])
         self._seconds = step.clock[-1] - step.clock[-2]
         return self._seconds
 
-    async def held_out(self, t: int, mean: nn.Module, *, own: bool) -> tuple[float, float]:
+    async def held_out(self, t: int, mean: nn.Module, *, own: bool, part: range | None = None) -> tuple[float, float]:
         """This worker's part of an evaluation; see `held_out_loss`."""
-        return await held_out_loss(self.pipeline, t, mean, own=own)
+        return await held_out_loss(self.pipeline, t, mean, own=own, part=part)
 
     # ------------------------------------------------------------------------------------- the state, for checkpoints
 

@@ -19,11 +19,13 @@ from shoal.mixing.federated import Federated
 from shoal.runtime.elastic.elastic_pipeline import Pool, is_pooled
 from shoal.runtime.elastic.group import Group
 from shoal.runtime.elastic.pace import SpeedMonitor
+from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
 from shoal.runtime.elastic.replicas import Replicas
 from shoal.runtime.elastic.tuning import is_adaptive
 from shoal.runtime.experts.expert_group import ExpertGroup
 from shoal.runtime.experts.expert_trainer import ExpertExecutor
 from shoal.runtime.flows.flow_trainer import FlowExecutor
+from shoal.runtime.hooks import own_float16
 from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
 from shoal.runtime.hooks.codec_check import CodecCheck, lossy_activation_codecs
 from shoal.runtime.hooks.drop_compute import DropCompute
@@ -66,6 +68,7 @@ async def work(
     mailbox: Mailbox | None = None,
     serve: bool = False,
     local_workers: Collection[Peer] | None = None,
+    byte_s: float = 0.0,
 ) -> Outcome:
     """Train as one peer of a run.
 
@@ -77,7 +80,7 @@ async def work(
     of the model replan at each change: `cluster` describes at least this peer's device, `weights` fetches its stages'
     pretrained weights, and `check_plan` may refuse another member's plan. Members with separate folders all pass
     `logs`, and exchange them when the run ends. They also pass `local_workers`, the workers that share their folder,
-    whose checkpoints then depend on no other member.
+    whose checkpoints then depend on no other member. `byte_s` is the computing time that each byte of traffic takes.
 
     If all peers have a `mailbox`, they answer its prompts between steps. With `serve` they go on answering after the
     last step, until this peer is stopped. With `serve` and `local_workers`, members that come after the last step are
@@ -89,7 +92,7 @@ async def work(
     refuse_unfederated_plan(job, plan, pooled=pooled)
     pace = SpeedMonitor(world, job.run.steps) if world.open and not pooled else None
     run_options = RunOptions(
-        executor=partial(select_executor, pace=pace),
+        executor=partial(select_executor, pace=pace, float16=None if pooled else own_float16.Float16State(tell)),
         folder=folder,
         resume=resume,
         tell=tell,
@@ -104,6 +107,7 @@ async def work(
         mailbox=mailbox,
         serve=serve,
         local_workers=local_workers,
+        byte_s=byte_s,
     )
     history = History(reported_at=world.now())
     membership: Membership
@@ -122,14 +126,24 @@ def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None)
     return select_executor(world, job, plan).assemble(before=before)
 
 
-def select_executor(world: World, job: Job, plan: Plan, *, pace: SpeedMonitor | None = None) -> Executor:
-    """The executor of `plan`, with the job's step hooks. `pace` is the hook of a member that holds the whole model."""
+def select_executor(
+    world: World,
+    job: Job,
+    plan: Plan,
+    *,
+    pace: SpeedMonitor | None = None,
+    float16: own_float16.Float16State | None = None,
+) -> Executor:
+    """The executor of `plan`, with the job's step hooks. `pace` and `float16` are those of a member that holds the
+    whole model."""
     if plan.flows:
         kind = FlowExecutor
     elif plan.experts is not None:
         kind = ExpertExecutor
     elif any(traits_of(registry.split(sync.mixing)[0], mixing_options(job, sync)).windows for sync in plan.sync):
         kind = WindowedExecutor
+    elif float16 is not None and own_float16.suits(world, job, plan):
+        kind = partial(own_float16.Float16Executor, state=float16)
     else:
         kind = Executor
     return kind(world, job, plan, partial(_step_hooks, pace=pace), with_transfer_order)
@@ -140,6 +154,8 @@ def _step_hooks(trainer: Trainer, *, pace: SpeedMonitor | None) -> list[StepHook
     hooks: list[StepHook] = []
     if pace is not None:
         hooks.append(pace)
+    if trainer.world.open and rebalances(trainer):
+        hooks.append(Rebalancing(trainer))
     if isinstance(trainer.mixing, Federated):
         hooks.append(BatchLimit(trainer.mixing))
     if job.compress.policy == "adaptive" and job.compress.every:

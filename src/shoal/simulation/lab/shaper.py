@@ -170,6 +170,11 @@ class Agenda:
         self._number += 1
         heapq.heappush(self._heap, (when, self._number, what, arguments))
 
+    @property
+    def pending(self) -> int:
+        """The number of events."""
+        return len(self._heap)
+
     def next_time(self) -> float:
         """The time of the next event, or infinity."""
         return self._heap[0][0] if self._heap else math.inf

@@ -36,6 +36,10 @@ BURST = 32
 LONGEST_WAIT = 1.0
 LATE_S = 0.001
 """Events later than this are counted: they show that the machine is too busy for accurate emulation."""
+BATCH_S = 0.0005
+BATCH_LATENCIES = 0.025
+"""While packets follow each other closely, the switch handles them at intervals of `BATCH_S`, or of this share of the
+lowest latency. Waking for each one would take much of a core from the hosts."""
 TERM_GRACE = 1.0
 CLOCKS = "clocks"
 """The file of clock offsets in a lab's folder."""
@@ -88,6 +92,9 @@ class Switch:
         )
         self.began, self.turns, self.late, self.latest_s, self.refused = monotonic(), 0, 0, 0.0, 0
         self._over = False
+        self._batch_s = self._batch_interval()
+        self._behind = False
+        """Whether a host had more packets than one turn reads."""
         self._tuns = {host.tun: n for n, host in enumerate(self.hosts)}
         self._readers: dict[int, Callable[[int], None]] = dict.fromkeys(self._tuns, self._take)
 
@@ -110,6 +117,9 @@ class Switch:
             self._readers[lifeline] = self._feel
         agenda = self.shaper.agenda
         while not self._over:
+            if self._batch_s and agenda.pending > BURST and not self._behind:
+                select.select((), (), (), self._batch_s)
+            self._behind = False
             wait = min(max(agenda.next_time() - monotonic(), 0.0), LONGEST_WAIT)
             ready, _, _ = select.select(list(self._readers), (), (), wait)
             late = agenda.advance(monotonic())
@@ -120,6 +130,12 @@ class Switch:
             for descriptor in ready:
                 if read := self._readers.get(descriptor):  # or it was closed in this very turn
                     read(descriptor)
+
+    def _batch_interval(self) -> float:
+        """0.0 if the links are so short that batches would save nothing."""
+        lowest_s = min((way.latency_s for way in self.shaper.ways.values()), default=0.0)
+        interval_s = min(BATCH_S, BATCH_LATENCIES * lowest_s)
+        return interval_s if interval_s > BATCH_S / 4 else 0.0
 
     def _take(self, tun: int) -> None:
         """Read outgoing packets from a host."""
@@ -140,6 +156,7 @@ class Switch:
             dst = self._number.get(found[0]) if found else None
             if found is not None and dst is not None and dst != src:
                 self.shaper.offer(now, src, dst, found[1], packet, len(packet))
+        self._behind = True
 
     def _listen_again(self, _: float, tun: int) -> None:
         self._readers[tun] = self._take
@@ -211,6 +228,7 @@ class Switch:
     def _change(self, _: float, told: dict[str, Any]) -> None:
         print(f"{monotonic() - self.began:.3f} s: {json.dumps(told)}", file=sys.stderr, flush=True)  # noqa: T201
         self._injector.happen(Change(**told))
+        self._batch_s = self._batch_interval()
 
     def status(self) -> dict[str, Any]:
         """The lab's configuration and counters, as JSON."""

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from copy import copy as shallow_copy
+from functools import partial
 from typing import Any
 
 import torch
@@ -36,6 +37,8 @@ from shoal.utils.torch_private import (
 )
 
 _KEPT_SHAPES = 1024
+_CONFIRMATIONS = 3
+"""Shapes that a layer must preserve before it is assumed to preserve all."""
 _PLAIN = (bool, int, float, str, type(None))
 _MISSING = object()
 _OTHER_PATH = 'keep these layers in one stage, or write plan.name = "data-parallel"'
@@ -103,6 +106,8 @@ class Runner:
         self._signatures = dict[str, int | None]()
         self._kinds: dict[Hashable, int] = {}
         self._outputs: dict[Hashable, Any] = {}
+        self._preserved: dict[Hashable, list[tuple[list[Any], Any] | None]] = {}
+        """Kind of call → its output for each shape so far; None where that was not shaped like the first input."""
 
     def for_span(self, span: Span) -> Runner:
         """A runner of another span of the same model, which shares the known output shapes of skipped layers."""
@@ -201,11 +206,26 @@ class Runner:
             if key not in self._outputs:
                 if len(self._outputs) >= _KEPT_SHAPES:
                     self._outputs.clear()
-                self._outputs[key] = _output_like(module, forward, leaves, layout)
+                kind = (*key[:-1], tuple(_described(leaf, shape=False) for leaf in leaves))
+                self._outputs[key] = self._output(kind, leaves, partial(_output_like, module, forward, leaves, layout))
             outputs, layout = self._outputs[key]
             return tree_unflatten([leaf() if isinstance(leaf, _Blank) else leaf for leaf in outputs], layout)
 
         return stub
+
+    def _output(
+        self, kind: Hashable, leaves: Sequence[Any], trace: Callable[[], tuple[list[Any], Any]]
+    ) -> tuple[list[Any], Any]:
+        """The result of `trace`. That is slow, so it is inferred for a layer that has always preserved its shape."""
+        first = next((_Blank(leaf) for leaf in leaves if isinstance(leaf, Tensor)), None)
+        earlier = self._preserved.setdefault(kind, [])
+        if len(earlier) >= _CONFIRMATIONS and all(earlier) and (example := earlier[0]) is not None:
+            return [first if isinstance(leaf, _Blank) else leaf for leaf in example[0]], example[1]
+        outputs, layout = trace()
+        if len(earlier) < _CONFIRMATIONS:
+            alike = all(leaf is None or (isinstance(leaf, _Blank) and leaf.matches(first)) for leaf in outputs)
+            earlier.append((outputs, layout) if alike else None)
+        return outputs, layout
 
 
 class _Blank:
@@ -215,6 +235,9 @@ class _Blank:
         self._layout = tuple(like.shape), tuple(like.stride())
         self._dtype = like.dtype
         self._device = like.device
+
+    def matches(self, other: _Blank | None) -> bool:
+        return other is not None and (self._layout, self._dtype) == (other._layout, other._dtype)
 
     def __call__(self) -> Tensor:
         shape, stride = self._layout
@@ -286,9 +309,9 @@ def _settings(module: nn.Module) -> Iterator[Hashable]:
             yield name, value
 
 
-def _described(leaf: Any) -> Hashable:
+def _described(leaf: Any, *, shape: bool = True) -> Hashable:
     if isinstance(leaf, Tensor):
-        return tuple(leaf.shape), leaf.dtype
+        return tuple(leaf.shape) if shape else leaf.ndim, leaf.dtype
     return leaf if isinstance(leaf, _PLAIN) else type(leaf)
 
 

@@ -6,6 +6,7 @@ import importlib.util
 import math
 import warnings
 from dataclasses import replace
+from functools import partial
 from typing import TypeVar
 
 from pydantic import BaseModel
@@ -19,6 +20,7 @@ from shoal.planners import planning
 from shoal.planners._check import DoesNotFit
 from shoal.planners._overhead import TORCH_BYTES, is_miniature
 from shoal.runtime.launch import heap
+from shoal.runtime.launch.preparation.precision import fit_here
 from shoal.runtime.launch.preparation.resources import joined_launcher_bytes, less_launcher, within_limit
 from shoal.utils.text import size
 
@@ -74,7 +76,7 @@ def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
         return plan
     free = {"batch": _unset(job.batch, "micro"), "plan": _unset(job.plan, "recompute")}
     try:
-        fit = planning.fit(job.model_copy(update=free), cluster)
+        fit = fit_here(job.model_copy(update=free), cluster, partial(planning.fit, cluster=cluster))
     except (UserError, MemoryError) as error:
         if isinstance(error, DoesNotFit):
             need = f"{size(error.shortage.lacking)} more memory"

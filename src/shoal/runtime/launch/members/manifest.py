@@ -299,6 +299,7 @@ async def take(
     manifest = _validated(host, lambda: RunManifest.model_validate_json(content))
     cache = tokens.cache_folder()
     held: dict[str, Path] = {}
+    copy: Copy | None = None
     cache.mkdir(parents=True, exist_ok=True)
 
     def place(label: str) -> Path:
@@ -321,7 +322,11 @@ async def take(
             most = MOST_BYTES.get(label, SETTINGS_BYTES)
             pieces.check_room(cache, min(artifact.size, most))
             path.parent.mkdir(exist_ok=True)
-            await downloader.fetch(artifact, path, most=most, progress=lambda done, of: progress(done, of, label))
+            is_tokenizer = label.startswith(f"{published_files.TOKENIZER}/")
+            if is_tokenizer and copy is not None and (cached := copy.cached(path.name, artifact)) is not None:
+                write_whole(path, cached.read_bytes())
+            else:
+                await downloader.fetch(artifact, path, most=most, progress=lambda done, of: progress(done, of, label))
         return path
 
     async def get_folder(group: str) -> Path:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import takewhile
@@ -54,6 +54,7 @@ class WorkerStatus:
         self._started = False
         self._holds = ""  # in a pooled run: its layers
         self._idle = ""  # or why it has none
+        self._contributions: Mapping[str, Any] = {}
         self._done: list[tuple[float, float]] = []  # when steps ended, and how many tokens they had
 
     def __call__(self, event: Event) -> None:
@@ -64,6 +65,8 @@ class WorkerStatus:
             else:
                 self._idle = "" if self._holds else "spare"
         self._started = self._started or event.kind == "start"
+        if event.kind == "contributions":
+            self._contributions = event.fields
         if event.kind == "step":
             self._step = event.fields["step"] + 1
             self._done.append((event.at, float(event.fields.get("weight") or 0.0)))
@@ -85,7 +88,26 @@ class WorkerStatus:
             self._spent_at = last
             self._spent = spent(_since(first, self.trace.spans), (first, last), len(self._done) - 1)
         breakdown = {"spent": self._spent.encode()} if self._spent is not None else {}
-        return {"doing": state, "step": self._step, "steps": self._steps, **details, **speed, **breakdown}
+        return {
+            "doing": state,
+            "step": self._step,
+            "steps": self._steps,
+            **details,
+            **speed,
+            **breakdown,
+            **self._work(),
+        }
+
+    def _work(self) -> dict[str, float]:
+        """This worker's share of the recent work, and the members' speed-up over it alone."""
+        fields = self._contributions
+        flops = fields.get("flops", {})
+        if len(flops) < 2:
+            return {}
+        work = {"share": round(fields["own_flops"] / sum(flops.values()), 3)}
+        if fields["alone_s"]:
+            work["speed_up"] = round(fields["alone_s"] / fields["together_s"], 2)
+        return work
 
 
 def _since(begin: float, spans: Sequence[Span]) -> Iterator[Span]:

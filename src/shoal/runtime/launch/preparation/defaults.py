@@ -21,8 +21,9 @@ POOLING = "op-fence"
 """The planner for a model that the host cannot hold. It weighs pipelines against replicas."""
 SILENCE_S = 4.0
 """Silence after which a member counts as failed: a killed process does not close its connections."""
-BUCKETS = [128 << 10] * 4 + [512 << 10] * 4 + [4 << 20]
-"""Small ones first, so that the gradients of an adapter or a small model also travel during the backward pass."""
+BUCKETS = [128 << 10] * 4 + [512 << 10] * 4 + [1 << 20] * 24 + [4 << 20]
+"""Small ones first, so that the gradients of an adapter or a small model also travel during the backward pass. The last
+bucket's transfer cannot overlap with it."""
 POLICIES: dict[str | None, tuple[dict[str, Any], str]] = {
     "lossless": ({"codec": "none", "late": False}, "exact gradients, in one or two hops as the measured links suggest"),
     "fastest": ({}, "chosen from the measured links and speeds whenever the members change"),

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import warnings
 from collections import Counter
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from shoal.cluster import Cluster, Device
@@ -14,16 +12,6 @@ from shoal.utils.devices import GpuInfo, gpus, listed_gpus
 
 if TYPE_CHECKING:
     import torch
-
-
-def cpu_has_bfloat16() -> bool:
-    """Whether the CPU has bfloat16 matrix instructions. ``SHOAL_CPU_BFLOAT16`` = 0 or 1 overrides the detection."""
-    if (override := os.environ.get("SHOAL_CPU_BFLOAT16")) in ("0", "1"):
-        return override == "1"
-    try:
-        return not {"avx512_bf16", "amx_bf16"}.isdisjoint(Path("/proc/cpuinfo").read_text().split())
-    except OSError:
-        return False
 
 
 def torch_device(cluster: Cluster, peer: str, *, number: int | None = None, played: bool = False) -> torch.device:

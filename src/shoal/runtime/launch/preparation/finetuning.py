@@ -7,6 +7,7 @@ import math
 import re
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -17,12 +18,15 @@ from shoal.core.loading import with_steps
 from shoal.core.tasks import load_task
 from shoal.data import Corpus, formats
 from shoal.data.accounting import TRAINING, accounting_of
+from shoal.data.packing import DYNAMIC
 from shoal.data.splits import find_files
 from shoal.data.tasks.image_folders import FORMATS as IMAGE_FORMATS
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.job import from_source
+from shoal.runtime.launch.preparation import resuming
 from shoal.runtime.launch.preparation.slots import Slot
+from shoal.runtime.worker import RunFolder
 from shoal.tasks import Task
 from shoal.utils import toml
 from shoal.utils.files import Source
@@ -39,8 +43,8 @@ WEIGHT_SHARE = 0.7
 EVALUATED = 128
 """Held-out samples per evaluation."""
 EXPECTED_MEMBERS = 4
-"""If other machines take part, a batch has at least a sample for each of this many. Otherwise it may be smaller, since
-on little data more steps reach a lower loss."""
+"""In a private run or on a cluster, a batch has at least a sample for each of this many machines. Otherwise it may be
+smaller, since on little data more steps reach a lower loss."""
 PRIVATE_STEPS = 20
 """The fewest steps with private data: the first ones pass while the members join."""
 
@@ -66,6 +70,11 @@ class _Draft:
 
     def default(self, key: str, value: Any, reason: str) -> None:
         if not self.has(key):
+            self.revise(key, value, reason)
+
+    def revise(self, key: str, value: Any, reason: str) -> None:
+        """As `default`, but it also replaces an earlier choice."""
+        if key in self.reasons or not self.has(key):
             self.source = _with(self.source, key, value)
             self.reasons[key] = reason
 
@@ -89,6 +98,7 @@ def choose(
     private: bool = False,
     workers: int | None = None,
     memory_bytes: float | None = None,
+    resumed_in: Path | None = None,
 ) -> list[Setting]:
     """The settings of a job that fine-tunes `model` on `data`. Paths are relative to the working folder.
 
@@ -102,6 +112,7 @@ def choose(
         private: other machines will train on their own data, and receive nothing of `data`.
         workers: on this machine, if the user has asked for a number.
         memory_bytes: the user's limit per worker, if any.
+        resumed_in: the folder of runs, if one of them is resumed. A run that packs records into windows keeps doing so.
 
     Raises:
         UserError: the model, the data or an override cannot be used.
@@ -124,6 +135,9 @@ def choose(
         task = load_task(draft.job())
         draft.default("model.task", task.name, task.purpose)
         _choose_sequence(draft, task)
+        windowed = _windowed_run(draft.job(), resumed_in, hosted=pooled or private)
+        if windowed is None:
+            _choose_packing(draft, task)
         base = loading.base_skeleton(draft.job())
         parameters = sum(parameter.numel() for parameter in base.parameters())
         _choose_adapter(draft, task, parameters, pooled=pooled, limit=memory_bytes or math.inf)
@@ -131,10 +145,12 @@ def choose(
         checked = with_checked_model(draft.job())
         corpus = loading.preview(checked).corpus  # an adapter that does not fit the model is refused here
     if not checked.data.pack:
-        draft.default("data.pack", False, "packed records might affect each other in this architecture")
+        draft.revise("data.pack", False, "packed records might affect each other in this architecture")
     if private and (labels := getattr(corpus, "labels", None)):
         draft.default("data.labels", labels, "sent to all members; add any class that only they have")
-    members = EXPECTED_MEMBERS if pooled or private or draft.has("cluster") else 1
+    members = EXPECTED_MEMBERS if private or draft.has("cluster") else 1
+    if pooled and windowed is not None:
+        members = min(EXPECTED_MEMBERS, windowed.batch.size)  # as released versions chose it for a hosted run
     _choose_length(draft, task, corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
     draft.job()  # checks the chosen values against the given ones
     return draft.settings()
@@ -183,6 +199,24 @@ def _choose_sequence(draft: _Draft, task: Task) -> None:
     draft.default("data.sequence", sequence, reason)
 
 
+def _windowed_run(job: Job, runs: Path | None, *, hosted: bool) -> Job | None:
+    """The stored job of the newest run of this name, if its samples are windows."""
+    if runs is None:
+        return None
+    with suppress(OSError):  # reported when the run is prepared
+        for folder in RunFolder.newest_first(runs, resuming.run_name(job, "open" if hosted else "processes")):
+            if (stored := resuming.stored_job(folder)) is not None:
+                return stored if stored.data.pack is True else None
+    return None
+
+
+def _choose_packing(draft: _Draft, task: Task) -> None:
+    """An operator graph needs batches of one shape, and members with private data do not divide their steps."""
+    job = draft.job()
+    if job.data.source == "records" and task.continues_text and job.plan.execution != "graph" and not job.data.private:
+        draft.default("data.pack", DYNAMIC, "each micro-batch is one row of records")
+
+
 def _choose_adapter(draft: _Draft, task: Task, parameters: int, *, pooled: bool, limit: float) -> None:
     amount = f"{count(parameters)} parameters"
     if draft.job().model.adapt.initial is None:
@@ -223,7 +257,11 @@ def _choose_length(draft: _Draft, task: Task, corpus: Corpus, *, least_batch: in
     records = max(samples, accounting.kept[TRAINING].count) if accounting and counted else samples
     per_step = task.defaults.records_per_step * (1 if records < 2_000 else 2)
     batch = max(least_batch, per_step * samples // records, draft.source.value(("batch", "micro")) or 1)
-    about = f"about {batch * records / samples:.0f} records" if records > samples else "samples"
+    about = "samples"
+    if records > samples:
+        about = f"about {batch * records / samples:.0f} records"
+    elif counted and records == samples:
+        about = "records"
     draft.default("batch.size", batch, f"{about} per step")
     if not draft.has("run.steps"):
         epochs = _epochs_for(records)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from shoal.cluster import Cluster
 from shoal.errors import Notice
-from shoal.job import Job
-from shoal.runtime.launch.preparation.slots import Slot
+from shoal.job import AUTO, Job
+from shoal.planners.planning import Fitted
+from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.launch.preparation.slots import Slot, on_this_machine
 
 WITHOUT_LOSS_SCALING = ("experts", "pools")
 """Planners whose plans refuse float16."""
@@ -28,6 +31,41 @@ def with_precision(job: Job, cluster: Cluster, slots: Sequence[Slot]) -> Job:
         precision = "float16"
     else:
         return job
+    return _at(job, precision)
+
+
+def with_members_precision(job: Job) -> Job:
+    """`job` with the default precision of a hosted run, whose members' devices are not known in advance.
+
+    A pool is planned in float32. That bounds the memory of 16-bit passes only if they keep no copies of weights.
+    """
+    if "precision" in job.run.model_fields_set or job.model.pretrained is None or job.plan.profile is not None:
+        return job
+    if is_pooled(job) and not (job.model.adapt.name == "lora" and job.model.kernels == "lean"):
+        return job
+    return job.with_values({"run.precision": AUTO})
+
+
+def own_precision(job: Job, cluster: Cluster) -> str:
+    """The precision in which the workers of `cluster`, which is this machine, compute; float32 if they differ."""
+    if job.run.precision != AUTO:
+        return job.run.precision
+    workers = [*zip(cluster.devices, on_this_machine(len(cluster.devices)), strict=True)]
+    if all(_has_bfloat16(device.kind, slot) for device, slot in workers):
+        return "bfloat16"
+    float16 = all(device.kind != "cpu" and slot.gpu is not None and slot.gpu.float16 for device, slot in workers)
+    return "float16" if float16 and not is_pooled(job) and job.plan.name not in WITHOUT_LOSS_SCALING else "float32"
+
+
+def fit_here(job: Job, cluster: Cluster, fit: Callable[[Job], Fitted]) -> Fitted:
+    """Plan whole models for this machine's `cluster` at its own precision. The job keeps "auto" for other members."""
+    if job.run.precision != AUTO:
+        return fit(job)
+    fitted = fit(_at(job, own_precision(job, cluster)))
+    return replace(fitted, job=_at(fitted.job, AUTO))
+
+
+def _at(job: Job, precision: str) -> Job:
     return job.with_values({"run.precision": precision})
 
 

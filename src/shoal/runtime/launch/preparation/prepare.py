@@ -31,7 +31,7 @@ from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.preparation import private_data, relocation, resuming
 from shoal.runtime.launch.preparation.defaults import ample_pool, open_defaults, whole_or_pooled
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
-from shoal.runtime.launch.preparation.precision import check_precision, with_precision
+from shoal.runtime.launch.preparation.precision import check_precision, fit_here, with_members_precision, with_precision
 from shoal.runtime.launch.preparation.resources import Resources, less_launcher, offered, within_limit
 from shoal.runtime.launch.preparation.resuming import Request, World
 from shoal.runtime.launch.preparation.slots import (
@@ -156,7 +156,8 @@ def prepare(
     job, cluster = _adapted_to_devices(job, cluster, taken, resources, world)
 
     def fit(job: Job) -> planning.Fitted:
-        settled = settle(open_defaults(job) if elastic else job, cluster)
+        job = open_defaults(job) if elastic else job
+        settled = settle(with_members_precision(job) if world == "open" else job, cluster)
         return _fit(settled, cluster, hosted=world == "open", judge=judge, progress=progress)
 
     fitted = whole_or_pooled(job, fit, stored=wanted.stored) if world == "open" else fit(job)
@@ -234,14 +235,15 @@ def _fit(
         cluster = ample_pool(job)
     elif hosted:
         cluster = less_launcher(cluster)
-    fitted = located(job, partial(planning.fit, job, cluster, judge=judge, progress=progress))
+    fit = partial(planning.fit, cluster=cluster, judge=judge, progress=progress)
+    fitted = located(job, partial(fit_here, job, cluster, fit) if hosted and not nominal else partial(fit, job))
     if not (fitted.plan.pipelined or (nominal and job.plan.name != "data-parallel")):
         return fitted
     progress("checking that the stages equal the whole model")
     checked = located(job, partial(with_checked_execution, job, _execution(fitted.plan)))
     if checked is job:
         return fitted
-    return located(job, partial(planning.fit, checked, cluster, judge=judge, progress=progress))
+    return located(job, partial(fit, checked))
 
 
 def _check_all_used(plan: Plan, slots: Sequence[Slot] | None) -> None:

@@ -11,13 +11,18 @@ from dataclasses import dataclass, replace
 import torch
 
 from shoal.cluster import Cluster, Device
+from shoal.core.plan import Plan
 from shoal.data import tokenizer
 from shoal.errors import Notice
 from shoal.job import Job
 from shoal.planners._overhead import TORCH_BYTES, TRANSFORMERS_BYTES
 from shoal.runtime.launch import heap
+from shoal.utils.gpu import AUTOCAST, precision_on
 from shoal.utils.text import size
 
+CONNECTION_BYTE_S = 20e-9
+"""The time that one core spends on a byte of an encrypted connection."""
+LARGE_GRADIENT = 1_000_000
 LAUNCHER_BYTES = 110e6
 """The launcher's memory while its workers run, without the pages that it shares with them since the fork."""
 CPU_SIZE = 512
@@ -92,12 +97,22 @@ def shrink_launcher() -> None:
     heap.release()
 
 
-def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int) -> Cluster:
-    """`cluster` with the FLOP/s of `peer`'s best matrix product, rounded so that equal machines are equal."""
+def traffic_byte_s(job: Job, plan: Plan, device: torch.device) -> float:
+    """The computing time that a member loses for each byte of gradients that it sends or receives. On a CPU, its
+    connections run on the same cores. For a small model it is 0.0, since a codec would cost as much as it saves."""
+    elements = sum(piece.numel for block in plan.blocks for piece in block.slices)
+    if device.type != "cpu" or elements < LARGE_GRADIENT:
+        return 0.0
+    return CONNECTION_BYTE_S / (job.run.threads or 1)
+
+
+def with_speed(cluster: Cluster, peer: str, device: torch.device, threads: int, precision: str = "float32") -> Cluster:
+    """`cluster` with a first estimate of `peer`'s speed, until its stages are timed: the FLOP/s of its best matrix
+    product, rounded so that equal machines are equal."""
     size = CPU_SIZE if device.type == "cpu" else GPU_SIZE
     seconds = math.inf
     torch.set_num_threads(threads)
-    matrix = torch.ones(size, size, device=device)
+    matrix = torch.ones(size, size, device=device, dtype=AUTOCAST.get(precision_on(device, precision)))
     float((matrix @ matrix)[0, 0])  # initialises the libraries
     until = time.perf_counter() + MEASURE_S
     while (began := time.perf_counter()) < until or seconds == math.inf:

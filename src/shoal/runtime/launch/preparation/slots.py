@@ -15,10 +15,10 @@ from shoal.cluster import Cluster
 from shoal.cluster.local import gathered
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.launch.preparation.devices import check_devices, cpu_has_bfloat16
+from shoal.runtime.launch.preparation.devices import check_devices
 from shoal.runtime.worlds.process_addresses import machine_name
 from shoal.utils import cgroups
-from shoal.utils.devices import GpuInfo, gpus
+from shoal.utils.devices import GpuInfo, cpu_has_bfloat16, gpus
 
 DEFAULT_WORKERS = 2
 """Workers on a machine without GPUs. A fixed number: what a job computes must not depend on its processors."""

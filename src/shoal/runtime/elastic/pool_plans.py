@@ -1,0 +1,109 @@
+"""Plans a pool for given members: the job's planner, with the micro-batches, schedule and checkpointing that keep the
+stages busy within their memory."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan, Segment
+from shoal.core.world import Members
+from shoal.data.packing import DYNAMIC
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.planners._stage_memory import EAGER
+from shoal.runtime.hooks.omnilearn import by_speed
+from shoal.runtime.loop.replanning import remaining
+
+MICROS_PER_STAGE = 4
+"""Micro-batches per stage that a pipeline aims for; its devices then idle for less than a fifth of a step."""
+CPU_TOKENS = 256
+GPU_TOKENS = 1024
+"""About the smallest micro-batch that is chosen for speed. Below it, fixed costs take much of a pass."""
+KEPT_SHARE = 0.8
+"""The share of a device's unused memory that holds activations which would otherwise be recomputed."""
+
+
+def planned(job: Job, cluster: Cluster) -> Plan:
+    """The plan of the job's planner. ``batch.micro`` is an upper limit, and activations are recomputed if need be.
+
+    Raises:
+        UserError: there is none.
+    """
+    plan = _fitted(job, cluster, job.batch.micro)
+    if (overlapping := _overlapping(job, plan, cluster)) is not None:
+        plan = min(overlapping, plan, key=partial(step_s, cluster=cluster))
+    if not job.plan.recompute:
+        plan = _with_kept_activations(plan, cluster)
+    speeds = {peer: cluster.device(peer).flops for peer in plan.peers}
+    if job.plan.name != "data-parallel" or len({*speeds.values()}) == 1 or not all(r.share for r in plan.routes):
+        return plan
+    rebalance = partial(by_speed, speeds=speeds)  # the planner itself gives equal shares
+    return remaining(plan, Members(0, plan.peers), rebalance)
+
+
+def step_s(plan: Plan, cluster: Cluster) -> float:
+    """The predicted time of a step; for whole models without a prediction, the slowest member's computing."""
+    if plan.prediction is not None:
+        return plan.prediction.step_s
+    works = [(cluster.device(r.segments[0].device), plan.work(r.segments[0]), r.share) for r in plan.routes]
+    return max(sum(device.seconds(*work.cost(kind, share)) for kind in "FB") for device, work, share in works)
+
+
+def _fitted(job: Job, cluster: Cluster, largest_micro: int) -> Plan:
+    batch = job.batch.model_copy(update={"micro": largest_micro})
+    table = job.plan.model_copy()
+    batch.model_fields_set.discard("micro")
+    if not table.recompute:
+        table.model_fields_set.discard("recompute")
+    fitted = planning.fit(job.model_copy(update={"batch": batch, "plan": table}), cluster)
+    return replace(fitted.plan, micro=fitted.plan.micro or fitted.job.batch.micro)
+
+
+def _overlapping(job: Job, plan: Plan, cluster: Cluster) -> Plan | None:
+    """A plan whose stages mostly compute at the same time, if `plan` may not be one.
+
+    With a single micro-batch a further stage gains nothing, so members that `plan` leaves out count as stages.
+    """
+    route = max(plan.routes, key=lambda route: route.share)
+    stages = len({segment.device for segment in route.segments if segment.team is None})
+    stages += (len(cluster.peers) - len(plan.peers)) // len(plan.routes)
+    if stages < 2 or plan.flows or not plan.pipelined:
+        return None
+    tokens = CPU_TOKENS if all(cluster.device(peer).kind == "cpu" for peer in plan.peers) else GPU_TOKENS
+    micro = max(1, route.share // (MICROS_PER_STAGE * stages), round(tokens / plan.tokens_per_sample))
+    runs_ahead = job.data.pack == DYNAMIC and job.plan.schedule == "1f1b"
+    if micro >= plan.micro and not runs_ahead:
+        return None
+    if runs_ahead:
+        job = job.model_copy(update={"plan": job.plan.model_copy(update={"schedule": EAGER})})
+    with suppress(UserError):
+        return _fitted(job, cluster, min(micro, plan.micro))
+    return None
+
+
+def _with_kept_activations(plan: Plan, cluster: Cluster) -> Plan:
+    """`plan` with the memory that checkpointing has left over given to `Segment.kept_bytes`."""
+    prediction = plan.prediction
+    if prediction is None or plan.pooled:
+        return plan
+    loads = dict(prediction.loads)
+
+    def keeping(segment: Segment, share: int) -> Segment:
+        by_block = segment.recompute and segment.span is not None and segment.span.by_block
+        if not by_block or segment.work is None or segment.memory != "resident":
+            return segment
+        load = loads[segment.device]
+        unused_bytes = max(0.0, cluster.device(segment.device).memory_bytes - load.memory_bytes)
+        kept_bytes = min(KEPT_SHARE * unused_bytes, share * segment.work.saved_bytes)
+        loads[segment.device] = replace(load, memory_bytes=load.memory_bytes + kept_bytes)
+        return replace(segment, kept_bytes=kept_bytes)
+
+    routes = tuple(
+        replace(route, segments=tuple(keeping(segment, route.share) for segment in route.segments))
+        for route in plan.routes
+    )
+    return replace(plan, routes=routes, prediction=replace(prediction, loads=loads))

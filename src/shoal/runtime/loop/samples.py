@@ -1,0 +1,120 @@
+"""The texts that a run generates from one held-out prompt, with the model before and after training.
+
+A new adapter can be switched off, so the text from before training need not delay the first step. It is generated at
+the end, and by a second member at the same time if there is one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+
+from torch import nn
+
+from shoal.core.assembly import keeps_base_model
+from shoal.core.decisions import read, to_payload, validated
+from shoal.core.plan import Plan
+from shoal.core.world import Peer, Tag, World
+from shoal.data import Corpus
+from shoal.job import Job
+from shoal.runtime.loop.gathering import gather, small
+from shoal.runtime.loop.reporting import Report
+from shoal.runtime.step.generation import SAMPLE, Completion, can_generate, complete_with, generate, sample_prompt
+from shoal.runtime.step.setup import Parts
+
+BASE_SAMPLE = "base-sample"
+TOO_LARGE = 'the model is too large for one worker; set plan.execution = "modules" to get one'
+
+
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    """The prompt with its answer; empty if there is no answer, because of `problem` if that is known."""
+
+    text: str = ""
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Sampler:
+    """One worker's part in the samples. All workers call the same methods.
+
+    Args:
+        model: the local part of the mean model.
+        tell: reports a sample, if this worker reports to a user.
+        warn: reports why there is none.
+    """
+
+    world: World
+    job: Job
+    plan: Plan
+    parts: Parts
+    corpus: Corpus
+    model: nn.Module
+    tell: Callable[[Report], None]
+    warn: Callable[[Report], None]
+
+    async def before_training(self) -> None:
+        if not keeps_base_model(self.job):
+            self._show(0, await self._generate(0, self._leader, base=False))
+
+    async def after_training(self, done: int) -> None:
+        if not done or not keeps_base_model(self.job):
+            self._show(done, await self._generate(done, self._leader, base=False))
+            return
+        world = self.world
+        leader = self._leader
+        second = self._second()
+        before = await self._generate(0, second, base=True)
+        after = await self._generate(done, leader, base=False)
+        tag = Tag(BASE_SAMPLE, done)
+        if world.me == second != leader:
+            await world.send(leader, tag, to_payload(asdict(before), counted=False))
+            return
+        if world.me == leader != second:
+            before = validated(second, tag, _Sample, read(await world.recv(tag, source=second), {}))
+        if before.problem != after.problem or before.text:
+            self._show(0, before)
+        self._show(done, after)
+
+    @property
+    def _leader(self) -> Peer:
+        """A private prompt stays with its member, which therefore generates its own samples."""
+        return self.world.me if self.job.data.private and self.world.open else self.world.peers[0]
+
+    def _second(self) -> Peer:
+        """The member that generates with the base model: another one if it is more than half as fast as the leader."""
+        leader = self._leader
+        if self.job.data.private or not self.parts.trainer.holds_whole_model:
+            return leader
+        shares = {route.devices[0]: route.share for route in self.plan.routes}
+        leaders_share = shares.pop(leader, 0)
+        fastest = max(shares, key=shares.__getitem__, default=leader)
+        return fastest if 2 * shares.get(fastest, 0) > leaders_share else leader
+
+    async def _generate(self, step: int, owner: Peer, *, base: bool) -> _Sample:
+        """Generate through the pipeline of `owner`, or with its model gathered there."""
+        world = self.world
+        trainer = self.parts.trainer
+        pipeline = trainer.pipeline
+        devices = trainer.holders(owner)
+        if world.me not in devices:
+            return _Sample()
+        prompt = replace(sample_prompt(world, self.job, self.corpus), base=base)
+        answer = Completion()
+        if (self.plan.pipelined or trainer.holds_whole_model) and can_generate(pipeline.route):
+            tag = Tag(SAMPLE, step)
+            answer = await generate(pipeline, self.model, prompt, tag, route=pipeline.route, peers=devices)
+        elif not small(self.job, self.plan, devices, pipeline.captured):
+            return _Sample(problem=TOO_LARGE if world.me == owner else "")
+        elif (whole := await gather(world, self.job, self.plan, devices, self.model, step)) is not None:
+            answer = await complete_with(world, whole, prompt)
+        if answer.problem or not answer.tokens:
+            return _Sample(problem=answer.problem)
+        return _Sample(text=self.corpus.decode([*prompt.ids, *answer.tokens]))
+
+    def _show(self, step: int, sample: _Sample) -> None:
+        if sample.problem:
+            self.warn(Report(kind="note", fields={"step": step, "text": f"no sample: {sample.problem}"}))
+        elif sample.text:
+            prompt = self.corpus.decode(sample_prompt(self.world, self.job, self.corpus).ids)
+            self.tell(Report(kind="sample", fields={"step": step, "prompt": prompt, "text": sample.text}))

@@ -1,0 +1,330 @@
+"""With dynamic packing, members and stages divide a step record by record, and train the model of one process."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+import torch
+
+from runtime.worker.test_adaptive import Played
+from runtime.worker.test_module_stages import held_out_loss, plan_of
+from runtime.worker.test_published_stages import LORA, apart, published
+from runtime.worlds.clusters import flat
+from shoal.cluster import Cluster
+from shoal.core.graph.modules import eager, recomputing
+from shoal.core.plan import Plan
+from shoal.core.world import Peer, World
+from shoal.job import Job
+from shoal.planners import planning
+from shoal.runtime.elastic import pool_plans, stage_speeds
+from shoal.runtime.elastic.pool_plans import planned
+from shoal.runtime.loop import samples
+from shoal.runtime.step import pipeline, tapering
+from shoal.runtime.worker import Outcome, Report, work
+from shoal.simulation.virtual.faults import Arrive, Crash, Fault
+from shoal.simulation.virtual.simulation import Simulation
+from shoal.simulation.virtual.speed import Seconds
+from soak import some
+
+pytestmark = pytest.mark.system
+
+MakeJob = Callable[..., Job]
+A = "p0000"
+B = "p0001"
+WHOLE = 'plan={name="data-parallel"}'
+ADAPTIVE = (WHOLE, 'mixing={name="adaptive", codec="none", late=false}')
+POOLED = ('plan={name="op-fence", replicas=1}', 'memory.name="resident"')
+
+
+@pytest.fixture(autouse=True)
+def short_records_fill_a_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool_plans, "CPU_TOKENS", 16)
+
+
+@pytest.fixture
+def records(job_file: Path, tmp_path: Path) -> MakeJob:
+    """Jobs with steps of eight records, of 8 to 29 tokens."""
+    random = Random(0)
+    texts = ["".join(random.choices("abcdefgh ", k=random.randint(8, 29))) for _ in range(120)]
+    file = tmp_path / "records.jsonl"
+    file.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    data = f'data={{source="records", files=["{file}"], tokenizer="bytes", sequence=32, pack="dynamic", held_out=0.1}}'
+
+    def make(*more: str, kind: str = "llama") -> Job:
+        return published(job_file, tmp_path / kind, kind, LORA, data, "batch={size=8, micro=8}", *more)
+
+    return make
+
+
+def homes(count: int, **speeds: float) -> Cluster:
+    speed = {int(name[1:]): factor for name, factor in speeds.items()}
+    return flat(count, latency=1e-4, bandwidth=1e9, flops=4e6, memory_bandwidth=1e12, speed=speed)
+
+
+def train(job: Job, cluster: Cluster, *faults: Fault, first: int | None = None, slower: float = 1.0) -> Played:
+    """An elastic run, in which the second member is `slower` times slower than `cluster` says, from 0.5 s on."""
+    plan = planning.plan(job, replace(cluster, devices=cluster.devices[:1]))
+    reports = list[tuple[Peer, Report]]()
+
+    async def program(world: World) -> Outcome:
+        return await work(world, job, plan, cluster=cluster, tell=lambda report: reports.append((world.me, report)))
+
+    def slowed(seconds: Seconds) -> Seconds:
+        return lambda work, start: seconds(work, start) * (slower if start > 0.5 else 1.0)
+
+    settings: dict[str, Any] = {"seed": job.run.seed, "threads": 1, "peer_deadline": 0.5, "wait_deadline": 120.0}
+    simulation = Simulation(cluster, faults=faults, open=True, paces={B: slowed}, **settings)
+    return Played(simulation.run(program, peers=cluster.peers[:first]), reports, simulation)
+
+
+def steady_s(played: Played, steps: int) -> float:
+    """The time of the last `steps` steps."""
+    return played.ends[-1] - played.ends[-1 - steps]
+
+
+def samples_of(played: Played) -> list[tuple[int, str]]:
+    return [(fields["step"], fields["text"]) for fields in played.reports("sample")]
+
+
+@pytest.mark.quick_cases("whole")
+@pytest.mark.parametrize("settings", [ADAPTIVE, POOLED], ids=["whole", "pooled"])
+def test_the_base_models_sample_is_generated_at_the_end(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch, settings: tuple[str, ...]
+) -> None:
+    job = records(*settings, "run.steps=3", "run.sample=6", "optimizer.lr=0.3")
+    deferred = train(job, homes(2))
+    monkeypatch.setattr(samples, "keeps_base_model", lambda job: False)
+    first = train(job, homes(2))
+    before, after = samples_of(deferred)
+    assert [before, after] == samples_of(first)
+    assert before[1] != after[1]
+    kinds = [report.kind for peer, report in deferred.told if peer == A]
+    assert kinds.index("sample") > kinds.index("step")
+
+
+@pytest.mark.parametrize(("speed", "helps"), [(1.0, True), (0.2, False)])
+def test_a_friend_generates_one_of_the_samples_unless_it_is_slow(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch, speed: float, helps: bool
+) -> None:
+    generated = []
+    generate = samples.generate
+
+    def recording(pipeline: Any, model: Any, prompt: Any, *arguments: Any, **named: Any) -> Any:
+        generated.append((pipeline.world.me, prompt.base))
+        return generate(pipeline, model, prompt, *arguments, **named)
+
+    monkeypatch.setattr(samples, "generate", recording)
+    played = train(records(*ADAPTIVE, "run.steps=2", "run.sample=2"), homes(2, p1=speed))
+    assert sorted(generated) == [(A, False), (B if helps else A, True)]
+    assert [step for step, _ in samples_of(played)] == [0, 2]
+
+
+@pytest.mark.quick_cases("llama-3-whole")
+@pytest.mark.parametrize(
+    ("kind", "workers", "layout"),
+    [
+        ("llama", 1, "whole"),
+        ("llama", 3, "whole"),
+        ("gpt2", 2, "whole"),
+        ("gemma2", 2, "whole"),
+        ("llama", 3, "stages"),
+    ],
+)
+def test_joined_records_train_like_padded_ones_in_one_process(
+    records: MakeJob, kind: str, workers: int, layout: str
+) -> None:
+    more = (WHOLE,) if layout == "whole" else ("batch.micro=2", 'plan.schedule="eager-1f1b"')
+    job = records(*more, kind=kind)
+    assert apart(job, plan_of(job, workers)) < 1e-4
+
+
+def test_an_operator_graph_pads_the_records(records: MakeJob) -> None:
+    job = records('plan.execution="graph"', "batch.micro=2")
+    plan = plan_of(job, 2)
+    assert plan.tokens_per_sample == 32
+    assert apart(job, plan) < 1e-4
+
+
+def test_the_held_out_loss_does_not_depend_on_the_division(records: MakeJob) -> None:
+    padded = held_out_loss(records(WHOLE, "data.pack=false"), 1)
+    assert held_out_loss(records(WHOLE), 3) == pytest.approx(padded, rel=1e-5)
+    assert held_out_loss(records("batch.micro=1", "run.eval_batches=64"), 2) == pytest.approx(padded, rel=1e-5)
+
+
+def test_a_plan_has_the_time_of_an_average_record(records: MakeJob) -> None:
+    padded = plan_of(records(WHOLE, "data.pack=false"), 1)
+    joined = plan_of(records(WHOLE), 1)
+    assert 16 < joined.tokens_per_sample < 21
+    assert joined.costs.backward_flops < 0.8 * padded.costs.backward_flops
+    assert joined.costs.memory_bytes == pytest.approx(padded.costs.memory_bytes, rel=0.02)
+
+
+@pytest.mark.parametrize(("speed", "slower", "gain"), [(1.0, 1.0, 1.95), (0.5, 1.0, 1.46), (1.0, 1.3, 1.72)])
+def test_a_friend_adds_nearly_all_of_its_speed(records: MakeJob, speed: float, slower: float, gain: float) -> None:
+    """The limits are 2, 1.5 and 1.77. Whole records in equal numbers would give at most 1.33 at half the speed."""
+    job = records(*ADAPTIVE, "run.steps=14", "run.log_every=7")
+    alone = train(job, homes(1))
+    together = train(job, homes(2, p1=speed), slower=slower)
+    assert steady_s(alone, 7) / steady_s(together, 7) > gain
+    assert len({outcome.digest for outcome in together.stayed}) == 1
+    assert together.stayed[0].eval_loss == pytest.approx(alone.stayed[0].eval_loss, rel=1e-5)
+    last = together.reports("step")[-1]
+    assert last["alone_s"] / last["together_s"] == pytest.approx(steady_s(alone, 7) / steady_s(together, 7), rel=0.03)
+    assert last["flops"][B] / last["flops"][A] == pytest.approx(speed / slower, rel=0.06)
+
+
+@pytest.mark.parametrize("seed", some(range(40), 4))
+def test_every_record_counts_once_although_members_come_and_fail(records: MakeJob, seed: int) -> None:
+    random = Random(seed)
+    job = records(*ADAPTIVE, "run.steps=8")
+    alone = train(job, homes(1))
+    faults = Arrive("p0002", random.uniform(0, 0.3 * alone.seconds)), Crash(B, random.uniform(0.3, 0.5) * alone.seconds)
+    together = train(job, homes(3, p2=0.6), *faults, first=2)
+    assert len({outcome.digest for outcome in together.stayed}) == 1
+    assert together.stayed[0].eval_loss == pytest.approx(alone.stayed[0].eval_loss, rel=1e-5)
+
+
+@pytest.mark.parametrize("layout", [ADAPTIVE, POOLED], ids=["whole", "stages"])
+def test_a_member_that_comes_during_the_first_evaluation_takes_part_in_the_first_step(
+    records: MakeJob, layout: tuple[str, ...]
+) -> None:
+    job = records(*layout, "run.steps=6")
+    cluster = flat(2, latency=1e-4, bandwidth=1e9, flops=2e5, memory_bandwidth=1e12)
+    alone = train(job, replace(cluster, devices=cluster.devices[:1]))
+    together = train(job, cluster, Arrive(B, 0.1), first=1)
+    steps = [event.fields["step"] for event in together.simulation.traces[B].events if event.kind == "step"]
+    assert steps == list(range(6))
+    assert [fields["step"] for fields in together.reports("eval")] == [0, 6]
+    assert together.outcomes[A].eval_loss == pytest.approx(alone.outcomes[A].eval_loss, rel=1e-5)
+
+
+@pytest.mark.quick_cases("whole")
+@pytest.mark.parametrize("layout", [ADAPTIVE, POOLED], ids=["whole", "stages"])
+def test_the_first_evaluation_gives_way_to_a_member_that_then_shares_the_rest(
+    records: MakeJob, layout: tuple[str, ...]
+) -> None:
+    job = records(*layout, "run.steps=1", "batch.micro=2", "data.held_out=0.4", "run.eval_batches=24")
+    cluster = flat(2, latency=1e-4, bandwidth=1e9, flops=2e5, memory_bandwidth=1e12)
+    alone = train(job, replace(cluster, devices=cluster.devices[:1]))
+    together = train(job, cluster, Arrive(B, 0.1), first=1)
+
+    def evaluation_s(played: Played, peer: Peer) -> float:
+        events = played.simulation.traces[peer].events
+        return sum(event.fields["seconds"] for event in events if event.fields.get("activity") == "evaluation")
+
+    joined_at = next(event.at for event in together.simulation.traces[B].events if event.kind == "start")
+    assert joined_at < 0.3 * evaluation_s(alone, A) / 2  # it evaluates twice
+    assert evaluation_s(together, A) < 0.7 * evaluation_s(alone, A)
+    losses = [[(fields["step"], fields["loss"]) for fields in played.reports("eval")] for played in (alone, together)]
+    assert losses[1] == [(step, pytest.approx(loss, rel=1e-5)) for step, loss in losses[0]]
+
+
+def test_a_pool_runs_ahead_with_small_micro_batches_and_uses_both_members(records: MakeJob) -> None:
+    plan = planned(records(*POOLED), homes(2))
+    assert (plan.peers, plan.micro, plan.schedule) == ((A, B), 1, "eager-1f1b")
+
+
+def test_a_pool_joins_records_into_micro_batches_that_grow_and_shrink(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chosen = []
+
+    def recording(samples: Any, costs: Any, *arguments: Any, **named: Any) -> Any:
+        batches = tapering.tapered(samples, costs, *arguments, **named)
+        assert sorted(sample for batch in batches for sample in batch) == sorted(samples)
+        chosen.append([sum(costs.lengths(batch)) for batch in batches])
+        return batches
+
+    job = records(*POOLED, "run.steps=3", "data.sequence=64")
+    alone = train(job, homes(1))
+    monkeypatch.setattr(pipeline, "tapered", recording)
+    together = train(job, homes(2))
+    assert len(chosen) == 2 * 3  # stages, steps
+    for lengths in chosen:
+        assert len(lengths) < 8
+        assert max(lengths[0], lengths[-1]) < max(lengths) <= 64
+    assert together.outcomes[A].eval_loss == pytest.approx(alone.outcomes[A].eval_loss, rel=1e-5)
+
+
+def test_a_pool_moves_its_cut_when_a_stage_is_slower_than_estimated(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stage_speeds, "PLANNING_S", 0.1)
+    job = records(*POOLED, "run.steps=14", "run.log_every=2")
+    corrected = train(job, homes(2), slower=3.0)
+    monkeypatch.setattr(stage_speeds, "MOST_CORRECTIONS", 0)
+    estimated = train(job, homes(2), slower=3.0)
+    assert len(estimated.reports("plan")) == 1
+    assert steady_s(corrected, 4) < 0.8 * steady_s(estimated, 4)
+    assert corrected.outcomes[A].eval_loss == pytest.approx(estimated.outcomes[A].eval_loss, rel=1e-5)
+
+
+def with_kept_bytes(plan: Plan, share: float) -> Plan:
+    """`plan` with memory for this share of a full-length record's activations in every stage."""
+    (route,) = plan.routes
+    segments = tuple(replace(each, kept_bytes=share * each.work.saved_bytes) for each in route.segments)
+    return Plan.from_json(replace(plan, routes=(replace(route, segments=segments),)).to_json())
+
+
+def test_only_the_blocks_that_lack_memory_are_recomputed(records: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = Counter[float]()
+    checkpointed = recomputing._checkpointed
+    job = records("plan.recompute=true", "batch.micro=1")
+    plan = plan_of(job, 2)
+    for share in (0.0, 0.5, 2.0):
+
+        def counted(*args: Any, share: float = share, **named: Any) -> Any:
+            calls[share] += any(parameter.requires_grad for parameter in args[0].parameters())
+            return checkpointed(*args, **named)
+
+        monkeypatch.setattr(recomputing, "_checkpointed", counted)
+        assert apart(job, with_kept_bytes(plan, share)) < 1e-4
+    assert calls[0.0] == 2 * 8 * 4  # steps, records, blocks
+    assert 0 == calls[2.0] < calls[0.5] < calls[0.0]
+
+
+def test_saved_activations_are_measured_in_their_precision_and_without_parameters() -> None:
+    part = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Tanh())
+    for dtype in (torch.float32, torch.bfloat16):
+        with recomputing.saved_storages([part.to(dtype)]) as sizes:
+            output = part(torch.ones(5, 8, dtype=dtype, requires_grad=True))
+        assert sum(sizes.values()) == 2 * output.nbytes  # the input and the output
+    assert "forward" not in vars(part)
+
+
+def test_a_pool_gives_its_unused_memory_to_activations(records: MakeJob) -> None:
+    job = records(*POOLED, "batch.micro=1")
+    needs = [
+        max(load.memory_bytes for load in planned(each, homes(2)).prediction.loads.values())
+        for each in (job.with_values({"plan.recompute": True}), job)
+    ]
+    offer = needs[0] + 0.1 * (needs[1] - needs[0])
+    cluster = homes(2)
+    plan = planned(job, replace(cluster, devices=tuple(replace(d, memory_bytes=offer) for d in cluster.devices)))
+    assert all(segment.recompute and segment.kept_bytes for segment in plan.routes[0].segments)
+    assert all(load.memory_bytes <= offer for load in plan.prediction.loads.values())
+
+
+def test_a_later_stage_does_not_trace_the_earlier_blocks_for_every_length(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    traced = Counter[str]()
+    output_like = eager._output_like
+
+    def counted(module: Any, *args: Any) -> Any:
+        traced[type(module).__name__] += 1
+        return output_like(module, *args)
+
+    job = records("batch.micro=1")
+    plan = plan_of(job, 2)
+    monkeypatch.setattr(eager, "_output_like", counted)
+    assert apart(job, plan) < 1e-4
+    assert traced["Embedding"] > 6  # distinct lengths
+    assert traced["LlamaDecoderLayer"] == 3
