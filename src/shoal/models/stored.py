@@ -57,7 +57,7 @@ class Stored(LazyTensor):
 
     @property
     def T(self) -> Stored:  # noqa: N802
-        return replace(self, flipped=not self.flipped)
+        return Stored(self.data, self.scale, self.levels, self.size, self.dtype, self.first, not self.flipped, self.update)
 
     def transpose(self, one: int, other: int) -> Stored | Tensor:
         last = {one % len(self.size), other % len(self.size)} == {len(self.size) - 2, len(self.size) - 1}
@@ -146,7 +146,11 @@ def accumulate(total: Tensor, left: Tensor, right: Tensor, factor: float = 1.0) 
 
 def multiply(x: Tensor, matrix: Stored) -> Tensor:
     """``x @ matrix`` in the dtype of `x`, outside autograd and without the matrix's update."""
-    flat, y = x.reshape(-1, x.shape[-1]), None
+    data = matrix.data
+    if matrix.scale is None and data.dtype == x.dtype and data.shape == matrix.size:
+        return F.linear(x, data) if matrix.flipped else x @ data
+    flat = x.reshape(-1, x.shape[-1])
+    y = None
     for rows, tile in (_outline if is_fake(matrix.data) else Stored.tiles)(matrix, x.dtype):
         if len(tile) == matrix.size[0]:
             return F.linear(x, tile) if matrix.flipped else x @ tile

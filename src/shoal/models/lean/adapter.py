@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.models.lean import gated
 from shoal.models.lean._common import is_observed, is_plain_linear, weight_of
+from shoal.models.lean._derived import Derivation, derivation_of
 from shoal.models.stored import Stored, accumulate, compute_dtype, multiply
 from shoal.models.swapping import swap
 
@@ -28,10 +28,15 @@ class _Fused(nn.Module):
         if self.disable_adapters:  # rounds as the adapted layer does, because DPO subtracts one result from the other
             y, bias = multiply(x.to(compute_dtype(x)), weight_of(self.base_layer).T), self.base_layer.bias
             return y if bias is None else y.add_(bias.to(y.dtype))
-        base, dropped = self.base_layer, self.lora_dropout[name](x)
-        a, b = self.lora_A[name].weight, self.lora_B[name].weight
+        base = self.base_layer
+        a = self.lora_A[name].weight
+        b = self.lora_B[name].weight
+        dropped = self.lora_dropout[name](x)
         branch = None if dropped is x else dropped
-        return _Adapted.apply(x, branch, a, b, weight_of(base), base.bias, self.scaling[name])  # type: ignore[return-value]
+        read = derivation_of(dropped)
+        if branch is None and read.cast is not None and read.cast.dtype == compute_dtype(x):
+            x = read.cast
+        return _Adapted.apply(x, branch, a, b, weight_of(base), base.bias, self.scaling[name], read)  # type: ignore[return-value]
 
 
 def _only_adapter(layer: Any) -> str | None:
@@ -46,7 +51,10 @@ def _only_adapter(layer: Any) -> str | None:
 
 
 class _Adapted(torch.autograd.Function):
-    """x·Wᵀ + bias + scaling · branch·Aᵀ·Bᵀ, where `branch` is x after dropout, or None for x itself."""
+    """x·Wᵀ + bias + scaling · branch·Aᵀ·Bᵀ, where `branch` is x after dropout, or None for x itself.
+
+    `read` derives that operand again for the gradient of A.
+    """
 
     shoal_exact = True
 
@@ -60,28 +68,35 @@ class _Adapted(torch.autograd.Function):
         weight: Stored,
         bias: Tensor | None,
         scaling: float,
+        read: Derivation,
     ) -> Tensor:
-        dtype, read = compute_dtype(x), x if branch is None else branch
+        dtype = compute_dtype(x)
         cast = x.to(dtype)
         low = (cast if branch is None else branch.to(dtype)).reshape(-1, x.shape[-1]) @ a.to(dtype).T
         y = multiply(cast, weight.T)
         accumulate(y.view(-1, y.shape[-1]), low, b.to(dtype).T, scaling)
-        ctx.layout, ctx.scaling = {"size": weight.size, "flipped": weight.flipped}, scaling
-        ctx.dropped, ctx.shape = branch is not None, x.shape
-        ctx.remake, sources = gated.recipe(read) if ctx.needs_input_grad[2] else (None, ())
-        ctx.save_for_backward(a, b, low, weight.data, weight.scale, weight.levels, *sources)
+        ctx.layout = {"size": weight.size, "flipped": weight.flipped}
+        ctx.scaling = scaling
+        ctx.dropped = branch is not None
+        ctx.shape = x.shape
+        ctx.make = read.make
+        operand = (read.columns, *read.sources) if ctx.needs_input_grad[2] else (None,)
+        ctx.save_for_backward(a, b, low, weight.data, weight.scale, weight.levels, *operand)
         return y if bias is None else y.add_(bias.to(dtype))
 
     @staticmethod
     @torch.autograd.function.once_differentiable
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
-        a, b, low, data, scale, levels, *sources = ctx.saved_tensors
-        dtype, needs = low.dtype, ctx.needs_input_grad
-        dy = gradients[0].reshape(len(low), -1).to(dtype)
+        a, b, low, data, scale, levels, columns, *sources = ctx.saved_tensors
+        dtype = low.dtype
+        needs = ctx.needs_input_grad
+        rows = low.shape[0]
+        dy = gradients[0].reshape(rows, -1).to(dtype)
         dlow = (dy @ b.to(dtype)).mul_(ctx.scaling)
         dx = dbranch = da = db = None
         if needs[2]:
-            da = dlow.T @ ctx.remake(*sources).reshape(len(low), -1).to(dtype)
+            da = dlow.T @ ctx.make(*sources).reshape(rows, -1).to(dtype)
+            da = da if columns is None else da * columns
         if needs[3]:
             db = ((low * ctx.scaling).T @ dy).T
         if needs[1]:
@@ -89,4 +104,4 @@ class _Adapted(torch.autograd.Function):
         if needs[0]:
             dx = multiply(dy, Stored(data, scale, levels, **ctx.layout))
             dx = (dx if ctx.dropped else accumulate(dx, dlow, a.to(dtype))).view(ctx.shape)
-        return dx, dbranch, da, db, None, None, None
+        return dx, dbranch, da, db, None, None, None, None

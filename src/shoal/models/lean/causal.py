@@ -36,9 +36,9 @@ class _Causal(torch.autograd.Function):
         q = _grouped(query, heads)
         k = _grouped(key, heads)
         v = _grouped(value, heads)
-        k = k.float() * scale
         ctx.save_for_backward(q, k, v)
         q = q.float()
+        k = k.float() * scale
         v = v.float()
         ctx.lengths, ctx.scale, ctx.batch = lengths, scale, len(query)
         y = q.new_empty((*q.shape[:2], v.shape[-1]))
@@ -51,6 +51,7 @@ class _Causal(torch.autograd.Function):
     @torch.autograd.function.once_differentiable
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:  # type: ignore[override]
         q, k, v = (saved.float() for saved in ctx.saved_tensors)
+        k = k * ctx.scale
         dy = _grouped(gradients[0].transpose(1, 2), len(k)).float()
         dq, dk, dv = q.new_empty(q.shape), torch.zeros_like(k), torch.zeros_like(v)
         with torch.autocast("cpu", enabled=False):

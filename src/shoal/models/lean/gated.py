@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from shoal.models.lean._common import is_observed, twin
+from shoal.models.lean._derived import Derivation, attach, detach
 from shoal.models.swapping import swap
-from shoal.utils.torch_private import own_children, tensor_version, unset_fake_temporarily
+from shoal.utils.torch_private import own_children, unset_fake_temporarily
 
 _PARTS = ("gate_proj", "up_proj", "down_proj", "act_fn")
 _ACTIVATIONS: dict[str, tuple[Callable[[Tensor], Tensor], Callable[..., Tensor]]] = {
@@ -34,25 +35,17 @@ def install(module: Any) -> None:
             swap(module, _Fused)
 
 
-def recipe(x: Tensor) -> tuple[Callable[..., Tensor], tuple[Tensor, ...]]:
-    """A function and the tensors from which it recomputes `x`. Those of a gated product are saved anyway."""
-    version, activation, gate, up = getattr(x, "shoal_gated", (None,) * 4)
-    if version is None or version != tensor_version(x):
-        return _same, (x,)
-    return partial(_product, activation=activation), (gate, up)  # type: ignore[return-value]
-
-
 class _Fused(nn.Module):
     def forward(self: Any, x: Tensor) -> Tensor:
         if torch.compiler.is_exporting() or not torch.is_grad_enabled() or is_observed(self.act_fn):
             return super().forward(x)
         gate, up = self.gate_proj(x), self.up_proj(x)
         product: Any = _Gated.apply(gate, up, self.shoal_activation)
-        product.shoal_gated = (tensor_version(product), self.shoal_activation, gate, up)
+        attach(product, Derivation((gate, up), partial(_product, activation=self.shoal_activation)))
         try:
             return self.down_proj(product)
         finally:
-            del product.shoal_gated  # a layer that saves the product must not keep its sources from being offloaded
+            detach(product)  # a layer that saves the product must not keep its sources from being offloaded
 
 
 class _Gated(torch.autograd.Function):
@@ -75,10 +68,6 @@ class _Gated(torch.autograd.Function):
 
 def _product(gate: Tensor, up: Tensor, activation: str) -> Tensor:
     return _ACTIVATIONS[activation][0](gate).mul_(up)
-
-
-def _same(x: Tensor) -> Tensor:
-    return x
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""RMS normalisation as one operator that saves only its input."""
+"""RMS normalisation as one operator that saves only its normalised input, which the adapters after it use too."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from shoal.models.lean._common import twin
+from shoal.models.lean._derived import Derivation, attach
+from shoal.models.stored import compute_dtype
 from shoal.models.swapping import swap
 from shoal.utils.gpu import has_fused_rms_norm
 from shoal.utils.torch_private import own_parameters, unset_fake_temporarily
@@ -55,27 +57,40 @@ class _Fused(nn.Module):
         weight = self.weight + offset if offset else self.weight
         if has_fused_rms_norm(x.device):
             return F.rms_norm(x, weight.shape, weight, eps)
-        return _Norm.apply(x, weight, eps)  # type: ignore[return-value]
+        shared = torch.is_grad_enabled() and not weight.requires_grad
+        dtype = compute_dtype(x) if shared else x.dtype
+        outputs: Any = _Norm.apply(x, weight, eps, dtype)
+        y, unit = outputs
+        if shared:
+            attach(y, Derivation((unit,), columns=weight, cast=None if y.dtype == dtype else y.to(dtype)))
+        return y
 
 
 class _Norm(torch.autograd.Function):
-    """torch has a fused kernel for CUDA only."""
+    """torch has a fused kernel for CUDA only. Also returns the normalised input, which is saved in `dtype`."""
 
     shoal_exact = True
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float) -> Tensor:
-        y = x * x
-        factor = y.mean(-1, keepdim=True).add_(eps).rsqrt_()
-        ctx.save_for_backward(x, weight, factor)
-        return torch.mul(x, factor, out=y).mul_(weight)
+    def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
+        unit = x * x
+        factor = unit.mean(-1, keepdim=True).add_(eps).rsqrt_()
+        saved = torch.mul(x, factor, out=unit).to(dtype)
+        ctx.save_for_backward(saved, weight, factor)
+        ctx.mark_non_differentiable(saved)
+        ctx.set_materialize_grads(False)
+        return unit * weight if saved is unit else unit.mul_(weight), saved
 
     @staticmethod
     @torch.autograd.function.once_differentiable
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, Tensor | None, None]:  # type: ignore[override]
-        x, weight, factor = ctx.saved_tensors
-        dx = gradients[0] * factor
-        along = dx * x
+    def backward(ctx: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:  # type: ignore[override]
+        dy = gradients[0]
+        if dy is None:
+            return None, None, None, None
+        saved, weight, factor = ctx.saved_tensors
+        unit = saved.to(dy.dtype)
+        along = dy * unit
         dweight = along.reshape(-1, len(weight)).sum(0) if ctx.needs_input_grad[1] else None
-        share = along.mul_(weight).mean(-1, keepdim=True).mul_(factor.square())
-        return dx.mul_(weight).addcmul_(x, share, value=-1), dweight, None
+        share = along.mul_(weight).mean(-1, keepdim=True)
+        dx = torch.mul(dy, weight, out=along)
+        return dx.addcmul_(unit, share, value=-1).mul_(factor), dweight, None, None
