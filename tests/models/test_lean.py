@@ -242,3 +242,26 @@ def test_an_operator_graph_repeats_keys_where_no_fused_kernel_shares_them(monkey
     monkeypatch.setattr(program, "shares_keys", lambda query: False)
     torch.testing.assert_close(run(), wanted)
     assert sum(tensor.shape == query.shape for tensor in saved_by(nn.Module(), run)) >= 3
+
+
+def test_a_norm_and_its_adapters_save_no_float32_activations_in_bfloat16() -> None:
+    plain = adapted("llama")
+    model = leaner(plain)
+    block = model.get_base_model().model.layers[1]
+    x = torch.randn(2, 12, model.config.hidden_size, requires_grad=True)
+
+    def gradients(layer: Any) -> tuple[Tensor, ...]:
+        trained = [parameter for parameter in layer.mlp.parameters() if parameter.requires_grad]
+        return torch.autograd.grad(output(layer).float().square().sum(), [x, *trained])
+
+    def output(layer: Any) -> Tensor:
+        with torch.autocast("cpu", torch.bfloat16):
+            return layer.mlp(layer.post_attention_layernorm(x))
+
+    saved = [tensor for tensor in saved_by(model, partial(output, block)) if tensor.shape == x.shape]
+    assert {tensor.dtype for tensor in saved} == {torch.bfloat16}
+    assert len({tensor.data_ptr() for tensor in saved}) == 1
+    for fused_gradient, expected in zip(
+        gradients(block), gradients(plain.get_base_model().model.layers[1]), strict=True
+    ):
+        assert (fused_gradient - expected).norm() <= 0.03 * expected.norm()
