@@ -55,9 +55,10 @@ class Float16Pipeline(Pipeline):
 
 
 class Float16Trainer(Trainer):
-    def __init__(self, world: World, plan: Plan, pipeline: Pipeline, state: Float16State, **components: Any) -> None:
-        super().__init__(world, plan, pipeline, **components)
-        self.state = state
+    @property
+    def state(self) -> Float16State:
+        assert isinstance(self.pipeline, Float16Pipeline)
+        return self.pipeline.state
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
         if self.state.precision != "float16":
@@ -95,6 +96,7 @@ class _CheckedStep:
         self._begin = begin
         self._ready = ready
         self._sealed: list[Hashable] = []
+        self._predictions = trainer.pipeline.trained.count
         self.clock: list[float] = []
         self.loss = 0.0
         self.weight = 0.0
@@ -135,7 +137,8 @@ class _CheckedStep:
         return bool(torch.stack([block.own_sum.to(device) for block in self._trainer.blocks]).isfinite().all())
 
     async def _discard(self, buffers: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> None:
-        """Undo an attempt: its gradients, and its changes to running statistics."""
+        """Undo an attempt: its gradients, its predictions, and its changes to running statistics."""
+        self._trainer.pipeline.trained.rewind(self._predictions)
 
         def discard() -> None:
             for block in self._trainer.blocks:
@@ -158,4 +161,4 @@ class Float16Executor(Executor):
         return pipeline
 
     def _trainer(self, pipeline: Pipeline, local: ModelPart, before: Parts | None, **components: Any) -> Trainer:
-        return Float16Trainer(self.world, self.plan, pipeline, self.state, **components)
+        return Float16Trainer(self.world, self.plan, pipeline, **components)

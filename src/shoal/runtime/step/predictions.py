@@ -28,6 +28,15 @@ class Predictions:
             yield
         self._counts += [(Number(correct), Number(count)) for correct, count in counts]
 
+    @property
+    def count(self) -> int:
+        """The number of counted passes, for `rewind`."""
+        return len(self._counts)
+
+    def rewind(self, count: int) -> None:
+        """Forget the passes after the first `count`."""
+        del self._counts[count:]
+
     def take(self) -> list[float]:
         """[correct, all] since the last call, to be summed over workers; empty without an accuracy."""
         if not self._wanted:
