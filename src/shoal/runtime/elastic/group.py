@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 from shoal.core.decisions import all_gather
 from shoal.core.plan import Plan
 from shoal.core.state import Block
-from shoal.core.world import Members, Peer, Tag, Task, World
+from shoal.core.world import Members, Peer, Tag, Task, Work, World
 from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, NotAdmitted, UserError
 from shoal.job import Job
@@ -40,7 +40,7 @@ from shoal.runtime.elastic.member_state import (
 )
 from shoal.runtime.elastic.pace import SpeedMonitor
 from shoal.runtime.elastic.pending_transfers import PendingTransfers
-from shoal.runtime.elastic.replica_transfer import ReplicaTransfer
+from shoal.runtime.elastic.replica_transfer import ReplicaTransfer, state_digest
 from shoal.runtime.elastic.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
 from shoal.runtime.hooks.lora_phases import freeze_a, phases_of
 from shoal.runtime.hooks.omnilearn import by_speed
@@ -189,6 +189,9 @@ class Group:
         self._training_on = False
         if not self._pace.speed and len(members.peers) > 1 and self._tunes:
             await self._measure_briefly(parts)
+        if not done and len(members.peers) > 1 and world.numeric and parts.mixing.traits.replicas_equal:
+            work = Work("digest", lane="update", slow=True)
+            fields["initial"] = await world.run(partial(state_digest, parts.blocks), work)
         reports = await self._gather_states(parts, done, fields)
         earliest -= max(report.ahead for report in reports.values())
         self.since = since = max(earliest, *(report.done for report in reports.values()))

@@ -55,6 +55,7 @@ class MemberState:
         unsaved: whether a checkpoint was interrupted.
         baseline_batches: the batches of the initial model's evaluation that it has done, if that was cut short.
         rounded_at: the completed steps at which it last rounded its optimizer's moments for a joiner.
+        initial: before the first step, a digest of its buckets. Members with the same digest send each other none.
         merged: worker → how many of its steps this state contains, even if that worker fails.
         rested: ranges of steps that it has skipped since the last change.
         met: per bucket, the version of the shared state (see `Block.met`); -1 if nothing is shared.
@@ -82,6 +83,7 @@ class MemberState:
     unsaved: bool = False
     baseline_batches: int = 0
     rounded_at: int = -1
+    initial: str = ""
     merged: Mapping[Peer, int] = field(default_factory=dict)
     rested: tuple[tuple[int, int], ...] = ()
     met: tuple[int, ...] = ()
@@ -398,7 +400,8 @@ def _transfers(
                 if met < 0:  # each member has parameters of its own
                     holders = current[line]
                 senders[nearest(to, holders, size)] = weights[line]
-            if [*senders] != [to]:
+            untrained = report.initial and all(reports[sender].initial == report.initial for sender in senders)
+            if [*senders] != [to] and not untrained:
                 yield BucketMove(to=to, block=k, senders=senders, whole=report.line == NEW)
         if report.line == NEW:
             most = max(counting, key=lambda line: weights[line])

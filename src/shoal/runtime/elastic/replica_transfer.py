@@ -12,6 +12,9 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import torch
+
+from shoal.core.loading import digest_of
 from shoal.core.state import Block
 from shoal.core.state import transfer as bucket_state
 from shoal.core.state.packing import Packed, Spool, pack, unpack
@@ -28,6 +31,12 @@ STATE = "state"
 STATE_VECTORS = 3
 COMPACT_STATE_VECTORS = 2
 """Size of a bucket's state in timing mode, as a multiple of its parameters."""
+
+
+def state_digest(blocks: Sequence[Block]) -> str:
+    """A digest of the parameters and the optimizer state in `blocks`."""
+    states = (bucket_state.export_state(block, (), equal=True, whole=True) for block in blocks)
+    return digest_of([torch.as_tensor(value) for state in states for value in state.values()])
 
 
 class ReplicaTransfer:
