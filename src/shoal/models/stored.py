@@ -57,7 +57,9 @@ class Stored(LazyTensor):
 
     @property
     def T(self) -> Stored:  # noqa: N802
-        return Stored(self.data, self.scale, self.levels, self.size, self.dtype, self.first, not self.flipped, self.update)
+        return Stored(
+            self.data, self.scale, self.levels, self.size, self.dtype, self.first, not self.flipped, self.update
+        )
 
     def transpose(self, one: int, other: int) -> Stored | Tensor:
         last = {one % len(self.size), other % len(self.size)} == {len(self.size) - 2, len(self.size) - 1}

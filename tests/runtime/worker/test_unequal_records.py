@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections import Counter
 from collections.abc import Callable
@@ -23,8 +24,9 @@ from shoal.core.plan import Plan
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic import pool_plans, stage_speeds
+from shoal.runtime.elastic import group, pool_plans, stage_speeds
 from shoal.runtime.elastic.pool_plans import planned
+from shoal.runtime.elastic.replica_transfer import ReplicaTransfer
 from shoal.runtime.loop import samples
 from shoal.runtime.step import pipeline, tapering
 from shoal.runtime.worker import Outcome, Report, work
@@ -328,3 +330,38 @@ def test_a_later_stage_does_not_trace_the_earlier_blocks_for_every_length(
     assert apart(job, plan) < 1e-4
     assert traced["Embedding"] > 6  # distinct lengths
     assert traced["LlamaDecoderLayer"] == 3
+
+
+def test_a_member_that_joins_before_the_first_step_receives_no_parameters(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    moved = []
+    run = ReplicaTransfer.run
+
+    def recording(transfer: ReplicaTransfer, moves: Any, **named: Any) -> Any:
+        moved.extend(move for move in moves if move.block is not None)
+        return run(transfer, moves, **named)
+
+    monkeypatch.setattr(ReplicaTransfer, "run", recording)
+    job = records(*ADAPTIVE, "run.steps=2")
+    cluster = flat(2, latency=1e-4, bandwidth=1e9, flops=2e5, memory_bandwidth=1e12)
+    equal = train(job, cluster, Arrive(B, 0.1), first=1)
+    assert not moved
+    digests = map(str, itertools.count())
+    monkeypatch.setattr(group, "state_digest", lambda blocks: next(digests))
+    different = train(job, cluster, Arrive(B, 0.1), first=1)
+    assert moved
+    assert len({outcome.digest for played in (equal, different) for outcome in played.stayed}) == 1
+
+
+def test_the_speed_up_of_a_pipeline_counts_neither_recomputation_nor_further_passes(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def alone_s(count: int, *settings: str) -> float:
+        return train(records(*POOLED, "run.steps=2", *settings), homes(count)).reports("step")[-1]["alone_s"]
+
+    with_fixed_cost = alone_s(2)
+    monkeypatch.setattr(pipeline, "PASS_TOKENS", 0)  # as in the simulator
+    expected = alone_s(1)
+    assert alone_s(2, "plan.recompute=true") == pytest.approx(expected, rel=0.05)
+    assert with_fixed_cost < 0.9 * expected

@@ -250,6 +250,7 @@ class Training:
         since = self.history.since
         since.add(tally.loss, tally.weight)
         since.flops += tally.flops
+        since.extra_flops += tally.extra_flops
         since.computing_s += tally.computing_s
 
     async def _after_step(self, done: int) -> None:
@@ -340,7 +341,7 @@ class Training:
             }
             if world.open:
                 contributions = {peer: row[5 : len(values)] for peer, row in zip(peers, rows, strict=True)}
-                shares = contribution_fields(contributions, world.me)
+                shares = contribution_fields(contributions, world.me, since.extra_flops)
                 world.event("contributions", step=done, own_flops=since.flops, **shares)
                 fields |= shares
             self.tell(Report(kind="step", fields=fields))

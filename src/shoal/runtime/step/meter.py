@@ -18,12 +18,13 @@ from shoal.core.world import Tag, Task, World
 @dataclass(slots=True)
 class Tally:
     """Sums since the last report. `flops` and `computing_s` are those of the passes, without any recomputation's
-    FLOPs."""
+    FLOPs. `extra_flops` is the equivalent of the work that a pipeline adds: recomputation and further passes."""
 
     loss: float = 0.0
     weight: float = 0.0
     seconds: float = 0.0
     flops: float = 0.0
+    extra_flops: float = 0.0
     computing_s: float = 0.0
 
     def add(self, loss: float, weight: float, seconds: float = 0.0) -> None:

@@ -107,6 +107,7 @@ class ModuleStage(Stage):
             self._block_bytes = sum(sizes.values()) / (samples * len(blocks))
             self._measured_samples = samples
         kept.block_bytes = len(blocks) * samples * self._block_bytes
+        kept.block_share = len(blocks) / max(1, len(self._blocks))
 
     def _loss_pass(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
         """A loss with a reference runs the model twice. The reference's activations follow the others in the edges."""

@@ -32,7 +32,7 @@ from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.predictions import Predictions
 from shoal.runtime.step.stage import Inputs, Stage, TimingStage, Whole
-from shoal.runtime.step.tapering import tapered
+from shoal.runtime.step.tapering import PASS_TOKENS, tapered
 from shoal.runtime.step.wire import Mask, TeamCollectives, Wire
 from shoal.schedule import Action, Schedule, Stages, in_turns, shared_orders
 from shoal.utils import registry
@@ -155,6 +155,14 @@ class Pipeline:
             return tapered(samples, self.costs, self.devices, self._orders, micro=self.micro, most=most)
         ascending = self.costs.micro_batches(samples, self.micro, train=train)
         return ascending if len(self.devices) == 1 else pipeline_order(ascending)
+
+    def extra_amount(self, micros: Sequence[Sequence[int]]) -> float:
+        """Per micro-batch, the `amount` that costs as much as the passes which one device would not need."""
+        samples = [sample for micro in micros for sample in micro]
+        if self.costs is None or len({*self.devices}) == 1 or not samples:
+            return 0.0
+        alone = -(-len(samples) // max(self.micro, self.job.batch.micro))
+        return max(0.0, 1 - alone / len(micros)) * self.costs.of_tokens(PASS_TOKENS)
 
     def _order(self, microbatches: int) -> Sequence[Action]:
         """This device's actions in a step with this many micro-batches."""

@@ -31,13 +31,14 @@ from shoal.runtime.step.offloading import OffloadManager
 @dataclass(slots=True)
 class Kept:
     """The saved activations of one micro-batch. `later` holds its deferred weight gradients, and `block_bytes` is its
-    part of `Segment.kept_bytes`."""
+    part of `Segment.kept_bytes`, which holds `block_share` of the stage's blocks."""
 
     leaves: dict[str, Tensor]
     outputs: dict[str, Tensor] = field(default_factory=dict)
     later: list[Weights] | None = None
     shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
     block_bytes: float = 0.0
+    block_share: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,6 +129,12 @@ class Stage(ABC):
         work = self.segment.work
         kinds = ("F", kind) if self.fused else (kind,)
         return 0.0 if work is None else sum(Passes.cost(work, each, samples)[0] for each in kinds)
+
+    def recomputed_share(self, m: int) -> float:
+        """The fraction of the forward pass of micro-batch `m` that its backward pass, which is still due, repeats."""
+        if self.fused or not self.segment.recompute or self.segment.work is None:
+            return 0.0
+        return self.segment.work.recomputed * (1.0 - self._kept[m].block_share if m in self._kept else 1.0)
 
     def variable(self, edge: Edge) -> Tensor:
         """The parameter that `edge` hands out."""

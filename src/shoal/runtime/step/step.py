@@ -95,6 +95,7 @@ class Step:
         self.judged = pipeline.paths.judged(len(micros))
         self.pending_losses = {lot: len(batches) for lot, batches in self.judged.items()}
         self.remote_targets: dict[Key, float] = {}  # by lot, the targets of losses that others compute
+        self._extra_amount = pipeline.extra_amount(micros)
         self.left_out = 1.0  # assigned samples / computed samples
 
     @property
@@ -135,7 +136,11 @@ class Step:
     def _work(self, stage: Stage, kind: str, m: int) -> Work:
         """The cost of an action that is about to be computed."""
         amount = self.pipeline.amount(self.micros[m])
-        self.pipeline.computed.flops += stage.nominal_flops(kind, amount)
+        computed = self.pipeline.computed
+        computed.flops += stage.nominal_flops(kind, amount)
+        computed.extra_flops += stage.nominal_flops(kind, self._extra_amount)
+        if kind in "BI":
+            computed.extra_flops += stage.recomputed_share(m) * stage.nominal_flops("F", amount)
         return self.pipeline.work(stage, kind, amount, self.t, m)
 
     @contextmanager
