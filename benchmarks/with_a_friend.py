@@ -1,6 +1,6 @@
 """How much sooner `shoal finetune` ends with a second machine: whole commands, with their defaults.
 
-    python benchmarks/with_a_friend.py records.jsonl                 about 25 minutes on two cores; needs the lab
+    python benchmarks/with_a_friend.py records.jsonl                 about 30 minutes on two cores; needs the lab
     python benchmarks/with_a_friend.py records.jsonl alone stages    only these rows
 
 LoRA on SmolLM2-135M for one epoch. Each machine has one unpaced core and the model on its disk. The second is behind a
@@ -9,6 +9,7 @@ home router, and joins as soon as the invitation is printed.
 * alone: one machine.
 * limit: two independent short runs at once, which shows what the second core of this machine can add.
 * friend: data parallel.
+* slower: the same, while a busy loop takes half of the second machine's core.
 * stages: a pipeline with ample memory.
 * pool: a pipeline of machines that each offer `--memory`.
 """
@@ -38,7 +39,7 @@ CLUSTER = """
 defaults.within_island = {{ latency = "20 ms", bandwidth = "{link}" }}
 device = [{{ name = "pc", count = 2, speed = "40 GFLOP/s", memory = "8 GB" }}]
 """
-ROWS = ("alone", "limit", "friend", "stages", "pool")
+ROWS = ("alone", "limit", "friend", "slower", "stages", "pool")
 HELD_OUT = 16
 LIMIT_STEPS = 6
 DEADLINE_S = 3600.0
@@ -58,6 +59,10 @@ class Result:
         return statistics.median(self.steps.values())
 
 
+def on_core(number: int, *program: str) -> list[str]:
+    return ["taskset", "-c", str(sorted(os.sched_getaffinity(0))[number]), *program]
+
+
 class Command:
     """`shoal` on one core of a host of the lab, with a home of its own."""
 
@@ -70,8 +75,7 @@ class Command:
             "HF_HUB_OFFLINE": "1",
             "HF_HOME": os.environ.get("HF_HOME", str(Path.home() / ".cache/huggingface")),
         }
-        core = str(sorted(os.sched_getaffinity(0))[number])
-        program = ["taskset", "-c", core, sys.executable, "-m", "shoal", *words, "--json"]
+        program = on_core(number, sys.executable, "-m", "shoal", *words, "--json")
         self.lines: list[dict[str, Any]] = []
         self._began = self._ended = time.monotonic()
         argv = lab.command(list(lab.hosts)[number], program)
@@ -118,6 +122,9 @@ def measure(row: str, lab: labs.Lab, root: Path, job: Sequence[str], memory: str
             brief = ("--steps", str(LIMIT_STEPS), "--set", "run.sample=0", "--set", "run.eval_batches=1")
             runs = [start(number, *job, *brief, "--set", "run.log_every=3") for number in (0, 1)]
             return max((run.result() for run in runs), key=lambda result: result.step_s)
+        if row == "slower":
+            busy_loop = stack.enter_context(subprocess.Popen(on_core(1, sys.executable, "-c", "while True: pass")))
+            stack.callback(busy_loop.kill)
         offer = ("--memory", memory) if row == "pool" else ()
         planner = PIPELINE if row == "stages" else ()
         host = start(0, *job, "--epochs", "1", "--host", "--name", "host", *offer, *planner)
@@ -143,7 +150,7 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--records", type=int, default=256)
     parser.add_argument("--link", default="50 Mbps")
-    parser.add_argument("--memory", default="850 MB")
+    parser.add_argument("--memory", default="990 MB", help="the default is just too little for one member")
     parser.add_argument("--keep", type=Path, help="work in this existing folder, and keep it")
     options = parser.parse_args()
     if unknown := {*options.rows} - {*ROWS}:
