@@ -171,7 +171,11 @@ class _Worker:
         return nbytes * self._touch * self._factor()
 
     def gate(self, gradients: Sequence[float]) -> float:
-        """When the gradient norm is known, given when each bucket's gradient is available."""
+        """When the gradient norm is known, given when each bucket's gradient is available. All are read at once."""
+        return max(gradients) + self.touch(sum(part.wire_bytes for part in self.parts))
+
+    def gate_by_bucket(self, gradients: Sequence[float]) -> float:
+        """As `gate`, if each gradient is read as soon as it is available."""
         free = 0.0
         for when, part in sorted(zip(gradients, self.parts, strict=True), key=lambda pair: pair[0]):
             free = max(free, when) + self.touch(part.wire_bytes)
@@ -254,7 +258,7 @@ def _mix(
             whole = each.done[n] + me.touch(sum(4.0 * part.x_bytes for part in work.parts))
             way[peer] = max(way[peer], alone if overlap else whole)
     for peer, worker in workers.items():
-        gate = worker.gate(worker.ready)
+        gate = worker.gate(worker.ready) if topology is None else worker.gate_by_bucket(worker.ready)
         worker.update(gate if overlap else max(gate, busy[peer], way[peer]))
         worker.begun = max(worker.begun, busy[peer], way[peer])
 
