@@ -95,6 +95,9 @@ class Gossip(Averaging):
         return t
 
     async def update(self, block: Block, t: int) -> None:
+        if len(block.owners.peers) == 1 and block.key not in self._flight:
+            await self.clip_and_step(block, t)
+            return
         scale = await self.gate.scale(block, t)
         if self.order == "adapt-while-combine":
             mix = self._flight.pop(block.key, None)  # None: no neighbours in this step

@@ -258,7 +258,9 @@ def _mix(
             whole = each.done[n] + me.touch(sum(4.0 * part.x_bytes for part in work.parts))
             way[peer] = max(way[peer], alone if overlap else whole)
     for peer, worker in workers.items():
-        gate = worker.gate(worker.ready) if topology is None else worker.gate_by_bucket(worker.ready)
+        gate = (
+            worker.gate(worker.ready) if topology is None or len(workers) == 1 else worker.gate_by_bucket(worker.ready)
+        )
         worker.update(gate if overlap else max(gate, busy[peer], way[peer]))
         worker.begun = max(worker.begun, busy[peer], way[peer])
 
