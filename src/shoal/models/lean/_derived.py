@@ -30,16 +30,16 @@ class Derivation:
     cast: Tensor | None = None
 
 
-def attach(x: Tensor, derivation: Derivation) -> None:
+def set_derivation(x: Tensor, derivation: Derivation) -> None:
     """Declare how `x` is derived. That holds until `x` is modified."""
     setattr(x, _ATTRIBUTE, (tensor_version(x), derivation))
 
 
-def detach(x: Tensor) -> None:
+def clear_derivation(x: Tensor) -> None:
     delattr(x, _ATTRIBUTE)
 
 
 def derivation_of(x: Tensor) -> Derivation:
-    """What was attached to `x`, or else `x` as its own source."""
+    """What was set for `x`, or else `x` as its own source."""
     attached = getattr(x, _ATTRIBUTE, None)
     return attached[1] if attached is not None and attached[0] == tensor_version(x) else Derivation((x,))

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from shoal.models.lean._common import is_observed, twin
-from shoal.models.lean._derived import Derivation, attach, detach
+from shoal.models.lean._derived import Derivation, clear_derivation, set_derivation
 from shoal.models.swapping import swap
 from shoal.utils.torch_private import own_children, unset_fake_temporarily
 
@@ -41,11 +41,11 @@ class _Fused(nn.Module):
             return super().forward(x)
         gate, up = self.gate_proj(x), self.up_proj(x)
         product: Any = _Gated.apply(gate, up, self.shoal_activation)
-        attach(product, Derivation((gate, up), partial(_product, activation=self.shoal_activation)))
+        set_derivation(product, Derivation((gate, up), partial(_product, activation=self.shoal_activation)))
         try:
             return self.down_proj(product)
         finally:
-            detach(product)  # a layer that saves the product must not keep its sources from being offloaded
+            clear_derivation(product)  # so that a saved product does not keep its sources from being offloaded
 
 
 class _Gated(torch.autograd.Function):

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from shoal.models.lean._common import twin
-from shoal.models.lean._derived import Derivation, attach
+from shoal.models.lean._derived import Derivation, set_derivation
 from shoal.models.stored import compute_dtype
 from shoal.models.swapping import swap
 from shoal.utils.gpu import has_fused_rms_norm
@@ -60,9 +60,9 @@ class _Fused(nn.Module):
         shared = torch.is_grad_enabled() and not weight.requires_grad
         dtype = compute_dtype(x) if shared else x.dtype
         outputs: Any = _Norm.apply(x, weight, eps, dtype)
-        y, unit = outputs
+        y, normalised = outputs
         if shared:
-            attach(y, Derivation((unit,), columns=weight, cast=None if y.dtype == dtype else y.to(dtype)))
+            set_derivation(y, Derivation((normalised,), columns=weight, cast=None if y.dtype == dtype else y.to(dtype)))
         return y
 
 
@@ -73,13 +73,13 @@ class _Norm(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-        unit = x * x
-        factor = unit.mean(-1, keepdim=True).add_(eps).rsqrt_()
-        saved = torch.mul(x, factor, out=unit).to(dtype)
+        normalised = x * x
+        factor = normalised.mean(-1, keepdim=True).add_(eps).rsqrt_()
+        saved = torch.mul(x, factor, out=normalised).to(dtype)
         ctx.save_for_backward(saved, weight, factor)
         ctx.mark_non_differentiable(saved)
         ctx.set_materialize_grads(False)
-        return unit * weight if saved is unit else unit.mul_(weight), saved
+        return normalised * weight if saved is normalised else normalised.mul_(weight), saved
 
     @staticmethod
     @torch.autograd.function.once_differentiable
@@ -88,9 +88,9 @@ class _Norm(torch.autograd.Function):
         if dy is None:
             return None, None, None, None
         saved, weight, factor = ctx.saved_tensors
-        unit = saved.to(dy.dtype)
-        along = dy * unit
+        normalised = saved.to(dy.dtype)
+        along = dy * normalised
         dweight = along.reshape(-1, len(weight)).sum(0) if ctx.needs_input_grad[1] else None
         share = along.mul_(weight).mean(-1, keepdim=True)
         dx = torch.mul(dy, weight, out=along)
-        return dx.addcmul_(unit, share, value=-1).mul_(factor), dweight, None, None
+        return dx.addcmul_(normalised, share, value=-1).mul_(factor), dweight, None, None
