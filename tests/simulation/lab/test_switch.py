@@ -8,7 +8,7 @@ import pytest
 
 from shoal.cluster import parse
 from shoal.simulation.lab.layout import LONGEST, SHORTEST, Settings, commands, packet_bytes, rate, sysctls
-from shoal.simulation.lab.switch import sort
+from shoal.simulation.lab.switch import sort, trains
 from simulation.lab.hosts import make
 
 
@@ -43,6 +43,15 @@ def test_fragments_of_a_datagram_are_one_flow_whatever_is_in_them() -> None:
 @pytest.mark.parametrize("junk", [b"", b"\x45", b"\x60" * 39, b"\x00" * 60])
 def test_what_is_no_ip_packet_is_not_carried(junk: bytes) -> None:
     assert sort(junk) is None
+
+
+@pytest.mark.parametrize(
+    ("most_bytes", "expected"),
+    [(0, [[3], [2], [9], [1], [4]]), (5, [[3, 2], [9], [1, 4]]), (19, [[3, 2, 9, 1, 4]])],
+)
+def test_trains_keep_the_order_of_packets_and_their_limit(most_bytes: int, expected: list[list[int]]) -> None:
+    packets = [bytes(length) for length in (3, 2, 9, 1, 4)]
+    assert [[len(packet) for packet in train] for train in trains(packets, most_bytes)] == expected
 
 
 def test_packets_are_short_on_slow_links_and_long_on_fast_ones() -> None:

@@ -96,14 +96,10 @@ class FaultInjector:
         if change.bandwidth is not None:
             self._shaper.pipes[way.pipe].rate = change.bandwidth
             back = (pair[1], pair[0])
-            mtu = packet_bytes(min(self._rate(pair), self._rate(back)))
+            mtu = packet_bytes(min(self._shaper.rate(*pair), self._shaper.rate(*back)))
             for here, there in (pair, back):
                 routes = [route(address, mtu, self._congestion) for address in self._addresses[there]]
                 namespaces.change(self._hosts[here], routes)
-
-    def _rate(self, pair: tuple[int, int]) -> float:
-        pipe = self._shaper.pipes[self._shaper.ways[pair].pipe]
-        return min(self._shaper.up[pair[0]].rate, pipe.rate, self._shaper.down[pair[1]].rate)
 
     def _limit_files(self, host: int, *, full: bool) -> None:
         """Emulate a full disk, or end that, through the file size limit of the host's processes."""

@@ -56,15 +56,14 @@ def routers(texts: list[str], hosts: list[str]) -> tuple[tuple[str, Kind], ...]:
 
 @dataclass(slots=True)
 class _Mapping:
-    """One port of the router. `heard` maps each remote endpoint to the time until which it may reply."""
+    """One port of the router. `heard` maps each remote endpoint to the time until which it may reply, and `until` is
+    the latest of those."""
 
     key: tuple[int, bytes, Endpoint]
     port: bytes
     inside: bytes
     heard: dict[Endpoint, float] = field(default_factory=dict)
-
-    def idle(self, now: float) -> bool:
-        return all(until < now for until in self.heard.values())
+    until: float = 0.0
 
 
 class Router:
@@ -89,9 +88,10 @@ class Router:
         to = packet[16:20] + (port if ping else packet[at + 2 : at + 4])
         key = (protocol, port, to if self._kind == "symmetric" else b"")
         mapping = self._by_key.get(key)
-        if mapping is None or mapping.idle(now):
+        if mapping is None or mapping.until < now:
             mapping = self._map(key, port, now)
-        mapping.heard[packet[16:20] + (mapping.port if ping else to[4:])] = now + IDLE_S
+        mapping.until = now + IDLE_S
+        mapping.heard[packet[16:20] + (mapping.port if ping else to[4:])] = mapping.until
         return _rewritten(packet, 12, self._outside, at, mapping.port)
 
     def enter(self, packet: bytes, now: float) -> bytes | None:
@@ -110,7 +110,7 @@ class Router:
             port = struct.pack("!H", FIRST_PORT + self._next % PORTS)
             self._next += 1
             old = self._by_port.get((key[0], port))
-            if old is None or old.idle(now):
+            if old is None or old.until < now:
                 break
         if old is not None and self._by_key.get(old.key) is old:
             del self._by_key[old.key]
@@ -129,26 +129,20 @@ def _ports(packet: bytes, ping: int) -> int:
 
 
 def _rewritten(packet: bytes, at_address: int, address: bytes, at_port: int, port: bytes) -> bytes:
-    """`packet` with another address and port, and updated checksums (RFC 1624)."""
+    """`packet` with another address and port, and updated checksums (RFC 1624).
+
+    Checksums are sums of 16-bit words modulo 2¹⁶ − 1, so a field of several words counts as one number.
+    """
     protocol = packet[9]
-    old = packet[at_address : at_address + 4]
+    address_change = int.from_bytes(packet[at_address : at_address + 4]) - int.from_bytes(address)
+    port_change = int.from_bytes(packet[at_port : at_port + 2]) - int.from_bytes(port)
     changed = bytearray(packet)
-    changed[at_address : at_address + 4], changed[at_port : at_port + 2] = address, port
-    changed[10:12] = _checksum(packet[10:12], old, address)
+    changed[at_address : at_address + 4] = address
+    changed[at_port : at_port + 2] = port
+    changed[10:12] = ((int.from_bytes(packet[10:12]) + address_change) % 0xFFFF).to_bytes(2)
     at = (packet[0] & 15) * 4 + _CHECKSUM[protocol]
-    was = packet[at : at + 2]
-    if protocol != _UDP or was != b"\0\0":  # a UDP checksum is optional
-        pseudo = (b"", b"") if protocol == _ICMP else (old, address)
-        said = _checksum(was, pseudo[0] + packet[at_port : at_port + 2], pseudo[1] + port)
-        changed[at : at + 2] = b"\xff\xff" if protocol == _UDP and said == b"\0\0" else said
+    checksum = int.from_bytes(packet[at : at + 2])
+    if checksum or protocol != _UDP:  # in UDP, zero stands for none
+        checksum = (checksum + port_change + (0 if protocol == _ICMP else address_change)) % 0xFFFF
+        changed[at : at + 2] = (0xFFFF if protocol == _UDP and not checksum else checksum).to_bytes(2)
     return bytes(changed)
-
-
-def _checksum(was: bytes, old: bytes, new: bytes) -> bytes:
-    """The checksum after the words of `old` have become those of `new`."""
-    total = ~int.from_bytes(was, "big") & 0xFFFF
-    for k in range(0, len(old), 2):
-        total += (~int.from_bytes(old[k : k + 2], "big") & 0xFFFF) + int.from_bytes(new[k : k + 2], "big")
-    while total >> 16:
-        total = (total & 0xFFFF) + (total >> 16)
-    return struct.pack("!H", ~total & 0xFFFF)

@@ -221,6 +221,10 @@ class Shaper:
         self.pipes = {p: Server(p, rate, depth_s, self.agenda, self._left_pipe) for p, rate in pipes.items()}
         self.down = {n: Server(f"down {n}", rate, depth_s, self.agenda, self._arrived) for n, rate in down.items()}
 
+    def rate(self, src: int, dst: int) -> float:
+        """The bottleneck bandwidth from host `src` to host `dst`, in bytes/s."""
+        return min(self.up[src].rate, self.pipes[self.ways[src, dst].pipe].rate, self.down[dst].rate)
+
     def offer(self, now: float, src: int, dst: int, flow: Flow, packet: Packet, size: int) -> None:
         """Host `src` sends a packet of `size` bytes to host `dst`; packets of one `flow` stay in order."""
         way = self.ways.get((src, dst))

@@ -14,8 +14,8 @@ import select
 import signal
 import socket
 import sys
-from collections.abc import Callable
-from itertools import permutations
+from collections.abc import Callable, Iterable, Iterator
+from itertools import groupby, permutations
 from pathlib import Path
 from random import Random
 from time import monotonic
@@ -25,7 +25,7 @@ from shoal.cluster import Cluster, parse
 from shoal.errors import UserError
 from shoal.simulation.lab import clocks, namespaces
 from shoal.simulation.lab.fault_injection import FaultInjector
-from shoal.simulation.lab.layout import Settings, addresses, commands, sysctls
+from shoal.simulation.lab.layout import Settings, addresses, commands, packet_bytes, sysctls
 from shoal.simulation.lab.namespaces import Namespace, kill_all
 from shoal.simulation.lab.nat import Kind, Router, outside
 from shoal.simulation.lab.script import Change
@@ -36,14 +36,19 @@ BURST = 32
 LONGEST_WAIT = 1.0
 LATE_S = 0.001
 """Events later than this are counted: they show that the machine is too busy for accurate emulation."""
-BATCH_S = 0.0005
-BATCH_LATENCIES = 0.025
-"""While packets follow each other closely, the switch handles them at intervals of `BATCH_S`, or of this share of the
-lowest latency. Waking for each one would take much of a core from the hosts."""
+BUSY_EVENTS = 8
+SHORTEST_BATCH_S = 0.000125
+BATCH_S = 0.002
+BATCH_LATENCIES = 0.1
+"""While more than `BUSY_EVENTS` are pending, the switch handles them at intervals of `BATCH_S`, or of this share of
+the lowest latency. Waking for each one would take much of a core from the hosts."""
 TERM_GRACE = 1.0
 CLOCKS = "clocks"
 """The file of clock offsets in a lab's folder."""
 _TCP, _UDP = 6, 17
+
+Train = list[bytes]
+"""Consecutive packets of one flow, which the shaper treats as one."""
 
 
 class Switch:
@@ -79,7 +84,7 @@ class Switch:
             pipes={link.pipe: link.bandwidth_bytes_per_s for link in links.values()},
             depth_s=settings.queue_s,
             seed=settings.seed,
-            spoil=spoil,
+            spoil=lambda train, random: [spoil(packet, random) for packet in train],
         )
         clocks.make(folder / CLOCKS, len(self.names))
         self._injector = FaultInjector(
@@ -93,6 +98,7 @@ class Switch:
         self.began, self.turns, self.late, self.latest_s, self.refused = monotonic(), 0, 0, 0.0, 0
         self._over = False
         self._batch_s = self._batch_interval()
+        self._train_bytes = self._train_limits()
         self._behind = False
         """Whether a host had more packets than one turn reads."""
         self._tuns = {host.tun: n for n, host in enumerate(self.hosts)}
@@ -117,7 +123,7 @@ class Switch:
             self._readers[lifeline] = self._feel
         agenda = self.shaper.agenda
         while not self._over:
-            if self._batch_s and agenda.pending > BURST and not self._behind:
+            if self._batch_s and agenda.pending > BUSY_EVENTS and not self._behind:
                 select.select((), (), (), self._batch_s)
             self._behind = False
             wait = min(max(agenda.next_time() - monotonic(), 0.0), LONGEST_WAIT)
@@ -135,39 +141,55 @@ class Switch:
         """0.0 if the links are so short that batches would save nothing."""
         lowest_s = min((way.latency_s for way in self.shaper.ways.values()), default=0.0)
         interval_s = min(BATCH_S, BATCH_LATENCIES * lowest_s)
-        return interval_s if interval_s > BATCH_S / 4 else 0.0
+        return interval_s if interval_s > SHORTEST_BATCH_S else 0.0
+
+    def _train_limits(self) -> dict[tuple[int, int], int]:
+        """The longest train on each link: its MTU, or 0 where packets are lost or damaged one by one."""
+        shaper = self.shaper
+        return {
+            pair: 0 if way.loss or way.corrupt else packet_bytes(shaper.rate(*pair))
+            for pair, way in shaper.ways.items()
+        }
 
     def _take(self, tun: int) -> None:
-        """Read outgoing packets from a host."""
+        """Pass a host's outgoing packets to the shaper, in trains. QUIC's packets are short whatever the MTU, and
+        shaping each of them would take much of a core from the hosts."""
         src = self._tuns[tun]
         now = monotonic()
-        for _ in range(BURST):
-            try:
-                packet = os.read(tun, 1 << 16)
-            except BlockingIOError:
-                return
-            except OSError:  # the interface was taken down on the host
-                del self._readers[tun]
-                self.shaper.agenda.at(now + LONGEST_WAIT, self._listen_again, tun)
-                return
-            if router := self._routers.get(src):
-                packet = router.leave(packet, now) or b""
-            found = sort(packet)
+        for found, packets in groupby(self._read(tun, now), key=sort):
             dst = self._number.get(found[0]) if found else None
             if found is not None and dst is not None and dst != src:
-                self.shaper.offer(now, src, dst, found[1], packet, len(packet))
-        self._behind = True
+                for train in trains(packets, self._train_bytes[src, dst]):
+                    self.shaper.offer(now, src, dst, found[1], train, sum(map(len, train)))
+
+    def _read(self, tun: int, now: float) -> list[bytes]:
+        """Outgoing packets of a host, after its router. One that the router has dropped is empty."""
+        router = self._routers.get(self._tuns[tun])
+        packets: list[bytes] = []
+        try:
+            for _ in range(BURST):
+                packet = os.read(tun, 1 << 16)
+                packets.append(packet if router is None else router.leave(packet, now) or b"")
+            self._behind = True
+        except BlockingIOError:
+            pass
+        except OSError:  # the interface was taken down on the host
+            del self._readers[tun]
+            self.shaper.agenda.at(now + LONGEST_WAIT, self._listen_again, tun)
+        return packets
 
     def _listen_again(self, _: float, tun: int) -> None:
         self._readers[tun] = self._take
 
-    def _deliver(self, dst: int, packet: bytes) -> None:
-        if (router := self._routers.get(dst)) and not (packet := router.enter(packet, monotonic()) or b""):
-            return
-        try:
-            os.write(self.hosts[dst].tun, packet)
-        except OSError:
-            self.refused += 1  # the host's own queue is full: lost, as in a real one
+    def _deliver(self, dst: int, train: Train) -> None:
+        router = self._routers.get(dst)
+        for packet in train:
+            if router is not None and not (packet := router.enter(packet, monotonic()) or b""):
+                continue
+            try:
+                os.write(self.hosts[dst].tun, packet)
+            except OSError:
+                self.refused += 1  # the host's own queue is full: lost, as in a real one
 
     def _feel(self, lifeline: int) -> None:
         if not os.read(lifeline, 1 << 12):
@@ -229,6 +251,7 @@ class Switch:
         print(f"{monotonic() - self.began:.3f} s: {json.dumps(told)}", file=sys.stderr, flush=True)  # noqa: T201
         self._injector.happen(Change(**told))
         self._batch_s = self._batch_interval()
+        self._train_bytes = self._train_limits()
 
     def status(self) -> dict[str, Any]:
         """The lab's configuration and counters, as JSON."""
@@ -287,6 +310,21 @@ class Switch:
             kill_all(inodes, signal.SIGKILL)
         for net in kept:
             os.close(net)
+
+
+def trains(packets: Iterable[bytes], most_bytes: int) -> Iterator[Train]:
+    """`packets` in their order, in trains of one packet or at most `most_bytes`."""
+    train: Train = []
+    nbytes = 0
+    for packet in packets:
+        if train and nbytes + len(packet) > most_bytes:
+            yield train
+            train = []
+            nbytes = 0
+        train.append(packet)
+        nbytes += len(packet)
+    if train:
+        yield train
 
 
 def spoil(packet: bytes, random: Random) -> bytes:
