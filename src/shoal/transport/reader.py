@@ -19,12 +19,21 @@ class Reader:
     Args:
         receive: like ``recv_into``: reads at least one byte and returns the count. Raises at the end of the stream.
         pin: receive into page-locked memory, for asynchronous copies to a GPU.
+        longest_pause_s: see `pause_s`.
     """
 
     def __init__(
-        self, receive: Callable[[memoryview], Awaitable[int]], *, pin: bool = False, limits: Limits = LIMITS
+        self,
+        receive: Callable[[memoryview], Awaitable[int]],
+        *,
+        pin: bool = False,
+        limits: Limits = LIMITS,
+        longest_pause_s: float = LONGEST_PAUSE_S,
     ) -> None:
-        self._receive, self._pin, self._limits = receive, pin, limits
+        self._receive = receive
+        self._pin = pin
+        self._limits = limits
+        self._longest_pause_s = longest_pause_s
         self._ahead = memoryview(bytearray(PREFIX.size + limits.header_bytes))  # read-ahead buffer
         self._start = self._stop = 0
 
@@ -65,15 +74,16 @@ class Reader:
         began, buffered = now(), ahead
         while ahead < len(into):
             ahead += (got := await self._receive(into[ahead:]))
-            if got < BATCH_BYTES and (pause := pause_s(ahead - buffered, now() - began, len(into) - ahead)):
+            pause = pause_s(ahead - buffered, now() - began, len(into) - ahead, self._longest_pause_s)
+            if pause and got < BATCH_BYTES:
                 await asyncio.sleep(pause)
 
 
-def pause_s(received: int, elapsed_s: float, missing: int) -> float:
+def pause_s(received: int, elapsed_s: float, missing: int, longest_s: float = LONGEST_PAUSE_S) -> float:
     """How long to let the rest of a tensor accumulate, so that a slow link does not wake the reader for every packet.
 
     The pause ends long before the `missing` bytes are due, and there is none on links that fill a batch sooner than a
     timer could fire. A rate that was measured only briefly allows only a brief pause.
     """
-    pause = min(min(BATCH_BYTES, missing / 2) * elapsed_s / received, elapsed_s / 4, LONGEST_PAUSE_S)
+    pause = min(min(BATCH_BYTES, missing / 2) * elapsed_s / received, elapsed_s / 4, longest_s)
     return pause if pause >= SHORTEST_PAUSE_S else 0.0
