@@ -30,6 +30,9 @@ TRIMMED_MEMBER_BYTES = 45e6
 STACK_BYTES = 2 << 20
 KEPT_KERNELS = 32
 POLL_S = 0.01
+LONGEST_POLL_S = 0.2
+"""The heap is taken to grow by at most `MARGIN_BYTES` in `POLL_S`. Far below the budget it is checked less often,
+since each check interrupts the computation."""
 _STATM = Path("/proc/self/statm")
 _ARENA_MAX = -8
 _MMAP_THRESHOLD = -3
@@ -66,18 +69,25 @@ def release() -> None:
 
 def private_bytes() -> int:
     """Resident memory of this process that no file backs."""
-    resident, shared = map(int, _STATM.read_bytes().split()[1:3])
+    return _private_bytes(_STATM.read_bytes())
+
+
+def _private_bytes(statm: bytes) -> int:
+    resident, shared = map(int, statm.split()[1:3])
     return (resident - shared) * os.sysconf("SC_PAGE_SIZE")
 
 
 def _trim_above(limit: float, trim: Callable[[], object], over: threading.Event) -> None:
     lowest = 0
-    while not over.wait(POLL_S):
-        now = private_bytes()
-        lowest = min(lowest, now)
-        if now > max(limit, lowest + GROWTH_BYTES):
-            trim()
-            lowest = private_bytes()
+    wait_s = POLL_S
+    with _STATM.open("rb", buffering=0) as statm:
+        while not over.wait(wait_s):
+            now = _private_bytes(os.pread(statm.fileno(), 256, 0))
+            lowest = min(lowest, now)
+            if now > max(limit, lowest + GROWTH_BYTES):
+                trim()
+                lowest = private_bytes()
+            wait_s = min(LONGEST_POLL_S, POLL_S * max(1.0, (limit - now) / MARGIN_BYTES))
 
 
 def _glibc() -> Any:
