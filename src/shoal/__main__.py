@@ -1,6 +1,21 @@
-"""``python -m shoal`` is ``shoal``."""
+"""The program ``shoal``, which ``python -m shoal`` runs too."""
 
-from shoal.cli.main import main
+import sys
+
+from shoal.runtime.launch import heap
+
+TRAINING_COMMANDS = ("finetune", "host", "join", "train")
+
+
+def run() -> None:
+    """A command that trains may start again first, so the other modules are imported only after that."""
+    command = next((word for word in sys.argv[1:] if not word.startswith("-")), "")
+    if command in TRAINING_COMMANDS:
+        heap.restart_without_thread_caches()
+    from shoal.cli.main import main
+
+    main()
+
 
 if __name__ == "__main__":
-    main()
+    run()

@@ -1,4 +1,4 @@
-"""The entry point of ``shoal``, and its error handling.
+"""The commands of ``shoal``, and their error handling.
 
 An error caused by a user or a peer is one line on standard error, with its own exit status. Without ``--debug``, a
 traceback means a bug in Shoal or in the model's code.
@@ -96,7 +96,7 @@ def _common(
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command line and exit; the entry point of ``shoal``.
+    """Run the command line and exit.
 
     Args:
         arguments: without the program's name; None takes them from the process.

@@ -38,6 +38,40 @@ def test_holes_are_returned_only_near_a_budget(budget: float, seconds: float, tr
     assert grown <= 60e6 if trimmed else grown > 90e6
 
 
+RESTARTING = """
+import os, sys
+from shoal.runtime.launch import heap
+
+heap._glibc_version = lambda: (2, int(sys.argv[1]))
+print("started", flush=True)
+heap.restart_without_thread_caches()
+print(os.environ[heap.TUNABLES], sys.argv[2:], sys.stdin.read())
+"""
+OTHER_TUNABLE = "glibc.pthread.mutex_spin_count=10"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="glibc's heap")
+@pytest.mark.parametrize(
+    ("minor", "tunables", "starts", "expected"),
+    [
+        (36, "", 2, heap.NO_THREAD_CACHES),
+        (36, OTHER_TUNABLE, 2, f"{OTHER_TUNABLE}:{heap.NO_THREAD_CACHES}"),
+        (36, "glibc.malloc.tcache_count=3", 1, "glibc.malloc.tcache_count=3"),
+        (39, "", 1, ""),
+    ],
+    ids=["old glibc", "other tunables stay", "the user's heap settings stay", "new glibc"],
+)
+def test_a_program_restarts_once_with_its_arguments_and_input(
+    minor: int, tunables: str, starts: int, expected: str
+) -> None:
+    command = [sys.executable, "-c", RESTARTING, str(minor), "two words"]
+    environment = os.environ | {heap.TUNABLES: tunables}
+    done = subprocess.run(
+        command, env=environment, input="text", capture_output=True, text=True, timeout=60, check=True
+    )
+    assert done.stdout == "started\n" * starts + f"{expected} ['two words'] text\n"
+
+
 LIMITED = """
 import os, resource, sys, threading
 from shoal.runtime.launch import heap

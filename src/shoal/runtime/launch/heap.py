@@ -1,8 +1,7 @@
 """Keeps a CPU worker's heap within the memory that its plan promises.
 
-glibc cannot reuse a freed aligned block for one of equal size, so a training step leaves holes that take about as much
-resident memory as its activations. Mapping every tensor separately avoids them, but page faults then slow a step by a
-third. Instead, the holes are returned to the system whenever the process nears its budget.
+A training step leaves holes in glibc's heap. Mapping every tensor separately avoids them, but page faults then slow a
+step by a third. Instead, the holes are returned to the system whenever the process nears its budget.
 """
 
 from __future__ import annotations
@@ -11,11 +10,14 @@ import ctypes
 import gc
 import math
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+from shoal.runtime.launch import kernel
 
 MARGIN_BYTES = 40e6
 """Trimming begins this far below the budget."""
@@ -33,6 +35,10 @@ POLL_S = 0.01
 LONGEST_POLL_S = 0.2
 """The heap is taken to grow by at most `MARGIN_BYTES` in `POLL_S`. Far below the budget it is checked less often,
 since each check interrupts the computation."""
+TUNABLES = "GLIBC_TUNABLES"
+NO_THREAD_CACHES = "glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0"
+MERGING_GLIBC = (2, 39)
+"""From this version on, the remainders of an aligned block bypass the caches."""
 _STATM = Path("/proc/self/statm")
 _ARENA_MAX = -8
 _MMAP_THRESHOLD = -3
@@ -93,6 +99,32 @@ def _trim_above(limit: float, trim: Callable[[], object], over: threading.Event)
 def _glibc() -> Any:
     libc = ctypes.CDLL(None) if _STATM.exists() else None
     return libc if hasattr(libc, "malloc_trim") else None
+
+
+def restart_without_thread_caches() -> None:
+    """Run this program again with glibc's caches of small blocks turned off, which is possible only at its start.
+
+    The bytes around an aligned block go to those caches, so a freed tensor cannot merge with them, and is too small for
+    the next tensor of its size. The holes then take about as much memory as the activations.
+    """
+    tunables = os.environ.get(TUNABLES, "")
+    if NO_THREAD_CACHES in tunables:
+        kernel.set_process_name("shoal")  # instead of the interpreter's
+        return
+    arguments = sys.argv[1:]
+    is_own_process = "torch" not in sys.modules and sys.orig_argv[-len(arguments) :] == arguments
+    if is_own_process and "glibc.malloc" not in tunables and _glibc_version() < MERGING_GLIBC:
+        environment = {**os.environ, TUNABLES: ":".join(filter(None, (tunables, NO_THREAD_CACHES)))}
+        with suppress(OSError):
+            os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
+
+
+def _glibc_version() -> tuple[float, ...]:
+    """Infinite with another C library."""
+    with suppress(AttributeError, OSError, ValueError):
+        version = (os.confstr("CS_GNU_LIBC_VERSION") or "").removeprefix("glibc ")
+        return tuple(map(int, version.split(".")[:2]))
+    return (math.inf,)
 
 
 def keep_few_kernels() -> None:
