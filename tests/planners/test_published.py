@@ -159,6 +159,30 @@ def test_predictions_go_by_the_times_of_this_machine(load: Load, planner: str, m
     assert json.loads((job.base / "profile.json").read_text())["entries"][0]["host"] == host_name()
 
 
+@pytest.mark.parametrize(("cores", "interrupted"), [(2, True), (3, False)])
+def test_sums_interrupt_the_passes_of_workers_that_take_all_cores(
+    load: Load, cores: int, interrupted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retime.cgroups, "processors", lambda: tuple(range(cores)))
+    job = load(LORA, "plan.name=data-parallel", "run.threads=1", "mixing.bucket=1 kB")
+    here = pair(host_name(), "0.1 GFLOP/s")
+    overlapped = step_time(job, here, planning.plan(job, here), "rehearsal")
+    hidden_s = max(overlapped.hidden_s.values())
+    assert 0 < hidden_s < overlapped.step_s
+    predicted = retime.without_overlap(job, overlapped, [*here.devices])
+    assert predicted.step_s == overlapped.step_s + interrupted * hidden_s
+    assert retime.without_overlap(job, overlapped, [*here.devices[:1]]) == overlapped
+
+
+def test_timing_keeps_the_cores_of_other_workers_busy(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
+    lanes = []
+    keep_busy = blocks._keep_busy
+    monkeypatch.setattr(blocks, "_keep_busy", lambda world, lane: lanes.append(lane) or keep_busy(world, lane))
+    timed = blocks.time_modules(load(LORA), torch.device("cpu"), repeats=1, neighbours=2)
+    assert len({*lanes}) == 2
+    assert len(timed.blocks) == LAYERS
+
+
 def test_the_last_stage_keeps_no_logits(load: Load) -> None:
     """Planning and stages watch the head with hooks, which must not turn the chunked loss off."""
     head = planning.problem_of(load(LORA, "plan.name=even"), pair()).graph.layers[-1]

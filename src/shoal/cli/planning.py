@@ -130,14 +130,14 @@ class _PlanResult:
 def _timed_here(made: _PlanResult, tell: Tell) -> _PlanResult | None:
     """`made` with a prediction from timing the model's blocks; None unless it has devices on this machine."""
     from shoal.analysis.predict.step import step_time
-    from shoal.analysis.probe.retime import devices_to_time, retimed
+    from shoal.analysis.probe.retime import devices_to_time, retimed, without_overlap
 
     if not (devices := devices_to_time(made.job, made.cluster, made.plan)):
         return None
     tell(0, 0, "timing a block and the head")
     if (timed := retimed(made.job, made.plan, devices)) is None:
         return None
-    prediction = step_time(made.job, made.cluster, timed, "rehearsal")
+    prediction = without_overlap(made.job, step_time(made.job, made.cluster, timed, "rehearsal"), devices)
     note = f"computing time of {', '.join(device.name for device in devices)}: a block and the head were timed here"
     return replace(made, plan=replace(timed, prediction=prediction), notes=(*made.notes, note))
 

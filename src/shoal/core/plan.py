@@ -178,6 +178,7 @@ class Prediction:
         source: ``"estimate"`` (a planner's), ``"formula"``, ``"rough formula"`` or ``"rehearsal"`` (a simulation).
         link_bytes: (from, to) → bytes per step. Not stored.
         spans: the computations of one simulated step of a pipeline. Not stored.
+        hidden_s: device → the time per step in which it sends or updates while it computes. Not stored.
     """
 
     step_s: float
@@ -185,6 +186,7 @@ class Prediction:
     loads: Mapping[str, Load]
     link_bytes: Mapping[tuple[str, str], float] = field(default_factory=dict, compare=False, repr=False)
     spans: tuple[Span, ...] = field(default=(), compare=False, repr=False)
+    hidden_s: Mapping[str, float] = field(default_factory=dict, compare=False, repr=False)
 
     def bubble(self, device: str) -> float:
         """The fraction of the step in which `device` is idle; 0 for a slow device that never waits."""

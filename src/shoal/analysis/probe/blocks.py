@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from statistics import median
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -34,8 +34,10 @@ from shoal.utils.torch_private import tree_leaves
 
 KEPT = 2
 """Blocks kept per shape. The first may need no gradient for its input, so the second represents the others."""
-SECONDS = 3.0
-"""After a warm-up, passes are repeated for about this long; one is always timed."""
+SECONDS = 6.0
+REPEATS = 15
+"""After a warm-up, passes are repeated for about this long, or this many times; one is always timed."""
+NEIGHBOUR_SIZE = 1536
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +47,7 @@ class Timed:
     Args:
         layers: path → seconds per sample, forward (from its call to the next layer's) and backward.
         blocks: paths of the repeated blocks.
-        repeats: number of passes behind the medians.
+        repeats: number of passes behind the means.
     """
 
     layers: Mapping[str, Took]
@@ -58,21 +60,37 @@ class Timed:
         return Took(sum(each.forward_s for each in found), sum(each.backward_s for each in found))
 
 
-def time_modules(job: Job, device: torch.device, *, repeats: int = 7, seconds: float = SECONDS) -> Timed:
+def time_modules(
+    job: Job, device: torch.device, *, repeats: int = REPEATS, seconds: float = SECONDS, neighbours: int = 0
+) -> Timed:
     """Time the layers of the job's model on `device`, with the job's micro-batch, precision and threads.
+
+    Args:
+        neighbours: other workers on this machine's CPU, whose cores are kept busy meanwhile.
 
     Raises:
         UserError: the model cannot be loaded, or a micro-batch does not fit into the device.
     """
     loaded = loading.skeleton(job)
-    return run_process(
-        lambda world: world.run(partial(_time, world, job, loaded, repeats, seconds), Work("profile blocks")),
-        me="profile",
-        peers=["profile"],
-        device=device,
-        seed=job.run.seed,
-        threads=job.run.threads or 1,
-    )
+
+    async def program(world: World) -> Timed:
+        loads = [world.spawn(_keep_busy(world, f"neighbour {n}"), "neighbour") for n in range(neighbours)]
+        try:
+            return await world.run(partial(_time, world, job, loaded, repeats, seconds), Work("profile blocks"))
+        finally:
+            for load in loads:
+                load.cancel()
+
+    threads = job.run.threads or 1
+    return run_process(program, me="profile", peers=["profile"], device=device, seed=job.run.seed, threads=threads)
+
+
+async def _keep_busy(world: World, lane: str) -> None:
+    """Stand in for another worker. Cores share caches, memory bandwidth and power, and often their execution units."""
+    matrix = torch.ones(NEIGHBOUR_SIZE, NEIGHBOUR_SIZE)
+    product = partial(torch.mm, matrix, matrix, out=torch.empty_like(matrix))
+    while True:
+        await world.run(product, Work("neighbour", lane=lane, slow=True))
 
 
 def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: float) -> Timed:
@@ -95,8 +113,13 @@ def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: floa
     stands_for, found = {path: run.kept[-1] for run in runs for path in run.removed}, {}
     for path in paths.values():
         timed = [each.get(stands_for.get(path, path), Took(0.0, 0.0)) for each in passes]
-        found[path] = Took(median(t.forward_s for t in timed) / micro, median(t.backward_s for t in timed) / micro)
+        found[path] = Took(_usual([t.forward_s for t in timed]) / micro, _usual([t.backward_s for t in timed]) / micro)
     return Timed(found, blocks, len(passes))
+
+
+def _usual(seconds: list[float]) -> float:
+    """A pass adds up many blocks, slow ones too, so the mean counts. The longest time may be an interruption."""
+    return fmean(sorted(seconds)[:-1] or seconds)
 
 
 def _passes(

@@ -12,11 +12,12 @@ from shoal.analysis.probe.blocks import Timed, time_modules
 from shoal.analysis.probe.host_facts import find_device, host_name
 from shoal.cluster import Cluster, Device
 from shoal.core.graph.opgraph import Passes
-from shoal.core.plan import Plan, Segment
+from shoal.core.plan import Plan, Prediction, Segment
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._durations import measured_on
 from shoal.runtime.launch.preparation.slots import on_this_machine, with_threads
+from shoal.utils import cgroups
 
 SHORTEST_S, LONGEST_S = 0.02, 60.0
 """A plan is timed if one micro-batch through the whole model is expected to take between these. Below, the measurement
@@ -39,7 +40,8 @@ def devices_to_time(job: Job, cluster: Cluster, plan: Plan) -> list[Device]:
 def retimed(job: Job, plan: Plan, devices: list[Device]) -> Plan | None:
     """`plan` with measured work on `devices`, its prediction not yet updated; None if they cannot be timed."""
     with suppress(UserError):
-        timed = time_modules(with_threads(job, on_this_machine(len(devices))), find_device(devices[0].kind, 0))
+        neighbours = len(devices) - 1 if devices[0].kind == "cpu" else 0
+        timed = time_modules(_as_run(job, devices), find_device(devices[0].kind, 0), neighbours=neighbours)
         speed = {device.name: device.flops for device in devices}
 
         def measured(segment: Segment) -> Segment:
@@ -47,6 +49,20 @@ def retimed(job: Job, plan: Plan, devices: list[Device]) -> Plan | None:
 
         return replace(plan, routes=tuple(replace(r, segments=tuple(map(measured, r.segments))) for r in plan.routes))
     return None
+
+
+def without_overlap(job: Job, prediction: Prediction, devices: list[Device]) -> Prediction:
+    """`prediction` for a run that is wholly on `devices`. If those take all cores of this machine, sums, updates and
+    loopback transfers interrupt the passes instead of overlapping them."""
+    cores = len(devices) * (_as_run(job, devices).run.threads or 1)
+    is_local = {device.name for device in devices} == {*prediction.loads}
+    if devices[0].kind != "cpu" or not is_local or cores < len(cgroups.processors()):
+        return prediction
+    return replace(prediction, step_s=prediction.step_s + max(prediction.hidden_s.values(), default=0.0))
+
+
+def _as_run(job: Job, devices: list[Device]) -> Job:
+    return with_threads(job, on_this_machine(len(devices)))
 
 
 def _with_times(plan: Plan, segment: Segment, timed: Timed, flops_per_s: float) -> Segment:

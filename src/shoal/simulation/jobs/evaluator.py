@@ -10,11 +10,12 @@ from shoal.core.plan import Load, Plan, Prediction
 from shoal.job import Job
 from shoal.simulation.jobs.simulate import rehearse
 from shoal.simulation.jobs.steady_state import measured_steps
-from shoal.utils.intervals import length, union
+from shoal.utils.intervals import common, length, union
 from shoal.utils.trace import Span
 
 FOREVER_S = 1e9
 """A deadline longer than any transfer of interest. The simulation still detects deadlocks."""
+BACKGROUND_LANES = ("send", "serve", "update")
 
 
 def judge(job: Job, cluster: Cluster, plan: Plan) -> Plan:
@@ -38,6 +39,7 @@ def rehearsed(job: Job, cluster: Cluster, plan: Plan, counts: tuple[int, int] | 
     short = job.with_values({"run.steps": warmup + steps, "run.threads": 1, "run.wait_deadline": FOREVER_S})
     rehearsal = rehearse(short, cluster, plan, timing=True).or_raise()
     loads, seconds, ways, computed = {}, [], Counter[tuple[str, str]](), list[Span]()
+    hidden_s: dict[str, float] = {}
     for peer, trace in rehearsal.traces.items():
         ends = [event.at for event in trace.events if event.kind == "step"]
         seconds.append((ends[-1] - ends[warmup - 1]) / steps)
@@ -53,6 +55,8 @@ def rehearsed(job: Job, cluster: Cluster, plan: Plan, counts: tuple[int, int] | 
             sent_bytes=sum(s.args["bytes"] for s in sent) / steps,
             memory_bytes=estimated.memory_bytes if estimated else plan.costs.memory_of(peer),
         )
+        background = union((s.start, s.stop) for s in spans if s.lane in BACKGROUND_LANES)
+        hidden_s[peer] = length(common(union((s.start, s.stop) for s in computing), background)) / steps
         if plan.pipelined:
             computed += [span for span in computing if span.start >= ends[-2]]
     ahead = any(edge.local for route in plan.routes for edge in route.edges)
@@ -62,4 +66,5 @@ def rehearsed(job: Job, cluster: Cluster, plan: Plan, counts: tuple[int, int] | 
         loads=loads,
         link_bytes={way: nbytes / steps for way, nbytes in ways.items()},
         spans=tuple(computed),
+        hidden_s=hidden_s,
     )
