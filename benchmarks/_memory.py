@@ -19,6 +19,8 @@ from pathlib import Path
 
 INTERVAL_S = 0.02
 """Sampling interval. `Process.resident` is exact; the other peaks can miss a shorter spike."""
+SEARCH_EVERY = 10
+"""Samples between searches for new processes, which would otherwise take a tenth of a core from the command."""
 
 
 @dataclass
@@ -109,9 +111,11 @@ def run(
     reader.start()
     try:
         while child.poll() is None and time.monotonic() - start < timeout:
-            for pid, parent in _tree(child.pid, os.getpid()):
-                _sample(seen.setdefault(pid, Process(pid, parent)))
-            time.sleep(INTERVAL_S)
+            tree = _tree(child.pid, os.getpid())
+            for _ in range(SEARCH_EVERY):
+                for pid, parent in tree:
+                    _sample(seen.setdefault(pid, Process(pid, parent)))
+                time.sleep(INTERVAL_S)
     finally:
         for pid, _ in _tree(child.pid, os.getpid()) if child.poll() is None else ():
             with suppress(ProcessLookupError):
