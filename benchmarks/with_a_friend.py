@@ -1,6 +1,6 @@
 """How much sooner `shoal finetune` ends with a second machine: whole commands, with their defaults.
 
-    python benchmarks/with_a_friend.py records.jsonl                 about 30 minutes on two cores; needs the lab
+    python benchmarks/with_a_friend.py records.jsonl                 30 to 60 minutes on two cores; needs the lab
     python benchmarks/with_a_friend.py records.jsonl alone stages    only these rows
 
 LoRA on SmolLM2-135M for one epoch. Each machine has one unpaced core and the model on its disk. The second is behind a
@@ -12,6 +12,9 @@ home router, and joins as soon as the invitation is printed.
 * slower: the same, while a busy loop takes half of the second machine's core.
 * stages: a pipeline with ample memory.
 * pool: a pipeline of machines that each offer `--memory`.
+
+The cores of a virtual machine change their speed with the load of its neighbours. Each row therefore shows the speed of
+a matrix product meanwhile. Compare rows only if those are similar.
 """
 
 from __future__ import annotations
@@ -25,12 +28,14 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
+
+import torch
 
 from shoal import cluster as clusters
 from shoal.simulation import lab as labs
@@ -43,6 +48,8 @@ ROWS = ("alone", "limit", "friend", "slower", "stages", "pool")
 HELD_OUT = 16
 LIMIT_STEPS = 6
 DEADLINE_S = 3600.0
+GAUGE_SIZE = 384
+GAUGE_INTERVAL_S = 1.0
 PIPELINE = ("--set", "plan.name=op-fence", "--set", "plan.replicas=1")
 
 
@@ -108,6 +115,32 @@ class Command:
         return Result(self._ended - self._began, steps, self.reports("summary")[0]["held_out_loss"])
 
 
+@contextmanager
+def core_speeds(count: int) -> Iterator[list[float]]:
+    """Samples the FLOP/s of the first `count` cores in turn. That takes less than 1 % of their time."""
+    speeds: list[float] = []
+    over = threading.Event()
+
+    def sample() -> None:
+        torch.set_num_threads(1)
+        matrix = torch.ones(GAUGE_SIZE, GAUGE_SIZE)
+        cores = sorted(os.sched_getaffinity(0))[:count]
+        while not over.wait(GAUGE_INTERVAL_S):
+            os.sched_setaffinity(0, [cores[len(speeds) % count]])  # of this thread alone
+            product = matrix @ matrix
+            began = time.thread_time()
+            torch.mm(matrix, matrix, out=product)
+            speeds.append(2 * GAUGE_SIZE**3 / (time.thread_time() - began))
+
+    thread = threading.Thread(target=sample, daemon=True)
+    thread.start()
+    try:
+        yield speeds
+    finally:
+        over.set()
+        thread.join()
+
+
 def measure(row: str, lab: labs.Lab, root: Path, job: Sequence[str], memory: str) -> Result:
     with ExitStack() as stack:
 
@@ -169,8 +202,10 @@ def main() -> None:
         files = (str(root / "train.jsonl"), "--validation", str(root / "held-out.jsonl"))
         job = ("finetune", options.model, *files, "--set", "run.threads=1")
         for row in options.rows:
-            result = results[row] = measure(row, lab, root, job, options.memory)
-            print(f"{row}: {result.command_s:.0f} s, step {result.step_s:.2f} s, loss {result.loss:.4f}", flush=True)
+            with core_speeds(1 if row == "alone" else 2) as speeds:
+                result = results[row] = measure(row, lab, root, job, options.memory)
+            figures = f"{result.command_s:.0f} s, step {result.step_s:.2f} s, loss {result.loss:.4f}"
+            print(f"{row}: {figures}, cores at {statistics.harmonic_mean(speeds) / 1e9:.0f} GFLOP/s", flush=True)
     if (alone := results.pop("alone", None)) is not None:
         for row, result in results.items():
             print(comparison(row, result, alone))
