@@ -25,7 +25,7 @@ from shoal.utils.units import show_seconds
 
 ADAPTIVE = "adaptive"
 LOCAL = "decoupled-diloco"
-CODECS = {"none": 1.0, "int8": 1.02, "int4": 1.15}
+CODECS = {"none": 1.0, "int8": 1.05, "int4": 1.15}
 """Steps per exact step. int4 was measured at 1.08; the rest is a margin in favour of exact gradients."""
 LATE = 1.15
 """The same for gradients that are applied one step late."""

@@ -20,8 +20,9 @@ from shoal.runtime.launch import heap
 from shoal.utils.gpu import AUTOCAST, precision_on
 from shoal.utils.text import size
 
-CONNECTION_BYTE_S = 20e-9
-"""The time that one core spends on a byte of an encrypted connection."""
+CONNECTION_BYTE_S = 40e-9
+"""The time that one core spends on a byte of an encrypted connection while it also computes. On a 2 GHz Xeon that was
+20 ns at 50 Mbit/s and 50 ns at 10 Mbit/s, without the passes' loss of their caches."""
 LARGE_GRADIENT = 1_000_000
 LAUNCHER_BYTES = 110e6
 """The launcher's memory while its workers run, without the pages that it shares with them since the fork."""
