@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,6 @@ from shoal.core.privacy.noise import Budget, Ledger
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.loop.attendance import Attendance
-from shoal.runtime.loop.baseline import Evaluated
 from shoal.runtime.loop.chat import Mailbox
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.log_exchange import SharedLogs
@@ -43,6 +43,18 @@ class RunOptions:
     serve: bool
     local_workers: Collection[Peer] | None
     byte_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluated:
+    """This worker's sums over an evaluation's first `batches`: the loss, its weight, and any prediction counts."""
+
+    batches: int = 0
+    sums: Sequence[float] = ()
+
+    def plus(self, other: Evaluated) -> Evaluated:
+        sums = [a + b for a, b in zip_longest(self.sums, other.sums, fillvalue=0.0)]
+        return Evaluated(max(self.batches, other.batches), sums)
 
 
 @dataclass(slots=True, kw_only=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,17 +14,15 @@ from shoal.core.state import Block, transfer
 from shoal.core.world import Peer, Work
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.loop.baseline import Evaluated, evaluate, evaluate_until_joined
 from shoal.runtime.loop.checkpointing import Saver
-from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.loop.contributions import contribution, contribution_fields
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.evaluation import Evaluator
 from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.samples import Sampler
 from shoal.runtime.loop.stopping import Stopping
-from shoal.runtime.step.evaluate import batch_count
 from shoal.runtime.step.meter import Meter, Tally
 from shoal.runtime.step.predictions import accuracy_field
 from shoal.runtime.step.setup import Parts
@@ -86,14 +84,18 @@ class Training:
         self._reports_to_user = self.world.open or self.world.me == self.world.members.leader
         """Whether this worker reports to a user. In an elastic run every member does."""
         self.meter = Meter(self.world, everyone=self.world.open)
-        self._mean: MeanModel | None = None
-        self._mean_is_fresh = False
-        """Whether `_mean` has been computed since `end` applied the last updates."""
-        self._distance = (0.0, 0.0)
-        self._initial_sizes = {} if self.parts.loaded is None else sizes_of(self.parts.loaded.model)
         self.baseline_due = epoch.baseline and history.done == 0
         """Whether `begin` evaluates a pretrained model."""
         self._hooks = hooks(self)
+        self._evaluator = Evaluator(
+            job,
+            epoch,
+            history,
+            self.meter,
+            tell=self.tell,
+            global_model=next((hook.global_model for hook in self._hooks if hook.global_model is not None), None),
+            is_alone=lambda: membership.is_alone,
+        )
         self.saver = membership.saver(epoch, self._on_saved, self._on_save_failed)
         self.stopping = membership.stopping(epoch, before)
 
@@ -116,7 +118,7 @@ class Training:
         for hook in self._hooks:
             await hook.begin_epoch(done)
         if self.baseline_due and (self.job.model.pretrained or self.job.model.weights):
-            await self._evaluate(0)
+            await self._evaluator.evaluate(0)
             if not self.history.baseline.batches and (sampler := self._sampler()) is not None:
                 with interlude(self.world, "samples"):
                     await sampler.before_training()
@@ -166,11 +168,11 @@ class Training:
         if not stopped and self.world.open:
             await self.parts.trainer.complete(done)
         await self.parts.mixing.leave()
-        self._mean_is_fresh = False
+        self._evaluator.mean_is_fresh = False
         if stopped:
             self.tell(Report(kind="stopping", fields={"step": done}))
         elif self.parts.loaded is not None:
-            await self._evaluate(done)
+            await self._evaluator.evaluate(done)
             await self._finish(done)
         if done > self.history.first or self._epoch.saves_last:
             await self._save(done)
@@ -193,7 +195,9 @@ class Training:
         if not self._keeps_own_result:
             return
         if not history.finished and len(self.peers) > 1 and self._replicas_differ():
-            mean = self._mean if self._mean is not None and self._mean_is_fresh else await self._mean_model(done)
+            mean = self._evaluator.mean
+            if mean is None or not self._evaluator.mean_is_fresh:
+                mean = await self._evaluator.refreshed_mean(done)
             await self.world.run(mean.adopt, Work("mean", lane="update"))
         history.finished = True
         history.attendance.add_results(done, self.peers)
@@ -224,13 +228,14 @@ class Training:
     def replace_parts(self, parts: Parts) -> None:
         """After a `pause`, go on with `parts`, which have the same model and buckets."""
         self.parts = parts
+        self._evaluator.parts = parts
         self.saver = self._membership.saver(replace(self._epoch, parts=parts), self._on_saved, self._on_save_failed)
 
     async def mean_before(self, t: int) -> nn.Module:
         """The local part of the mean model before step `t`; that of the evaluation, if there has just been one."""
-        if self._mean is not None and self.history.evaluated == t:
-            return self._mean.copy
-        return (await self._mean_model(t)).copy
+        if self._evaluator.mean is not None and self.history.evaluated == t:
+            return self._evaluator.mean.copy
+        return (await self._evaluator.refreshed_mean(t)).copy
 
     async def save_alone(self) -> None:
         """Write a checkpoint that is complete without the others."""
@@ -263,7 +268,7 @@ class Training:
             if loaded is not None:
                 self._warn_unfrozen(done, loaded.model)
         if loaded is not None and run.eval_every and done % run.eval_every == 0:
-            await self._evaluate(done)
+            await self._evaluator.evaluate(done)
         saved_by_end = done == run.steps and self._keeps_own_result
         if loaded is not None and run.checkpoint_every and done % run.checkpoint_every == 0 and not saved_by_end:
             await self._save(done)
@@ -348,103 +353,6 @@ class Training:
 
         self.meter.gather("metric", done, [*values, *predictions], then)
 
-    async def _evaluate(self, done: int) -> None:
-        """Held-out loss of the mean model and the workers' distance from it; once per step at most."""
-        loaded = self.parts.loaded
-        private = self.job.data.private
-        peers = self.world.peers
-        if self.history.evaluated == done or loaded is None or not (private or len(loaded.corpus.held_out)):
-            return
-        agrees = self.parts.mixing.traits.agrees
-        with interlude(self.world, "evaluation"):
-            mean = await self._mean_model(done)
-            evaluated = await self._held_out(done, mean.copy, own=private or not agrees)
-        if evaluated.batches < batch_count(self.parts.trainer.pipeline):
-            self.history.baseline = evaluated
-            return
-        self.history.evaluated = done
-        self.history.baseline = Evaluated()
-        loss, weight, *predictions = evaluated.sums
-        apart = self._distance
-        unlike = mean.unlike
-        agrees = agrees and self._global_model is None  # distances from the global model are private
-
-        def then(rows: list[list[float]]) -> None:
-            losses, weights, distances, norms, *predictions = zip(*rows, strict=True)
-            loss = sum(losses)
-            weight = sum(weights)
-            if private and not weight:  # no member holds anything out
-                return
-            self.history.eval_loss = loss / weight if weight else None
-            fields = {
-                "step": done,
-                "loss": self.history.eval_loss,
-                **accuracy_field([sum(column) for column in predictions]),
-                "consensus": consensus_distance(distances, len(self.plan.routes)) if agrees else None,
-                "drift": drift(distances, norms) if agrees else None,
-                "baselines": dict(loaded.corpus.baselines()),
-            }
-            if private:
-                fields["members"] = {
-                    peer: {"loss": row[0] / row[1], "weight": row[1], **accuracy_field(row[4:])}
-                    for peer, row in zip(peers, rows, strict=True)
-                    if row[1]
-                }
-            self.tell(Report(kind="eval", fields=fields))
-            if fields["drift"] is not None:
-                self._warn_drift(done, fields["drift"], unlike)
-
-        self.meter.gather("eval", done, [loss, weight, *apart, *predictions], then)
-
-    async def _held_out(self, done: int, mean: nn.Module, *, own: bool) -> Evaluated:
-        """This worker's part of an evaluation. That of the initial model may be cut short; see `baseline`."""
-        trainer = self.parts.trainer
-        count = batch_count(trainer.pipeline)
-        if done or own or not self.world.open:
-            return await evaluate(trainer, done, mean, range(count), own=own)
-        first = self._epoch.baseline_from
-        earlier = self.history.baseline if first else Evaluated()
-        if self.world.founder and self._membership.is_alone:
-            return earlier.plus(await evaluate_until_joined(trainer, mean, first))
-        return earlier.plus(await evaluate(trainer, done, mean, range(first, count), own=False))
-
-    def _warn_drift(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
-        """Warn if the workers' models have diverged so far that their mean may be worse than any of them."""
-        text = drifted(share, unlike, alarm=self.job.run.drift_alarm)
-        if text is not None:
-            self.world.event("drifting", step=done, drift=share)
-            self.tell(Report(kind="drifting", fields={"step": done, "drift": share, "text": text}))
-
-    @property
-    def _global_model(self) -> Callable[[Block], Tensor] | None:
-        return next((hook.global_model for hook in self._hooks if hook.global_model is not None), None)
-
-    async def _mean_model(self, done: int) -> MeanModel:
-        assert self.parts.loaded is not None
-        await self.finish_updates()
-        if self.parts.mixing.traits.lags:
-            await self.parts.mixing.settle()
-        if self._mean is None:
-            traits = self.parts.mixing.traits
-            offload = self.parts.offload
-            averages = traits.agrees and self._global_model is None
-            self._mean = MeanModel(
-                self.world,
-                self.parts.loaded.model,
-                self.parts.blocks,
-                copies=None if offload is None else offload.copies(self.parts.loaded.model),
-                in_place=traits.replicas_equal and not traits.asynchronous,
-                begun=self._initial_sizes,
-                average_parameters=averages and not traits.replicas_equal,
-                average_buffers=averages,
-                known=self._global_model,
-                replicas=self.parts.replicas,
-                idle=[peer for peer in self.parts.replicas if self.plan.route_of(peer).share == 0],
-            )
-        self._distance = await self._mean.refresh(done)
-        self._mean_is_fresh = True
-        return self._mean
-
     async def _save(self, done: int, *, counted: bool = True) -> None:
         if self.saver is not None and self.history.saved != done:
             self.history.saved = done
@@ -464,7 +372,7 @@ class Training:
     def _sampler(self) -> Sampler | None:
         """None if the run generates no text."""
         loaded = self.parts.loaded
-        if not self.job.run.sample or loaded is None or self._mean is None:
+        if not self.job.run.sample or loaded is None or self._evaluator.mean is None:
             return None
         if loaded.corpus.vocab is None or not loaded.task.continues_text:
             return None
@@ -474,7 +382,7 @@ class Training:
             plan=self.plan,
             parts=self.parts,
             corpus=loaded.corpus,
-            model=self._mean.copy,
+            model=self._evaluator.mean.copy,
             tell=self.tell,
             warn=self.run_options.tell,
         )

@@ -1,0 +1,167 @@
+"""Evaluates the mean of the workers' models on the held-out data.
+
+The evaluation of the initial model gives way to members that arrive meanwhile. The founder of an elastic run evaluates
+one batch at a time. When another member asks to join, the founder keeps its sums and ends the epoch, and the next
+epoch's members divide the remaining batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from torch import Tensor, nn
+
+from shoal.core.state import Block
+from shoal.job import Job
+from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
+from shoal.runtime.loop.epoch import Epoch, Evaluated, History
+from shoal.runtime.loop.interludes import interlude
+from shoal.runtime.loop.reporting import Report
+from shoal.runtime.step.evaluate import batch_count
+from shoal.runtime.step.meter import Meter
+from shoal.runtime.step.predictions import accuracy_field
+from shoal.runtime.step.trainer import Trainer
+
+
+class Evaluator:
+    """One worker's part in the evaluations of a membership epoch.
+
+    Args:
+        global_model: as in `LoopHook`.
+        is_alone: as `Membership.is_alone`.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        epoch: Epoch,
+        history: History,
+        meter: Meter,
+        *,
+        tell: Callable[[Report], None],
+        global_model: Callable[[Block], Tensor] | None,
+        is_alone: Callable[[], bool],
+    ) -> None:
+        self._job = job
+        self._epoch = epoch
+        self._world = epoch.world
+        self._history = history
+        self._meter = meter
+        self._tell = tell
+        self._global_model = global_model
+        self._is_alone = is_alone
+        self.parts = epoch.parts
+        self.mean: MeanModel | None = None
+        self.mean_is_fresh = False
+        """Whether `mean` has been computed since this was last reset."""
+        self._distance = (0.0, 0.0)
+        self._initial_sizes = {} if self.parts.loaded is None else sizes_of(self.parts.loaded.model)
+
+    async def evaluate(self, done: int) -> None:
+        """Held-out loss of the mean model and the workers' distance from it; once per step at most."""
+        loaded = self.parts.loaded
+        private = self._job.data.private
+        peers = self._world.peers
+        if self._history.evaluated == done or loaded is None or not (private or len(loaded.corpus.held_out)):
+            return
+        agrees = self.parts.mixing.traits.agrees
+        with interlude(self._world, "evaluation"):
+            mean = await self.refreshed_mean(done)
+            evaluated = await self._held_out(done, mean.copy, own=private or not agrees)
+        if evaluated.batches < batch_count(self.parts.trainer.pipeline):
+            self._history.baseline = evaluated
+            return
+        self._history.evaluated = done
+        self._history.baseline = Evaluated()
+        loss, weight, *predictions = evaluated.sums
+        apart = self._distance
+        unlike = mean.unlike
+        agrees = agrees and self._global_model is None  # distances from the global model are private
+
+        def then(rows: list[list[float]]) -> None:
+            losses, weights, distances, norms, *predictions = zip(*rows, strict=True)
+            loss = sum(losses)
+            weight = sum(weights)
+            if private and not weight:  # no member holds anything out
+                return
+            self._history.eval_loss = loss / weight if weight else None
+            fields = {
+                "step": done,
+                "loss": self._history.eval_loss,
+                **accuracy_field([sum(column) for column in predictions]),
+                "consensus": consensus_distance(distances, len(self._epoch.plan.routes)) if agrees else None,
+                "drift": drift(distances, norms) if agrees else None,
+                "baselines": dict(loaded.corpus.baselines()),
+            }
+            if private:
+                fields["members"] = {
+                    peer: {"loss": row[0] / row[1], "weight": row[1], **accuracy_field(row[4:])}
+                    for peer, row in zip(peers, rows, strict=True)
+                    if row[1]
+                }
+            self._tell(Report(kind="eval", fields=fields))
+            if fields["drift"] is not None:
+                self._warn_drift(done, fields["drift"], unlike)
+
+        self._meter.gather("eval", done, [loss, weight, *apart, *predictions], then)
+
+    async def _held_out(self, done: int, mean: nn.Module, *, own: bool) -> Evaluated:
+        """This worker's part of an evaluation. That of the initial model may be cut short."""
+        trainer = self.parts.trainer
+        count = batch_count(trainer.pipeline)
+        if done or own or not self._world.open:
+            return await _evaluate(trainer, done, mean, range(count), own=own)
+        first = self._epoch.baseline_from
+        earlier = self._history.baseline if first else Evaluated()
+        if self._world.founder and self._is_alone():
+            return earlier.plus(await _evaluate_until_joined(trainer, mean, first))
+        return earlier.plus(await _evaluate(trainer, done, mean, range(first, count), own=False))
+
+    def _warn_drift(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
+        """Warn if the workers' models have diverged so far that their mean may be worse than any of them."""
+        text = drifted(share, unlike, alarm=self._job.run.drift_alarm)
+        if text is not None:
+            self._world.event("drifting", step=done, drift=share)
+            self._tell(Report(kind="drifting", fields={"step": done, "drift": share, "text": text}))
+
+    async def refreshed_mean(self, done: int) -> MeanModel:
+        """The mean of the workers' models after `done` steps. All workers call it."""
+        assert self.parts.loaded is not None
+        if self.parts.mixing.traits.windows or self.parts.mixing.traits.lags:
+            await self.parts.mixing.settle()
+        if self.mean is None:
+            traits = self.parts.mixing.traits
+            offload = self.parts.offload
+            averages = traits.agrees and self._global_model is None
+            self.mean = MeanModel(
+                self._world,
+                self.parts.loaded.model,
+                self.parts.blocks,
+                copies=None if offload is None else offload.copies(self.parts.loaded.model),
+                in_place=traits.replicas_equal and not traits.asynchronous,
+                begun=self._initial_sizes,
+                average_parameters=averages and not traits.replicas_equal,
+                average_buffers=averages,
+                known=self._global_model,
+                replicas=self.parts.replicas,
+                idle=[peer for peer in self.parts.replicas if self._epoch.plan.route_of(peer).share == 0],
+            )
+        self._distance = await self.mean.refresh(done)
+        self.mean_is_fresh = True
+        return self.mean
+
+
+async def _evaluate(trainer: Trainer, t: int, mean: nn.Module, part: range, *, own: bool) -> Evaluated:
+    """This worker's share of the batches in `part`."""
+    loss, weight = await trainer.held_out(t, mean, own=own, part=part)
+    return Evaluated(part.stop, [loss, weight, *trainer.pipeline.evaluated.take()])
+
+
+async def _evaluate_until_joined(trainer: Trainer, mean: nn.Module, first: int) -> Evaluated:
+    """Evaluate alone from batch `first` on, until the last one or a change of members."""
+    evaluated = Evaluated(first)
+    for k in range(first, batch_count(trainer.pipeline)):
+        evaluated = evaluated.plus(await _evaluate(trainer, 0, mean, range(k, k + 1), own=False))
+        if trainer.world.change_agreed():
+            break
+    return evaluated
