@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -22,7 +22,7 @@ from shoal.core.graph.layers import module_layers, repeated
 from shoal.core.graph.loss import total_and_weight
 from shoal.core.graph.modules.shortening import shortened
 from shoal.core.loading import LoadedJob
-from shoal.core.world import Work, World
+from shoal.core.world import Lane, Work, World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._protocol import Took
@@ -89,8 +89,9 @@ async def _keep_busy(world: World, lane: str) -> None:
     """Stand in for another worker. Cores share caches, memory bandwidth and power, and often their execution units."""
     matrix = torch.ones(NEIGHBOUR_SIZE, NEIGHBOUR_SIZE)
     product = partial(torch.mm, matrix, matrix, out=torch.empty_like(matrix))
+    work = Work("neighbour", lane=cast(Lane, lane), slow=True)  # a real world starts a thread for any name
     while True:
-        await world.run(product, Work("neighbour", lane=lane, slow=True))
+        await world.run(product, work)
 
 
 def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: float) -> Timed:
