@@ -35,7 +35,8 @@ BURST = 32
 """Packets read from one host before other hosts and timers get a turn."""
 LONGEST_WAIT = 1.0
 LATE_S = 0.001
-"""Events later than this are counted: they show that the machine is too busy for accurate emulation."""
+"""Events that are later than this, beyond the pause of a batch, are counted: they show that the machine is too busy
+for accurate emulation."""
 BUSY_EVENTS = 8
 SHORTEST_BATCH_S = 0.000125
 BATCH_S = 0.002
@@ -123,12 +124,13 @@ class Switch:
             self._readers[lifeline] = self._feel
         agenda = self.shaper.agenda
         while not self._over:
-            if self._batch_s and agenda.pending > BUSY_EVENTS and not self._behind:
-                select.select((), (), (), self._batch_s)
+            pause_s = self._batch_s if agenda.pending > BUSY_EVENTS and not self._behind else 0.0
+            if pause_s:
+                select.select((), (), (), pause_s)
             self._behind = False
             wait = min(max(agenda.next_time() - monotonic(), 0.0), LONGEST_WAIT)
             ready, _, _ = select.select(list(self._readers), (), (), wait)
-            late = agenda.advance(monotonic())
+            late = agenda.advance(monotonic()) - pause_s
             self.turns += 1
             if late > LATE_S:
                 self.late += 1
