@@ -8,7 +8,7 @@ TRAINING_COMMANDS = ("finetune", "host", "join", "train")
 
 
 def run() -> None:
-    """A command that trains may start again first, so the other modules are imported only after that."""
+    """A training command may re-execute the process, so the commands are imported only after that."""
     command = next((word for word in sys.argv[1:] if not word.startswith("-")), "")
     if command in TRAINING_COMMANDS:
         heap.restart_without_thread_caches()

@@ -114,11 +114,13 @@ def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: floa
     stands_for, found = {path: run.kept[-1] for run in runs for path in run.removed}, {}
     for path in paths.values():
         timed = [each.get(stands_for.get(path, path), Took(0.0, 0.0)) for each in passes]
-        found[path] = Took(_usual([t.forward_s for t in timed]) / micro, _usual([t.backward_s for t in timed]) / micro)
+        forward_s = _trimmed_mean([each.forward_s for each in timed])
+        backward_s = _trimmed_mean([each.backward_s for each in timed])
+        found[path] = Took(forward_s / micro, backward_s / micro)
     return Timed(found, blocks, len(passes))
 
 
-def _usual(seconds: list[float]) -> float:
+def _trimmed_mean(seconds: list[float]) -> float:
     """A pass adds up many blocks, slow ones too, so the mean counts. The longest time may be an interruption."""
     return fmean(sorted(seconds)[:-1] or seconds)
 
