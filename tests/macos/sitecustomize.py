@@ -75,6 +75,12 @@ def _without_linux_paths(function: Any) -> Any:
     return checked
 
 
+def _confstr(name: str | int, real: Any = os.confstr) -> str | None:
+    if str(name).startswith("CS_GNU_"):
+        raise ValueError("unrecognized configuration name")
+    return real(name)
+
+
 def _import(name: str, names: Any = None, *args: Any, real: Any = builtins.__import__, **kwargs: Any) -> Any:
     by_shoal = name == "sys" and names and str(names.get("__package__")).partition(".")[0] == "shoal"
     return _Sys() if by_shoal else real(name, names, *args, **kwargs)
@@ -86,6 +92,7 @@ def install() -> None:
             vars(module).pop(name, None)
     selectors.DefaultSelector = selectors.PollSelector
     ctypes.CDLL = _Library
+    os.confstr = _confstr
     os.stat, os.readlink = _without_linux_paths(os.stat), _without_linux_paths(os.readlink)
     sys.addaudithook(_audit)
     builtins.__import__ = lambda name, globals=None, *args, **kwargs: _import(name, globals, *args, **kwargs)
