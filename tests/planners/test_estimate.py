@@ -135,7 +135,12 @@ def against_replay(seed: int, schedule: str, rounds: int) -> float:
 
 @pytest.mark.parametrize(
     ("schedule", "rounds", "mean", "most"),
-    [("zero-bubble", 1, 0.04, 0.2), ("interleaved", 2, 0.04, 0.2), ("interleaved", 3, 0.06, 0.25)],
+    [
+        ("zero-bubble", 1, 0.04, 0.2),
+        ("interleaved", 2, 0.04, 0.2),
+        ("interleaved", 3, 0.06, 0.25),
+        ("eager-1f1b", 1, 0.02, 0.15),
+    ],
 )
 def test_other_schedules_are_close(schedule: str, rounds: int, mean: float, most: float) -> None:
     """Over 300 pipelines 3.2 % on average, 18 % at most; interleaved 3.2 and 16 %, 4.7 and 21 %."""
@@ -168,6 +173,12 @@ def test_equal_stages_without_communication_are_exact() -> None:
     made, _ = built([0.5] * 8, [1.0] * 8, [0.0] * 7, [0.0] * 7, batch=8, schedule="interleaved")
     twice = draft(*((f"d{k % 4:02d}", range(k, k + 1)) for k in range(8)), batch=8)
     assert estimate(made, twice).step_s == pytest.approx(24 + 9 / 2)
+
+
+def test_a_first_stage_that_runs_ahead_never_waits() -> None:
+    """Its other forward and backward passes cover the round trips of the first and the last micro-batch."""
+    made, plan = built([1.2, 1.0], [1.2, 1.0], [0.0], [0.0], batch=8, schedule="eager-1f1b")
+    assert estimate(made, plan).step_s == pytest.approx(8 * 2.4)
 
 
 def test_the_last_micro_batch_may_be_smaller() -> None:

@@ -8,6 +8,8 @@ which a micro-batch occupies a resource: a device, pipe, uplink or downlink.
     ministages   as gpipe with one stage per device; otherwise the first and last micro-batch are traced
     1f1b         latency + (count - 1) × max (F + B); if count exceeds the w micro-batches that a stage may have in
                  flight, each adds at least that stage's round trip to the end of the pipeline / w
+    eager-1f1b   as 1f1b for links; a stage is busy from the first micro-batch's arrival on, and waits for the first
+                 and the last gradient only as long as the other micro-batches in flight do not occupy it
     zero-bubble  as 1f1b for links; a device is busy from the first micro-batch's arrival on, and the last input
                  gradient leaves it before the W passes that it may postpone
     interleaved  as 1f1b for links; a device with several stages is busy from the first micro-batch's arrival at its
@@ -25,7 +27,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from shoal.planners._stage_memory import ALL_AT_A_TIME
+from shoal.planners._stage_memory import ALL_AT_A_TIME, EAGER
 from shoal.planners._tensor_parallel import GroupTransfer
 from shoal.planners._traffic import Hop, Traffic
 
@@ -90,6 +92,19 @@ class Timing:
 
     def one_f_one_b(self) -> Makespan:
         return self._after_first(max([*self._both.values(), *self._trips]))
+
+    def eager(self) -> Makespan:
+        ways = [load for name, load in self._both.items() if name not in self.devices]
+        usual = self._after_first(max([0.0, *ways, *self._trips]))
+        ends = [usual.step_s]
+        for at, window in enumerate(self.windows):
+            passes = self.forward[at], self.backward[at]
+            away = self._ahead[at] + self._behind[at] - sum(passes)
+            waits = [max(0.0, away - (min(window, self.count) - 1.0) * each) for each in passes]
+            idle = sum(waits) if window < self.count else max(waits)
+            leaving = max(0.0, self._drain - self._behind[at])
+            ends.append(self._arrival[at] + self.count * self._both[self.devices[at]] + idle + leaving)
+        return Makespan(max(ends), max(usual.each_s, *(self._both[device] for device in self.devices)))
 
     def zero_bubble(self) -> Makespan:
         device_s = [self._both[device] for device in self.devices]
@@ -245,6 +260,8 @@ def makespan(schedule: str, timing: Timing) -> Makespan:
         return timing.ministages()
     if schedule in ALL_AT_A_TIME:
         return timing.gpipe()
+    if schedule == EAGER and len(set(timing.devices)) == len(timing.devices):
+        return timing.eager()
     if schedule == "zero-bubble":
         return timing.zero_bubble()
     if schedule == "interleaved" and len(set(timing.devices)) < len(timing.devices):
