@@ -32,7 +32,7 @@ from shoal.planners._parts import Part, Parts
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._shared_devices import replayed
 from shoal.planners._split import over
-from shoal.planners._stage_memory import in_flight, most, most_by_order, occupancy
+from shoal.planners._stage_memory import in_flight, most, most_by_order, occupancy, spared_share
 from shoal.planners._tensor_parallel import Teams
 from shoal.planners._traffic import Traffic
 from shoal.schedule import Stages
@@ -142,6 +142,8 @@ class Estimator:
             arriving |= {device: 0.0 for device, stay in stays.items() if stay.blocks_below}
             once_s = max([0.0, *(stay.update_s for stay in stays.values())])
             once_s += sum(stay.first_s for stay in stays.values())  # these delays accumulate along the pipeline
+        elif self.problem.selective and self.problem.recompute:
+            parts = self._spared(stages, parts, traffic, micro, count, memory)
         lasts = makespan(self.problem.schedule, self._timing(stages, parts, traffic, micro, count))
         compute: Loads = defaultdict(float)
         send, sent, crossed = _sending(stages, traffic, count)
@@ -165,6 +167,19 @@ class Estimator:
             arriving=arriving,
             crossed=crossed,
         )
+
+    def _spared(
+        self, stages: Sequence[Stage], parts: Sequence[Part], traffic: Traffic, micro: int, count: float, memory: Loads
+    ) -> list[Part]:
+        """`parts` without the recomputation that the memory left over by `memory` makes unnecessary."""
+        problem = self.problem
+        found = []
+        for at, (stage, part) in enumerate(zip(stages, parts, strict=True)):
+            unused_bytes = self.memory.room(stage.device) - memory[stage.device]
+            samples = micro * in_flight(problem.schedule, at, traffic.returning, math.ceil(count))
+            spared = spared_share(part.kept, unused_bytes, samples=samples, fill=problem.fill)
+            found.append(replace(part, backward_s=part.backward_s - spared * part.again_s))
+        return found
 
     def _timing(
         self, stages: Sequence[Stage], parts: Sequence[Part], traffic: Traffic, micro: int, count: float

@@ -15,6 +15,12 @@ Recut = Callable[[Pipe, int], Pipe]
 """(pipeline, micro-batch size) → the pipeline with new cuts for its current devices."""
 
 
+def shifts(state: State) -> Iterator[Move]:
+    """Only the moves of cuts."""
+    for n, pipe in enumerate(state.pipes):
+        yield from (shift(n, at, by) for at in range(1, len(pipe.teams)) for by in (1, -1))
+
+
 def usual(state: State, peers: Sequence[str], recut: Recut) -> Iterator[Move]:
     """The default moves. They remain applicable to states derived from `state`."""
     used = {name for pipe in state.pipes for name in pipe.devices}

@@ -29,6 +29,7 @@ KNOWN = 256
 class Part:
     """The cost of a stage: seconds per sample (`weight_s` is the weight-gradient part of `backward_s`) and memory.
 
+    `again_s` is the part of `backward_s` that repeats the forward pass.
     With tensor parallelism, `members` has each device's cost per micro-batch and `inside` their transfers, forward and
     backward.
     """
@@ -39,6 +40,7 @@ class Part:
     kept: StageBytes[float]
     members: tuple[Member, ...] = ()
     inside: tuple[tuple[GroupTransfer, ...], tuple[GroupTransfer, ...]] = ((), ())
+    again_s: float = 0.0
 
 
 class Parts:
@@ -73,7 +75,8 @@ class Parts:
     def _make_part(self, stage: Stage) -> Part:
         work, device, recompute = self.work(stage), self.problem.cluster.device(stage.device), self.problem.recompute
         forward, backward, weight = (device.seconds(*work.cost(kind, 1, recompute)) for kind in "FBW")
-        return Part(forward, backward, min(weight, backward), self.chain.kept(stage.layers))
+        again = backward - device.seconds(*work.cost("B", 1))
+        return Part(forward, backward, min(weight, backward), self.chain.kept(stage.layers), again_s=again)
 
     def _make_team(self, stage: Stage, micro: int) -> Part:
         team, take = stage.devices, self.chain.over(stage.layers)

@@ -18,6 +18,7 @@ from shoal.core.graph.modules.factors import linear_maps
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.loading import LoadedJob
 from shoal.core.streaming import refusal
+from shoal.data.packing import fill_of
 from shoal.data.text import TextCorpus
 from shoal.job import AUTO, Job
 from shoal.models.lean import attention
@@ -99,6 +100,7 @@ def pose_cut(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, 
         captured = loading.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
     problem = _of_workers(job, pose(job, cluster, captured, loaded), loaded.model)
+    problem = replace(problem, fill=fill_of(loaded.corpus))
     return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
 
 

@@ -63,6 +63,8 @@ class Problem:
         anonymous_codecs: `codecs` depends only on speeds, not device names, so equivalent pipelines share results.
         recompute: use activation checkpointing.
         blocks: the layers that are checkpointed individually; None checkpoints each stage as a whole.
+        selective: a stage recomputes only the `blocks` for whose activations its unused memory does not suffice.
+        fill: the mean length of a sample, as a share of the length that `graph` is for.
         memory: the offloading strategy of all segments (see `Segment.memory`), or "auto" for the fastest that fits
             each device.
         refuses: (offloading strategy, device kind) → whether a worker would reject it.
@@ -91,6 +93,8 @@ class Problem:
     anonymous_codecs: bool = False
     recompute: bool = False
     blocks: frozenset[str] | None = None
+    selective: bool = False
+    fill: float = 1.0
     memory: Chosen = "resident"
     refuses: Callable[[Chosen, str], bool] = lambda chosen, kind: False
     pages: tuple[Page, ...] = ()
@@ -186,6 +190,8 @@ class Planner(Protocol):
 
     If it sets ``most_devices = N``, it must plan N devices in about ten seconds, and ``plan.name = "auto"`` runs it on
     clusters up to that size. Other planners run only when named.
+
+    If it sets ``free_cuts = True``, a pool may move the cuts of its plans to suit the measured speeds.
     """
 
     def __call__(self, problem: Problem, options: BaseModel, score: Callable[[Draft], Score]) -> Draft:

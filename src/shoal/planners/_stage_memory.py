@@ -48,6 +48,10 @@ class StageBytes(Generic[Bytes]):
 ALL_AT_A_TIME = ("gpipe", "ministages")
 """Schedules in which a stage finishes all forward passes before its first backward pass."""
 EAGER = "eager-1f1b"
+KEPT_SHARE = 0.8
+"""The share of a device's unused memory that holds activations which would otherwise be recomputed."""
+JOINED = 1.5
+"""Short samples are joined into micro-batches of about this many times the planned number."""
 
 
 def in_flight(schedule: str, place: int, after: After, count: int) -> int:
@@ -141,6 +145,14 @@ def most(
     found = [during + keeping(*pair, left) for pair in stages.computing]
     found += [keeping(*pair, share) for pair in stages.resting]
     return reduce(np.maximum, [always + reduce(np.maximum, found), kept.state + kept.loading])
+
+
+def spared_share(kept: StageBytes[float], unused_bytes: float, *, samples: int, fill: float) -> float:
+    """The share of a stage's blocks that selective checkpointing does not recompute, with `samples` in flight."""
+    if kept.by_block is None:
+        return 0.0
+    needed_bytes = samples * min(1.0, JOINED * fill) * (kept.saved - kept.by_block.saved)
+    return min(1.0, KEPT_SHARE * max(0.0, unused_bytes) / needed_bytes) if needed_bytes > 0.0 else 0.0
 
 
 def most_by_order(

@@ -13,6 +13,7 @@ from shoal.planners._protocol import Draft, Problem, Score
 from shoal.utils.registry import NoOptions
 
 Options = NoOptions
+free_cuts = True
 
 
 def auto(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -> Draft:

@@ -35,6 +35,7 @@ from shoal.utils import registry
 
 most_devices = 64
 """Larger clusters take minutes."""
+free_cuts = True
 
 TURNS = (2, 3, 4)
 """Stages per device to try with the interleaved schedule."""

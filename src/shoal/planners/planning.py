@@ -24,13 +24,17 @@ from shoal.memory import make
 from shoal.planners import _late, data_parallel, sync
 from shoal.planners._chain import Chain
 from shoal.planners._check import DoesNotFit
+from shoal.planners._driver import descend, fastest
 from shoal.planners._estimate import Estimator
 from shoal.planners._fences import Fences
 from shoal.planners._fusion import fusion_notes
 from shoal.planners._memory import Memory
+from shoal.planners._moves import shifts
 from shoal.planners._problem import has_flag, micro_size, pose, pose_cut, pose_whole, problem_of, with_memory
 from shoal.planners._protocol import Draft, Problem, Score, Stage
+from shoal.planners._search import Search
 from shoal.planners._squeeze import MANY, squeezed
+from shoal.planners._state import Pipe, State, alone
 from shoal.planners._teams import as_run
 from shoal.planners._write_out import check_job, for_mean_sample, prediction, write_out
 from shoal.utils import registry
@@ -80,16 +84,22 @@ def plan(job: Job, cluster: Cluster, *, loaded: LoadedJob | None = None, judge: 
 
 
 def fit(
-    job: Job, cluster: Cluster, *, judge: Judge | None = None, progress: Callable[[str], None] = lambda doing: None
+    job: Job,
+    cluster: Cluster,
+    *,
+    judge: Judge | None = None,
+    progress: Callable[[str], None] = lambda doing: None,
+    selective: bool = False,
 ) -> Fitted:
     """As `plan`, but ``batch.micro`` and ``plan.recompute`` are chosen to fit into memory if `job` does not set them.
     Offloading is the last resort.
 
     Args:
         progress: called with the name of each phase.
+        selective: the caller gives unused memory to activations, so the cuts are chosen for less recomputation.
     """
     progress("planning: measuring the model's layers")
-    attempts = _Attempts(job, cluster, None, judge)
+    attempts = _Attempts(job, cluster, None, judge, selective=selective)
     sizes = _smaller_micro_batches(
         job, attempts.loaded.model, micro_size(job, cluster) if attempts.whole else job.batch.micro
     )
@@ -108,10 +118,32 @@ def fit(
     )
 
 
+def recut(job: Job, cluster: Cluster, before: Plan, *, selective: bool) -> Plan:
+    """The pipelines of `before`, with the same devices in the same order, cut for the speeds in `cluster`.
+
+    Args:
+        job: has the micro-batch size, schedule and checkpointing of `before`.
+        selective: as for `fit`.
+
+    Raises:
+        UserError: no cuts were found that fit into memory.
+    """
+    attempts = _Attempts(job, cluster, None, None, selective=selective)
+    problem = attempts.posed(job)
+    search = Search(Estimator(problem))
+    pipes = [Pipe(route.share, alone([each.device for each in route.segments]), ()) for route in before.routes]
+    start = State(tuple(search.recut(pipe, problem.micro) for pipe in pipes), problem.micro)
+    draft = descend(start, search.cost, shifts, search.budget).draft
+    scoring = _Scoring(job, problem, attempts.loaded.model, None)
+    return for_mean_sample(scoring.plan(fastest(problem, [draft], scoring)), attempts.loaded.corpus)
+
+
 class _Attempts:
     """Plans of one job with different memory settings; the model is built once."""
 
-    def __init__(self, job: Job, cluster: Cluster, loaded: LoadedJob | None, judge: Judge | None) -> None:
+    def __init__(
+        self, job: Job, cluster: Cluster, loaded: LoadedJob | None, judge: Judge | None, *, selective: bool = False
+    ) -> None:
         self.whole = has_flag(job, "whole")
         self.spreads = has_flag(job, "spreads")
         sync.check(job, whole=self.whole)
@@ -121,6 +153,7 @@ class _Attempts:
                     raise refused
         self._job = job
         self._cluster = cluster
+        self._selective = selective
         self._judge = None if self.whole else judge
         self._pose = pose_whole if self.whole else pose_cut
         pose_it = partial(self._pose, job, cluster)
@@ -132,7 +165,7 @@ class _Attempts:
         key = job.batch.micro, job.plan.recompute
         if key not in self._known:
             self._known[key] = self._pose(job, self._cluster, self.loaded)[1]
-        return self._known[key]
+        return replace(self._known[key], selective=self._selective)
 
     def first_to_fit(
         self, jobs: Sequence[Job], offloading: Sequence[Job], progress: Callable[[str], None] = lambda doing: None

@@ -21,10 +21,11 @@ from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.graph.modules import eager, recomputing
 from shoal.core.plan import Plan
-from shoal.core.world import Peer, World
+from shoal.core.world import Link, Peer, World
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic import group, pool_plans, stage_speeds
+from shoal.runtime.elastic.placement import Chooser, Machine, Placement
 from shoal.runtime.elastic.pool_plans import planned
 from shoal.runtime.elastic.replica_transfer import ReplicaTransfer
 from shoal.runtime.loop import samples
@@ -312,6 +313,28 @@ def test_a_pool_gives_its_unused_memory_to_activations(records: MakeJob) -> None
     plan = planned(job, replace(cluster, devices=tuple(replace(d, memory_bytes=offer) for d in cluster.devices)))
     assert all(segment.recompute and segment.kept_bytes for segment in plan.routes[0].segments)
     assert all(load.memory_bytes <= offer for load in plan.prediction.loads.values())
+
+
+def test_a_stage_with_memory_for_its_activations_is_not_planned_to_recompute(records: MakeJob) -> None:
+    job = records(*POOLED, "batch.micro=1", 'plan.schedule="eager-1f1b"')
+    checkpointing = planned(job.with_values({"plan.recompute": True}), homes(2))
+    plain = planned(job, homes(2))
+    selective = planning.recut(job.with_values({"plan.recompute": True}), homes(2), plain, selective=True)
+    assert selective.prediction.step_s == pytest.approx(plain.prediction.step_s)
+    assert selective.prediction.step_s < 0.8 * checkpointing.prediction.step_s
+
+
+def test_measured_speeds_move_the_cut_and_keep_the_order_of_the_members(records: MakeJob) -> None:
+    job = records(*POOLED)
+    before = planned(job, homes(2))
+    first, last = before.routes[0].segments
+    cluster = homes(2, **{first.device: 0.55})
+    machines = {peer: Machine.of(cluster, peer, {other: Link(1e-4, 1e9)}) for peer, other in ((A, B), (B, A))}
+    current = Placement(before, homes(2))
+    after = Chooser(job).choose(machines, current, steps=1000, move_s=0.0, missing=lambda *_: 0.0).plan
+    assert [segment.device for segment in after.routes[0].segments] == [first.device, last.device]
+    assert len(after.routes[0].segments[0].layers) < len(first.layers)
+    assert planned(job, cluster).routes[0].segments[0].device == last.device
 
 
 def test_a_later_stage_does_not_trace_the_earlier_blocks_for_every_length(

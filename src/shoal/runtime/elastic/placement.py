@@ -19,7 +19,7 @@ from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.pool_plans import planned, step_s
+from shoal.runtime.elastic.pool_plans import planned, recut, step_s
 from shoal.runtime.flows.stage_replicas import pools, reformed
 from shoal.utils.files import write_whole
 from shoal.utils.text import size
@@ -180,17 +180,9 @@ class Chooser:
         kept = None if current is None else costs.continued(current)
         if current is not None and kept is not None and (kept.flows or costs.is_as_good(kept, current)):
             return PlanChoice(plan=kept)
-        fastest = max(device.flops for device in cluster.devices)
-        fast = {peer: machine for peer, machine in machines.items() if machine.device.flops >= SLOW * fastest}
-        answers = [self._plan_for(cluster)]
-        if len(fast) < len(machines):
-            answers.append(self._plan_for(cluster_of(fast)))
-        fresh = [costs.assigned(Placement(plan, cluster)) for plan in answers if isinstance(plan, Plan)]
-        if not fresh and (plan := self._for_equal_speeds(cluster)) is not None:
-            fresh = [plan]
-        best = min(filter(None, fresh), key=costs.total_s, default=None)
+        best = min(self._candidates(machines, costs), key=costs.total_s, default=None)
         if best is None or kept is None:
-            return PlanChoice(plan=best or kept, why="" if best or kept else _lacking(answers[0], cluster))
+            return PlanChoice(plan=best or kept, why="" if best or kept else _lacking(self._plan_for(cluster), cluster))
         gain = step_s(kept, cluster) - step_s(best, cluster)
         if current is None or kept.routes != current.plan.routes:  # layers move anyway
             return PlanChoice(plan=min(kept, best, key=costs.total_s))
@@ -200,6 +192,24 @@ class Chooser:
         ):
             return PlanChoice(plan=kept)
         return PlanChoice(plan=kept, upcoming=best) if costs.download_s(best) else PlanChoice(plan=best)
+
+    def _candidates(self, machines: Mapping[Peer, Machine], costs: _Costs) -> list[Plan]:
+        """New plans for the members. If only their speeds have changed, and moderately, only the cuts move."""
+        cluster = costs.cluster
+        current = costs.current
+        fastest = max(device.flops for device in cluster.devices)
+        fast = {peer: machine for peer, machine in machines.items() if machine.device.flops >= SLOW * fastest}
+        if current is not None and {*current.plan.peers} == {*fast} == {*machines} and _speeds_differ(current, cluster):
+            self._before_planning()
+            if (plan := recut(self._job, current.plan, cluster)) is not None:
+                return [plan]
+        answers = [self._plan_for(cluster)]
+        if len(fast) < len(machines):
+            answers.append(self._plan_for(cluster_of(fast)))
+        fresh = [costs.assigned(Placement(plan, cluster)) for plan in answers if isinstance(plan, Plan)]
+        if not fresh and (plan := self._for_equal_speeds(cluster)) is not None:
+            return [plan]
+        return fresh
 
     def _for_equal_speeds(self, cluster: Cluster) -> Plan | None:
         """A plan as if all members were as slow as the slowest, for planners that would overfill the faster ones."""

@@ -14,7 +14,8 @@ from shoal.data.packing import DYNAMIC
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.planners._stage_memory import EAGER
+from shoal.planners._problem import has_flag
+from shoal.planners._stage_memory import EAGER, KEPT_SHARE
 from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop.replanning import remaining
 
@@ -23,8 +24,6 @@ MICROS_PER_STAGE = 4
 CPU_TOKENS = 256
 GPU_TOKENS = 1024
 """About the smallest micro-batch that is chosen for speed. Below it, fixed costs take much of a pass."""
-KEPT_SHARE = 0.8
-"""The share of a device's unused memory that holds activations which would otherwise be recomputed."""
 
 
 def planned(job: Job, cluster: Cluster) -> Plan:
@@ -45,6 +44,23 @@ def planned(job: Job, cluster: Cluster) -> Plan:
     return remaining(plan, Members(0, plan.peers), rebalance)
 
 
+def recut(job: Job, plan: Plan, cluster: Cluster) -> Plan | None:
+    """`plan` with its cuts moved for the speeds in `cluster`; None unless it consists of plain chains that still fit.
+
+    Members keep their places. A stage's timing includes what the cost model has wrong about its layers, so it says
+    little about that member's speed in another place.
+    """
+    segments = [segment for route in plan.routes for segment in route.segments]
+    plain = all(segment.span is not None and segment.memory == "resident" for segment in segments)
+    if not plain or plan.pooled or len(segments) != len(plan.peers) or not has_flag(job, "free_cuts"):
+        return None
+    settings = {"batch.micro": plan.micro, "plan.schedule": plan.schedule, "plan.recompute": segments[0].recompute}
+    with suppress(UserError):
+        moved = planning.recut(job.with_values(settings), cluster, plan, selective=not job.plan.recompute)
+        return moved if job.plan.recompute else _with_kept_activations(moved, cluster)
+    return None
+
+
 def step_s(plan: Plan, cluster: Cluster) -> float:
     """The predicted time of a step; for whole models without a prediction, the slowest member's computing."""
     if plan.prediction is not None:
@@ -59,7 +75,8 @@ def _fitted(job: Job, cluster: Cluster, largest_micro: int) -> Plan:
     batch.model_fields_set.discard("micro")
     if not table.recompute:
         table.model_fields_set.discard("recompute")
-    fitted = planning.fit(job.model_copy(update={"batch": batch, "plan": table}), cluster)
+    open_job = job.model_copy(update={"batch": batch, "plan": table})
+    fitted = planning.fit(open_job, cluster, selective=not table.recompute)
     return replace(fitted.plan, micro=fitted.plan.micro or fitted.job.batch.micro)
 
 

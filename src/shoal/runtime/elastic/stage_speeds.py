@@ -6,6 +6,7 @@ about its layers, such as an output head that is more efficient than the blocks.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from statistics import geometric_mean
@@ -16,8 +17,10 @@ from shoal.runtime.elastic.placement import Machine, Placement
 ESTIMATE_ERROR = 1.3
 """Estimates within this factor of each other are taken to be of equal machines."""
 LEAST_STEPS = 3
-LEAST_SPREAD = 1.12
-"""Stages are replanned once this many steps have shown their errors to differ by this factor."""
+LEAST_SPREAD = 0.12
+NOISE = 0.36
+"""Stages are replanned if their errors differ by `LEAST_SPREAD`, and by more than the noise of their mean. A single
+step's is `NOISE`."""
 PLANNING_S = 5.0
 PAYBACK = 1.5
 """The remaining steps must save this multiple of the time to plan and move layers."""
@@ -81,7 +84,10 @@ class StageSpeeds:
         for peer, seconds in computing_s.items():
             self._seconds[peer] = self._seconds.get(peer, 0.0) + seconds
         factors = self._factors()
-        if self._steps < LEAST_STEPS or not factors or max(factors.values()) < LEAST_SPREAD * min(factors.values()):
+        if self._steps < LEAST_STEPS or not factors:
+            return False
+        spread = max(factors.values()) / min(factors.values()) - 1.0
+        if spread < max(LEAST_SPREAD, NOISE / math.sqrt(self._steps)):
             return False
         busy_s = [self._seconds[peer] / self._steps for peer in factors]
         saved_s = steps_left * (max(busy_s) - sum(busy_s) / len(busy_s))
