@@ -61,6 +61,14 @@ class ParamSlice:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class TiedHead:
+    """The output head's use of a tied embedding; see `shoal.core.state.lookups`."""
+
+    ready: float  # as `BlockSpec.ready`, without the gradient of the lookups
+    rows: int  # the most lookups of a micro-batch
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BlockSpec:
     """A parameter bucket: slices of one group and dtype that become ready, are sent and are updated together."""
 
@@ -70,6 +78,7 @@ class BlockSpec:
     ready: float  # fraction of the last micro-batch's computation after which all its gradients are ready
     owners: tuple[str, ...] | None = None  # the devices that hold it, sorted; None: all
     rows: tuple[int, ...] = ()  # rows of each owner's factors per step, if factors are sent instead of the gradient
+    head: TiedHead | None = None  # set if the only slice is a tied embedding
 
     @property
     def dtype(self) -> str:
@@ -334,6 +343,9 @@ class Plan:
                 del segment["kept_bytes"]
             if segment["work"] is not None and segment["work"]["recomputed"] == 1.0:
                 del segment["work"]["recomputed"]
+        for block in raw["blocks"]:
+            if block["head"] is None:
+                del block["head"]
         if not self.costs.smaller:
             del raw["costs"]["smaller"]
         return json.dumps(raw, indent=1, sort_keys=True)

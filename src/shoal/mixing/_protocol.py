@@ -63,6 +63,7 @@ class Traits:
     forgets: bool = False  # its `Block.mixing_state` is reset at every membership change of an elastic run
     weighs: bool = False  # its mean of parameters weights each worker by its samples
     lags: bool = False  # a step's update is completed during the next step, or by `settle`; see `Lagging`
+    early_head: bool = False  # sums the dense gradient of a tied embedding before the lookups'; see `EarlyHead`
     federated: bool = False  # a `Federated`: local parameters, optimizer state and buffers never leave a worker
     common: tuple[str, ...] = ()  # keys of `Block.mixing_state` that are equal on all workers under global averaging;
     # a worker that missed a round restarts its parameters from the first of them
@@ -167,6 +168,14 @@ class Windowed(Mixing, Protocol):
 
     def defer(self, updates: Mapping[Key, Task[None]]) -> None:
         """The step ends without waiting for these calls of `update`; `settle` must."""
+        ...
+
+
+class EarlyHead(Mixing, Protocol):
+    """An algorithm with the `early_head` trait."""
+
+    def sum_head(self, block: Block, t: int) -> None:
+        """Called when a bucket with `BlockSpec.head` is sealed. `update` follows once it has its `Block.lookups`."""
         ...
 
 

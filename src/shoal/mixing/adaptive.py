@@ -5,6 +5,9 @@ algorithm's options or switches to local steps (`decoupled-diloco`). An option t
 local steps. Members without samples are not waited for. With fixed membership the defaults apply: exact gradients,
 summed in two hops.
 
+The dense gradient of a large tied embedding is sent as soon as the output head has computed it, and the few rows of the
+lookups follow uncompressed.
+
 With `late`, the sum of step t is sent while step t + 1 is computed, as in `delayed-gradient-averaging`:
 
     y(t+1)   = y(t) + local step with the mean gradient of step t       equal on all members
@@ -26,9 +29,10 @@ from torch import Tensor
 
 from shoal.compress import parse
 from shoal.core.state import Block
-from shoal.core.world import Key
+from shoal.core.world import Key, Task
 from shoal.mixing._base import Base, chosen
 from shoal.mixing._encoding import CodecName, FeedbackOptions
+from shoal.mixing._lookups import add_lookups, sends_head_early
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._spares import Spares, window_of
 from shoal.mixing._two_hops import CodedSum, OneHopSum
@@ -62,14 +66,16 @@ class Adaptive(Base):
         super().__init__(context)
         options = chosen(context, Options)
         codec = parse(options.codec)
-        self.traits = replace(self.traits, lags=options.late)
-        received = sum(codec.nbytes(block.numel, block.g.element_size()) for block in self.blocks)
-        if options.hops == 1:
-            received *= len(self.world.peers) - len(context.idle)
+        contributors = len(self.world.peers) - len(context.idle)
+        sizes = {block: codec.nbytes(block.numel, block.g.element_size()) for block in self.blocks}
+        early = any(sends_head_early(block.spec, nbytes, contributors) for block, nbytes in sizes.items())
+        self.traits = replace(self.traits, lags=options.late, early_head=early and not options.late)
+        received = sum(sizes.values()) * (contributors if options.hops == 1 else 1)
         self._spares = Spares(self.world, context.idle, window=window_of(received))
         self._sum = (OneHopSum if options.hops == 1 else CodedSum)(
             self.world, codec, feedback=True, spares=self._spares
         )
+        self._head_sums: dict[Key, Task[Tensor]] = {}
         self._agreed: dict[Key, Tensor] = {}
         """y, while the bucket's parameters are one step ahead of it."""
         self._rate: dict[Key, float] = {}
@@ -89,9 +95,15 @@ class Adaptive(Base):
         self._last = t
         return t
 
+    def sum_head(self, block: Block, t: int) -> None:
+        self._head_sums[block.key] = self.world.spawn(self._reduce(block, block.wire, t), "reduce")
+
     async def update(self, block: Block, t: int) -> None:
         if not self.traits.lags:
-            await self._reduce(block, block.wire, t)
+            if block.key in self._head_sums:
+                await add_lookups(self.world, block, t, self._spares, self._head_sums.pop(block.key))
+            else:
+                await self._reduce(block, block.wire, t)
             await self.clip_and_step(block, t)
             return
         flight = self._flight.pop(block.key, None)

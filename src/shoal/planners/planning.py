@@ -36,6 +36,7 @@ from shoal.planners._search import Search
 from shoal.planners._squeeze import MANY, squeezed
 from shoal.planners._state import Pipe, State, alone
 from shoal.planners._teams import as_run
+from shoal.planners._tied_head import with_tied_head
 from shoal.planners._write_out import check_job, for_mean_sample, prediction, write_out
 from shoal.utils import registry
 from shoal.utils.text import clock, size
@@ -191,6 +192,8 @@ class _Attempts:
             except DoesNotFit as error:
                 refused = error, job, problem
             else:
+                if self.whole:
+                    best = with_tied_head(best, self.loaded, job.batch.micro)
                 return job, for_mean_sample(best, self.loaded.corpus)
         assert refused is not None
         raise _explained(*refused)

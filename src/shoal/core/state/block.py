@@ -101,6 +101,8 @@ class Block:
         self.loss_scale: LossScale | None = None
         """In float16, the scale of the next step; kept up to date by the `Gate`."""
         self._factors: list[list[tuple[Tensor, Tensor]]] = [[] for _ in params]
+        self.lookups: tuple[Tensor, Tensor] | None = None
+        """Indices and rows of gradient that are not in `g` yet; see `shoal.core.state.lookups`."""
         self.heard: Callable[[Block, int], None] | None = None  # called for every gradient; see `Watch`
         self.params = tuple(params)
         self._strides = [_strides(part) for part in parts]
@@ -145,6 +147,14 @@ class Block:
         """Parameter `k`'s part of `flat` [numel], in the parameter's own shape and strides."""
         return flat.as_strided(local_shape(self.spec.slices[k]), self._strides[k], self.layout.starts[k])
 
+    def gradient_of(self, k: int) -> Tensor:
+        """Parameter `k`'s part of `g`."""
+        return self._view(self.g, k)
+
+    def note_use(self, k: int) -> None:
+        """Record that parameter `k` takes part in this step."""
+        self._used[k] = True
+
     def _accept(self, k: int, gradient: Tensor, p: Tensor) -> None:
         """Autograd's hook: add ``p.grad`` to the bucket unless it is already the bucket's memory, and note the use."""
         found = p.grad
@@ -162,7 +172,7 @@ class Block:
 
     def _note(self, k: int) -> None:
         """Record that parameter `k` has a gradient."""
-        self._used[k] = True
+        self.note_use(k)
         if self.heard is not None:
             self.heard(self, k)
 
@@ -284,6 +294,7 @@ class Block:
         if self.wire.stride(0):
             self.wire.zero_()
         self.take_factors()
+        self.lookups = None
         self._used = [False] * len(self._used)
         self._open = True
 

@@ -146,7 +146,12 @@ def join_blocks(
     buckets.sort(key=lambda bucket: bucket[-1].ready)  # stable: equal only for parameters without elements
     width = len(str(len(buckets)))
     return tuple(
-        replace(bucket[-1], name=f"block-{n:0{width}d}", slices=tuple(s for single in bucket for s in single.slices))
+        replace(
+            bucket[-1],
+            name=f"block-{n:0{width}d}",
+            slices=tuple(piece for single in bucket for piece in single.slices),
+            head=bucket[0].head if len(bucket) == 1 else None,
+        )
         for n, bucket in enumerate(buckets)
     )
 

@@ -18,6 +18,7 @@ from shoal.core.plan import Plan
 from shoal.core.state.layout import DTYPES, gradient_dtype
 from shoal.core.world import Peer
 from shoal.job import Job
+from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.planners._collectives import DirectAllReduce, MeasuredLinks, all_to_all_byte_s
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 from shoal.utils.text import plural
@@ -224,8 +225,9 @@ class Tuner:
             all_reduce = replace(direct, hops=hops)
             byte_s = all_reduce.sending_s(1.0)
             sizes = self._block_bytes(codec)
-            queued = accumulate(reversed(sizes))  # a bucket, and all that become ready after it
-            hidden = ((1 - spec.ready) * last_pass_s for spec in reversed(self.plan.blocks))
+            transfers = sorted(self._transfers(sizes, len(peers), late=late), key=lambda each: each[0])[::-1]
+            queued = accumulate(nbytes for _, nbytes in transfers)  # a bucket, and all that become ready after it
+            hidden = ((1 - ready) * last_pass_s for ready, _ in transfers)
             exposed_s = max(0.0, *(nbytes * byte_s - early for nbytes, early in zip(queued, hidden, strict=True)))
             sum_s = all_reduce.latency_s + exposed_s
             busy_s = sum(sizes) * (byte_s + to_spares_s / all_reduce.chunks)
@@ -235,6 +237,15 @@ class Tuner:
             options = {"codec": codec, "hops": hops, "late": late}
             cost_s = step_s * steps + self.leaving_s
             yield Choice(shares=shares, options=options, compute_s=compute_s, step_s=step_s, cost_s=cost_s)
+
+    def _transfers(self, sizes: Sequence[int], contributors: int, *, late: bool) -> Iterator[tuple[float, int]]:
+        """When in the last pass each part of the gradient is ready, and its bytes."""
+        for spec, nbytes in zip(self.plan.blocks, sizes, strict=True):
+            if spec.head is None or late or not sends_head_early(spec, nbytes, contributors):
+                yield spec.ready, nbytes
+            else:
+                yield spec.head.ready, nbytes
+                yield spec.ready, lookup_bytes(spec)
 
     def _handling_s(self, peers: Sequence[Peer], nbytes: int, hops: int) -> float:
         """The computing time that a sum of `nbytes` takes from its members."""

@@ -11,7 +11,7 @@ once, so its communication overlaps with the rest of the pass.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Protocol, TypeVar
@@ -21,6 +21,7 @@ from torch import Generator, Tensor
 
 from shoal.core.plan import Edge
 from shoal.core.state import Block
+from shoal.core.state.lookups import head_key, separate_lookups
 from shoal.core.world import Key, Message, Payload, Peer, Tag, Work, dense
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
@@ -60,6 +61,7 @@ class Step:
     Args:
         drops: given the start time, whether to drop the remaining micro-batches.
         on_sent: as for `Sending`.
+        tied: a bucket of an uncut model that is sealed without its lookups, and is then marked with its `head_key`.
     """
 
     def __init__(
@@ -71,8 +73,10 @@ class Step:
         *,
         drops: Callable[[float], bool],
         on_sent: Callable[[Peer, int, float], None],
+        tied: Block | None = None,
     ) -> None:
         self._drops = drops
+        self._tied = tied
         self.pipeline = pipeline
         self.t = t
         self.micros = micros
@@ -170,26 +174,38 @@ class Step:
                 return await self.world.run(compute, work, timing=timing)
         await self._receive_weight(stage)
         result = timing
+        tied = self._tied
 
         def run(mark: Callable[[Hashable], None]) -> None:
             nonlocal result
 
             def seal(block: Block) -> None:
                 block.seal(self._share(stage), self.pipeline.loss_scale)
-                mark(block.key)
+                mark(head_key(block.key) if block is tied else block.key)
 
-            if from_hooks:
-                stage.watch.arm(seal)
-            result = compute()
-            if not from_hooks:
-                stage.watch.arm(seal)
-            stage.watch.flush()
+            with self._separating():
+                if from_hooks:
+                    stage.watch.arm(seal)
+                result = compute()
+                if not from_hooks:
+                    stage.watch.arm(seal)
+                stage.watch.flush()
+            if tied is not None:
+                mark(tied.key)
 
         marks = (work.marks or stage.marks) if from_hooks else dict.fromkeys(stage.marks, 1.0)
+        if tied is not None and tied.spec.head is not None:
+            marks = {head_key(tied.key): tied.spec.head.ready, **marks}
         with self._timed():
             async for key in self.world.reach(run, replace(work, marks=marks)):
                 self.ready(key)
         return result
+
+    def _separating(self) -> AbstractContextManager[None]:
+        loaded = self.pipeline.loaded
+        if self._tied is None or loaded is None:
+            return nullcontext()
+        return separate_lookups(loaded.model, self._tied, self.pipeline.loss_scale)
 
     # ------------------------------------------------------------------------------------------------ forward
 

@@ -7,16 +7,18 @@ from collections.abc import Collection, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from functools import cache, partial
-from typing import Any
+from typing import Any, cast
 
 from torch import nn
 
 from shoal.core.plan import Plan
 from shoal.core.state import Block, Gate, transfer
+from shoal.core.state.lookups import head_key
 from shoal.core.world import Key, Peer, Task, Work, World
 from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, Traits, mixing_of
+from shoal.mixing._protocol import EarlyHead
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
@@ -91,6 +93,8 @@ class Trainer:
         self.mixing = mixing
         self._blocks = {block.key: block for block in blocks}
         self._gate = gate
+        self._tied = next((b for b in blocks if b.spec.head and mixing_of(mixing, b).traits.early_head), None)
+        """The bucket whose dense gradient is summed early."""
         self._rate = rate
         self._computed = 0.0
         self._seconds = 0.0
@@ -127,6 +131,9 @@ class Trainer:
         updates: dict[Any, Task[None]] = {}
 
         def ready(key: Hashable) -> None:
+            if self._tied is not None and key == head_key(self._tied.key):
+                cast(EarlyHead, mixing_of(self.mixing, self._tied)).sum_head(self._tied, t)
+                return
             updates[key] = self.world.spawn(self.mixing.update(self._blocks[key], t), "update")  # type: ignore[index]
 
         micros = await with_batches(self.pipeline, t, self._micros(t))
@@ -211,7 +218,7 @@ class Trainer:
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
         """The computation of the gradients of step `t`."""
-        return Step(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._sent)
+        return Step(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._sent, tied=self._tied)
 
     def _drops(self, began: float) -> bool:
         return any(hook.drops(began) for hook in self.hooks)
