@@ -14,7 +14,7 @@ import torch
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.analysis.predict.step import step_time
-from shoal.analysis.probe import blocks, retime
+from shoal.analysis.probe import blocks, retime, updates
 from shoal.analysis.probe.host_facts import host_name
 from shoal.analysis.probe.profile import profile, save
 from shoal.core import costs, loading
@@ -157,6 +157,19 @@ def test_predictions_go_by_the_times_of_this_machine(load: Load, planner: str, m
         computing = sum(load.compute_s for load in step_time(job, here, each, "rehearsal").loads.values())
         assert computing == pytest.approx(4 * (took.forward_s + took.backward_s), rel=0.01)
     assert json.loads((job.base / "profile.json").read_text())["entries"][0]["host"] == host_name()
+
+
+def test_the_update_of_many_weights_takes_its_measured_time(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
+    job = load("plan.name=data-parallel")
+    here = pair(host_name(), "0.1 GFLOP/s")
+    plan = planning.plan(job, here)
+    monkeypatch.setattr(updates, "ELEMENTS", 1000)
+    assert 0 < updates.time_update(job, torch.device("cpu")) < 1e-3
+    monkeypatch.setattr(updates, "time_update", lambda *_: 1.0)
+    timed = retime.retimed(job, plan, [*here.devices])
+    assert timed is not None
+    elements = sum(piece.numel for block in plan.blocks for piece in block.slices)
+    assert step_time(job, here, timed, "rehearsal").step_s == pytest.approx(elements, rel=0.05)
 
 
 @pytest.mark.parametrize(("cores", "interrupted"), [(2, True), (3, False)])

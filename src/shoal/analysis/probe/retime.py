@@ -8,11 +8,12 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
+from shoal.analysis.probe import updates
 from shoal.analysis.probe.blocks import Timed, time_modules
 from shoal.analysis.probe.host_facts import find_device, host_name
 from shoal.cluster import Cluster, Device
 from shoal.core.graph.opgraph import Passes
-from shoal.core.plan import Plan, Prediction, Segment
+from shoal.core.plan import Costs, Plan, Prediction, Segment
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._durations import measured_on
@@ -47,7 +48,8 @@ def retimed(job: Job, plan: Plan, devices: list[Device]) -> Plan | None:
         def measured(segment: Segment) -> Segment:
             return _with_times(plan, segment, timed, speed[segment.device]) if segment.device in speed else segment
 
-        return replace(plan, routes=tuple(replace(r, segments=tuple(map(measured, r.segments))) for r in plan.routes))
+        routes = tuple(replace(route, segments=tuple(map(measured, route.segments))) for route in plan.routes)
+        return replace(plan, routes=routes, costs=_with_update_time(job, plan, devices))
     return None
 
 
@@ -59,6 +61,15 @@ def without_overlap(job: Job, prediction: Prediction, devices: list[Device]) -> 
     if devices[0].kind != "cpu" or not is_local or cores < len(cgroups.processors()):
         return prediction
     return replace(prediction, step_s=prediction.step_s + max(prediction.hidden_s.values(), default=0.0))
+
+
+def _with_update_time(job: Job, plan: Plan, devices: list[Device]) -> Costs:
+    """The plan's costs, with an update's memory traffic scaled to its measured time if that holds for all devices."""
+    elements = sum(piece.numel for block in plan.blocks for piece in block.slices)
+    if elements < updates.ELEMENTS or len(devices) < len(plan.peers):
+        return plan.costs
+    element_s = updates.time_update(_as_run(job, devices), find_device(devices[0].kind, 0))
+    return replace(plan.costs, update_bytes_per_element=element_s * devices[0].memory_bandwidth_bytes_per_s)
 
 
 def _as_run(job: Job, devices: list[Device]) -> Job:
