@@ -28,14 +28,14 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
 
-import torch
+import _cores
 
 from shoal import cluster as clusters
 from shoal.simulation import lab as labs
@@ -48,8 +48,6 @@ ROWS = ("alone", "limit", "friend", "slower", "stages", "pool")
 HELD_OUT = 16
 LIMIT_STEPS = 6
 DEADLINE_S = 3600.0
-GAUGE_SIZE = 384
-GAUGE_INTERVAL_S = 1.0
 PIPELINE = ("--set", "plan.name=op-fence", "--set", "plan.replicas=1")
 
 
@@ -66,10 +64,6 @@ class Result:
         return statistics.median(self.steps.values())
 
 
-def on_core(number: int, *program: str) -> list[str]:
-    return ["taskset", "-c", str(sorted(os.sched_getaffinity(0))[number]), *program]
-
-
 class Command:
     """`shoal` on one core of a host of the lab, with a home of its own."""
 
@@ -82,7 +76,7 @@ class Command:
             "HF_HUB_OFFLINE": "1",
             "HF_HOME": os.environ.get("HF_HOME", str(Path.home() / ".cache/huggingface")),
         }
-        program = on_core(number, sys.executable, "-m", "shoal", *words, "--json")
+        program = _cores.pinned([number], sys.executable, "-m", "shoal", *words, "--json")
         self.lines: list[dict[str, Any]] = []
         self._began = self._ended = time.monotonic()
         argv = lab.command(list(lab.hosts)[number], program)
@@ -115,32 +109,6 @@ class Command:
         return Result(self._ended - self._began, steps, self.reports("summary")[0]["held_out_loss"])
 
 
-@contextmanager
-def core_speeds(count: int) -> Iterator[list[float]]:
-    """Samples the FLOP/s of the first `count` cores in turn. That takes less than 1 % of their time."""
-    speeds: list[float] = []
-    over = threading.Event()
-
-    def sample() -> None:
-        torch.set_num_threads(1)
-        matrix = torch.ones(GAUGE_SIZE, GAUGE_SIZE)
-        cores = sorted(os.sched_getaffinity(0))[:count]
-        while not over.wait(GAUGE_INTERVAL_S):
-            os.sched_setaffinity(0, [cores[len(speeds) % count]])  # of this thread alone
-            product = matrix @ matrix
-            began = time.thread_time()
-            torch.mm(matrix, matrix, out=product)
-            speeds.append(2 * GAUGE_SIZE**3 / (time.thread_time() - began))
-
-    thread = threading.Thread(target=sample, daemon=True)
-    thread.start()
-    try:
-        yield speeds
-    finally:
-        over.set()
-        thread.join()
-
-
 def measure(row: str, lab: labs.Lab, root: Path, job: Sequence[str], memory: str) -> Result:
     with ExitStack() as stack:
 
@@ -156,7 +124,8 @@ def measure(row: str, lab: labs.Lab, root: Path, job: Sequence[str], memory: str
             runs = [start(number, *job, *brief, "--set", "run.log_every=3") for number in (0, 1)]
             return max((run.result() for run in runs), key=lambda result: result.step_s)
         if row == "slower":
-            busy_loop = stack.enter_context(subprocess.Popen(on_core(1, sys.executable, "-c", "while True: pass")))
+            program = _cores.pinned([1], sys.executable, "-c", "while True: pass")
+            busy_loop = stack.enter_context(subprocess.Popen(program))
             stack.callback(busy_loop.kill)
         offer = ("--memory", memory) if row == "pool" else ()
         planner = PIPELINE if row == "stages" else ()
@@ -202,10 +171,10 @@ def main() -> None:
         files = (str(root / "train.jsonl"), "--validation", str(root / "held-out.jsonl"))
         job = ("finetune", options.model, *files, "--set", "run.threads=1")
         for row in options.rows:
-            with core_speeds(1 if row == "alone" else 2) as speeds:
+            with _cores.speeds(1 if row == "alone" else 2) as speeds:
                 result = results[row] = measure(row, lab, root, job, options.memory)
             figures = f"{result.command_s:.0f} s, step {result.step_s:.2f} s, loss {result.loss:.4f}"
-            print(f"{row}: {figures}, cores at {statistics.harmonic_mean(speeds) / 1e9:.0f} GFLOP/s", flush=True)
+            print(f"{row}: {figures}, cores at {speeds.mean() / 1e9:.0f} GFLOP/s", flush=True)
     if (alone := results.pop("alone", None)) is not None:
         for row, result in results.items():
             print(comparison(row, result, alone))
