@@ -57,11 +57,6 @@ RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
 LAST_RESORT_LINK = (1e9, 1.0)
 """(latency in s, bandwidth in B/s) that makes a link the last resort."""
-MEASURED = 3
-"""Micro-batches that `Group.measure` computes. Only the last is timed; the others warm up memory and kernels."""
-CPU_PROBE_FLOPS = 1e11
-GPU_PROBE_FLOPS = 1e13
-"""About a second of computing. A micro-batch with more is measured on fewer samples, after a single warm-up."""
 MAX_ANCESTORS = 64
 """The number of ancestor lineages that a state records."""
 _MEMBER_STATES = TypeAdapter(MemberState)
@@ -139,17 +134,8 @@ class Group:
 
     async def measure(self, parts: Parts) -> None:
         """Measure this member's speed before it starts training."""
-        if not self._tunes:
-            return
-        micro = parts.trainer.pipeline.micro
-        size = self._probe_size(micro)
-        await self._pace.measure(parts.trainer, [micro] * MEASURED if size == micro else [1, max(1, size)])
-
-    def _probe_size(self, most: int) -> int:
-        """The samples, up to `most`, that can be timed without a noticeable wait; possibly none."""
-        costs = self._first_plan.costs
-        budget = CPU_PROBE_FLOPS if self._world.device.type == "cpu" else GPU_PROBE_FLOPS
-        return min(most, int(budget / max(1.0, costs.forward_flops + costs.backward_flops)))
+        if self._tunes:
+            await self._pace.measure_alone(parts.trainer)
 
     def distrust(self, peer: Peer) -> None:
         """Take state from `peer` only if no other member has it."""
@@ -188,7 +174,7 @@ class Group:
         members = self._world.members
         self._training_on = False
         if not self._pace.speed and len(members.peers) > 1 and self._tunes:
-            await self._measure_briefly(parts)
+            await self._pace.measure_briefly(parts.trainer)
         if not done and len(members.peers) > 1 and world.numeric and parts.mixing.traits.replicas_equal:
             work = Work("digest", lane="update", slow=True)
             fields["initial"] = await world.run(partial(state_digest, parts.blocks), work)
@@ -242,15 +228,6 @@ class Group:
         first = await self._begin(new, recovery, receivers)
         self._start_lineage(members, recovery, local=local)  # last, since a joiner may still be interrupted until here
         return new, first
-
-    async def _measure_briefly(self, parts: Parts) -> None:
-        """Measure while the others wait. That is left to the first step if it would take long, and that step can be
-        divided by cost."""
-        pipeline = parts.trainer.pipeline
-        half_share = -(-self._job.batch.size // (2 * len(self._world.members.peers)))
-        size = min(pipeline.micro, half_share)
-        if pipeline.costs is None or self._probe_size(size) == size:
-            await self._pace.measure(parts.trainer, [1, max(1, self._probe_size(size))])
 
     async def _transfer(
         self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], choice: Choice

@@ -32,6 +32,11 @@ CHANGE_LATENCIES = 6
 PROBE_EVERY = 20
 PROBE_STEPS = 1.5
 """A spare spends 1 / `PROBE_EVERY` of its time on probes, each about `PROBE_STEPS` steps long."""
+MEASURED = 3
+"""Micro-batches of `SpeedMonitor.measure_alone`. Only the last is timed; the others warm up memory and kernels."""
+CPU_PROBE_FLOPS = 1e11
+GPU_PROBE_FLOPS = 1e13
+"""About a second of computing. A micro-batch with more is measured on fewer samples, after a single warm-up."""
 
 
 class SpeedMonitor(StepHook):
@@ -69,6 +74,28 @@ class SpeedMonitor(StepHook):
         self._recent.clear()
         self._probe_at = self._world.now() + PROBE_EVERY * max(seconds, self._change_s)
         self._record(trainer.pipeline.amount(trainer.probe_samples(sizes[-1])), seconds)
+
+    async def measure_alone(self, trainer: Trainer) -> None:
+        """The first measurement, if no other member waits for it."""
+        micro = trainer.pipeline.micro
+        size = self._quick_size(trainer, micro)
+        await self.measure(trainer, [micro] * MEASURED if size == micro else [1, max(1, size)])
+
+    async def measure_briefly(self, trainer: Trainer) -> None:
+        """The first measurement, while the others wait. It is left to the first step if it would take long, and that
+        step can be divided by cost."""
+        pipeline = trainer.pipeline
+        half_share = -(-pipeline.job.batch.size // (2 * len(self._world.members.peers)))
+        size = min(pipeline.micro, half_share)
+        quick_size = self._quick_size(trainer, size)
+        if pipeline.costs is None or quick_size == size:
+            await self.measure(trainer, [1, max(1, quick_size)])
+
+    def _quick_size(self, trainer: Trainer, most: int) -> int:
+        """The samples, up to `most`, that can be timed without a noticeable wait; possibly none."""
+        costs = trainer.plan.costs
+        budget = CPU_PROBE_FLOPS if self._world.device.type == "cpu" else GPU_PROBE_FLOPS
+        return min(most, int(budget / max(1.0, costs.forward_flops + costs.backward_flops)))
 
     def _record(self, samples: float, seconds: float) -> None:
         if samples and seconds > 0:
