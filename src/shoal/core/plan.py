@@ -339,8 +339,9 @@ class Plan:
         for segment in (segment for route in raw["routes"] for segment in route["segments"]):
             if segment["span"] is None:  # omitting defaults keeps the digests of older plans
                 del segment["span"]
-            if not segment["kept_bytes"]:
-                del segment["kept_bytes"]
+            for key in ("kept_bytes", "upcast_bytes"):
+                if not segment[key]:
+                    del segment[key]
             if segment["work"] is not None and segment["work"]["recomputed"] == 1.0:
                 del segment["work"]["recomputed"]
         for block in raw["blocks"]:

@@ -73,6 +73,7 @@ class Segment:
         work: None for the whole model, whose cost is in `Plan.costs`.
         recompute: use activation checkpointing.
         kept_bytes: with checkpointing by block, the memory for activations of blocks that are then not recomputed.
+        upcast_bytes: the memory for float32 copies of its blocks' frozen 16-bit matrices.
         memory: the memory (offloading) strategy: a name, or a table with its options.
         blocks: names of the buckets that hold its parameters.
         pages: its parameters in forward order, if anything is offloaded.
@@ -93,6 +94,7 @@ class Segment:
     team: int | None = None
     span: spans.Span | None = None
     kept_bytes: float = 0.0
+    upcast_bytes: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

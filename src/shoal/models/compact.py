@@ -9,7 +9,7 @@ from __future__ import annotations
 import dis
 import inspect
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any, Literal
@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from shoal.models import upcasts
 from shoal.models.quantize import BLOCK as BLOCK
 from shoal.models.quantize import nf4_levels, quantize, shapes
 from shoal.models.stored import Stored
@@ -139,11 +140,17 @@ class Matrix(nn.Module):
 
     def stored(self) -> Stored:
         """The weight, [out, in]."""
-        return Stored(self.weight, self.scale, self.levels, tuple(self.shape), flipped=self.transposed)
+        return Stored(upcasts.operand(self.weight), self.scale, self.levels, tuple(self.shape), flipped=self.transposed)
 
     def whole(self, dtype: torch.dtype) -> Tensor:
         """The dequantised weight, [out, in]."""
         return self.stored().whole(dtype)
+
+
+def half_matrices(modules: Iterable[nn.Module]) -> list[Tensor]:
+    """The weights of the linear layers within `modules` that are stored in 16 bits."""
+    matrices = (layer for module in modules for layer in module.modules() if isinstance(layer, Matrix))
+    return [matrix.weight for matrix in matrices if matrix.weight.dtype in HALVES]
 
 
 class _Traced(torch.autograd.Function):

@@ -1,6 +1,7 @@
 """Matrix products with frozen weights that are stored at lower precision than they are used in.
 
-A weight is upcast one tile at a time, in the forward pass and again in the backward pass. No upcast copy is kept.
+A weight is upcast one tile at a time, in the forward pass and again in the backward pass. Only
+`shoal.models.upcasts` keeps copies.
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ from shoal.core.graph.modules import eager, recomputing
 from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer, World
 from shoal.job import Job
+from shoal.models.stored import Stored
 from shoal.planners import planning
 from shoal.runtime.elastic import group, pool_plans, stage_speeds
 from shoal.runtime.elastic.placement import Chooser, Machine, Placement
@@ -313,6 +314,38 @@ def test_a_pool_gives_its_unused_memory_to_activations(records: MakeJob) -> None
     plan = planned(job, replace(cluster, devices=tuple(replace(d, memory_bytes=offer) for d in cluster.devices)))
     assert all(segment.recompute and segment.kept_bytes for segment in plan.routes[0].segments)
     assert all(load.memory_bytes <= offer for load in plan.prediction.loads.values())
+
+
+def test_stages_with_memory_to_spare_upcast_their_weights_once(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    upcast = Counter[int]()
+    rows = Stored.rows
+
+    def counted(matrix: Stored, *arguments: Any, **named: Any) -> Any:
+        upcast[len(losses)] += matrix.data.dtype == torch.bfloat16
+        return rows(matrix, *arguments, **named)
+
+    monkeypatch.setattr(Stored, "rows", counted)
+    job = records(*POOLED, "run.steps=2", 'model.adapt.frozen="bfloat16"', 'run.precision="float32"')
+    losses = []
+    for share in (0.5, 0.0):
+        monkeypatch.setattr(pool_plans, "UPCAST_SHARE", share)
+        losses.append(train(job, homes(2)).outcomes[A].eval_loss)
+    assert losses[0] == pytest.approx(losses[1], rel=1e-6)
+    assert upcast[0] < 0.2 * upcast[1]
+
+
+def test_copies_of_weights_stay_within_the_offer(records: MakeJob) -> None:
+    job = records(*POOLED, "batch.micro=1", 'model.adapt.frozen="bfloat16"')
+    ample = planned(job, homes(2))
+    offer = max(load.memory_bytes for load in ample.prediction.loads.values()) - 1
+    cluster = homes(2)
+    plan = planned(job, replace(cluster, devices=tuple(replace(d, memory_bytes=offer) for d in cluster.devices)))
+    copies = [[segment.upcast_bytes for segment in each.routes[0].segments] for each in (plan, ample)]
+    assert 0 < sum(copies[0]) < sum(copies[1])
+    assert all(load.memory_bytes <= offer for load in plan.prediction.loads.values())
+    assert Plan.from_json(plan.to_json()).routes == plan.routes
 
 
 def test_a_stage_with_memory_for_its_activations_is_not_planned_to_recompute(records: MakeJob) -> None:

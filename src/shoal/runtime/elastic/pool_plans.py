@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from shoal.cluster import Cluster
-from shoal.core.plan import Plan, Segment
+from shoal.core.plan import Plan, Route, Segment
 from shoal.core.world import Members
 from shoal.data.packing import DYNAMIC
 from shoal.errors import UserError
@@ -24,6 +24,8 @@ MICROS_PER_STAGE = 4
 CPU_TOKENS = 256
 GPU_TOKENS = 1024
 """About the smallest micro-batch that is chosen for speed. Below it, fixed costs take much of a pass."""
+UPCAST_SHARE = 0.5
+"""The largest share of a device's unused memory that holds float32 copies of frozen weights."""
 
 
 def planned(job: Job, cluster: Cluster) -> Plan:
@@ -35,8 +37,7 @@ def planned(job: Job, cluster: Cluster) -> Plan:
     plan = _fitted(job, cluster, job.batch.micro)
     if (overlapping := _overlapping(job, plan, cluster)) is not None:
         plan = min(overlapping, plan, key=partial(step_s, cluster=cluster))
-    if not job.plan.recompute:
-        plan = _with_kept_activations(plan, cluster)
+    plan = _with_unused_memory(job, plan, cluster)
     speeds = {peer: cluster.device(peer).flops for peer in plan.peers}
     if job.plan.name != "data-parallel" or len({*speeds.values()}) == 1 or not all(r.share for r in plan.routes):
         return plan
@@ -57,7 +58,7 @@ def recut(job: Job, plan: Plan, cluster: Cluster) -> Plan | None:
     settings = {"batch.micro": plan.micro, "plan.schedule": plan.schedule, "plan.recompute": segments[0].recompute}
     with suppress(UserError):
         moved = planning.recut(job.with_values(settings), cluster, plan, selective=not job.plan.recompute)
-        return moved if job.plan.recompute else _with_kept_activations(moved, cluster)
+        return _with_unused_memory(job, moved, cluster)
     return None
 
 
@@ -102,25 +103,28 @@ def _overlapping(job: Job, plan: Plan, cluster: Cluster) -> Plan | None:
     return None
 
 
-def _with_kept_activations(plan: Plan, cluster: Cluster) -> Plan:
-    """`plan` with the memory that checkpointing has left over given to `Segment.kept_bytes`."""
+def _with_unused_memory(job: Job, plan: Plan, cluster: Cluster) -> Plan:
+    """`plan` with memory that is left over given to `Segment.kept_bytes`, or else to `Segment.upcast_bytes`. A job that
+    asks for checkpointing is left at its least memory."""
     prediction = plan.prediction
-    if prediction is None or plan.pooled:
+    if prediction is None or plan.pooled or job.plan.recompute:
         return plan
     loads = dict(prediction.loads)
+    may_upcast = job.model.adapt.name != "none" and job.model.adapt.frozen in ("published", "bfloat16")
 
-    def keeping(segment: Segment, share: int) -> Segment:
-        by_block = segment.recompute and segment.span is not None and segment.span.by_block
-        if not by_block or segment.work is None or segment.memory != "resident":
+    def using(segment: Segment, route: Route) -> Segment:
+        if segment.span is None or segment.work is None or segment.memory != "resident":
             return segment
-        load = loads[segment.device]
-        unused_bytes = max(0.0, cluster.device(segment.device).memory_bytes - load.memory_bytes)
-        kept_bytes = min(KEPT_SHARE * unused_bytes, share * segment.work.saved_bytes)
-        loads[segment.device] = replace(load, memory_bytes=load.memory_bytes + kept_bytes)
-        return replace(segment, kept_bytes=kept_bytes)
+        device = cluster.device(segment.device)
+        load = loads[device.name]
+        unused_bytes = max(0.0, device.memory_bytes - load.memory_bytes)
+        kept_bytes = upcast_bytes = 0.0
+        if segment.recompute and segment.span.by_block:
+            kept_bytes = min(KEPT_SHARE * unused_bytes, route.share * segment.work.saved_bytes)
+        elif may_upcast and not segment.recompute and device.kind == "cpu" and len(route.segments) > 1:
+            upcast_bytes = min(UPCAST_SHARE * unused_bytes, 2 * segment.work.state_bytes)
+        loads[device.name] = replace(load, memory_bytes=load.memory_bytes + kept_bytes + upcast_bytes)
+        return replace(segment, kept_bytes=kept_bytes, upcast_bytes=upcast_bytes)
 
-    routes = tuple(
-        replace(route, segments=tuple(keeping(segment, route.share) for segment in route.segments))
-        for route in plan.routes
-    )
-    return replace(plan, routes=routes, prediction=replace(prediction, loads=loads))
+    routes = [replace(route, segments=tuple(using(each, route) for each in route.segments)) for route in plan.routes]
+    return replace(plan, routes=tuple(routes), prediction=replace(prediction, loads=loads))

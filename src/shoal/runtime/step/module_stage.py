@@ -21,6 +21,8 @@ from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
 from shoal.data.packing import dynamically_packed
 from shoal.errors import BadMessage
+from shoal.models import upcasts
+from shoal.models.compact import half_matrices
 from shoal.models.losses import ReferenceLoss
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.stage import Inputs, Kept, Stage
@@ -53,7 +55,9 @@ class ModuleStage(Stage):
             self.losses = (self.loss,)
             self.targets = self.weight
         self.recomputes = self.segment.recompute and not self._span.by_block
-        self._blocks = _own_blocks(loaded.model, self._span.own) if self.segment.kept_bytes else []
+        own_blocks = _own_blocks(loaded.model, self._span.own)
+        upcasts.allow(half_matrices(own_blocks), self.segment.upcast_bytes)
+        self._blocks = own_blocks if self.segment.kept_bytes else []
         work = self.segment.work
         self._block_bytes = work.saved_bytes / len(self._blocks) if self._blocks and work is not None else 0.0
         """What a block saves for a planned sample: as planned, and then as measured in this device's precision."""
