@@ -14,8 +14,9 @@ from statistics import geometric_mean
 from shoal.core.world import Peer
 from shoal.runtime.elastic.placement import Machine, Placement
 
-ESTIMATE_ERROR = 1.3
-"""Estimates within this factor of each other are taken to be of equal machines."""
+ESTIMATE_ERROR = 1.6
+"""Estimates within this factor of each other are taken to be of equal machines. Those of one core differ by as much
+when another thread shares its execution units."""
 LEAST_STEPS = 3
 LEAST_SPREAD = 0.12
 NOISE = 0.36
