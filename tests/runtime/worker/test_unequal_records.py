@@ -25,7 +25,7 @@ from shoal.core.world import Link, Peer, World
 from shoal.job import Job
 from shoal.models.stored import Stored
 from shoal.planners import planning
-from shoal.runtime.elastic import group, pool_plans, stage_speeds
+from shoal.runtime.elastic import group, placement, pool_plans, stage_speeds
 from shoal.runtime.elastic.placement import Chooser, Machine, Placement
 from shoal.runtime.elastic.pool_plans import planned
 from shoal.runtime.elastic.replica_transfer import ReplicaTransfer
@@ -357,17 +357,19 @@ def test_a_stage_with_memory_for_its_activations_is_not_planned_to_recompute(rec
     assert selective.prediction.step_s < 0.8 * checkpointing.prediction.step_s
 
 
-def test_measured_speeds_move_the_cut_and_keep_the_order_of_the_members(records: MakeJob) -> None:
+def test_measured_speeds_move_the_cut_and_keep_the_order_of_the_members(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
     job = records(*POOLED)
     before = planned(job, homes(2))
     first, last = before.routes[0].segments
     cluster = homes(2, **{first.device: 0.55})
     machines = {peer: Machine.of(cluster, peer, {other: Link(1e-4, 1e9)}) for peer, other in ((A, B), (B, A))}
     current = Placement(before, homes(2))
+    monkeypatch.setattr(placement, "planned", lambda *_: pytest.fail("a whole new plan may swap the members"))
     after = Chooser(job).choose(machines, current, steps=1000, move_s=0.0, missing=lambda *_: 0.0).plan
     assert [segment.device for segment in after.routes[0].segments] == [first.device, last.device]
     assert len(after.routes[0].segments[0].layers) < len(first.layers)
-    assert planned(job, cluster).routes[0].segments[0].device == last.device
 
 
 def test_a_later_stage_does_not_trace_the_earlier_blocks_for_every_length(
