@@ -91,6 +91,7 @@ class _MembershipNotifier:
             self._report_download(views[0])
             self._report_stall(views[0])
             others = [seen for view in views for seen in view.others if seen.part == "member"]
+            others = [seen for seen in others if not seen.doing.get("newcomer")]
             if all(seen.doing for seen in others):  # until its status arrives, a worker's machine is unknown
                 said = {seen.peer: seen.doing for seen in others} | {view.me: view.doing for view in views}
                 self._tell({self._name(workers) for workers in machines_of(said)})

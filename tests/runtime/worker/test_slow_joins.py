@@ -24,6 +24,7 @@ from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic import elastic_pipeline, replication
 from shoal.runtime.elastic.links import LinkMeter
+from shoal.runtime.elastic.replicas import Replicas
 from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partition, Strain
@@ -162,6 +163,26 @@ def test_members_that_never_wait_train_on_for_one_round(make_job: MakeJob, tmp_p
     reports = [report for peer, at, report in result.reports if peer == FIRST and at < result.admitted_at]
     since = next(report.fields["step"] for report in reports if report.kind == "members")
     assert next(report.fields["step"] for report in reports if report.kind == "waiting") == since + 4
+
+
+@pytest.mark.parametrize("name", ["adaptive", "pool"])
+def test_members_train_while_a_joiner_loads_its_model(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    policy = elastic_pipeline.Pool if name == "pool" else Replicas
+    prepare = policy.prepare
+    loading_s = 1.0
+
+    async def prepare_slowly(membership: Any) -> None:
+        if membership._world.me == JOINER:
+            await membership._world.sleep(loading_s)
+        await prepare(membership)
+
+    monkeypatch.setattr(policy, "prepare", prepare_slowly)
+    result = join(make_job(*JOBS[name], "run.steps=40", "run.log_every=1"), tmp_path)
+    ends = [at for peer, at, report in result.reports if (peer, report.kind) == (FIRST, "step")]
+    assert any(loading_s / 2 < at - ARRIVAL_S < loading_s for at in ends)
+    assert result.outcomes[JOINER].step == 40
 
 
 def test_a_stage_moves_to_a_joiner_behind_a_slow_link(make_job: MakeJob, tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ from shoal.core.world import Link, Peer, World
 from shoal.job import Job
 from shoal.models.stored import Stored
 from shoal.planners import planning
-from shoal.runtime.elastic import group, placement, pool_plans, stage_speeds
+from shoal.runtime.elastic import group, pace, placement, pool_plans, stage_speeds
 from shoal.runtime.elastic.placement import Chooser, Machine, Placement
 from shoal.runtime.elastic.pool_plans import planned
 from shoal.runtime.elastic.replica_transfer import ReplicaTransfer
@@ -50,6 +50,12 @@ POOLED = ('plan={name="op-fence", replicas=1}', 'memory.name="resident"')
 @pytest.fixture(autouse=True)
 def short_records_fill_a_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool_plans, "CPU_TOKENS", 16)
+
+
+@pytest.fixture
+def brief_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A joiner times single records, as with a published model, so it is ready before the first evaluation ends."""
+    monkeypatch.setattr(pace, "CPU_PROBE_FLOPS", 1.0)
 
 
 @pytest.fixture
@@ -196,6 +202,7 @@ def test_every_record_counts_once_although_members_come_and_fail(records: MakeJo
 
 
 @pytest.mark.parametrize("layout", [ADAPTIVE, POOLED], ids=["whole", "stages"])
+@pytest.mark.usefixtures("brief_measurement")
 def test_a_member_that_comes_during_the_first_evaluation_takes_part_in_the_first_step(
     records: MakeJob, layout: tuple[str, ...]
 ) -> None:
@@ -211,6 +218,7 @@ def test_a_member_that_comes_during_the_first_evaluation_takes_part_in_the_first
 
 @pytest.mark.quick_cases("whole")
 @pytest.mark.parametrize("layout", [ADAPTIVE, POOLED], ids=["whole", "stages"])
+@pytest.mark.usefixtures("brief_measurement")
 def test_the_first_evaluation_gives_way_to_a_member_that_then_shares_the_rest(
     records: MakeJob, layout: tuple[str, ...]
 ) -> None:
@@ -390,6 +398,7 @@ def test_a_later_stage_does_not_trace_the_earlier_blocks_for_every_length(
     assert traced["LlamaDecoderLayer"] == 3
 
 
+@pytest.mark.usefixtures("brief_measurement")
 def test_a_member_that_joins_before_the_first_step_receives_no_parameters(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -30,7 +30,7 @@ def test_a_newcomer_dropped_right_after_its_admission_is_notified(monkeypatch: p
         both["a"].met("b")
         both["b"].met("a")
         repeated = False
-        stopping = list[asyncio.Task[object]]()
+        stopping = [loop.create_task(both["a"].stop(0))]
         for _ in range(60):
             await asyncio.sleep(0.005)
             stopping += [loop.create_task(each.stop(0)) for each in both.values() if each.interrupted]

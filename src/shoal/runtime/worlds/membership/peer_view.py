@@ -25,6 +25,7 @@ class PeerView:
         leavers: members that want to leave.
         answered: the epoch of the membership whose proposal this peer answered before it was a member of any.
         departs: whether this peer wants to leave.
+        preparing: whether this peer is still loading. A newcomer does not ask to join meanwhile.
     """
 
     me: Peer
@@ -37,6 +38,7 @@ class PeerView:
     leavers: set[Peer] = field(default_factory=set[Peer])
     answered: int = -1
     departs: bool = False
+    preparing: bool = False
 
     def is_member(self, peer: Peer) -> bool:
         return self.members is not None and peer in self.members.peers
@@ -55,7 +57,7 @@ class PeerView:
         """Another reachable membership that outranks this peer's own, and that it should therefore join."""
         reachable = [other for other in self.elsewhere.values() if {*other.peers} <= self.here]
         best = max(reachable, key=rank, default=None)
-        if best is None or self.departs:
+        if best is None or self.departs or (self.preparing and self.members is None):
             return None
         if self.members is not None and (len(self.there()), self.members.since, self.members.mark) >= rank(best):
             return None

@@ -11,9 +11,10 @@ starts at the largest answer. If the coordinator fails, the next member starts a
 * **Partition**: each side treats the other as failed and continues. When they reconnect, they see that their
   memberships differ, and the peers of the smaller side join the larger one as newcomers.
 
-A newcomer is admitted once it is connected to all members. Every message carries the sender's newest membership, so a
-decision spreads even if its coordinator failed after telling only some peers. A newcomer that finds no member waits
-for one and then gives up, unless it is a *founder*, which continues alone.
+A newcomer is admitted once it is ready for its first step and connected to all members, so nobody waits while it loads.
+Every message carries the sender's newest membership, so a decision spreads even if its coordinator failed after telling
+only some peers. A newcomer that finds no member waits for one and then gives up, unless it is a *founder*, which
+continues alone.
 
 This is a state machine without I/O: the world reports events to it and sends its messages.
 """
@@ -97,7 +98,7 @@ class Roster:
         self._over = False
         self._finished: Peer | None = None  # the member that has most recently exited normally
         self._changed = Notifier(loop)
-        self._start(PeerView(me, members, {me}))
+        self._start(PeerView(me, members, {me}, preparing=True))
 
     def _start(self, view: PeerView) -> None:
         self._view = view
@@ -145,6 +146,7 @@ class Roster:
             Late: no agreement was reached in time.
         """
         self._stopped = True
+        self._view.preparing = False
         seconds = self._welcome if self.members is None else 3 * self._patience
         late = Late("anyone", t, f"no agreement on the membership within {seconds:g} s")
         timer = self._loop.call_later(seconds, self._changed.ring, late)
