@@ -119,6 +119,17 @@ def test_the_base_models_sample_is_generated_at_the_end(
     assert kinds.index("sample") > kinds.index("step")
 
 
+def test_stages_generate_both_samples_in_the_round_trips_of_one(records: MakeJob) -> None:
+    tokens = 8
+    latency_s = 0.05
+    cluster = flat(2, latency=latency_s, bandwidth=1e9, flops=4e6, memory_bandwidth=1e12)
+    played = train(records('plan={name="even"}', "run.steps=1", f"run.sample={tokens}"), cluster)
+    interludes = [event.fields for event in played.simulation.traces[A].events if event.kind == "interlude"]
+    seconds = sum(fields["seconds"] for fields in interludes if fields["activity"] == "samples")
+    assert len(samples_of(played)) == 2
+    assert seconds == pytest.approx(2 * latency_s * tokens, rel=0.2)
+
+
 @pytest.mark.parametrize(("speed", "helps"), [(1.0, True), (0.2, False)])
 def test_a_friend_generates_one_of_the_samples_unless_it_is_slow(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch, speed: float, helps: bool

@@ -1,7 +1,7 @@
 """The texts that a run generates from one held-out prompt, with the model before and after training.
 
 A new adapter can be switched off, so the text from before training need not delay the first step. It is generated at
-the end, and by a second member at the same time if there is one.
+the end, at the same time as the other: by a second member, or by the stages of a pipeline in turns.
 """
 
 from __future__ import annotations
@@ -17,9 +17,18 @@ from shoal.core.plan import Plan
 from shoal.core.world import Peer, Tag, World
 from shoal.data import Corpus
 from shoal.job import Job
+from shoal.models.decoding import Prompt
 from shoal.runtime.loop.gathering import gather, small
 from shoal.runtime.loop.reporting import Report
-from shoal.runtime.step.generation import SAMPLE, Completion, can_generate, complete_with, generate, sample_prompt
+from shoal.runtime.step.generation import (
+    SAMPLE,
+    Completion,
+    can_generate,
+    complete_with,
+    generate,
+    generate_together,
+    sample_prompt,
+)
 from shoal.runtime.step.setup import Parts
 
 BASE_SAMPLE = "base-sample"
@@ -64,8 +73,7 @@ class Sampler:
         world = self.world
         leader = self._leader
         second = self._second()
-        before = await self._generate(0, second, base=True)
-        after = await self._generate(done, leader, base=False)
+        before, after = await self._generate_both(done, second)
         tag = Tag(BASE_SAMPLE, done)
         if world.me == second != leader:
             await world.send(leader, tag, to_payload(asdict(before), counted=False))
@@ -91,6 +99,17 @@ class Sampler:
         fastest = max(shares, key=shares.__getitem__, default=leader)
         return fastest if 2 * shares.get(fastest, 0) > leaders_share else leader
 
+    async def _generate_both(self, done: int, second: Peer) -> tuple[_Sample, _Sample]:
+        """The samples of the base model and of the trained one."""
+        pipeline = self.parts.trainer.pipeline
+        is_leaders_stage = self.plan.pipelined and not self.plan.pooled and self._leader in pipeline.route.devices
+        if not is_leaders_stage or not can_generate(pipeline.route):
+            return await self._generate(0, second, base=True), await self._generate(done, self._leader, base=False)
+        prompt = sample_prompt(self.world, self.job, self.corpus)
+        prompts = {Tag(SAMPLE, 0): replace(prompt, base=True), Tag(SAMPLE, done): prompt}
+        before, after = await generate_together(pipeline, self.model, prompts)
+        return self._decoded(prompt, before), self._decoded(prompt, after)
+
     async def _generate(self, step: int, owner: Peer, *, base: bool) -> _Sample:
         """Generate through the pipeline of `owner`, or with its model gathered there."""
         world = self.world
@@ -108,6 +127,9 @@ class Sampler:
             return _Sample(problem=TOO_LARGE if world.me == owner else "")
         elif (whole := await gather(world, self.job, self.plan, devices, self.model, step)) is not None:
             answer = await complete_with(world, whole, prompt)
+        return self._decoded(prompt, answer)
+
+    def _decoded(self, prompt: Prompt, answer: Completion) -> _Sample:
         if answer.problem or not answer.tokens:
             return _Sample(problem=answer.problem)
         return _Sample(text=self.corpus.decode([*prompt.ids, *answer.tokens]))

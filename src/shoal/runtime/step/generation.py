@@ -21,7 +21,8 @@ from shoal.data import Corpus
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models.decoding import Decoder, Prompt, answering
+from shoal.models.decoding import Decoder, Prompt, adapter_off, answering
+from shoal.models.generate import evaluating
 from shoal.models.losses import IGNORE
 from shoal.runtime.step.compute import MadeBatch
 from shoal.runtime.step.evaluate import forward
@@ -127,6 +128,28 @@ async def generate(
         peers: all of them call this: the devices of `route`, and any others that wait for them.
         drawn: the last stage calls it with the tokens so far; the answer goes on while it returns true.
     """
+    with evaluating(model):
+        return await _answer(pipeline, model, prompt, tag, route=route, peers=peers, drawn=drawn)
+
+
+async def generate_together(pipeline: Pipeline, model: nn.Module, prompts: Mapping[Tag, Prompt]) -> list[Completion]:
+    """Answer several prompts on this replica's stages, which each work on one answer while the others are elsewhere."""
+    answer = partial(_answer, pipeline, model, route=pipeline.route, peers=pipeline.route.devices, drawn=None)
+    with evaluating(model):
+        tasks = [pipeline.world.spawn(answer(prompt, tag), tag.kind) for tag, prompt in prompts.items()]
+        return [await task for task in tasks]
+
+
+async def _answer(
+    pipeline: Pipeline,
+    model: nn.Module,
+    prompt: Prompt,
+    tag: Tag,
+    *,
+    route: Route,
+    peers: Sequence[Peer],
+    drawn: Callable[[Sequence[int]], Awaitable[bool]] | None,
+) -> Completion:
     world = pipeline.world
     last = route.segments[-1].device
     answer = Completion()
@@ -134,22 +157,21 @@ async def generate(
     send = Sending(world, None)
     lent: dict[str, Tensor] = {}
     more = True
-    with answering(model, prompt):
-        while more:
-            here = Tag(tag.kind, tag.step, (*tag.part, len(answer.tokens)))
-            outputs = None
-            if stages is not None:
-                outputs = await forward(pipeline, here, model, send, stages.compute, samples=0, lent=lent)
-            if outputs:
-                token = int(outputs[SAMPLE])
-                tokens = [*answer.tokens, token]
-                more = token != _FAILED and (drawn is None or await drawn(tokens)) and not prompt.ending(tokens)
-                for peer in sorted({*peers} - {last}):
-                    send(peer, here, dense(torch.tensor([token, more])))
-            else:
-                token, more = (await world.recv(here, source=last)).one(torch.zeros(2, dtype=torch.int64)).tolist()
-            if token != _FAILED:
-                answer.tokens.append(token)
+    while more:
+        here = Tag(tag.kind, tag.step, (*tag.part, len(answer.tokens)))
+        outputs = None
+        if stages is not None:
+            outputs = await forward(pipeline, here, model, send, stages.compute, samples=0, lent=lent)
+        if outputs:
+            token = int(outputs[SAMPLE])
+            tokens = [*answer.tokens, token]
+            more = token != _FAILED and (drawn is None or await drawn(tokens)) and not prompt.ending(tokens)
+            for peer in sorted({*peers} - {last}):
+                send(peer, here, dense(torch.tensor([token, more])))
+        else:
+            token, more = (await world.recv(here, source=last)).one(torch.zeros(2, dtype=torch.int64)).tolist()
+        if token != _FAILED:
+            answer.tokens.append(token)
     await send.done()
     return answer
 
@@ -168,7 +190,7 @@ class _Stages:
         """The stage's activations for the next token, or that token at the last stage."""
         if not any(values[edge.value].shape == (0,) for edge in stage.takes):
             try:
-                with self._pipeline.precision():
+                with self._pipeline.precision(), adapter_off(self._model) if self._prompt.base else nullcontext():
                     return self._compute(stage, values)
             except Exception as error:  # the model's own code may raise anything
                 self._answer.problem = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
