@@ -191,9 +191,38 @@ def test_timing_keeps_the_cores_of_other_workers_busy(load: Load, monkeypatch: p
     lanes = []
     keep_busy = blocks._keep_busy
     monkeypatch.setattr(blocks, "_keep_busy", lambda world, lane: lanes.append(lane) or keep_busy(world, lane))
-    timed = blocks.time_modules(load(LORA), torch.device("cpu"), repeats=1, neighbours=2)
+    timed = blocks.time_modules(load(LORA), torch.device("cpu"), repeats=1, conditions=blocks.Conditions(neighbours=2))
     assert len({*lanes}) == 2
     assert len(timed.blocks) == LAYERS
+
+
+@pytest.mark.parametrize("recompute", [False, True])
+@pytest.mark.parametrize("planner", ["data-parallel", "even"])
+def test_timing_checkpoints_and_trims_like_the_planned_workers(
+    load: Load, planner: str, recompute: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = load(LORA, f"plan.name={planner}", f"plan.recompute={str(recompute).lower()}")
+    here = pair(host_name(), "0.1 GFLOP/s")
+    plan = planning.plan(job, here)
+    calls = set()
+    recomputing = blocks.recomputing
+    monkeypatch.setattr(blocks, "recomputing", lambda model: calls.add("checkpoint") or recomputing(model))
+    monkeypatch.setattr(blocks.heap, "trim", lambda: calls.add("trim"))
+    assert retime.retimed(job, plan, [*here.devices[:1]]) is not None
+    assert ("checkpoint" in calls) == recompute
+    assert ("trim" in calls) == (recompute or planner == "even")
+
+
+def test_slow_passes_count_but_interruptions_and_recomputation_do_not(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = load(LORA, "batch.micro=1")
+    paths = blocks.time_modules(job, torch.device("cpu"), repeats=1).blocks
+    passes = [dict.fromkeys(paths, blocks.Took(seconds, 3 * seconds)) for seconds in (1.0, 1.0, 1.0, 1.5, 60.0)]
+    monkeypatch.setattr(blocks, "_passes", lambda *_: passes)
+    timed = blocks.time_modules(job, torch.device("cpu"), conditions=blocks.Conditions(checkpointing=True))
+    assert timed.of(paths).forward_s == pytest.approx(1.3 * LAYERS)
+    assert timed.of(paths).backward_s == pytest.approx(2.6 * LAYERS)
 
 
 def test_the_last_stage_keeps_no_logits(load: Load) -> None:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any, cast
 
 import torch
@@ -20,12 +20,14 @@ from torch import Tensor, nn
 from shoal.core import loading
 from shoal.core.graph.layers import module_layers, repeated
 from shoal.core.graph.loss import total_and_weight
+from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.graph.modules.shortening import shortened
 from shoal.core.loading import LoadedJob
 from shoal.core.world import Lane, Work, World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._protocol import Took
+from shoal.runtime.launch import heap
 from shoal.runtime.step.compute import fetch, precision
 from shoal.runtime.worlds.process import run_process
 from shoal.utils import placeholders
@@ -38,6 +40,26 @@ SECONDS = 6.0
 REPEATS = 15
 """After a warm-up, passes are repeated for about this long, or this many times; one is always timed."""
 NEIGHBOUR_SIZE = 1536
+OUTLIER = 2.0
+"""A time counts for at most this multiple of the median."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Conditions:
+    """What slows a worker's passes, and is reproduced while they are timed.
+
+    Args:
+        neighbours: other workers on this machine's CPU, whose cores are kept busy.
+        checkpointing: blocks are checkpointed. The times include its bookkeeping, but not the repeated forward pass.
+        trimming: the heap is trimmed, so that each pass has page faults; see `shoal.runtime.launch.heap`.
+    """
+
+    neighbours: int = 0
+    checkpointing: bool = False
+    trimming: bool = False
+
+
+UNDISTURBED = Conditions()
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,12 +83,14 @@ class Timed:
 
 
 def time_modules(
-    job: Job, device: torch.device, *, repeats: int = REPEATS, seconds: float = SECONDS, neighbours: int = 0
+    job: Job,
+    device: torch.device,
+    *,
+    repeats: int = REPEATS,
+    seconds: float = SECONDS,
+    conditions: Conditions = UNDISTURBED,
 ) -> Timed:
     """Time the layers of the job's model on `device`, with the job's micro-batch, precision and threads.
-
-    Args:
-        neighbours: other workers on this machine's CPU, whose cores are kept busy meanwhile.
 
     Raises:
         UserError: the model cannot be loaded, or a micro-batch does not fit into the device.
@@ -74,9 +98,10 @@ def time_modules(
     loaded = loading.skeleton(job)
 
     async def program(world: World) -> Timed:
-        loads = [world.spawn(_keep_busy(world, f"neighbour {n}"), "neighbour") for n in range(neighbours)]
+        loads = [world.spawn(_keep_busy(world, f"neighbour {n}"), "neighbour") for n in range(conditions.neighbours)]
         try:
-            return await world.run(partial(_time, world, job, loaded, repeats, seconds), Work("profile blocks"))
+            timing = partial(_time, world, job, loaded, repeats, seconds, conditions)
+            return await world.run(timing, Work("profile blocks"))
         finally:
             for load in loads:
                 load.cancel()
@@ -94,7 +119,7 @@ async def _keep_busy(world: World, lane: str) -> None:
         await world.run(product, work)
 
 
-def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: float) -> Timed:
+def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: float, conditions: Conditions) -> Timed:
     model, micro = loaded.model, job.batch.micro
     paths = {model.get_submodule(path): path for path in module_layers(model)}
     blocks = frozenset(paths[block] for block in repeated(model) if block in paths)
@@ -102,7 +127,7 @@ def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: floa
         try:
             placeholders.replace(model, partial(_with_values, world.device))
             model.to(world.device)
-            passes = _passes(world, job, loaded, watch, repeats, seconds)
+            passes = _passes(world, job, loaded, watch, repeats, seconds, conditions)
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
@@ -114,27 +139,33 @@ def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: floa
     stands_for, found = {path: run.kept[-1] for run in runs for path in run.removed}, {}
     for path in paths.values():
         timed = [each.get(stands_for.get(path, path), Took(0.0, 0.0)) for each in passes]
-        forward_s = _trimmed_mean([each.forward_s for each in timed])
-        backward_s = _trimmed_mean([each.backward_s for each in timed])
+        forward_s = _clipped_mean([each.forward_s for each in timed])
+        backward_s = _clipped_mean([each.backward_s for each in timed])
+        if conditions.checkpointing and path in blocks:
+            backward_s = max(0.0, backward_s - forward_s)
         found[path] = Took(forward_s / micro, backward_s / micro)
     return Timed(found, blocks, len(passes))
 
 
-def _trimmed_mean(seconds: list[float]) -> float:
-    """A pass adds up many blocks, slow ones too, so the mean counts. The longest time may be an interruption."""
-    return fmean(sorted(seconds)[:-1] or seconds)
+def _clipped_mean(seconds: list[float]) -> float:
+    """A pass adds up many blocks, slow ones too, so the mean counts. A far longer time is an interruption."""
+    longest_s = OUTLIER * median(seconds)
+    return fmean(min(each, longest_s) for each in seconds)
 
 
 def _passes(
-    world: World, job: Job, loaded: LoadedJob, watch: _Stopwatch, repeats: int, seconds: float
+    world: World, job: Job, loaded: LoadedJob, watch: _Stopwatch, repeats: int, seconds: float, conditions: Conditions
 ) -> list[Mapping[str, Took]]:
     """Layer times of each pass after the warm-up, on samples spread over the corpus."""
     count, passes, until = len(loaded.corpus.train), list[Mapping[str, Took]](), 0.0
     while len(passes) < 2 or (len(passes) <= repeats and world.now() < until):
         samples = [(len(passes) * count // (1 + repeats) + k) % count for k in range(job.batch.micro)]
         batch = fetch(loaded, job, world.device, samples, train=True)
-        watch.start()
-        with torch.enable_grad(), precision(job, world.device):
+        if conditions.trimming:
+            heap.trim()
+        checkpointing = recomputing(loaded.model) if conditions.checkpointing else nullcontext()
+        with torch.enable_grad(), precision(job, world.device), checkpointing:
+            watch.start()
             total, _ = total_and_weight(loaded.loss, loaded.model, batch)
         watch.turn()
         total.backward()

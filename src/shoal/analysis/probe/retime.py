@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from shoal.analysis.probe import updates
-from shoal.analysis.probe.blocks import Timed, time_modules
+from shoal.analysis.probe.blocks import Conditions, Timed, time_modules
 from shoal.analysis.probe.host_facts import find_device, host_name
 from shoal.cluster import Cluster, Device
 from shoal.core.graph.opgraph import Passes
@@ -41,8 +41,8 @@ def devices_to_time(job: Job, cluster: Cluster, plan: Plan) -> list[Device]:
 def retimed(job: Job, plan: Plan, devices: list[Device]) -> Plan | None:
     """`plan` with measured work on `devices`, its prediction not yet updated; None if they cannot be timed."""
     with suppress(UserError):
-        neighbours = len(devices) - 1 if devices[0].kind == "cpu" else 0
-        timed = time_modules(_as_run(job, devices), find_device(devices[0].kind, 0), neighbours=neighbours)
+        conditions = _conditions(plan, devices)
+        timed = time_modules(_as_run(job, devices), find_device(devices[0].kind, 0), conditions=conditions)
         speed = {device.name: device.flops for device in devices}
 
         def measured(segment: Segment) -> Segment:
@@ -61,6 +61,16 @@ def without_overlap(job: Job, prediction: Prediction, devices: list[Device]) -> 
     if devices[0].kind != "cpu" or not is_local or cores < len(cgroups.processors()):
         return prediction
     return replace(prediction, step_s=prediction.step_s + max(prediction.hidden_s.values(), default=0.0))
+
+
+def _conditions(plan: Plan, devices: list[Device]) -> Conditions:
+    """Stages and checkpointed models are planned with little room for holes in their heaps, so CPUs trim those."""
+    segments = [segment for device in devices for segment in plan.segments_of(device.name)]
+    checkpointing = all(each.recompute and (each.span is None or each.span.by_block) for each in segments)
+    if devices[0].kind != "cpu":
+        return Conditions(checkpointing=checkpointing)
+    trimming = plan.pipelined or checkpointing
+    return Conditions(neighbours=len(devices) - 1, checkpointing=checkpointing, trimming=trimming)
 
 
 def _with_update_time(job: Job, plan: Plan, devices: list[Device]) -> Costs:

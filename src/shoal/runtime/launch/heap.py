@@ -69,6 +69,11 @@ def within(budget_bytes: float) -> Iterator[None]:
 def release() -> None:
     """Collect garbage, and return the free heap to the system."""
     gc.collect()
+    trim()
+
+
+def trim() -> None:
+    """Return the free heap to the system."""
     if (libc := _glibc()) is not None:
         libc.malloc_trim(0)
 
