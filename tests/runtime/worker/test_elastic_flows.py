@@ -111,3 +111,23 @@ def test_without_checkpoints_the_loss_of_a_whole_pool_repeats_the_run(
     loss, seconds = undisturbed
     outcomes, _ = train(Crash("p0001", at=seconds / 2), Crash("p0004", at=seconds / 2))
     assert [outcome.eval_loss for outcome in outcomes.values()] == pytest.approx([loss] * (FOUNDERS - 2), abs=1e-9)
+
+
+@pytest.mark.quick
+def test_a_step_that_outlasts_failures_does_not_wait_for_background_work() -> None:
+    """A checkpoint's copies start during the next step, and never arrive if their sender has seen a failure."""
+
+    async def program(world: World) -> float:
+        async def replicate() -> None:
+            await world.sleep(0.5)
+            await world.spawn(world.sleep(100.0), "copy")
+
+        async def epoch() -> float:
+            world.spawn(replicate(), "checkpoint")
+            await world.attempt(world.sleep(1.0), lasting=True)
+            return world.now()
+
+        await world.regroup(0)
+        return await world.attempt(epoch())
+
+    assert Simulation(crowd(1), open=True).run(program) == {"p0000": pytest.approx(1.0)}

@@ -143,6 +143,7 @@ class PeerWorld(ABC):
         self._task_group = tasks
         self._lasting = lasting
         main = tasks.spawn(coro, "attempt")
+        tasks.outer = outer_tasks if lasting else None
         self._attempt = main
         if self.roster is not None and self.roster.interrupted:
             self.interrupt(*self.roster.interrupted)

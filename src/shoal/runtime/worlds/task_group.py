@@ -25,11 +25,15 @@ class TaskGroup:
     ) -> None:
         self._loop = loop
         self._forgives = forgives
+        self.outer: TaskGroup | None = None
+        """A group that goes on meanwhile. What its tasks spawn belongs to it, so this group does not wait for that."""
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self.over: asyncio.Future[None] = loop.create_future()
         """Done when all tasks are, or failed with the first failure."""
 
     def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+        if self.outer is not None and asyncio.current_task(self._loop) in self.outer._tasks:
+            return self.outer.spawn(coro, name)
         task = self._loop.create_task(coro, name=name)
         self._tasks[task] = None
         task.add_done_callback(self._ended)
