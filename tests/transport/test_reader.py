@@ -148,3 +148,52 @@ def test_a_slow_link_is_read_in_batches_and_no_later(
         assert not pauses
     if (nbytes, bytes_per_s) == (1_000_000, 12.5e6):
         assert reads < packets / 7
+
+
+def read_in_turn(rates: list[float], monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, float]]:
+    """The reads and the delay of a 250 kB frame at each of these rates, on a virtual clock."""
+    sent = Frame(Tag("big"), dense(torch.arange(62_500, dtype=torch.int32)))
+    stream = packed(sent)
+    now = packet_s = 0.0
+    at = reads = 0
+
+    async def receive(into: memoryview) -> int:
+        nonlocal now, at, reads
+        now = max(now, (at // 10_000 + 1) * packet_s)
+        piece = stream[at : min(at + len(into), int(now / packet_s + 1e-6) * 10_000)]
+        into[: len(piece)] = piece
+        at += len(piece)
+        reads += 1
+        return len(piece)
+
+    async def sleep(seconds: float) -> None:
+        nonlocal now
+        now += seconds
+
+    async def test() -> list[tuple[int, float]]:
+        nonlocal now, at, reads, packet_s
+        reader = Reader(receive, longest_pause_s=0.025, remembers_rate=True)
+        results = []
+        with monkeypatch.context() as patch:
+            patch.setattr(asyncio.get_running_loop(), "time", lambda: now)
+            patch.setattr(asyncio, "sleep", sleep)
+            for rate in rates:
+                now = 0.0
+                at = reads = 0
+                packet_s = 10_000 / rate
+                assert same(await reader.frame(), sent)
+                results.append((reads, now - 26 * packet_s))
+        return results
+
+    return asyncio.run(test())
+
+
+@pytest.mark.parametrize("rate", [1.25e6, 6.25e6])
+def test_a_known_rate_halves_the_reads_without_a_delay(rate: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    (first_reads, _), *later = read_in_turn([rate] * 3, monkeypatch)
+    assert all(reads <= first_reads / 2 and delay_s < 1e-9 for reads, delay_s in later)
+
+
+def test_a_link_that_has_become_faster_delays_one_frame(monkeypatch: pytest.MonkeyPatch) -> None:
+    delays = [delay_s for _, delay_s in read_in_turn([1e4, 1e8, 1e8], monkeypatch)]
+    assert delays == pytest.approx([0.0, 0.2, 0.0], abs=0.005)

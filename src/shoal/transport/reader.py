@@ -11,6 +11,10 @@ BATCH_BYTES = 64 * 1024
 """A wake-up costs as much CPU time as receiving about this many bytes."""
 SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 0.001, 0.004
 """The event loop's timers are no finer than the former. The latter stays small against a slow link's round trip."""
+EXPECTED_SHARE = 0.85
+MOST_EXPECTED_BYTES = 256 * 1024
+LONGEST_EXPECTED_S = 0.2
+"""The first pause in a large tensor lasts for this share of it, within these limits, at the rate of the last one."""
 
 
 class Reader:
@@ -20,6 +24,7 @@ class Reader:
         receive: like ``recv_into``: reads at least one byte and returns the count. Raises at the end of the stream.
         pin: receive into page-locked memory, for asynchronous copies to a GPU.
         longest_pause_s: see `pause_s`.
+        remembers_rate: expect a large tensor to arrive as fast as the last one. This suits streams with costly reads.
     """
 
     def __init__(
@@ -29,11 +34,14 @@ class Reader:
         pin: bool = False,
         limits: Limits = LIMITS,
         longest_pause_s: float = LONGEST_PAUSE_S,
+        remembers_rate: bool = False,
     ) -> None:
         self._receive = receive
         self._pin = pin
         self._limits = limits
         self._longest_pause_s = longest_pause_s
+        self._remembers_rate = remembers_rate
+        self._byte_s = 0.0  # of the last large tensor; 0.0 if unknown
         self._ahead = memoryview(bytearray(PREFIX.size + limits.header_bytes))  # read-ahead buffer
         self._start = self._stop = 0
 
@@ -72,11 +80,22 @@ class Reader:
         self._start += ahead
         now = asyncio.get_running_loop().time
         began, buffered = now(), ahead
+        is_timed = self._remembers_rate and len(into) - buffered >= BATCH_BYTES
+        reads = 0
         while ahead < len(into):
             ahead += (got := await self._receive(into[ahead:]))
+            reads += 1
             pause = pause_s(ahead - buffered, now() - began, len(into) - ahead, self._longest_pause_s)
-            if pause and got < BATCH_BYTES:
+            if is_timed and reads == 1:
+                pause = max(pause, self._expected_s(len(into) - ahead))
+            if pause >= SHORTEST_PAUSE_S and got < BATCH_BYTES:
                 await asyncio.sleep(pause)
+        if is_timed:
+            overslept = reads <= 2
+            self._byte_s = 0.0 if overslept else (now() - began) / (len(into) - buffered)
+
+    def _expected_s(self, missing: int) -> float:
+        return min(EXPECTED_SHARE * min(missing, MOST_EXPECTED_BYTES) * self._byte_s, LONGEST_EXPECTED_S)
 
 
 def pause_s(received: int, elapsed_s: float, missing: int, longest_s: float = LONGEST_PAUSE_S) -> float:

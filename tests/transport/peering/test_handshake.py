@@ -83,10 +83,10 @@ def test_what_is_no_address_is_refused(text: str) -> None:
 
 
 def test_small_parts_are_joined_and_large_ones_cut() -> None:
-    parts = [b"a" * 10, b"b" * 20, b"c" * (2 * PIECE_BYTES + 5), b"d", b"e" * 70_000, b"f" * 60_000, b"g" * 6_000]
+    parts = [b"a" * 10, b"b" * 20, b"c" * (2 * PIECE_BYTES + 5), b"d", b"e" * 560_000, b"f" * 480_000, b"g" * 48_000]
     made = list(pieces([memoryview(part) for part in parts]))
     assert b"".join(made) == b"".join(parts)
-    assert [len(piece) for piece in made] == [30, PIECE_BYTES, PIECE_BYTES, 5, 1, 70_000, 60_000, 6_000]
+    assert [len(piece) for piece in made] == [30, PIECE_BYTES, PIECE_BYTES, 5, 1, 560_000, 480_000, 48_000]
 
 
 def test_a_rate_forgets() -> None:

@@ -18,7 +18,7 @@ from shoal.transport.reader import Reader
 
 PIECE_BYTES = 1 << 20
 """Size of one write; other tasks may run between writes."""
-_JOINED_BYTES = 64 * 1024  # smaller parts are merged: each call into iroh costs 0.1 ms
+_JOINED_BYTES = 512 * 1024  # smaller parts are merged: each call into iroh costs 0.1 ms
 _LONGEST_PAUSE_S = 0.025
 """Between reads of one tensor. A read through iroh takes several times the CPU time of one from a socket."""
 _RATE_SECONDS = 5.0
@@ -57,7 +57,7 @@ class _Lane:
     def __init__(self, of: Connection, streams: Sequence[Any], limits: Limits) -> None:
         self._of, self._strands = of, StripedStream(streams)
         self.outbox = Outbox[list[memoryview]](of.peer, self._write, of.broke)
-        self._reader = Reader(self._receive, limits=limits, longest_pause_s=_LONGEST_PAUSE_S)
+        self._reader = Reader(self._receive, limits=limits, longest_pause_s=_LONGEST_PAUSE_S, remembers_rate=True)
         self.task = asyncio.get_running_loop().create_task(self._read(), name=f"receive from {of.peer}")
 
     async def finish(self) -> None:

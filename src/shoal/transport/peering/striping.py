@@ -39,7 +39,8 @@ class StripedStream:
     async def read(self, most: int) -> bytes:
         """Read at least one byte; empty if the other side has finished."""
         turn, done = divmod(self._read, BLOCK_BYTES)
-        got = await self._from[turn % len(self._from)].read(min(most, BLOCK_BYTES - done))
+        room = BLOCK_BYTES - done if len(self._from) > 1 else BLOCK_BYTES
+        got = await self._from[turn % len(self._from)].read(min(most, room))
         self._read += len(got)
         return got
 
