@@ -152,7 +152,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="a JSON-lines file of questions and answers")
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=[*JOBS], metavar="JOB", help=", ".join(JOBS))
-    parser.add_argument("--steps", type=int, default=4, help="of each job, at least 2; the first one is not timed")
+    parser.add_argument("--steps", type=int, default=6, help="of each job, at least 2; the first one is not timed")
     parser.add_argument("--memory-only", action="store_true", help="time nothing, as on a machine that is busy")
     asked = parser.parse_args()
     data, steps = asked.data.resolve(), max(2, asked.steps)
