@@ -22,6 +22,8 @@ MARKERS = string.ascii_uppercase[:16]
 WIDTH = 64
 LAYERS = 2
 RECORDS = 40
+RECORD_POSITIONS = 15
+"""Of an average record."""
 WORDS = ("cod", "eel", "ray", "bass", "carp", "pike", "sole", "tuna")
 TEMPLATE = "{% for m in messages %}{{ m.content }}{{ ':' if m.role == 'user' else eos_token }}{% endfor %}"
 Adapter = dict[str, torch.Tensor]

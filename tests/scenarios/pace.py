@@ -15,7 +15,7 @@ import torch
 from torch.nn.modules.module import register_module_forward_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from .materials import LAYERS
+from .materials import LAYERS, RECORD_POSITIONS
 
 STALL_S = 5.0
 """Longer than the peer deadline of an elastic run."""
@@ -55,12 +55,14 @@ class Brake:
         slowness: multiplies the time of a step.
         batch: the samples of a step.
         stalls: loading the model, and a forward pass now and then, take `STALL_S`.
+        joined_rows: the samples of a micro-batch are joined into one row, as by ``shoal finetune``.
     """
 
     pace: Pace
     slowness: float
     batch: int
     stalls: bool
+    joined_rows: bool = False
     _launcher: int = 0
     _loaded: bool = False
     _next_stall: float = 0.0
@@ -91,7 +93,8 @@ class Brake:
             return
         if type(output) is not torch.Tensor or output.is_meta or not output.requires_grad:  # planning or evaluating
             return
-        share = len(output) / self.batch / LAYERS
+        samples = output.shape[:2].numel() / RECORD_POSITIONS if self.joined_rows else len(output)
+        share = samples / self.batch / LAYERS
         self.pace.sleep(lambda: self.pace.step_s * self.slowness * share)
         if self.stalls and time.monotonic() > self._next_stall:
             self.pace.sleep(lambda: STALL_S)

@@ -135,7 +135,7 @@ class Session:
         (root / "screens").mkdir()
 
     def new_member(self, name: str, slowness: float) -> Member:
-        brake = Brake(self.pace, slowness, self.batch, self.script.stalls)
+        brake = Brake(self.pace, slowness, self.batch, self.script.stalls, self.script.start == "finetune")
         return Member(Machine(name, self.root / "homes" / name), brake)
 
     def log(self, text: str) -> None:
