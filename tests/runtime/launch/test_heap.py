@@ -38,6 +38,38 @@ def test_holes_are_returned_only_near_a_budget(budget: float, seconds: float, tr
     assert grown <= 60e6 if trimmed else grown > 90e6
 
 
+REUSING = """
+import ctypes, resource, sys
+from concurrent.futures import ThreadPoolExecutor
+from shoal.runtime.launch import heap
+
+libc = ctypes.CDLL(None)
+libc.malloc.restype = ctypes.c_void_p
+
+def page_faults_of_a_pass():
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    blocks = [libc.malloc(50_000_000) for _ in range(3)]
+    for block in blocks:
+        ctypes.memset(block, 1, 50_000_000)
+    for block in reversed(blocks):
+        libc.free(ctypes.c_void_p(block))
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+with heap.within(1e10, tight=sys.argv[1] == "True"), ThreadPoolExecutor(1) as lane:
+    first, second = (lane.submit(page_faults_of_a_pass).result() for _ in range(2))
+print(second / first)
+"""
+
+
+@pytest.mark.system
+@pytest.mark.skipif(sys.platform != "linux", reason="glibc's heap")
+@pytest.mark.parametrize("tight", [False, True])
+def test_large_tensors_are_paged_in_again_only_under_a_tight_budget(tight: bool) -> None:
+    command = [sys.executable, "-c", REUSING, str(tight)]
+    share = float(subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout)
+    assert share > 0.5 if tight else share < 0.1
+
+
 RESTARTING = """
 import os, sys
 from shoal.runtime.launch import heap

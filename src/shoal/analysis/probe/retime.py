@@ -17,6 +17,7 @@ from shoal.core.plan import Costs, Plan, Prediction, Segment
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._durations import measured_on
+from shoal.runtime.launch.preparation.resources import has_tight_heap
 from shoal.runtime.launch.preparation.slots import on_this_machine, with_threads
 from shoal.utils import cgroups
 
@@ -64,12 +65,11 @@ def without_overlap(job: Job, prediction: Prediction, devices: list[Device]) -> 
 
 
 def _conditions(plan: Plan, devices: list[Device]) -> Conditions:
-    """Stages and checkpointed models are planned with little room for holes in their heaps, so CPUs trim those."""
     segments = [segment for device in devices for segment in plan.segments_of(device.name)]
     checkpointing = all(each.recompute and (each.span is None or each.span.by_block) for each in segments)
     if devices[0].kind != "cpu":
         return Conditions(checkpointing=checkpointing)
-    trimming = plan.pipelined or checkpointing
+    trimming = has_tight_heap(plan, devices[0].name)
     return Conditions(neighbours=len(devices) - 1, checkpointing=checkpointing, trimming=trimming)
 
 

@@ -13,7 +13,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -41,14 +41,26 @@ MERGING_GLIBC = (2, 39)
 """From this version on, the remainders of an aligned block bypass the caches."""
 _STATM = Path("/proc/self/statm")
 _ARENA_MAX = -8
+_MMAP_MAX = -4
 _MMAP_THRESHOLD = -3
+_TOP_PAD = -2
+_TRIM_THRESHOLD = -1
 _MAPPED_BYTES = 128 * 1024
+_THREAD_HEAP_BYTES = 64 << 20
+_RETAINING = {_MMAP_MAX: 0, _TOP_PAD: _THREAD_HEAP_BYTES}
+"""Nothing that fits into a thread's heap is mapped separately, and no such heap is unmapped when it is empty."""
+_USUAL = {_MMAP_MAX: 65536, _TOP_PAD: 128 * 1024, _MMAP_THRESHOLD: 32 << 20, _TRIM_THRESHOLD: 64 << 20}
+"""glibc stops adapting its thresholds once any setting has changed, so they are left at the most that it would use."""
 
 
 @contextmanager
-def within(budget_bytes: float) -> Iterator[None]:
+def within(budget_bytes: float, *, tight: bool = True) -> Iterator[None]:
     """Trim the heap near the budget. A no-op without glibc, or if the budget is already exceeded (it then counts only
-    tensors)."""
+    tensors).
+
+    Args:
+        tight: the budget has no room for `retaining`.
+    """
     libc = _glibc()
     if libc is None or budget_bytes <= private_bytes():
         yield
@@ -60,10 +72,28 @@ def within(budget_bytes: float) -> Iterator[None]:
     thread = threading.Thread(target=_trim_above, args=watch, name="heap", daemon=True)
     thread.start()
     try:
-        yield
+        with nullcontext() if tight else retaining():
+            yield
     finally:
         over.set()
         thread.join()
+
+
+@contextmanager
+def retaining() -> Iterator[None]:
+    """Keep freed tensors of up to 64 MB in the heap until it is trimmed. glibc would return large ones to the system at
+    once, and every pass would page them in again. A no-op without glibc, and under ``ulimit -d``."""
+    libc = _glibc()
+    if libc is None or usable_bytes() < math.inf:
+        yield
+        return
+    for parameter, value in (_USUAL | _RETAINING).items():
+        libc.mallopt(parameter, value)
+    try:
+        yield
+    finally:
+        for parameter, value in _USUAL.items():
+            libc.mallopt(parameter, value)
 
 
 def release() -> None:

@@ -33,7 +33,13 @@ from shoal.runtime.launch.mailbox import FolderMailbox
 from shoal.runtime.launch.monitors import DiskWatch, PeakMemory, checkpoint_bytes
 from shoal.runtime.launch.preparation import consent
 from shoal.runtime.launch.preparation.prepare import Prepared
-from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead, traffic_byte_s, with_speed
+from shoal.runtime.launch.preparation.resources import (
+    has_tight_heap,
+    less_launcher,
+    less_overhead,
+    traffic_byte_s,
+    with_speed,
+)
 from shoal.runtime.launch.self_test import self_test
 from shoal.runtime.step.generation import can_generate
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
@@ -194,7 +200,7 @@ def within_plan(plan: Plan, peer: str, device: torch.device) -> AbstractContextM
     """Keeps the heap of a CPU worker within the memory that `plan` predicts for it."""
     load = plan.prediction.loads.get(peer) if plan.prediction is not None and plan.pipelined else None
     budget = plan.costs.memory_of(peer) if load is None else load.memory_bytes
-    return heap.within(budget) if device.type == "cpu" else nullcontext()
+    return heap.within(budget, tight=has_tight_heap(plan, peer)) if device.type == "cpu" else nullcontext()
 
 
 @contextmanager

@@ -98,6 +98,12 @@ def shrink_launcher() -> None:
     heap.release()
 
 
+def has_tight_heap(plan: Plan, peer: str) -> bool:
+    """Stages, and models that are checkpointed or offloaded, are planned with little room for holes in a CPU's heap."""
+    segments = plan.segments_of(peer if peer in plan.peers else plan.peers[0])  # a joiner takes the founder's place
+    return plan.pipelined or any(each.recompute or each.memory != "resident" for each in segments)
+
+
 def traffic_byte_s(job: Job, plan: Plan, device: torch.device) -> float:
     """The computing time that a member loses for each byte of gradients that it sends or receives. On a CPU, its
     connections run on the same cores. For a small model it is 0.0, since a codec would cost as much as it saves."""
