@@ -7,7 +7,7 @@ has none, they are random. It runs the job's loss on real samples, so fused kern
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -36,10 +36,12 @@ from shoal.utils.torch_private import tree_leaves
 
 KEPT = 2
 """Blocks kept per shape. The first may need no gradient for its input, so the second represents the others."""
-SECONDS = 6.0
-REPEATS = 15
+SECONDS = 10.0
+REPEATS = 25
 """After a warm-up, passes are repeated for about this long, or this many times; one is always timed."""
 NEIGHBOUR_SIZE = 1536
+CACHE_BYTES = 64 << 20
+"""Overwritten before each pass on a CPU. Two blocks would stay in its caches, unlike those of the whole model."""
 OUTLIER = 2.0
 """A time counts for at most this multiple of the median."""
 
@@ -51,7 +53,7 @@ class Conditions:
     Args:
         neighbours: other workers on this machine's CPU, whose cores are kept busy.
         checkpointing: blocks are checkpointed. The times include its bookkeeping, but not the repeated forward pass.
-        trimming: the heap is trimmed, so that each pass has page faults; see `shoal.runtime.launch.heap`.
+        trimming: the heap is trimmed, so that each pass has page faults. Otherwise it retains freed tensors.
     """
 
     neighbours: int = 0
@@ -107,7 +109,8 @@ def time_modules(
                 load.cancel()
 
     threads = job.run.threads or 1
-    return run_process(program, me="profile", peers=["profile"], device=device, seed=job.run.seed, threads=threads)
+    with nullcontext() if conditions.trimming else heap.retaining():
+        return run_process(program, me="profile", peers=["profile"], device=device, seed=job.run.seed, threads=threads)
 
 
 async def _keep_busy(world: World, lane: str) -> None:
@@ -158,16 +161,18 @@ def _passes(
 ) -> list[Mapping[str, Took]]:
     """Layer times of each pass after the warm-up, on samples spread over the corpus."""
     count, passes, until = len(loaded.corpus.train), list[Mapping[str, Took]](), 0.0
+    evict_caches = torch.zeros(CACHE_BYTES if world.device.type == "cpu" else 0, dtype=torch.uint8).neg_
     while len(passes) < 2 or (len(passes) <= repeats and world.now() < until):
         samples = [(len(passes) * count // (1 + repeats) + k) % count for k in range(job.batch.micro)]
         batch = fetch(loaded, job, world.device, samples, train=True)
         if conditions.trimming:
             heap.trim()
         checkpointing = recomputing(loaded.model) if conditions.checkpointing else nullcontext()
+        evict_caches()
         with torch.enable_grad(), precision(job, world.device), checkpointing:
             watch.start()
             total, _ = total_and_weight(loaded.loss, loaded.model, batch)
-        watch.turn()
+        watch.turn(evict_caches)
         total.backward()
         passes.append(watch.stop())
         until = until or world.now() + seconds
@@ -204,9 +209,11 @@ class _Stopwatch:
         self._seconds.clear()
         self._layer, self._backward, self._since = None, False, self._now()
 
-    def turn(self) -> None:
-        """The backward pass begins."""
+    def turn(self, untimed: Callable[[], object]) -> None:
+        """The backward pass begins, after `untimed`."""
         self._switch(self._layer)
+        untimed()
+        self._since = self._now()
         self._backward = True
 
     def stop(self) -> dict[str, Took]:
