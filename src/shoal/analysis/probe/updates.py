@@ -17,7 +17,7 @@ from shoal.utils.gpu import synchronize
 
 ELEMENTS = 1 << 23
 """With its gradient and optimizer state, a bucket of this size exceeds a processor's caches."""
-REPEATS = 5
+REPEATS = 15
 
 
 def time_update(job: Job, device: torch.device) -> float:
