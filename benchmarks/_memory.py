@@ -76,6 +76,7 @@ def run(
     env: Mapping[str, str] | None = None,
     cap: float | None = None,
     timeout: float = 3600.0,
+    interval_s: float = INTERVAL_S,
     show: Callable[[float, str], None] = lambda seconds, line: None,
 ) -> Measured:
     """Run `command` to its end, or kill it and its children after `timeout` seconds.
@@ -83,6 +84,7 @@ def run(
     Args:
         env: added to this process's environment.
         cap: bytes of private memory (``RLIMIT_DATA``) that each process may have.
+        interval_s: between samples. The default takes about a twentieth of a core.
         show: called with each line as it arrives.
     """
 
@@ -115,7 +117,7 @@ def run(
             for _ in range(SEARCH_EVERY):
                 for pid, parent in tree:
                     _sample(seen.setdefault(pid, Process(pid, parent)))
-                time.sleep(INTERVAL_S)
+                time.sleep(interval_s)
     finally:
         for pid, _ in _tree(child.pid, os.getpid()) if child.poll() is None else ():
             with suppress(ProcessLookupError):

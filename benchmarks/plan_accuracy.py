@@ -1,6 +1,6 @@
 """How well plans predict the peak memory and the step time of published models.
 
-    python benchmarks/plan_accuracy.py test.jsonl                  all jobs, about twenty minutes
+    python benchmarks/plan_accuracy.py test.jsonl                  all jobs, about a quarter of an hour
     python benchmarks/plan_accuracy.py test.jsonl --jobs 135m-lora gpt2-full
 
 The data are records with a question and an answer, such as GSM8K's. Each job takes the route of a user: `shoal probe`,
@@ -8,8 +8,7 @@ The data are records with a question and an answer, such as GSM8K's. Each job ta
 both predictions counts. Memory is anonymous and shared memory; mapped files are shown separately. Exits with 1 if a
 worker takes more memory than was predicted for it. Linux only.
 
-Step times mean something only on an otherwise idle machine with two cores. A virtual machine's cores may change their
-speed between planning and training, so the last column scales the prediction by the speed of a matrix product.
+Step times mean something only on an otherwise idle machine with two cores, whose speed is steady.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ import re
 import subprocess
 import sys
 import tempfile
-import time
 from dataclasses import dataclass
 from math import isnan, nan
 from pathlib import Path
@@ -30,7 +28,6 @@ import _cores
 import _memory
 
 from shoal import cluster as clusters
-from shoal.analysis.probe import blocks
 from shoal.core.plan import Plan
 from shoal.utils.text import aligned
 
@@ -39,9 +36,8 @@ SMALL, MEDIUM = "HuggingFaceTB/SmolLM2-135M-Instruct", "HuggingFaceTB/SmolLM2-36
 GPT2 = "distilbert/distilgpt2"
 LORA, NF4 = 'model.adapt = { name = "lora" }', 'model.adapt = { name = "lora", frozen = "nf4" }'
 STAGES, RECOMPUTE = 'plan.name = "equal-compute"', "plan.recompute = true"
-GAUGE_INTERVAL_S = 0.2
-AFTER_TIMING_S = 1.5
-"""About how long `shoal plan` goes on after it has timed the blocks."""
+SAMPLING_S = 0.25
+"""Sampling memory more often would slow the workers that are timed. The kernel's own peak covers the gaps."""
 
 
 @dataclass(frozen=True)
@@ -69,19 +65,19 @@ JOBS = {
 
 @dataclass(frozen=True)
 class Result:
-    """Args:
-    workers: name → (predicted bytes, its process).
-    scaled_s: the prediction, for the speed that the cores had during the steps.
-    """
+    """`workers` maps each name to its predicted bytes and its process."""
 
     workers: dict[str, tuple[float, _memory.Process]]
     predicted_s: float
-    scaled_s: float
     measured_s: float
 
     @property
-    def errors(self) -> tuple[float, float]:
-        return self.predicted_s / self.measured_s - 1, self.scaled_s / self.measured_s - 1
+    def error(self) -> float:
+        return self.predicted_s / self.measured_s - 1
+
+
+def peak_bytes(process: _memory.Process) -> int:
+    return max(process.anonymous, process.resident - process.mapped)
 
 
 def shoal(cores: int, *words: str, cwd: Path) -> str:
@@ -92,12 +88,8 @@ def shoal(cores: int, *words: str, cwd: Path) -> str:
     return done.stdout
 
 
-def predict(name: str, cores: int, folder: Path) -> tuple[float, float]:
-    """The predicted step time, and the speed of the cores while the blocks were timed."""
-    with _cores.speeds(cores, GAUGE_INTERVAL_S) as speeds:
-        plan = json.loads(shoal(cores, "plan", f"{name}.toml", "--json", cwd=folder))
-    timed_until = time.monotonic() - AFTER_TIMING_S
-    return plan["prediction"]["step_s"], speeds.mean(timed_until - blocks.SECONDS, timed_until)
+def predict(name: str, cores: int, folder: Path) -> float:
+    return json.loads(shoal(cores, "plan", f"{name}.toml", "--json", cwd=folder))["prediction"]["step_s"]
 
 
 def measure(name: str, case: Case, data: Path, steps: int, folder: Path, *, timed: bool) -> Result:
@@ -116,10 +108,9 @@ def measure(name: str, case: Case, data: Path, steps: int, folder: Path, *, time
     ]
     (folder / f"{name}.toml").write_text("\n".join([*lines, *case.lines, ""]))
     predictions = [predict(name, case.workers, folder)] if timed else []
-    began = time.monotonic()
-    with _cores.speeds(case.workers, GAUGE_INTERVAL_S) as speeds:
-        run = _memory.run(_cores.pinned(range(case.workers), *SHOAL, "train", f"{name}.toml"), cwd=folder, timeout=1800)
-    predictions += [predict(name, case.workers, folder) if timed else (nan, nan)]
+    training = _cores.pinned(range(case.workers), *SHOAL, "train", f"{name}.toml")
+    run = _memory.run(training, cwd=folder, timeout=1800, interval_s=SAMPLING_S)
+    predictions += [predict(name, case.workers, folder) if timed else nan]
     if run.code:
         sys.exit(f"shoal train {name}.toml failed:\n{run.output}")
     plan = Plan.from_json((folder / "runs" / name / "1" / "plan.json").read_text())
@@ -128,23 +119,21 @@ def measure(name: str, case: Case, data: Path, steps: int, folder: Path, *, time
     largest = sorted(run.processes[1:], key=lambda process: -process.anonymous)[: len(told)]
     started = sorted(largest, key=lambda process: process.pid)  # workers start in the order of their names
     ends = [at for at, line in run.lines if re.match(r"step +[1-9]\d*/\d+\s+loss", line)]
-    speed = speeds.mean(began + ends[0], began + ends[-1])
     return Result(
         workers={peer: (told[peer], each) for peer, each in zip(plan.peers, started, strict=True)},
-        predicted_s=fmean(step_s for step_s, _ in predictions),
-        scaled_s=fmean(step_s * then / speed for step_s, then in predictions),
+        predicted_s=fmean(predictions),
         measured_s=(ends[-1] - ends[0]) / (len(ends) - 1),
     )
 
 
 def rows(name: str, result: Result) -> list[list[str]]:
-    times = [f"{result.predicted_s:.2f} s", f"{result.measured_s:.2f} s", *(f"{off:+.1%}" for off in result.errors)]
-    times = ["–"] * 4 if isnan(result.predicted_s) else times
+    times = [f"{result.predicted_s:.2f} s", f"{result.measured_s:.2f} s", f"{result.error:+.1%}"]
+    times = ["–"] * 3 if isnan(result.predicted_s) else times
     found = []
     for peer, (predicted, process) in result.workers.items():
-        sizes = [f"{nbytes / 1e6:.0f} MB" for nbytes in (predicted, process.anonymous)]
-        memory = [*sizes, f"{predicted / process.anonymous - 1:+.1%}", f"{process.mapped / 1e6:.0f} MB"]
-        found.append(["", peer, *memory, "", "", "", ""] if found else [name, peer, *memory, *times])
+        sizes = [f"{nbytes / 1e6:.0f} MB" for nbytes in (predicted, peak_bytes(process))]
+        memory = [*sizes, f"{predicted / peak_bytes(process) - 1:+.1%}", f"{process.mapped / 1e6:.0f} MB"]
+        found.append(["", peer, *memory, "", "", ""] if found else [name, peer, *memory, *times])
     return found
 
 
@@ -161,14 +150,13 @@ def main() -> int:
         for name in asked.jobs:
             results[name] = measure(name, JOBS[name], data, steps, Path(folder), timed=not asked.memory_only)
             print("\n".join(aligned(rows(name, results[name]))), file=sys.stderr, flush=True)
-    table = [["job", "worker", "predicted", "peak", "off", "mapped", "predicted step", "measured", "off", "scaled"]]
+    table = [["job", "worker", "predicted", "peak", "off", "mapped", "predicted step", "measured", "off"]]
     print("\n".join(aligned(table + [row for name, result in results.items() for row in rows(name, result)])))
-    memory = [told / each.anonymous - 1 for result in results.values() for told, each in result.workers.values()]
+    memory = [told / peak_bytes(each) - 1 for result in results.values() for told, each in result.workers.values()]
     print(f"\nmemory: {min(memory):+.1%} to {max(memory):+.1%} (required: never below; target: at most +15 %)")
     if not asked.memory_only:
-        for column, label in enumerate(("step time", "scaled step time")):
-            errors = [abs(result.errors[column]) for result in results.values()]
-            print(f"{label}: {median(errors):.1%} off in the median, {max(errors):.1%} at most (target: 10 %)")
+        errors = [abs(result.error) for result in results.values()]
+        print(f"step time: {median(errors):.1%} off in the median, {max(errors):.1%} at most (target: 10 %)")
     return int(min(memory) < 0.0)
 
 
