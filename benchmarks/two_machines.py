@@ -1,17 +1,20 @@
 """Wall-clock time to one held-out loss: all weights of distilgpt2 on two distant machines, against other methods.
 
     pip install torchft 'opentelemetry-sdk==1.39.*'
-    python benchmarks/two_machines.py RECORDS.jsonl     # as root; about 25 minutes
+    python benchmarks/two_machines.py RECORDS.jsonl --only shoal ddp diloco --settings 1    # as root; half an hour
+    python benchmarks/two_machines.py RECORDS.jsonl                                         # an hour and a half
 
 RECORDS has a "question" and an "answer" in each line, as GSM8K does; they are trained on as plain text. Two unpaced
 workers with one thread each run in the lab, 100 Mbit/s and 20 ms apart. Every method gets the same batches, optimizer,
 learning rate and precision. The target is the loss of one machine after its last step.
 
 The clock runs from the start of the first step and includes evaluations. A method is first evaluated after as many
-steps as one machine takes, and again after a third more; a time is interpolated between the two. Plain PyTorch and the
+steps as one machine takes, and again after a sixth more; a time is interpolated between the two. Plain PyTorch and the
 DDP variants with exact sums share the loss curve of Shoal on one worker. Only their first steps are timed, and their
 time includes no evaluation. For fp16 sums the shared curve is an assumption. PowerSGD and DiLoCo run with several
 settings; a run is abandoned when it has taken longer than an earlier setting.
+
+Each row has two speed-ups: over the faster single machine, and over one machine with the method's own framework.
 """
 
 from __future__ import annotations
@@ -62,11 +65,11 @@ device = [{{ name = "pc", count = 2, speed = "{flops:.0f} FLOP/s", memory = "8 G
 """
 AUTOMATIC = 'mixing.policy="fastest"'
 TIMED_STEPS = 2
-LONGER = 4 / 3
+LONGER = 7 / 6
 """An inexact method may take this many times the steps of one machine."""
 POWER_SGD = ((32, 0), (8, 0), (8, 2))
 """The rank, and the uncompressed steps at the start. Error feedback is on if there are two, which it requires."""
-DILOCO = ((14, 1.0, 0.0), (13, 1.2, 0.0), (16, 1.0, 0.0), (7, 0.7, 0.9))
+DILOCO = ((26, 1.0, 0.0), (52, 1.0, 0.0), (18, 1.2, 0.0), (8, 0.7, 0.9))
 """Steps per round, and the outer learning rate and momentum. They suit the default number of steps."""
 
 Curve = list[tuple[int, float, float]]
@@ -264,10 +267,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("records", type=Path)
     parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--steps", type=int, default=12, help="of one machine")
+    parser.add_argument("--steps", type=int, default=48, help="of one machine")
     parser.add_argument("--batch", type=int, default=16)
     parser.add_argument("--sequence", type=int, default=128)
     parser.add_argument("--only", nargs="*", choices=["shoal", "ddp", "fp16", "power-sgd", "diloco"])
+    parser.add_argument("--settings", type=int, help="try only this many of PowerSGD's and DiLoCo's settings")
     asked = parser.parse_args()
     precision = "bfloat16" if cpu_has_bfloat16() else "float32"
     rows = map(json.loads, asked.records.read_text(encoding="utf-8").splitlines())
@@ -291,7 +295,10 @@ def main() -> None:
         base_s = min(alone[-1][1], plain[1])
 
         def show(label: str, step_s: float, seconds: float, remark: str = "") -> None:
-            result = f"{seconds:7.0f} s {base_s / seconds:6.2f} ×" if seconds < math.inf else f"{'not reached':>18}"
+            own_s = alone[-1][1] if "Shoal" in label else plain[1]
+            result = f"{seconds:7.0f} s {base_s / seconds:6.2f} × {own_s / seconds:6.2f} ×"
+            if seconds == math.inf:
+                result = "not reached".rjust(len(result))
             print(f"{label:<44}{step_s:6.2f} s a step {result}   {remark}", flush=True)
 
         show("one machine, Shoal", step_s, *reached(alone, target))
@@ -311,7 +318,7 @@ def main() -> None:
             ("diloco", "torchft DiLoCo, {} steps, outer {}, {}", DILOCO),
         ):
             best_s = math.inf
-            for setting in settings if method in wanted else ():
+            for setting in settings[: asked.settings] if method in wanted else ():
                 found = run_peers(lab, work, method, setting, target, best_s)
                 seconds, evaluations = reached([alone[0], *found["curve"]], target)
                 show(label.format(*setting), found["step_s"], seconds, evaluations or f"abandoned after {best_s:.0f} s")
