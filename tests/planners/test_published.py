@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -159,6 +160,31 @@ def test_predictions_go_by_the_times_of_this_machine(load: Load, planner: str, m
     assert json.loads((job.base / "profile.json").read_text())["entries"][0]["host"] == host_name()
 
 
+@pytest.mark.parametrize(
+    ("settings", "longer"),
+    [
+        (("plan.name=data-parallel",), 1 / math.sqrt(math.pi)),  # the expected maximum of two normal variables
+        (("plan.name=data-parallel", "mixing.name=local-sgd"), 0.0),
+        (("plan.name=even",), 0.0),
+    ],
+    ids=["all-reduce", "local steps", "one pipeline"],
+)
+def test_a_synchronous_step_lasts_as_long_as_the_slowest_replica(
+    load: Load, settings: tuple[str, ...], longer: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = load(LORA, "batch.micro=2", *settings)
+    here = pair(host_name(), "0.1 GFLOP/s")
+    plan = planning.plan(job, here)
+    steady = blocks.time_modules(job, torch.device("cpu"), repeats=1)
+
+    def computing_s(timed: blocks.Timed) -> float:
+        monkeypatch.setattr(retime, "time_modules", lambda *_, **__: timed)
+        retimed = retime.retimed(job, plan, [*here.devices])
+        return max(each.compute_s for each in step_time(job, here, retimed, "rehearsal").loads.values())
+
+    assert computing_s(replace(steady, variation=0.1)) / computing_s(steady) == pytest.approx(1 + 0.1 * longer, 0.005)
+
+
 def test_the_update_of_many_weights_takes_its_measured_time(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
     job = load("plan.name=data-parallel")
     here = pair(host_name(), "0.1 GFLOP/s")
@@ -223,6 +249,7 @@ def test_slow_passes_count_but_interruptions_and_recomputation_do_not(
     timed = blocks.time_modules(job, torch.device("cpu"), conditions=blocks.Conditions(checkpointing=True))
     assert timed.of(paths).forward_s == pytest.approx(1.3 * LAYERS)
     assert timed.of(paths).backward_s == pytest.approx(2.6 * LAYERS)
+    assert timed.variation == pytest.approx(0.5 / 1.349, rel=1e-3)
 
 
 def test_the_last_stage_keeps_no_logits(load: Load) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from statistics import fmean, median
+from statistics import NormalDist, fmean, median, quantiles
 from typing import Any, cast
 
 import torch
@@ -72,11 +72,13 @@ class Timed:
         layers: path → seconds per sample, forward (from its call to the next layer's) and backward.
         blocks: paths of the repeated blocks.
         repeats: number of passes behind the means.
+        variation: the standard deviation of a pass through the whole model, as a share of its time.
     """
 
     layers: Mapping[str, Took]
     blocks: frozenset[str]
     repeats: int
+    variation: float = 0.0
 
     def of(self, paths: Iterable[str]) -> Took:
         """The total time of these layers."""
@@ -140,14 +142,24 @@ def _time(world: World, job: Job, loaded: LoadedJob, repeats: int, seconds: floa
             problem = f"the model does not run with fewer blocks ({type(error).__name__}: {error})"
             raise UserError(problem, key="model.pretrained", hint="use `shoal probe --from-run` instead") from error
     stands_for, found = {path: run.kept[-1] for run in runs for path in run.removed}, {}
+    totals = [0.0] * len(passes)
     for path in paths.values():
         timed = [each.get(stands_for.get(path, path), Took(0.0, 0.0)) for each in passes]
+        totals = [total + each.forward_s + each.backward_s for total, each in zip(totals, timed, strict=True)]
         forward_s = _clipped_mean([each.forward_s for each in timed])
         backward_s = _clipped_mean([each.backward_s for each in timed])
         if conditions.checkpointing and path in blocks:
             backward_s = max(0.0, backward_s - forward_s)
         found[path] = Took(forward_s / micro, backward_s / micro)
-    return Timed(found, blocks, len(passes))
+    return Timed(found, blocks, len(passes), _variation(totals))
+
+
+def _variation(seconds: list[float]) -> float:
+    """The coefficient of variation. It is estimated from the quartiles, which interruptions do not move."""
+    if len(seconds) < 2:
+        return 0.0
+    lower, middle, upper = quantiles(seconds, method="inclusive")
+    return (upper - lower) / (2 * NormalDist().inv_cdf(0.75) * middle)
 
 
 def _clipped_mean(seconds: list[float]) -> float:

@@ -5,8 +5,10 @@ Only the prediction changes; the plan stays the one that a run would use.
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 from dataclasses import replace
+from statistics import NormalDist
 
 from shoal.analysis.probe import updates
 from shoal.analysis.probe.blocks import Conditions, Timed, time_modules
@@ -17,6 +19,7 @@ from shoal.core.plan import Costs, Plan, Prediction, Segment
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._durations import measured_on
+from shoal.planners.sync import traits_of
 from shoal.runtime.launch.preparation.resources import has_tight_heap
 from shoal.runtime.launch.preparation.slots import on_this_machine, with_threads
 from shoal.utils import cgroups
@@ -44,10 +47,13 @@ def retimed(job: Job, plan: Plan, devices: list[Device]) -> Plan | None:
     with suppress(UserError):
         conditions = _conditions(plan, devices)
         timed = time_modules(_as_run(job, devices), find_device(devices[0].kind, 0), conditions=conditions)
-        speed = {device.name: device.flops for device in devices}
+        slowest = _slowest_replica(job, plan, timed.variation)
+        flops_per_s = {device.name: device.flops * slowest for device in devices}
 
         def measured(segment: Segment) -> Segment:
-            return _with_times(plan, segment, timed, speed[segment.device]) if segment.device in speed else segment
+            if segment.device not in flops_per_s:
+                return segment
+            return _with_times(plan, segment, timed, flops_per_s[segment.device])
 
         routes = tuple(replace(route, segments=tuple(map(measured, route.segments))) for route in plan.routes)
         return replace(plan, routes=routes, costs=_with_update_time(job, plan, devices))
@@ -62,6 +68,21 @@ def without_overlap(job: Job, prediction: Prediction, devices: list[Device]) -> 
     if devices[0].kind != "cpu" or not is_local or cores < len(cgroups.processors()):
         return prediction
     return replace(prediction, step_s=prediction.step_s + max(prediction.hidden_s.values(), default=0.0))
+
+
+def _slowest_replica(job: Job, plan: Plan, variation: float) -> float:
+    """How many times longer than an average replica the slowest one computes, if every step waits for it.
+
+    The expected maximum of normal variables is approximated as in Blom, "Statistical Estimates and Transformed
+    Beta-Variables", 1958.
+    """
+    traits = traits_of(job)
+    if traits.asynchronous or not traits.replicas_equal:
+        return 1.0
+    replicas = len(plan.routes)
+    micro_batches = math.ceil(max(plan.shares.values()) / job.batch.micro)
+    deviations = NormalDist().inv_cdf((replicas - 0.375) / (replicas + 0.25))
+    return 1.0 + deviations * variation / math.sqrt(micro_batches)
 
 
 def _conditions(plan: Plan, devices: list[Device]) -> Conditions:
