@@ -202,7 +202,7 @@ class Federated(Base):
     async def update(self, block: Block, t: int) -> None:
         if self.options.proximal:
             await self.compute("proximal", partial(self._add_proximal_gradient, block), 4.0 * block.nbytes)
-        await self.step(block, scale=await self.gate.scale(block, t))
+        await self.clip_and_step(block, t)
 
     def _add_proximal_gradient(self, block: Block) -> None:
         factor = self.options.proximal * block.weight()  # the gradient is yet to be divided by the weight
