@@ -177,3 +177,9 @@ def test_options_that_defeat_privacy_are_refused(options: dict[str, Any], why: s
 def test_wrong_personal_patterns_are_refused(pattern: str, why: str) -> None:
     with pytest.raises(UserError, match=why):
         trained(personal=[pattern])
+
+
+def test_a_local_step_takes_one_computation_for_all_norms_and_one_for_all_updates() -> None:
+    result = trained({"clip": 0.7, "bucket_bytes": 1})
+    names = [span.name for span in result.simulation.traces["p0000"].spans]
+    assert names.count("norm") == names.count("update") == STEPS
