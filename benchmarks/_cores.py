@@ -6,7 +6,6 @@ together with the speed of the cores meanwhile.
 
 from __future__ import annotations
 
-import math
 import os
 import statistics
 import threading
@@ -18,16 +17,17 @@ from dataclasses import dataclass, field
 import torch
 
 SIZE = 384
+INTERVAL_S = 1.0
 
 
 @dataclass
 class Speeds:
-    """`samples` are pairs of `time.monotonic` and FLOP/s of a matrix product."""
+    """`samples` are FLOP/s of a matrix product."""
 
-    samples: list[tuple[float, float]] = field(default_factory=list)
+    samples: list[float] = field(default_factory=list)
 
-    def mean(self, since: float = 0.0, until: float = math.inf) -> float:
-        return statistics.harmonic_mean([speed for at, speed in self.samples[:] if since <= at <= until])
+    def mean(self) -> float:
+        return statistics.harmonic_mean(self.samples)
 
 
 def pinned(numbers: Iterable[int], *program: str) -> list[str]:
@@ -37,7 +37,7 @@ def pinned(numbers: Iterable[int], *program: str) -> list[str]:
 
 
 @contextmanager
-def speeds(count: int, interval_s: float = 1.0) -> Iterator[Speeds]:
+def speeds(count: int) -> Iterator[Speeds]:
     """Samples the first `count` cores in turn. A sample takes about 4 ms."""
     found = Speeds()
     over = threading.Event()
@@ -46,12 +46,12 @@ def speeds(count: int, interval_s: float = 1.0) -> Iterator[Speeds]:
         torch.set_num_threads(1)
         matrix = torch.ones(SIZE, SIZE)
         cores = sorted(os.sched_getaffinity(0))[:count]
-        while not over.wait(interval_s):
+        while not over.wait(INTERVAL_S):
             os.sched_setaffinity(0, [cores[len(found.samples) % count]])  # of this thread alone
             product = matrix @ matrix
             began = time.thread_time()
             torch.mm(matrix, matrix, out=product)
-            found.samples.append((time.monotonic(), 2 * SIZE**3 / (time.thread_time() - began)))
+            found.samples.append(2 * SIZE**3 / (time.thread_time() - began))
 
     thread = threading.Thread(target=sample, daemon=True)
     thread.start()
