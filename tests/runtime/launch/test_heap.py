@@ -70,6 +70,16 @@ def test_large_tensors_are_paged_in_again_only_under_a_tight_budget(tight: bool)
     assert share > 0.5 if tight else share < 0.1
 
 
+@pytest.mark.system
+@pytest.mark.skipif(sys.platform != "linux", reason="glibc's heap")
+@pytest.mark.parametrize(("tunables", "retains"), [(heap.NO_THREAD_CACHES, True), ("glibc.malloc.top_pad=4096", False)])
+def test_the_user_s_malloc_settings_take_precedence(tunables: str, retains: bool) -> None:
+    command = [sys.executable, "-c", REUSING, "False"]
+    environment = os.environ | {heap.TUNABLES: tunables}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=120)
+    assert (float(done.stdout) < 0.1) == retains
+
+
 RESTARTING = """
 import os, sys
 from shoal.runtime.launch import heap

@@ -82,9 +82,11 @@ def within(budget_bytes: float, *, tight: bool = True) -> Iterator[None]:
 @contextmanager
 def retaining() -> Iterator[None]:
     """Keep freed tensors of up to 64 MB in the heap until it is trimmed. glibc would return large ones to the system at
-    once, and every pass would page them in again. A no-op without glibc, and under ``ulimit -d``."""
+    once, and every pass would page them in again. A no-op without glibc, under ``ulimit -d``, and if the user has
+    tuned malloc."""
     libc = _glibc()
-    if libc is None or usable_bytes() < math.inf:
+    is_tuned = "glibc.malloc" in os.environ.get(TUNABLES, "").replace(NO_THREAD_CACHES, "")
+    if libc is None or is_tuned or usable_bytes() < math.inf:
         yield
         return
     for parameter, value in (_USUAL | _RETAINING).items():
