@@ -73,8 +73,7 @@ def without_overlap(job: Job, prediction: Prediction, devices: list[Device]) -> 
 def _slowest_replica(job: Job, plan: Plan, variation: float) -> float:
     """How many times longer than an average replica the slowest one computes, if every step waits for it.
 
-    The expected maximum of normal variables is approximated as in Blom, "Statistical Estimates and Transformed
-    Beta-Variables", 1958.
+    The expected maximum of normal variables is approximated by Blom's formula.
     """
     traits = traits_of(job)
     if traits.asynchronous or not traits.replicas_equal:
