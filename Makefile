@@ -26,7 +26,7 @@ $(READY): pyproject.toml constraints.txt
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@echo "Installing Shoal into $(VENV) (about a minute the first time)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt \
-		--editable '.[dev,hf,lightning,tensorboard,open,parquet,exact,privacy,zstd]'
+		--editable '.[dev,hf,lightning,tensorboard,open,parquet,excel,exact,privacy,zstd]'
 	@$(BIN)/python -c 'import torch._dynamo'
 	@touch $@
 

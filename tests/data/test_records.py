@@ -163,8 +163,8 @@ def test_what_is_trained_on_is_asked_for_where_it_is_not_clear(tmp_path: Path) -
         UserError, match=r'data.fields: a.csv has no such field, got \'text\'; it has "review", "stars"'
     ):
         load(tmp_path, "a.csv", fields=["text"])
-    (tmp_path / "b.jsonl").write_text(in_lines([{"text": "x", "prompt": "a", "completion": "b"}]))
-    with pytest.raises(UserError, match=r'b.jsonl has "text", "prompt", "completion", and it is not clear'):
+    (tmp_path / "b.jsonl").write_text(in_lines([{"response": "x", "prompt": "a", "completion": "b"}]))
+    with pytest.raises(UserError, match=r'b.jsonl has "response", "prompt", "completion", and it is not clear'):
         load(tmp_path, "b.jsonl")
 
 

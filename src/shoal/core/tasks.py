@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from shoal.utils import registry
 from shoal.utils.imports import resolve
 
 _CLASSIFICATION = "shoal.models.losses:classification"
+_CLASSIFIERS = ("classification", "image-classification")
 _imported: dict[str, type[Task]] = {}  # the user's own tasks, by name
 
 
@@ -84,11 +85,13 @@ def task_of(job: Job) -> str:
         return "classification"
     if loss not in (NEXT_TOKEN, MASKED_TOKEN):
         return "custom"
-    saved = _saved_task(published.configuration(job))
+    saved = saved_task(published.configuration(job))
     if loss == MASKED_TOKEN:
         has_mask = saved == "masked-lm" and "mask_token" in load_tokenizer(published.tokenizer(job), job.base).special
         return "masked-lm" if has_mask else "custom"
-    return _suggested(job, saved) if source == "records" else saved
+    if source != "records" or saved in _CLASSIFIERS:
+        return saved
+    return suggested_task(saved, fields.first_records(job.data.files, job.base, job.data.encoding), job.data.fields)
 
 
 def with_task(job: Job) -> Job:
@@ -98,7 +101,7 @@ def with_task(job: Job) -> Job:
     return job.with_values({"model.task": task_of(job)})
 
 
-def _saved_task(config: Mapping[str, Any]) -> str:
+def saved_task(config: Mapping[str, Any]) -> str:
     """The task of the saved class, or for a class without a head, that of the architecture."""
     names = config.get("architectures")
     saved = str(names[0]) if isinstance(names, list) and names else ""
@@ -123,11 +126,10 @@ def _saved_task(config: Mapping[str, Any]) -> str:
     return "image-classification" if kind in known.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING_NAMES else "causal-lm"
 
 
-def _suggested(job: Job, saved: str) -> str:
-    """The task that the fields of the records suggest for a model that was saved for the task `saved`."""
-    if saved in ("classification", "image-classification"):
+def suggested_task(saved: str, records: fields.Records, given: Sequence[str] | None) -> str:
+    """The task that `records`, or the `given` fields of them, suggest for a model that was saved for `saved`."""
+    if saved in _CLASSIFIERS:
         return saved
-    records = fields.first_records(job.data.files, job.base, job.data.encoding)
-    if saved == "causal-lm" and fields.has_preferences(records, job.data.fields):
+    if saved == "causal-lm" and fields.has_preferences(records, given):
         return "dpo"
-    return "classification" if fields.has_labels(records, job.data.fields, encoder=saved == "masked-lm") else saved
+    return "classification" if fields.has_labels(records, given, encoder=saved == "masked-lm") else saved

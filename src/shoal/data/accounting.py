@@ -19,6 +19,8 @@ TRAINING, HELD_OUT = "training", "held out"
 MOST_NAMES = 100
 """Distinct field names that are counted; further ones share the name `OTHERS`."""
 OTHERS = "…"
+MOST_NOTES = 20
+"""Distinct notes that are counted, since some quote the data."""
 _SHOWN = 6
 """Field names in one line."""
 _GROUPS = ("used", "ignored", "kept", "truncated", "dropped", "notes", "skipped")
@@ -90,7 +92,8 @@ class Accounting:
         _add(self.dropped, reason, place, count)
 
     def note(self, place: Place, description: str) -> None:
-        _add(self.notes, description, place)
+        is_counted = description in self.notes or len(self.notes) < MOST_NOTES
+        _add(self.notes, description if is_counted else "other findings", place)
 
     def skip(self, file: str, reason: str) -> None:
         _add(self.skipped, reason, Place(file))

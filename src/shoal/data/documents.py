@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TextIO
 
 from shoal.data import compressed
+from shoal.data.file_kinds import refuse_known_kind
 from shoal.data.tokenizer import CHUNK, cut
 from shoal.errors import UserError
 
@@ -106,6 +107,7 @@ def find(files: Sequence[Path], encoding: str | None = None) -> Found:
         if document.size and found.setdefault(document.digest, document) is not document:
             copies.append(place)
     if no_text and not found:
+        refuse_known_kind(files[no_text[0]], "data.files")
         several = f" and {len(no_text) - 1} more files are" if len(no_text) > 1 else " is"
         hint = f'name text files, or write encoding = "{BYTES}" to train on raw bytes'
         raise UserError(f"{files[no_text[0]].name}{several} not text", key=_KEY, hint=hint)
@@ -163,6 +165,8 @@ def _text(path: Path, encoding: str | None) -> Document | None:
     """The text in a file, or None if it is binary. Raises `UserError` if its encoding is unknown."""
     with compressed.opened(path) as file:
         head = file.read(_HEAD)
+    if head.startswith(b"%PDF-"):  # it may consist of ASCII
+        return None
     refused: UnicodeError | None = None
     codecs_ = list(_candidates(head, encoding))
     for codec, skip in codecs_:

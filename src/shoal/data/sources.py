@@ -11,6 +11,7 @@ from torch.utils.data import default_collate
 
 from shoal.data import formats, samples, stdlib, text
 from shoal.data.chat import load_template
+from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.corpus import Corpus
 from shoal.data.packing import Packing
 from shoal.data.records import legacy, load_records
@@ -36,6 +37,7 @@ def load(
     pack: Packing = True,
     validation: Sequence[str] | None = None,
     rendering: int = RENDERING,
+    system: str | None = None,
     labels: Sequence[str] | None = None,
     private: bool = False,
     min_members: int | None = None,
@@ -54,7 +56,7 @@ def load(
         held_out: share of the text that is held out.
         encoding: the fallback for files that declare none; ``"bytes"`` reads all files raw.
         collate: ``package.module:callable`` that collates a dataset's samples; None uses torch's default.
-        fields, template, pack: for ``"records"``; see `shoal.data.records`.
+        fields, template, pack, system: for ``"records"``; see `shoal.data.records`.
         validation: paths and globs of files that are held out, instead of a share of `files`.
         rendering: the version of the rules by which data becomes tokens.
         labels, private, min_members, clients: concern the task and the run, not the corpus. They are accepted so that
@@ -66,8 +68,8 @@ def load(
     Raises:
         UserError: the source, a file or the tokenizer cannot be used, or there is too little text.
     """
-    for key, value in (("fields", fields), ("template", template)):
-        if value is not None and source != "records" and (key, source) != ("template", "tokens"):
+    for key, value in (("fields", fields), ("template", template), ("system", system)):
+        if value is not None and source != "records" and (key == "fields" or source != "tokens"):
             raise UserError("applies only to records", key=f"data.{key}", value=value, hint='write source = "records"')
     if validation and source not in ("files", "records"):
         hint = 'write source = "records" or "files", or leave it out'
@@ -105,8 +107,12 @@ def load(
         splits = find_splits(files, validation, base, held_out=held_out, records=source == "records")
     if source == "records":
         own = legacy.SearchedTemplate.of(base / tokenizer) if rendering == 1 and tokenizer != "bytes" else None
-        how["template"] = own if own and template is None else load_template(template, how["tokenizer"], base)
-        how |= {"fields": fields, "pack": pack, "rendering": rendering}
+        if own and template is None:
+            how["template"] = own
+        else:
+            renderer = load_template(template, how["tokenizer"], base)
+            how["template"] = renderer if rendering == 1 else FormattingOnce(renderer)
+        how |= {"fields": fields, "pack": pack, "rendering": rendering, "system": system}
         corpus = load_records(splits, **how, held_out=held_out, encoding=encoding)
     else:
         if all(formats.reader(path) for path in splits.train):

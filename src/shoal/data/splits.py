@@ -5,13 +5,14 @@ from __future__ import annotations
 import glob
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path
 
 from shoal.data import formats
 from shoal.data.accounting import Accounting
+from shoal.data.formats import workbook
 from shoal.errors import UserError
 
 SPLIT_NAMES = {
@@ -87,22 +88,32 @@ def find_splits(
     if not train:
         hint = "name other files, or leave it out to hold out a share of data.files"
         raise UserError("it names every file of data.files", key="data.validation", value=validation, hint=hint)
+    named = {Path(_resolved(str(base / os.path.expanduser(pattern)))) for pattern in files}
+    workbooks = _spare_workbooks(train, named) if records else {}
+    train = [path for path in train if path not in workbooks]
     readable = [path for path in train if formats.reader(path) and not formats.is_metadata(path)] if records else train
     root = Path(os.path.commonpath({path.parent for path in found}))
     splits = {path: _split_of(path.relative_to(root)) for path in readable}
     if "train" not in splits.values():  # data.jsonl beside test.jsonl, but not beside blood-test.jsonl
         splits = {path: split if _is_only_a_split(path.stem) else None for path, split in splits.items()}
         if not records or None not in splits.values():
-            return Splits(train=train, validation=held)
+            return Splits(train=train, validation=held, skipped=workbooks)
     elif not records and None in splits.values():
         return Splits(train=train, validation=held)
-    named = {Path(_resolved(str(base / os.path.expanduser(pattern)))) for pattern in files}
     others = {path: split for path, split in splits.items() if split in ("validation", "test") and path not in named}
     if held_out and not held:
         held = [path for path, split in others.items() if split == "validation"]
     apart = set(held)
     skipped = {path: f"the {split} split" for path, split in others.items() if path not in apart}
-    return Splits(train=[path for path in train if path not in others], validation=held, skipped=skipped)
+    return Splits(train=[path for path in train if path not in others], validation=held, skipped=skipped | workbooks)
+
+
+def _spare_workbooks(paths: Sequence[Path], named: Collection[Path]) -> dict[Path, str]:
+    """The workbooks that lie beside other record files, and are not named in full. Often those were saved from them."""
+    workbooks = [path for path in paths if path.suffix.lower() in workbook.SUFFIXES]
+    if not workbooks or sum(formats.reader(path) is not None for path in paths) == len(workbooks):
+        return {}
+    return {path: "a workbook beside other records; name it to read it" for path in workbooks if path not in named}
 
 
 def find_files(patterns: Sequence[str], base: Path, *, key: str = "data.files") -> list[Path]:

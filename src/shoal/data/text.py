@@ -66,7 +66,7 @@ class Windows:
 class TextCorpus(Corpus):
     """Windows of `sequence` tokens, from text files (`load_text`) or records (`shoal.data.records`).
 
-    `rows` holds the tokens.
+    `rows` holds the tokens, and `system` is the system prompt of most conversations.
 
     Args:
         pack: whether and how short records are packed.
@@ -93,6 +93,7 @@ class TextCorpus(Corpus):
         self.tokens_per_sample = sequence
         self.vocab, self.end = tokenizer.vocab, tokenizer.end
         self.tokenizer = tokenizer
+        self.system: str | None = found.about.get("system")
 
     @cached_property
     def accounting(self) -> Accounting | None:

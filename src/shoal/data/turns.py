@@ -12,12 +12,11 @@ from dataclasses import dataclass, field
 from typing import Any, NotRequired, TypedDict
 
 from shoal.data.accounting import is_empty
+from shoal.data.content import REASONING, are_parts, first_of, joined, text_of, text_or_json
 from shoal.data.formats.json_values import MOST_DEPTH, is_too_deep
 
 SYSTEM, USER, ASSISTANT, TOOL = "system", "user", "assistant", "tool"
 """Only the assistant's turns count towards the loss."""
-REASONING = ("reasoning_content", "thinking", "reasoning")
-"""Names of the reasoning that precedes an answer."""
 MARKS = ("weight", "train", "training", "loss", "loss_mask", "loss_weight", "label")
 """Names of a mark that is false or 0 on what is not to be learned."""
 MOST_TURNS = 10_000
@@ -30,7 +29,8 @@ _ROLES = {
     **dict.fromkeys((ASSISTANT, "gpt", "chatgpt", "bot", "model", "ai", *_CALLS), ASSISTANT),
     **dict.fromkeys((TOOL, "function", "observation", "ipython", "function_response", "tool_response"), TOOL),
 }
-_ROLE_KEYS, _CONTENT_KEYS = ("role", "from", "speaker"), ("content", "value", "text")
+_ROLE_KEYS = ("role", "from", "speaker")
+_CONTENT_KEYS = ("content", "value", "text", "parts")
 _KNOWN = {
     *_ROLE_KEYS,
     *_CONTENT_KEYS,
@@ -72,13 +72,22 @@ def is_learned(turn: Turn) -> bool:
     return not is_empty(turn["content"]) or "tool_calls" in turn or "reasoning_content" in turn
 
 
+def oddities(turns: Sequence[Turn]) -> list[str]:
+    """Descriptions of the turns that are probably not what their author meant."""
+    roles = dict.fromkeys(turn["role"] for turn in turns if turn["role"] not in (SYSTEM, USER, ASSISTANT, TOOL))
+    notes = [f'a message has the unknown role "{role[:40]}", and is not learned' for role in roles]
+    if any(turn["role"] == USER and is_empty(turn["content"]) for turn in turns):
+        notes.append("a message of the user has no text")
+    return notes
+
+
 def as_context(turns: Sequence[Turn]) -> list[Turn]:
     """`turns` with none of their answers learned."""
     return [{**turn, "learned": False} if turn["role"] == ASSISTANT else turn for turn in turns]
 
 
 def read_turns(messages: Sequence[Any], ignored: list[str] | None = None) -> list[Turn]:
-    """Normalise messages in the formats of OpenAI, ShareGPT and `transformers`.
+    """Normalise messages in the formats of OpenAI, Gemini, ShareGPT and `transformers`.
 
     Args:
         ignored: receives the names of keys, and the types of content parts, that are left out.
@@ -95,20 +104,18 @@ def _turn(message: Any, ignored: list[str]) -> Turn:
     if not isinstance(message, Mapping):
         raise ValueError("has a list where one text or a list of messages is expected; join or choose its items")
     given = {_plain(key): value for key, value in message.items()}
-    if not isinstance(role := _first(given, _ROLE_KEYS), str):
+    if not isinstance(role := first_of(given, _ROLE_KEYS), str):
         raise ValueError('has a message without a role; write each as {"role": "user", "content": "…"}')
     turn = Turn(role=_ROLES.get(_plain(role), role), content="")
-    content, reasoning = _first(given, _CONTENT_KEYS), text_of(_first(given, REASONING))
-    calls = _first(given, ("tool_calls", "function_call"))
+    content, reasoning = first_of(given, _CONTENT_KEYS), text_of(first_of(given, REASONING))
+    calls = first_of(given, ("tool_calls", "function_call"))
     if _plain(role) in _CALLS and calls is None:
         calls = content
-    elif isinstance(content, list) and all(map(_is_part, content)):
-        turn["content"], thought = _joined(content, ignored)
+    elif are_parts(content) or (isinstance(content, list) and content is given.get("parts")):
+        turn["content"], thought = joined(content, ignored)
         reasoning = reasoning or thought
-    elif turn["role"] == TOOL and isinstance(content, list | dict):
-        turn["content"] = json.dumps(content, ensure_ascii=False, default=str)
     else:
-        turn["content"] = text_of(content)
+        turn["content"] = text_or_json(content)
     if not is_empty(reasoning):
         turn["reasoning_content"] = reasoning
     if not is_empty(calls) and (calls := json_list(calls, "tool calls")):
@@ -125,31 +132,12 @@ def _turn(message: Any, ignored: list[str]) -> Turn:
     return turn
 
 
-def _is_part(part: Any) -> bool:
-    return isinstance(part, str) or (isinstance(part, Mapping) and ("type" in part or "text" in part))
-
-
-def _joined(parts: Sequence[Any], ignored: list[str]) -> tuple[str, str]:
-    """The text and the reasoning in a list of content parts."""
-    texts, thoughts = list[str](), list[str]()
-    for part in parts:
-        if isinstance(part, str):
-            texts.append(part)
-        elif part.get("type") in REASONING:
-            thoughts.append(text_of(_first(part, (*REASONING, "text"))))
-        elif part.get("text") is not None:
-            texts.append(text_of(part["text"]))
-        else:
-            ignored.append(f"content.{part.get('type')}")
-    return "".join(texts), "".join(thoughts)
-
-
 def _call(call: Any) -> dict[str, Any]:
     """A tool call with its arguments as a table: templates would quote a string of JSON once more."""
     function = (call.get("function") or call) if isinstance(call, Mapping) else None
     if not isinstance(function, Mapping) or not isinstance(function.get("name"), str):
         raise ValueError('has a tool call without a name; write it as {"name": "…", "arguments": {…}}')
-    arguments = _first(function, ("arguments", "parameters"))
+    arguments = first_of(function, ("arguments", "parameters"))
     arguments = {} if is_empty(arguments) else parsed(arguments)
     made = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
     return made | ({"id": call["id"]} if call.get("id") else {})
@@ -180,15 +168,21 @@ def unpacked(value: Any) -> Any:
 
 
 def messages_or_text(value: Any) -> Any:
-    """As `unpacked`, for a prompt or an answer. Its text may be other JSON with keys such as "from" or "role"."""
-    found = unpacked(value)
-    return found if found is value or any(map(_is_known_message, found)) else value
+    """A prompt or an answer as a list of messages, or else as text. Other tables are written as JSON, even if they have
+    keys such as "from" or "role"."""
+    content = unpacked(value)
+    tables = [content] if isinstance(content, Mapping) else content
+    if not (isinstance(tables, list) and tables and all(isinstance(each, Mapping) for each in tables)):
+        return value
+    if any(map(_is_known_message, tables)):
+        return tables
+    return text_or_json(value)
 
 
 def _is_known_message(message: Mapping[Any, Any]) -> bool:
     given = {_plain(key): value for key, value in message.items()}
     has_content = not given.keys().isdisjoint((*_CONTENT_KEYS, "tool_calls", "function_call"))
-    return has_content and _plain(_first(given, _ROLE_KEYS)) in _ROLES
+    return has_content and _plain(first_of(given, _ROLE_KEYS)) in _ROLES
 
 
 def parsed(value: Any) -> Any:
@@ -216,19 +210,6 @@ def json_list(value: Any, what: str) -> list[Any]:
     if not isinstance(found, list | dict):
         raise ValueError(f"has {what} that cannot be read as a JSON list")
     return found if isinstance(found, list) else [found]
-
-
-def text_of(value: Any) -> str:
-    """A text or a number as text. Raises `ValueError` for other values."""
-    if value is None or isinstance(value, str):
-        return value or ""
-    if isinstance(value, int | float):
-        return "" if is_empty(value) else str(value)
-    raise ValueError(f"has a {type(value).__name__} where text is expected")
-
-
-def _first(values: Mapping[str, Any], keys: Sequence[str]) -> Any:
-    return next((values[key] for key in keys if values.get(key) is not None), None)
 
 
 def _plain(name: Any) -> str:

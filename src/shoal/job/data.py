@@ -116,6 +116,13 @@ class Data(Table):
         ' its role; "none" concatenates the messages; anything else is the path of a Jinja chat template (default: the'
         ' tokenizer\'s chat template, else "plain").',
     )
+    system: str | None = Field(
+        default=None,
+        min_length=1,
+        examples=["Answer in JSON."],
+        description='For source = "records": the system prompt of conversations that have none. That of most'
+        " conversations is also the default of `shoal chat` and of exports.",
+    )
     rendering: Literal[1, 2] = Field(
         default=2,
         description="Version of the rules that turn data into tokens. A resumed run keeps its own. Version 1, of Shoal"

@@ -26,7 +26,7 @@ def sequences(job: Job, form: str) -> Corpus:
     if ":" in job.data.source:
         return default(job)
     refuse_unused_keys(job)
-    keys = {"source", "files", "validation", "sequence", "encoding", "fields", "template"}
+    keys = {"source", "files", "validation", "sequence", "encoding", "fields", "template", "system"}
     settings = job.data.model_dump(include=keys)
     return load_sequences(form, **_common_settings(job), **settings, tokenizer=published.tokenizer(job))
 
@@ -51,7 +51,7 @@ def images(job: Job) -> Corpus:
 def refuse_unused_keys(job: Job) -> None:
     keys: Sequence[str] = ("args", "collate")
     if job.data.source == "images":
-        keys = (*keys, "fields", "template", "encoding")
+        keys = (*keys, "fields", "template", "system", "encoding")
     for key in keys:
         if value := getattr(job.data, key):
             problem = f'does not apply to the source "{job.data.source}"'

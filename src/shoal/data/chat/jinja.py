@@ -54,6 +54,9 @@ class Jinja(Template):
     def prompt(self, conversation: Conversation) -> str:
         return self._render(self._adapted(conversation, []), opening=True)[0]
 
+    def _as_message(self, turn: Turn) -> dict[str, Any]:
+        return _message(turn, self._dialect)
+
     def _parts(self, conversation: Conversation, notes: list[str]) -> list[Part]:
         reasoning = [_reasoning(turn) for turn in conversation.turns if turn["role"] == ASSISTANT]
         conversation = self._adapted(conversation, notes)

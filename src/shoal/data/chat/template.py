@@ -55,6 +55,15 @@ class Template(ABC):
         parts = [(self.prompt(conversation), False)] if generation_prompt else self.parts(conversation)
         return encoded(self.tokenizer, parts, self.opening)
 
+    def defaulting_to(self, system: str) -> str:
+        """Jinja source to put before `source`, so that a conversation without a system prompt gets `system`."""
+        message = json.dumps(self._as_message(Turn(role=SYSTEM, content=system)), ensure_ascii=False)
+        condition = "{% if not messages or messages[0]['role'] != 'system' %}"
+        return condition + "{% set messages = [" + message + "] + messages %}{% endif %}\n"
+
+    def _as_message(self, turn: Turn) -> dict[str, Any]:
+        return dict(turn)
+
     @abstractmethod
     def prompt(self, conversation: Conversation) -> str:
         """The text of `conversation`, followed by the opening of the assistant's next turn."""

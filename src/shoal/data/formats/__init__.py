@@ -12,7 +12,7 @@ from typing import Any
 
 from shoal.data.compressed import plain_name
 from shoal.data.documents import Document
-from shoal.data.formats import columnar, json_values, separated
+from shoal.data.formats import columnar, json_values, separated, workbook
 
 Record = dict[str, Any]
 Reader = Callable[[Document, Collection[str] | None], Iterator[Record]]
@@ -25,7 +25,11 @@ TEXTUAL: dict[str, Reader] = {
     ".tsv": separated.read,
 }
 """Readers of text formats, in any encoding."""
-BINARY: dict[str, Reader] = {".parquet": columnar.read_parquet, ".arrow": columnar.read_arrow}
+BINARY: dict[str, Reader] = {
+    ".parquet": columnar.read_parquet,
+    ".arrow": columnar.read_arrow,
+    **dict.fromkeys(workbook.SUFFIXES, workbook.read),
+}
 
 
 def reader(path: Path) -> Reader | None:
@@ -34,9 +38,9 @@ def reader(path: Path) -> Reader | None:
 
 
 def is_metadata(path: Path) -> bool:
-    """Whether `path` is a metadata or cache file of the `datasets` library."""
+    """Whether `path` is a metadata or cache file of the `datasets` library, or the lock file of an open workbook."""
     names = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
-    return path.name in names or path.name.startswith("cache-")
+    return path.name in names or path.name.startswith(("cache-", "~$"))
 
 
 __all__ = ["BINARY", "TEXTUAL", "Reader", "Record", "is_metadata", "reader"]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 from shoal.data.documents import Document
@@ -33,6 +35,21 @@ def read_arrow(document: Document, fields: Collection[str] | None = None) -> Ite
                 wanted = [name for name in batch.schema.names if fields is None or name in fields]
                 for start in range(0, batch.num_rows, ROWS):
                     yield from batch.select(wanted).slice(start, ROWS).to_pylist()
+
+
+def class_names(path: Path, field: str) -> list[str] | None:
+    """The names that the `datasets` library has stored for the numbers in a ``ClassLabel`` column, if it has."""
+    with suppress(ImportError, OSError, ValueError, LookupError, TypeError):
+        import pyarrow
+        from pyarrow import parquet
+
+        if path.suffix.lower() == ".parquet":
+            schema = parquet.read_schema(path)
+        else:
+            with pyarrow.memory_map(str(path)) as file:
+                schema = next(_batches(pyarrow, file)).schema
+        return [str(name) for name in json.loads(schema.metadata[b"huggingface"])["info"]["features"][field]["names"]]
+    return None
 
 
 def _batches(pyarrow: Any, file: Any) -> Iterator[Any]:

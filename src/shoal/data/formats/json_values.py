@@ -30,9 +30,22 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
                 yield {"text": value}
             elif isinstance(value, dict):
                 yield value
+            elif isinstance(value, list) and value and all(map(_has_role, value)):
+                yield {"messages": value}
             else:
                 hint = 'write each record as {"text": "…"}, on a line of its own'
                 raise UserError(f"{document.path.name}:{line} is not a record", key="data.files", hint=hint)
+
+
+def _has_role(value: Any) -> bool:
+    return isinstance(value, dict) and ("role" in value or "from" in value)
+
+
+def _is_one_array(head: str) -> bool:
+    """Whether the file that begins with `head` is one array, as opposed to a list of messages on each line."""
+    first_line, _, rest = head.lstrip().partition("\n")
+    has_several = first_line.rstrip().endswith("]") and rest.lstrip().startswith("[")
+    return first_line.startswith("[") and not has_several
 
 
 def _unwrapped(values: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
@@ -41,7 +54,7 @@ def _unwrapped(values: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
     line, table = first[0] if len(first) == 1 else (0, None)
     names = [name for name in table if name not in _ABOUT] if isinstance(table, dict) else []
     inner = table[names[0]] if table and len(names) == 1 and names[0] in _WRAPPERS else None
-    if isinstance(inner, list) and inner and isinstance(inner[0], dict) and not {"role", "from"} & inner[0].keys():
+    if isinstance(inner, list) and inner and isinstance(inner[0], dict) and not _has_role(inner[0]):
         return ((line, record) for record in inner)
     return chain(first, values)
 
@@ -50,7 +63,7 @@ def _values(file: TextIO, name: str) -> Iterator[tuple[int, Any]]:
     """(first line, value) for each top-level value, or for each element of a top-level array."""
     decode = json.JSONDecoder(strict=False).raw_decode
     text, at, line, size = file.read(CHUNK), 0, 1, CHUNK
-    depth = int(text.lstrip().startswith("["))
+    depth = int(_is_one_array(text))
     at = text.index("[") + 1 if depth else 0
     while True:
         start = _between(text, at)

@@ -33,7 +33,7 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
             if not any(row) or (names is None and _is_above(row, separator)):
                 continue
             if names is None:
-                names = _distinct([cell.strip() for cell in row])
+                names = distinct([cell.strip() for cell in row])
                 continue
             if any(row[len(names) :]):
                 problem = f"{name}:{line} has {len(row)} cells, and the first row {len(names)}"
@@ -42,7 +42,7 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
             yield dict(zip(names, row, strict=False))
 
 
-def _distinct(names: Sequence[str]) -> list[str]:
+def distinct(names: Sequence[str]) -> list[str]:
     """Of columns with the same name the last keeps it. The others get their number, so that they are accounted for."""
     last = {name: number for number, name in enumerate(names, 1)}
     return [name if last[name] == n or not name else f"{name} (column {n})" for n, name in enumerate(names, 1)]

@@ -15,12 +15,13 @@ from shoal.data.accounting import Accounting
 from shoal.data.packing import MARKS, Marking, Origins, Packing
 from shoal.data.records import forms, legacy
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
+from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.splits import Splits
 from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import RENDERING, Part, Tokenizer
 from shoal.data.turns import Conversation
 
-FORMAT = 7
+FORMAT = 8
 """Cache version. Increase it when the same records would give other tokens, another split or another accounting."""
 
 
@@ -44,6 +45,7 @@ def load_records(
     fields: Sequence[str] | None = None,
     pack: Packing = True,
     rendering: int = RENDERING,
+    system: str | None = None,
 ) -> TextCorpus:
     """The corpus of the records in `splits`. Tokens and accounting are read from the cache, or written there first.
 
@@ -54,6 +56,7 @@ def load_records(
         fields: the fields to read; None detects them by name.
         pack: whether samples share windows; see `shoal.data.packing`.
         rendering: the job's ``data.rendering``.
+        system: the system prompt of conversations that have none.
 
     Raises:
         UserError: a file cannot be read, the fields to train on are ambiguous, or nothing is left to learn.
@@ -66,20 +69,20 @@ def load_records(
         samples = _Samples([(file, reader(file.first, file.name, fields)) for file in files], accounting)
         held = samples.survey(0.0 if splits.validation else held_out)
         marking, origins = Marking(tokenizer, template.opening), (Origins(), Origins())
-        train, apart = (
-            samples.rendered(mask, _Writer(tokenizer, template, rendering), origin)
-            for mask, origin in zip((~held, held), origins, strict=True)
-        )
+        system_prompts = SystemPrompts(system)
+        writer = _Writer(tokenizer, template, rendering, system_prompts)
+        train = samples.rendered(~held, writer, origins[0])
+        apart = samples.rendered(held, writer, origins[1])
 
         def about() -> dict[str, Any]:
             for each in (accounting, *origins):
                 each.rename(splits.alias)
             counted = {"accounting": accounting.to_json(), "origins": [origin.to_json() for origin in origins]}
-            return {"vocab": tokenizer.vocab, "begin": tokenizer.begin, **counted}
+            return {"vocab": tokenizer.vocab, "begin": tokenizer.begin, "system": system_prompts.usual(), **counted}
 
         tokens.write(path, train, apart, marking, about, marks=MARKS)
 
-    key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields)
+    key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields, system)
     found = text.cached(splits, key, write)
     corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack, splits=splits)
     return text.checked(corpus, held_out, validation=bool(splits.validation))
@@ -88,13 +91,15 @@ def load_records(
 class _Writer:
     """Turns a sample into parts."""
 
-    def __init__(self, tokenizer: Tokenizer, template: Renderer, rendering: int) -> None:
-        self._template, self._always_ends = template, rendering == 1
+    def __init__(self, tokenizer: Tokenizer, template: Renderer, rendering: int, system_prompts: SystemPrompts) -> None:
+        self._template = template
+        self._always_ends = rendering == 1
+        self._system_prompts = system_prompts
         self._end = tokenizer.decode(tokenizer.end)
 
     def __call__(self, sample: str | Conversation, notes: list[str]) -> list[Part]:
         if isinstance(sample, Conversation):
-            return self._template.parts(sample, notes)
+            return self._template.parts(self._system_prompts.applied(sample), notes)
         end = "" if sample.endswith(self._end) and not self._always_ends else self._end
         return [(sample + end, True)]
 
@@ -116,8 +121,7 @@ class _Samples:
                 with blaming(place):
                     reading = reader.read(record)
                 accounting.fields(place, record, reading.used)
-                for name in sorted(reading.ignored):
-                    accounting.ignore(place, name)
+                reading.account(accounting, place)
                 if (sample := reading.sample) is None:
                     accounting.drop(place, reading.dropped)
                     continue

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from shoal.data import documents, formats
 from shoal.data.accounting import Accounting, Place
 from shoal.data.documents import Document
+from shoal.data.file_kinds import refuse_known_kind
 from shoal.data.splits import Splits
 from shoal.errors import UserError
 
@@ -75,6 +76,7 @@ def _documents(
     paths = [path for path in paths if not formats.is_metadata(path)] or paths
     readable = [path for path in paths if formats.reader(path)]
     if paths and not readable:
+        refuse_known_kind(paths[0], key)
         known = ", ".join([*formats.TEXTUAL, *formats.BINARY])
         hint = f'supported are {known}; for plain text write source = "files"'
         raise UserError(f"{paths[0].name} is not a record file", key=key, hint=hint)

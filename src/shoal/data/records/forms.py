@@ -12,11 +12,25 @@ from functools import lru_cache
 from itertools import chain, product, takewhile
 from typing import Any
 
-from shoal.data.accounting import is_empty
+from shoal.data.accounting import Accounting, Place, is_empty
+from shoal.data.content import REASONING, joined, text_of
+from shoal.data.records.names import (
+    ANSWERS,
+    CHOSEN,
+    CONTEXTS,
+    CONVERSATIONS,
+    PROMPTS,
+    REJECTED,
+    SYSTEMS,
+    TEXTS,
+    is_preference,
+    plain,
+    preference_pair,
+    side_of,
+)
 from shoal.data.turns import (
     ASSISTANT,
     MARKS,
-    REASONING,
     SYSTEM,
     USER,
     Conversation,
@@ -27,9 +41,9 @@ from shoal.data.turns import (
     json_list,
     mark_of,
     messages_or_text,
+    oddities,
     parsed,
     read_turns,
-    text_of,
     unpacked,
 )
 from shoal.errors import UserError
@@ -37,25 +51,20 @@ from shoal.errors import UserError
 Form = tuple[str, ...]
 """A field with a text or a conversation, or prompt fields followed by the answer field."""
 
-_CONVERSATIONS = ("messages", "conversations", "conversation")
-_PROMPTS = ("prompt", "instruction", "question", "query", "problem", "input")
-_ANSWERS = ("completion", "response", "output", "answer", "solution", "target")
 _TIERS: tuple[tuple[Form, ...], ...] = (
-    *(((prompt, "chosen"),) for prompt in (*_PROMPTS, *_CONVERSATIONS)),
-    (("chosen",),),
+    *(((prompt, CHOSEN),) for prompt in (*PROMPTS, *CONVERSATIONS)),
+    ((CHOSEN,),),
     (
-        *((name,) for name in ("text", "content", *_CONVERSATIONS)),
+        *((name,) for name in (*TEXTS, *CONVERSATIONS)),
         *(("prompt", "completion"), ("prompt", "response"), ("instruction", "output"), ("instruction", "response")),
         *(("question", "answer"), ("question", "response")),
     ),
-    tuple(product(_PROMPTS[:-1], _ANSWERS)),
-    tuple(product(_PROMPTS[-1:], _ANSWERS)),
+    tuple(product(PROMPTS[:-1], ANSWERS)),
+    tuple(product(PROMPTS[-1:], ANSWERS)),
 )
-"""Known forms. The first tier with a form that fits decides, and must have only one."""
-_CONTEXTS = ("context", "passage", "input")
-_SYSTEMS = ("system", "system_prompt")
+"""Known forms. The first tier with a form that fits decides, and must have only one apart from a single text."""
 _TOOLS = ("tools", "functions")
-_SIDE = {*_SYSTEMS, "history"}
+_SIDE = {*SYSTEMS, "history"}
 """Fields that keep their meaning where ``data.fields`` lists them before the answer."""
 
 
@@ -72,6 +81,14 @@ class Reading:
     ignored: Collection[str] = ()
     sample: str | Conversation | None = None
     dropped: str = ""
+
+    def account(self, accounting: Accounting, place: Place) -> None:
+        """Count what was ignored inside the messages, and what looks wrong."""
+        for name in sorted(self.ignored):
+            accounting.ignore(place, name)
+        if isinstance(self.sample, Conversation):
+            for note in oddities(self.sample.turns):
+                accounting.note(place, note)
 
 
 class Forms:
@@ -93,8 +110,18 @@ class Forms:
         self._guessed = list[list[Form]]()
         if given is None and not any(_known(tuple(record)) for record in first):
             self._guessed = [[_guess(first, there, name)]]
-        if given is not None and _plain(given[-1]) == "rejected" and "chosen" in map(_plain, given):
-            self._given = tuple(given[:-1])
+        if given is not None and is_preference(given):
+            self._given = (*given[:-2], *(name for name in given[-2:] if side_of(name) != REJECTED))
+
+    def fitting(self, record: Mapping[str, Any]) -> list[Form]:
+        """The forms in which `record` can be read. A text beside its parts, as in Alpaca, only repeats them."""
+        for tier in self._tiers(record):
+            if whole := [form for form in tier if not _missing(record, form)]:
+                return [form for form in whole if not all(plain(name) in TEXTS for name in form)] or whole
+        return []
+
+    def _tiers(self, record: Mapping[str, Any]) -> list[list[Form]]:
+        return [[self._given]] if self._given else _known(tuple(record)) or self._guessed
 
     def read(self, record: Mapping[str, Any]) -> Reading:
         """The sample in `record`.
@@ -103,14 +130,12 @@ class Forms:
             ValueError: a value has the wrong type. The text continues a sentence that begins with the record.
             UserError: the record has several forms.
         """
-        tiers = [[self._given]] if self._given else _known(tuple(record)) or self._guessed
-        for tier in tiers:
-            whole = [form for form in tier if not _missing(record, form)]
-            if len(whole) > 1:
-                raise unclear(list(record), self._name)
-            if whole:
-                return read_form(record, whole[0], exact=self._given is not None)
-        nearest = max(chain(*tiers), key=lambda form: _filled(record, form), default=None)
+        whole = self.fitting(record)
+        if len(whole) > 1:
+            raise unclear(list(record), self._name)
+        if whole:
+            return read_form(record, whole[0], exact=self._given is not None)
+        nearest = max(chain(*self._tiers(record)), key=lambda form: _filled(record, form), default=None)
         if nearest is None:
             return Reading(dropped="no known fields")
         return Reading(used=nearest, dropped=f'"{_missing(record, nearest)[:60]}" is missing or empty')
@@ -127,9 +152,12 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False) -> 
     Raises:
         ValueError: as `Forms.read`.
     """
-    fields = _Fields(record, form, exact=exact)
-    answer = (unpacked if len(form) == 1 else messages_or_text)(record.get(form[-1]))
-    answer = [answer] if is_messages([answer]) else answer
+    fields = _Fields(_with_unnested_prompt(record, form), form, exact=exact)
+    if len(form) == 1:
+        answer = unpacked(record.get(form[0]))
+        answer = [answer] if is_messages([answer]) else answer
+    else:
+        answer = messages_or_text(record.get(form[-1]))
     sample: str | Conversation
     if len(form) == 1 and not isinstance(answer, list):
         sample = text_of(answer)
@@ -142,8 +170,21 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False) -> 
         sample = Conversation(turns, tools, {key: value for key, value in variables.items() if value is not None})
     dropped = _marked(fields, conversation=not isinstance(sample, str))
     if not dropped and isinstance(sample, Conversation) and not any(map(is_learned, sample.turns)):
-        dropped = "no assistant message to learn"
+        dropped = _why_nothing_is_learned(sample, fields.ignored)
     return Reading(used=fields.used, ignored=fields.ignored, sample=None if dropped else sample, dropped=dropped)
+
+
+def _with_unnested_prompt(record: Mapping[str, Any], form: Form) -> Mapping[str, Any]:
+    """In OpenAI's preference pairs, the prompt is a table of messages and tools."""
+    prompt = record.get(form[0])
+    if len(form) == 1 or not isinstance(prompt, Mapping) or not is_messages(prompt.get("messages")):
+        return record
+    return {"tools": prompt.get("tools"), **record, form[0]: prompt["messages"]}
+
+
+def _why_nothing_is_learned(conversation: Conversation, ignored: Collection[str]) -> str:
+    causes = [*oddities(conversation.turns), *(f'"{name[:60]}" is not read' for name in sorted(ignored))]
+    return "no assistant message to learn" + (f", and {causes[0]}" if causes else "")
 
 
 class _Fields:
@@ -155,12 +196,12 @@ class _Fields:
 
     def take(self, names: Iterable[str], *, always: bool = False) -> Any:
         """The first of these fields that is not empty. Where the job lists fields, only those, unless `always`."""
-        for plain in names:
-            name = self.names.get(plain)
+        for wanted in names:
+            name = self.names.get(wanted)
             if name is None or is_empty(self.record[name]):
                 continue
             listed = name in self.form
-            if (listed and plain in _SIDE and name != self.form[-1]) or (not listed and (always or not self._exact)):
+            if (listed and wanted in _SIDE and name != self.form[-1]) or (not listed and (always or not self._exact)):
                 self.used.add(name)
                 return self.record[name]
         return None
@@ -177,8 +218,9 @@ def _turns(fields: _Fields, answer: Any) -> list[Turn]:
     prompt, last = _prompt(fields, _asked(fields.form)), fields.form[-1]
     if isinstance(answer, list):
         turns = _continued(prompt, fields.turns(last, answer))
-        if other := {"chosen": "rejected", "rejected": "chosen"}.get(_plain(last)):  # their common start is the prompt
-            rival = unpacked(fields.record.get(fields.names.get(other, other)))
+        pair = preference_pair(tuple(fields.record))
+        if pair is not None and last in pair:  # their common start is the prompt
+            rival = unpacked(fields.record[pair[1 - pair.index(last)]])
             shared = min(_shared(read_turns(rival), turns), len(turns) - 1) if is_messages(rival) else 0
             turns = [*as_context(turns[:shared]), *turns[shared:]]
     else:
@@ -187,7 +229,7 @@ def _turns(fields: _Fields, answer: Any) -> list[Turn]:
             turns[-1]["reasoning_content"] = reasoning
     system = list(takewhile(lambda turn: turn["role"] == SYSTEM, turns))
     turns = [*as_context(_history(fields)), *turns[len(system) :]]
-    if not system and (text := _optional_text(fields, _SYSTEMS)):
+    if not system and (text := _optional_text(fields, SYSTEMS)):
         system = [Turn(role=SYSTEM, content=text)]
     return [*system, *turns]
 
@@ -202,7 +244,7 @@ def _continued(prompt: Sequence[Turn], answer: Sequence[Turn]) -> list[Turn]:
 
 
 def _asked(form: Form) -> list[str]:
-    return [name for name in form[:-1] if _plain(name) not in _SIDE]
+    return [name for name in form[:-1] if plain(name) not in _SIDE]
 
 
 def _prompt(fields: _Fields, asked: Sequence[str]) -> list[Turn]:
@@ -213,8 +255,8 @@ def _prompt(fields: _Fields, asked: Sequence[str]) -> list[Turn]:
         turns = fields.turns(asked[0], values.pop(0))
     texts = [text_of(value) for value in values]
     if texts and not turns:
-        contexts = [_optional_text(fields, (name,)) for name in _CONTEXTS]
-        texts = [*texts, *contexts] if _plain(asked[0]) == "instruction" else [*contexts, *texts]
+        contexts = [_optional_text(fields, (name,)) for name in CONTEXTS]
+        texts = [*texts, *contexts] if plain(asked[0]) == "instruction" else [*contexts, *texts]
     question = "\n\n".join(filter(None, texts))
     return turns + [Turn(role=USER, content=question)] * bool(question)
 
@@ -223,6 +265,8 @@ def _optional_text(fields: _Fields, names: Sequence[str]) -> str:
     """The text of the first of these fields. A list of texts is joined; other values are left unused."""
     before = set(fields.used)
     value = fields.take(names)
+    if isinstance(value, dict) and isinstance(value.get("parts"), list):  # Gemini's system instruction
+        return joined(value["parts"], [])[0]
     if isinstance(value, list) and all(isinstance(each, str) for each in value):
         return "\n\n".join(value)
     if isinstance(value, list | dict | bool | bytes):
@@ -253,11 +297,11 @@ def _marked(fields: _Fields, *, conversation: bool) -> str:
 
     A ``label`` is a mark only beside an answer, and only as true or false. Otherwise it is a class.
     """
-    for plain in MARKS:
-        name = fields.names.get(plain)
+    for wanted in MARKS:
+        name = fields.names.get(wanted)
         if name is None or name in fields.form or (mark := mark_of(fields.record[name])) is None:
             continue
-        if plain == "label" and not (conversation and _plain(str(fields.record[name])) in ("true", "false")):
+        if wanted == "label" and not (conversation and plain(str(fields.record[name])) in ("true", "false")):
             continue
         fields.used.add(name)
         if not mark:
@@ -270,7 +314,7 @@ def _missing(record: Mapping[str, Any], form: Form) -> str:
     asked = _asked(form)
     if asked and not _filled(record, asked):
         names = _names(tuple(record))
-        if _plain(asked[0]) != "instruction" or is_empty(record.get(names.get("input", ""))):
+        if plain(asked[0]) != "instruction" or is_empty(record.get(names.get("input", ""))):
             return asked[0]
     return form[-1] if is_empty(record.get(form[-1])) else ""
 
@@ -292,7 +336,7 @@ def _guess(first: Sequence[Mapping[str, Any]], there: Sequence[str], name: str) 
     values = {key: [record.get(key) for record in first] for key in there if key not in ("", "Unnamed: 0")}
     fits = [key for key in values if any(is_messages(unpacked(value)) for value in values[key])]
     fits = fits or [key for key in values if any(isinstance(value, str | list | dict) for value in values[key])]
-    if len(fits) != 1 or _plain(fits[0]) == "rejected":
+    if len(fits) != 1 or side_of(fits[0]) == REJECTED:
         raise unclear(there, name)
     return (fits[0],)
 
@@ -318,8 +362,4 @@ def _list(names: Sequence[str]) -> str:
 @lru_cache(maxsize=256)
 def _names(keys: tuple[str, ...]) -> dict[str, str]:
     """Normalised name → the name in the record."""
-    return {_plain(key): key for key in keys}
-
-
-def _plain(name: str) -> str:
-    return name.strip().casefold()
+    return {plain(key): key for key in keys}

@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from shoal.data.chat.jinja import FIXED_DATE
+from shoal.data.content import text_of
 from shoal.data.records.forms import Reading, check_given, unclear
 from shoal.data.splits import Splits
 from shoal.data.tokenizer import Part, common_prefix
-from shoal.data.turns import ASSISTANT, Conversation, Turn, text_of, unpacked
+from shoal.data.turns import ASSISTANT, Conversation, Turn, unpacked
 
 _FORMS = (
     *(("text",), ("content",), ("messages",), ("conversations",), ("conversation",)),

@@ -10,6 +10,7 @@ from typing import Any
 
 from shoal.data.records import open_records
 from shoal.data.records.forms import check_given
+from shoal.data.records.names import CONVERSATIONS, PROMPTS, REJECTED, is_preference, plain, preference_pair, side_of
 from shoal.data.splits import Splits, find_splits
 from shoal.errors import UserError
 
@@ -17,10 +18,7 @@ Records = Sequence[Mapping[str, Any]]
 
 LABELS = ("label", "labels", "class", "category", "sentiment", "intent", "target")
 """Names of a label field, in order of preference. Only the first two make a text generator a classifier."""
-PREFERENCE = ("chosen", "rejected")
-_CONVERSATIONS = ("messages", "conversations", "conversation")
-_PROMPTS = ("prompt", "instruction", "question", "query", "problem", "input", *_CONVERSATIONS)
-_ANSWERS = (*_CONVERSATIONS, "completion", "response", "output", "answer")
+_ANSWERS = (*CONVERSATIONS, "completion", "response", "output", "answer")
 _TEXTS = (
     *(("sentence1", "sentence2"), ("premise", "hypothesis"), ("question1", "question2"), ("question", "sentence")),
     *(("text1", "text2"), ("text_a", "text_b"), ("text", "text_pair"), ("question", "passage")),
@@ -38,18 +36,26 @@ def first_records(files: Sequence[str], base: Path, encoding: str | None) -> Rec
     """The first records of the first training file that has any."""
     paths = find_splits(files, None, base, held_out=0.0).train
     for some in (paths[:1], paths):  # opening a file reads all of it, for its encoding
-        splits = Splits(train=some)
-        try:
-            if found := open_records(splits, encoding, splits.accounting()):
-                return found[0].first
-        except (UserError, OSError):
-            continue  # loading the corpus reports it
+        if records := first_records_in(some, encoding):
+            return records
     return []
+
+
+def first_records_in(paths: Sequence[Path], encoding: str | None) -> Records:
+    """The first records of the first of these files that has any. None if one cannot be read: loading reports that."""
+    splits = Splits(train=paths)
+    try:
+        files = open_records(splits, encoding, splits.accounting())
+    except (UserError, OSError):
+        return []
+    return files[0].first if files else []
 
 
 def has_preferences(records: Records, given: Sequence[str] | None) -> bool:
     """Whether the records, or the `given` fields of them, hold a chosen and a rejected answer."""
-    return {*PREFERENCE} <= (_names(records).keys() if given is None else {_plain(name) for name in given})
+    if given is not None:
+        return is_preference(given)
+    return preference_pair(tuple(_names(records).values())) is not None
 
 
 def has_labels(records: Records, given: Sequence[str] | None, *, encoder: bool) -> bool:
@@ -84,7 +90,7 @@ def labelled_fields(records: Records, file: str, given: Sequence[str] | None) ->
     label = next((names[name] for name in LABELS if name in names), None)
     texts = _first_form(_TEXTS, names)
     if not texts:
-        words = [name for name in names.values() if name != label and _has_words(records, name)]
+        words = [name for name in text_fields(records) if name != label]
         texts = tuple(words) if len(words) == 1 else ()
     if label is None or not texts:
         raise _unclear(file, names, "the label" if label is None else "the text", hint)
@@ -99,19 +105,24 @@ def preference_fields(records: Records, file: str, given: Sequence[str] | None) 
     """
     names = _names(records)
     check_given(given, [*names.values()], file)
-    if given is None and names.keys() >= {*PREFERENCE}:
-        given = [*_first_form([(name,) for name in _PROMPTS], names), *(names[name] for name in PREFERENCE)]
+    if given is None and (pair := preference_pair(tuple(names.values()))) is not None:
+        given = [*_first_form([(name,) for name in (*PROMPTS, *CONVERSATIONS)], names), *pair]
     if given is None or len(given) < 2:
         raise _unclear(
             file, names, "the chosen and the rejected answer", 'write fields = ["prompt", "chosen", "rejected"]'
         )
-    answers = sorted(given[-2:], key=lambda name: _plain(name) == "rejected")
+    answers = sorted(given[-2:], key=lambda name: side_of(name) == REJECTED)
     return [(*given[:-2], answer) for answer in answers]
 
 
 def source_and_target(records: Records) -> tuple[str, ...] | None:
     """The fields of a translation or a summary, if the records have known ones."""
     return _first_form(_SOURCES_AND_TARGETS, _names(records)) or None
+
+
+def text_fields(records: Records) -> list[str]:
+    """The fields that hold words, as opposed to numbers and identifiers."""
+    return [name for name in _names(records).values() if _has_words(records, name)]
 
 
 def _first_form(forms: Sequence[tuple[str, ...]], names: Mapping[str, str]) -> tuple[str, ...]:
@@ -121,7 +132,7 @@ def _first_form(forms: Sequence[tuple[str, ...]], names: Mapping[str, str]) -> t
 def _has_words(records: Records, name: str) -> bool:
     """A CSV file has even its numbers as strings."""
     values = (record.get(name) for record in records)
-    return _plain(name) != "id" and any(isinstance(value, str) and not _NUMBER.fullmatch(value) for value in values)
+    return plain(name) != "id" and any(isinstance(value, str) and not _NUMBER.fullmatch(value) for value in values)
 
 
 def _unclear(file: str, names: Mapping[str, str], what: str, hint: str) -> UserError:
@@ -131,8 +142,4 @@ def _unclear(file: str, names: Mapping[str, str], what: str, hint: str) -> UserE
 
 def _names(records: Records) -> dict[str, str]:
     """Normalised name → the name in the records."""
-    return {_plain(name): name for record in records for name in record}
-
-
-def _plain(name: str) -> str:
-    return name.strip().casefold()
+    return {plain(name): name for record in records for name in record}

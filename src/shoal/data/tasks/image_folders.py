@@ -10,11 +10,12 @@ from __future__ import annotations
 import glob
 import os
 import unicodedata
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from shoal.data.accounting import Accounting
+from shoal.data.records.names import words_in
 from shoal.data.splits import SPLIT_NAMES
 from shoal.errors import UserError
 
@@ -68,6 +69,22 @@ def find_images(
     return sorted(made, key=lambda file: file.validation)
 
 
+def repeated_subfolders(root: Path) -> tuple[list[str], list[str]] | None:
+    """The folders in `root` and their subfolders, if all have the same ones and they are not splits."""
+    outer = _subfolders(root)
+    if len(outer) < 2 or all(map(_split, outer)):
+        return None
+    inner = {tuple(_subfolders(root / name)) for name in outer}
+    if len(inner) > 1 or len(names := inner.pop()) < 2:
+        return None
+    return outer, [*names]
+
+
+def _subfolders(folder: Path) -> list[str]:
+    _, names, _ = next(os.walk(folder), ("", [], []))
+    return sorted(name for name in names if not _is_hidden(name))
+
+
 def _matches(pattern: str, base: Path, key: str) -> list[Path]:
     wanted = os.path.expanduser(pattern)
     names = [wanted] if (base / wanted).exists() else sorted(glob.glob(wanted, root_dir=base, recursive=True))
@@ -79,15 +96,29 @@ def _matches(pattern: str, base: Path, key: str) -> list[Path]:
 def _classified(root: Path) -> Iterator[tuple[Path, str, str]]:
     """Each file at or below `root`, with its class (empty if it has none) and its split."""
     if not root.is_dir():
-        yield root, root.parent.name, _split(root.parent.parent.name) or "train"
+        yield root, root.parent.name, _exact_split(root.parent.parent.name) or "train"
         return
-    paths = [(path, path.relative_to(root).parts[:-1]) for path in _walk(root)]
+    paths = [(path, _without_repeated_split(path.relative_to(root).parts[:-1])) for path in _walk(root)]
     shown = {folders for _, folders in paths if not any(map(_is_hidden, folders))}
-    divided = any(len(folders) > 1 and _split(folders[0]) == "train" for folders in shown)  # a train may be a class
+    divided = _is_divided(shown)
     for path, folders in paths:
         split = _split(folders[0]) if divided and folders else "train"
         classes = folders[divided:] if shown != {()} else (root.name,)
         yield path, classes[0] if classes and split and folders in shown else "", split
+
+
+def _without_repeated_split(folders: tuple[str, ...]) -> tuple[str, ...]:
+    """Unpacking an archive of a split often gives ``training_set/training_set/cats``."""
+    if len(folders) > 2 and folders[0] == folders[1] and _split(folders[0]):
+        return folders[1:]
+    return folders
+
+
+def _is_divided(folders: Collection[tuple[str, ...]]) -> bool:
+    """Whether the first folders are splits. A train may be a class, and so may a "steam train" with subfolders."""
+    parents = {names[0] for names in folders if len(names) > 1}
+    training = {name.casefold() for name in parents if _split(name) == "train"}
+    return bool(training & SPLIT_NAMES["train"]) or (bool(training) and all(map(_split, parents)))
 
 
 def _walk(root: Path) -> Iterator[Path]:
@@ -108,6 +139,14 @@ def _as_text(name: str) -> str:
 
 
 def _split(folder: str) -> str:
+    """The split in a name such as ``train``, ``seg_train`` or ``TestSet``; empty if it has none."""
+    words = words_in(folder)
+    words |= {word.removesuffix("set") for word in words}
+    return next((split for split, names in SPLIT_NAMES.items() if words & names), "")
+
+
+def _exact_split(folder: str) -> str:
+    """A folder above those that the user has named may be called ``my_test`` for any reason."""
     return next((split for split, names in SPLIT_NAMES.items() if folder.casefold() in names), "")
 
 

@@ -10,6 +10,7 @@ import hashlib
 import io
 import json
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,9 +32,11 @@ from shoal.data.tasks.labels import classes_of
 from shoal.errors import UserError
 from shoal.utils.files import write_whole
 
-FORMAT = 1
+FORMAT = 2
 """Cache version. Increase it when the same files would give another verdict or another archive."""
 PROCESSOR_FILE = "preprocessor_config.json"
+NEARLY_WHITE = 240
+"""The mean brightness, of 255, above which an image would vanish on white."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +92,11 @@ class ImageCorpus(Corpus):
 
     def digest(self) -> str:
         return self._identity
+
+    def class_counts(self) -> dict[str, tuple[int, int]]:
+        """For each class, its numbers of training and of held-out images."""
+        train, held_out = (Counter(image.label for image in split.images) for split in self._splits)
+        return {name: (train[number], held_out[number]) for number, name in enumerate(self.labels)}
 
     def examples(self, count: int, *, held_out: bool = False) -> list[Example]:
         split, made = self._splits[held_out], list[Example]()
@@ -157,9 +165,12 @@ def load_images(
         elif file.validation and file.label not in first and not labels:
             accounting.drop(Place(file.name), "its class is not in the training data")
         else:
+            digest, is_transparent = verdict
             first.setdefault(file.label, Place(file.name))
             kept.append(file)
-            digests.append(verdict)
+            digests.append(digest)
+            if is_transparent:
+                accounting.note(Place(file.name), "transparent, and put on white, or on black if it is nearly white")
     if not first:
         reasons = "".join(f"; {label} {text}" for label, text in accounting.rows()[1:3])
         hint = f"give each class a subfolder, such as pets/cat/1.jpg{reasons}"
@@ -201,8 +212,8 @@ def _received(found: tokens.Tokens, model: Path) -> ImageCorpus:
     return corpus
 
 
-def _verdicts(files: Sequence[ImageFile]) -> list[int | str]:
-    """For each file a hash of its content, or why it cannot be used."""
+def _verdicts(files: Sequence[ImageFile]) -> list[tuple[int, bool] | str]:
+    """For each file a hash of its content and whether it is transparent, or why it cannot be used."""
     path = tokens.cache_folder() / f"{tokens.key_of([file.path for file in files], FORMAT)}.images.json"
     with suppress(OSError, ValueError, TypeError):
         if len(known := json.loads(path.read_bytes())) == len(files):
@@ -214,20 +225,35 @@ def _verdicts(files: Sequence[ImageFile]) -> list[int | str]:
     return made
 
 
-def _verdict(path: Path) -> int | str:
+def _verdict(path: Path) -> tuple[int, bool] | str:
     try:
         content = path.read_bytes()
     except OSError as error:
         return f"cannot be read ({error.strerror})"
     try:
-        decode_image(content, draft=True)
+        image = _decoded(content, draft=True)
     except ValueError as error:
         return str(error)
-    return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "big")
+    return int.from_bytes(hashlib.blake2b(content, digest_size=8).digest(), "big"), image.mode == "RGBA"
 
 
-def decode_image(content: bytes, *, draft: bool = False) -> Any:
-    """The image upright and in RGB, as ``transformers.pipeline`` sees it. Raises `ValueError` with the reason.
+def decode_image(content: bytes) -> Any:
+    """The image upright and in RGB. Raises `ValueError` with the reason.
+
+    ``transformers.pipeline`` sees the same, except that it drops an alpha channel, which may be all that a drawing has.
+    """
+    image = _decoded(content, draft=False)
+    if image.mode == "RGB":
+        return image
+    alpha = np.asarray(image.getchannel("A"), np.float32)
+    is_nearly_white = (alpha * np.asarray(image.convert("L"))).sum() > NEARLY_WHITE * alpha.sum()
+    background = _pillow().Image.new("RGB", image.size, "black" if is_nearly_white else "white")
+    background.paste(image, mask=image)
+    return background
+
+
+def _decoded(content: bytes, *, draft: bool) -> Any:
+    """The image upright, in RGBA if any of it is transparent and otherwise in RGB.
 
     Args:
         draft: decode a JPEG at an eighth of its size.
@@ -242,6 +268,8 @@ def decode_image(content: bytes, *, draft: bool = False) -> Any:
             image = library.ImageOps.exif_transpose(image)
             if image.mode.startswith("I;16"):  # converting would clip its values to white
                 image = library.Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
+            if image.has_transparency_data and (rgba := image.convert("RGBA")).getextrema()[3][0] < 255:
+                return rgba
             return image.convert("RGB")
     except library.Image.DecompressionBombError as error:
         raise ValueError(f"more than {2 * library.Image.MAX_IMAGE_PIXELS:,} pixels") from error

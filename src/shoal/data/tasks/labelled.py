@@ -8,12 +8,12 @@ import torch
 from torch import Tensor
 
 from shoal.data.accounting import is_empty
+from shoal.data.content import text_of
 from shoal.data.records import blaming, digest_of
 from shoal.data.tasks import fields, labels
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, Rows, attention_mask, padded
 from shoal.data.tokenizer import Part, Tokenizer
-from shoal.data.turns import text_of
 
 
 class Labelled(Layout):
@@ -45,6 +45,7 @@ def entries(request: Request) -> Iterator[Entry]:
             with blaming(place):
                 texts, label = [text_of(record[name]) for name in names], labels.name_of(record[label_name])
             found, length = request.framed(place, "text", **dict(zip(("text", "text_pair"), texts, strict=False)))
+            request.note_unknown_tokens(place, "text", found["input_ids"])
             types = found.get("token_type_ids", ())
             rows = found["input_ids"], types if any(types) else ()
             yield Entry(

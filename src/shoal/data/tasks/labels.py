@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shoal.data.accounting import Accounting, Place, escaped
+from shoal.data.turns import parsed
 from shoal.errors import UserError
 
 MOST_CLASSES = 30_000
@@ -15,6 +16,9 @@ MOST_SCORES = 20
 """Distinct fractions, such as half stars, that are still taken for classes."""
 _FRACTION = re.compile(r"-?\d*\.\d+")
 _INTEGER = re.compile(r"(-?\d{1,18})(\.0*)?")
+
+_SEPARATOR = re.compile(r"[,;|]")
+_UNLABELLED = ("-1", "-100", "?", "N/A", "NA", "nan", "NaN", "null", "NULL")
 
 
 def name_of(label: Any) -> str:
@@ -26,6 +30,8 @@ def name_of(label: Any) -> str:
     if not isinstance(label, str | int | float):
         raise ValueError(f"has a {type(label).__name__} as its label; each record needs one name or whole number")
     name = str(label).strip()
+    if name.startswith("[") and isinstance(parsed(name), list):
+        raise ValueError("has a list as its label; each record needs one name or whole number")
     if whole := _INTEGER.fullmatch(name):
         return whole[1]
     if len(name) > MOST_CHARACTERS:
@@ -61,6 +67,7 @@ def classes_of(
     for label, place in found.items():
         if (other := folded.setdefault(label.casefold(), label)) != label:
             accounting.note(place, f'the first of the class "{label}", which is not the class "{other}"')
+    _note_doubtful_classes(found, accounting)
     if len(saved) == len(found) and {name.casefold() for name in saved} == folded.keys() and len(folded) == len(found):
         return {folded[name.casefold()]: name for name in saved}
     numbers = [str(number) for number in range(len(saved))]
@@ -69,6 +76,20 @@ def classes_of(
         return dict(zip(numbers, saved, strict=True))
     numeric = all(label.removeprefix("-").isascii() and label.removeprefix("-").isdigit() for label in found)
     return {label: label for label in (sorted(found, key=int) if numeric else sorted(found))}
+
+
+def _note_doubtful_classes(labels: Mapping[str, Place], accounting: Accounting) -> None:
+    for label, place in labels.items():
+        if label in _UNLABELLED and not _is_on_a_scale(label, labels):
+            accounting.note(place, f'the first of the class "{label}"; remove such records if they are unlabelled')
+        parts = [part.strip() for part in _SEPARATOR.split(label)]
+        if len(parts) > 1 and all(part in labels for part in parts):
+            accounting.note(place, f'the first of the class "{label}"; several labels of a record are one class')
+
+
+def _is_on_a_scale(label: str, labels: Mapping[str, Place]) -> bool:
+    """Whether a negative label is one of several, or the only alternative to 1."""
+    return label == "-1" and ("-2" in labels or labels.keys() == {"-1", "1"})
 
 
 def _declared_classes(found: Mapping[str, Place], declared: Sequence[str], accounting: Accounting) -> dict[str, str]:

@@ -78,9 +78,11 @@ def _of_records(request: Request) -> Iterator[Entry]:
             with blaming(place):
                 reading = forms.read(record)
             request.accounting.fields(place, record, reading.used)
+            reading.account(request.accounting, place)
             whole = reading.sample or ""
             whole = whole if isinstance(whole, str) else "\n\n".join(turn["content"] for turn in whole.turns)
             if windows := [(window,) for window in frame.windows(request.tokenizer.encode(whole))]:
+                request.note_unknown_tokens(place, "text", windows[0][0])
                 length = sum(len(window) for (window,) in windows)
                 yield Entry(
                     place=place, validation=file.validation, samples=windows, digest=digest_of(whole), tokens=length
@@ -96,6 +98,7 @@ def _of_files(request: Request) -> Iterator[Entry]:
             pieces = chain.from_iterable(map(request.tokenizer.pieces, document.read()))
             place = Place(splits.name(document.path))
             for ids in frame.windows(chain.from_iterable(piece.tolist() for piece in pieces)):
+                request.note_unknown_tokens(place, "text", ids)
                 yield Entry(
                     place=place, validation=validation, samples=[(ids,)], digest=digest_of(ids), tokens=len(ids)
                 )

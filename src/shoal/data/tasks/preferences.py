@@ -12,6 +12,7 @@ from torch import Tensor
 from shoal.data.accounting import Place, is_empty
 from shoal.data.packing import IGNORE
 from shoal.data.records import blaming, digest_of, read_form
+from shoal.data.records.names import CHOSEN, REJECTED
 from shoal.data.tasks import fields
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, Rows, padded
@@ -28,6 +29,7 @@ class Preferred(Layout):
     rows = 3
     counts_tokens = False
     has_template = True
+    has_prompts = True
 
     def batch(self, samples: Sequence[Rows], widths: Sequence[int]) -> tuple[Tensor, ...]:
         both = [(ids, len(prompt)) for prompt, *conversations in samples for ids in conversations]
@@ -40,7 +42,7 @@ class Preferred(Layout):
         prompt, *conversations = sample
         return {
             name: decoded_parts(tokenizer, ids.tolist(), (np.arange(len(ids)) >= len(prompt)).tolist())
-            for name, ids in zip(fields.PREFERENCE, conversations, strict=True)
+            for name, ids in zip((CHOSEN, REJECTED), conversations, strict=True)
         }
 
 
@@ -60,6 +62,8 @@ def entries(request: Request) -> Iterator[Entry]:
             if chosen == rejected:
                 reason = f"within the first {limit:,} tokens" if whole[0] != whole[1] else "at all"
                 accounting.drop(place, f"the answers do not differ {reason}")
+                if whole[0] != whole[1]:
+                    accounting.lengths[length] += 1
                 continue
             if length > limit:
                 accounting.truncate(place, f"longer than {limit:,} tokens")
@@ -75,8 +79,8 @@ def _tokenised(
     accounting = request.accounting
     readings = [read_form(record, form, exact=request.fields is not None) for form in forms]
     accounting.fields(place, record, {name for reading in readings for name in reading.used})
-    for name in sorted({name for reading in readings for name in reading.ignored}):
-        accounting.ignore(place, name)
+    ignored = {name for reading in readings for name in reading.ignored}
+    replace(readings[0], ignored=ignored).account(accounting, place)
     chosen, rejected = (reading.sample for reading in readings)
     if missing := [form[-1] for form in forms if is_empty(record.get(form[-1]))]:
         accounting.drop(place, f'"{missing[0][:60]}" is missing or empty')
@@ -96,6 +100,8 @@ def _tokenised(
 def _of_conversations(chosen: Conversation, rejected: Conversation, request: Request, place: Place) -> Tokenised:
     template, notes = request.template, list[str]()
     assert template is not None
+    chosen = request.system_prompts.applied(chosen)
+    rejected = request.system_prompts.applied(rejected)
     first = next(k for k, turn in enumerate(chosen.turns) if is_learned(turn))
     texts = [template.prompt(replace(chosen, turns=chosen.turns[:first]))]
     texts += ["".join(text for text, _ in template.parts(each, notes)) for each in (chosen, rejected)]

@@ -7,10 +7,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from shoal.data.accounting import Accounting, Place
-from shoal.data.chat import Template
+from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.records import RecordFile, open_records
+from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.splits import Splits
 from shoal.data.tokenizer import Tokenizer
+
+UNKNOWN_SHARE = 0.2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,9 +31,10 @@ class Request:
     encoding: str | None
     fields: Sequence[str] | None
     tokenizer: Tokenizer
-    template: Template | None
+    template: FormattingOnce | None
     limit: int
     accounting: Accounting
+    system_prompts: SystemPrompts
 
     def files(self) -> list[RecordFile]:
         return open_records(self.splits, self.encoding, self.accounting)
@@ -39,6 +43,11 @@ class Request:
     def transformers(self) -> Any:
         """The tokenizer as a `transformers` object."""
         return self.tokenizer.transformers  # type: ignore[attr-defined]
+
+    def note_unknown_tokens(self, place: Place, what: str, ids: Sequence[int]) -> None:
+        """Note a text of which the model sees little. Its end token may double as the unknown one."""
+        if ids[:-1].count(self.transformers.unk_token_id) > UNKNOWN_SHARE * len(ids):
+            self.accounting.note(place, f"much of the {what} is unknown to the tokenizer")
 
     def framed(self, place: Place, what: str, **texts: str) -> tuple[Any, int]:
         """The tokenizer's encoding of `texts`, with special tokens and truncated to the limit, and its whole length.

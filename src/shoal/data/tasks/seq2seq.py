@@ -20,6 +20,7 @@ class Answered(Layout):
     """Rows: the prompt and the answer. See `shoal.models.losses.seq2seq`."""
 
     rows = 2
+    has_prompts = True
 
     def batch(self, samples: Sequence[Rows], widths: Sequence[int]) -> tuple[Tensor, ...]:
         prompts, answers = zip(*samples, strict=True)
@@ -34,16 +35,18 @@ class Answered(Layout):
 def entries(request: Request) -> Iterator[Entry]:
     """Of a conversation, the last answer is the target, and the messages before it are joined by empty lines."""
     accounting, unknown = request.accounting, request.transformers.unk_token_id
+    keeps_lines = "\n" in request.tokenizer.decode(request.tokenizer.encode("a\na"))
     for file in request.files():
         forms = Forms(file.first, file.name, request.fields or fields.source_and_target(file.first))
         for place, record in file:
             with blaming(place):
                 reading = forms.read(record)
             accounting.fields(place, record, reading.used)
+            reading.account(accounting, place)
             if isinstance(reading.sample, str):
                 problem = f"{place} is a single text, but an encoder-decoder model needs a prompt and an answer"
                 raise UserError(problem, key="data.fields", hint='write fields = ["…", "…"] to name both')
-            turns = [] if reading.sample is None else reading.sample.turns
+            turns = [] if reading.sample is None else request.system_prompts.applied(reading.sample).turns
             *earlier, last = [k for k, turn in enumerate(turns) if is_learned(turn)] or [0]
             if not last:
                 accounting.drop(place, reading.dropped or "no prompt before the answer")
@@ -55,6 +58,9 @@ def entries(request: Request) -> Iterator[Entry]:
             target, answer_length = request.framed(place, "answer", text_target=turns[last]["content"])
             if unknown in target["input_ids"][:-1]:  # the end token may double as the unknown one
                 accounting.note(place, "the answer has characters that the tokenizer cannot write")
+            if "\n" in turns[last]["content"].strip() and not keeps_lines:
+                accounting.note(place, "the answer has line breaks, which the tokenizer cannot write")
+            request.note_unknown_tokens(place, "prompt", source["input_ids"])
             rows, longest = (source["input_ids"], target["input_ids"]), max(length, answer_length)
             yield Entry(
                 place=place, validation=file.validation, samples=[rows], digest=digest_of(prompt), tokens=longest

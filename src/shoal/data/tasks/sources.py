@@ -12,6 +12,8 @@ from typing import Any
 from shoal.data import stdlib, text, tokens
 from shoal.data.accounting import Accounting
 from shoal.data.chat import load_template
+from shoal.data.chat.formatted import FormattingOnce
+from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.splits import Splits, find_splits
 from shoal.data.tasks import labelled, masked, preferences, seq2seq, store
 from shoal.data.tasks.reading import Request
@@ -19,7 +21,7 @@ from shoal.data.tasks.store import Entry, Layout, SequenceCorpus
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.errors import UserError
 
-FORMAT = 3
+FORMAT = 4
 """Cache version. Increase it when the same files would give other rows, another split or another accounting."""
 TEXT_TASKS: Mapping[str, tuple[Callable[[Request], Iterator[Entry]], type[Layout]]] = {
     "classification": (labelled.entries, labelled.Labelled),
@@ -46,6 +48,7 @@ def load_sequences(
     template: str | None,
     saved_labels: Sequence[str] = (),
     labels: Sequence[str] | None = None,
+    system: str | None = None,
 ) -> SequenceCorpus:
     """The corpus for one of `TEXT_TASKS`, from the cache or written there first. Arguments as for `shoal.data.load`.
 
@@ -61,6 +64,8 @@ def load_sequences(
     if source == "tokens":
         return _received(base / files[0], task, load)
     _check(task, source, tokenizer, sequence, fields, template)
+    if system is not None and not layout.has_prompts:
+        raise UserError(f'the task "{task}" has no prompts', key="data.system", hint="leave it out")
     records = source == "records"
     words = load()
     if source == "stdlib":
@@ -69,7 +74,7 @@ def load_sequences(
         splits = find_splits(files, validation, base, held_out=held_out, records=records)
     settings = {"task": task, "vocab": words.vocab, "pad": 0}
     if layout.has_template:
-        renderer = load_template(template, words, base)
+        renderer = FormattingOnce(load_template(template, words, base))
         limit = sequence
     else:
         renderer = None
@@ -87,6 +92,7 @@ def load_sequences(
             template=renderer,
             limit=limit,
             accounting=accounting,
+            system_prompts=SystemPrompts(system),
         )
         share = 0.0 if splits.validation else held_out
         store.write(
@@ -98,9 +104,10 @@ def load_sequences(
             saved_labels=saved_labels,
             alias=splits.alias,
             labels=labels,
+            system=request.system_prompts.usual,
         )
 
-    key = (FORMAT, task, source, words.digest, renderer and renderer.digest, float(held_out), encoding, fields)
+    key = (FORMAT, task, source, words.digest, renderer and renderer.digest, float(held_out), encoding, fields, system)
     key += ([*saved_labels], *(labels or ()))
     rows = _cached_records(splits, key, limit, write) if records else text.cached(splits, (*key, limit), write)
     corpus = SequenceCorpus(rows, layout, lambda: words, splits.unalias)

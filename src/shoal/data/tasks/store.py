@@ -63,6 +63,8 @@ class Layout(ABC):
     """Whether the task's loss counts tokens rather than samples."""
     has_template: ClassVar[bool] = False
     """Whether a chat template frames the text, instead of the tokenizer's special tokens."""
+    has_prompts: ClassVar[bool] = False
+    """Whether its samples are conversations, which may have a system prompt."""
     needs_records: ClassVar[bool] = True
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
@@ -110,6 +112,10 @@ class Sequences:
         bounds = zip(self._stops[sample] - self._sizes[sample], self._stops[sample], strict=True)
         return [self._ids[start:stop].astype(np.int64) for start, stop in bounds]
 
+    def last_ids(self) -> NDArray[np.int64]:
+        """The last id of each sample, which for a classifier is its label."""
+        return self._ids[self._stops[:, -1] - 1].astype(np.int64)
+
     def batch(self, samples: Sequence[int]) -> tuple[Tensor, ...]:
         return self._layout.batch([self[sample] for sample in samples], self.widths)
 
@@ -151,6 +157,14 @@ class SequenceCorpus(Corpus):
         self.accounting = Accounting.from_json(found.about["accounting"])
         self.accounting.rename(name_of)
         self._name_of = name_of
+        self.system: str | None = found.about.get("system")
+
+    def class_counts(self) -> dict[str, tuple[int, int]]:
+        """For each class, its numbers of training and of held-out samples."""
+        if self.labels is None:
+            return {}
+        train, held_out = (np.bincount(split.last_ids(), minlength=len(self.labels)).tolist() for split in self._splits)
+        return dict(zip(self.labels, zip(train, held_out, strict=True), strict=True))
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -188,6 +202,7 @@ def write(
     saved_labels: Sequence[str],
     alias: Callable[[str], str],
     labels: Sequence[str] | None = None,
+    system: Callable[[], str | None] = lambda: None,
 ) -> None:
     """Write a token file. Held-out samples are shuffled, because an evaluation may read only the first ones.
 
@@ -197,6 +212,7 @@ def write(
         held_out: the share of the entries to hold out; 0 with validation files.
         saved_labels, labels: the saved and the declared classes of `classes_of`.
         alias: stands in for the name of a file; see `shoal.data.splits.Splits.alias`.
+        system: returns the usual system prompt, once the entries have been read.
 
     Raises:
         UserError: no entry is left for training, or the classes are unusable.
@@ -220,6 +236,7 @@ def write(
         "settings": {**settings, "separator": separator, "labels": [*classes.values()]},
         "accounting": accounting.to_json(),
         "origins": [[(alias(file), number) for file, number in split] for split in places],
+        "system": system(),
     }
     numbers = {label: number for number, label in enumerate(classes)}
     train, held = (([spool.ids_of(k, numbers, separator)] for k in order) for order in orders)
