@@ -44,7 +44,10 @@ def chat(
     prompt: Annotated[
         str | None, typer.Argument(metavar="[PROMPT]", help="One prompt (default: standard input, or a conversation).")
     ] = None,
-    system: Annotated[str | None, typer.Option("--system", metavar="TEXT", help="The system prompt.")] = None,
+    system: Annotated[
+        str | None,
+        typer.Option("--system", metavar="TEXT", help='The system prompt, or "" for none (default: as in training).'),
+    ] = None,
     max_tokens: Annotated[int, typer.Option("--max-tokens", min=1, help="The longest answer, in tokens.")] = 512,
     temperature: Annotated[
         float, typer.Option("--temperature", min=0.0, help="Randomness; 0 always takes the most likely token.")

@@ -19,7 +19,7 @@ from shoal.core import loading, prompts
 from shoal.core.prompts import Prompting
 from shoal.core.tasks import load_task
 from shoal.data.tokenizer import Tokenizer
-from shoal.data.turns import ASSISTANT, SYSTEM, USER, Turn
+from shoal.data.turns import ASSISTANT, USER, Turn
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.models.decoding import Prompt
@@ -84,8 +84,8 @@ def partner(
             problem = f"Shoal cannot turn a prompt into this model's input, which comes from {job.data.source}"
             raise UserError(problem, key="data.source", hint="use the model from `shoal export` in your own code")
         prompting = prompts.prompting(job, loading.outline(job))
-        prompting = replace(prompting, template=None) if settings.raw else prompting
-        if settings.system is not None and prompting.template is None and not prompting.translates:
+        prompting = replace(prompting, template=None, system=None) if settings.raw else prompting
+        if settings.system and prompting.template is None and not prompting.translates:
             raise UserError("the model continues text, without a chat template", key="--system", hint="leave it out")
         if not isinstance(source := answerer(), LocalModel):
             prompting = replace(prompting, context=min(prompting.context, longest_context(job)))
@@ -166,7 +166,7 @@ class _Writer(Partner):
         settings = self._settings
         prompting = self._prompting
         history = self._histories[model]
-        system = [] if settings.system is None else [Turn(role=SYSTEM, content=settings.system)]
+        system = prompting.with_system([], settings.system)
         context = prompting.context
         before = len(history)
         try:
@@ -175,7 +175,8 @@ class _Writer(Partner):
                 del history[:2]
                 ids = prompting.ids([*system, *history, question])
         except ValueError as error:
-            raise UserError(f"the conversation {error}", hint="leave out --system" if system else "") from error
+            hint = "leave out --system" if settings.system else ""
+            raise UserError(f"the conversation {error}", hint=hint) from error
         if len(history) < before:
             self.note(f"the oldest messages are forgotten: the model sees at most {context:,} tokens")
         room = settings.max_tokens if self._slides else context - (0 if prompting.translates else len(ids))

@@ -145,7 +145,7 @@ def export(
             autocompletion=lambda: list(DTYPES),
         ),
     ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite an existing model.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Export a run's trained model, averaged over its workers and assembled from all pipeline stages.
@@ -162,11 +162,12 @@ def export(
     import torch
 
     from shoal.analysis.report.measured import run_folder
+    from shoal.analysis.report.metrics import reported
     from shoal.core.tasks import load_task
     from shoal.runtime.elastic.elastic_pipeline import is_pooled
     from shoal.runtime.export.export import ADAPTER, FILE, LAYOUTS, newest
     from shoal.runtime.export.export import export as write
-    from shoal.runtime.export.export_files import GGUF, MODELFILE, check_gguf
+    from shoal.runtime.export.export_files import GGUF, MODELFILE, check_gguf, first_in_the_way
     from shoal.runtime.launch.preparation.prepare import read
     from shoal.runtime.launch.preparation.relocation import check_base_model
 
@@ -178,8 +179,6 @@ def export(
     target = out or folder.root / ("gguf" if gguf else "export")
     if target.exists() and not target.is_dir():
         raise UserError("is a file", key="--out", value=str(target), hint="name a folder")
-    if (there := [name for name in (FILE, ADAPTER) if (target / name).exists()]) and not force:
-        raise UserError("a model exists already", file=str(target / there[0]), hint="write --force, or another --out")
     model = prepared.job.model
     if gguf:
         check_gguf()
@@ -187,9 +186,22 @@ def export(
     if merge is None:  # transformers cannot load a classifier's adapter, whose base model has another head
         merge = model.adapt.name != "none" and layout != "plain" and (gguf or load_task(prepared.job).classifies)
     layout = layout or ("plain" if model.pretrained is None and model.adapt.name == "none" else "huggingface")
+    if not force and (existing := first_in_the_way(target, layout=layout, gguf=gguf)) is not None:
+        problem = "a model exists already" if existing.name in (FILE, ADAPTER) else "it exists already"
+        raise UserError(problem, file=str(existing), hint="write --force, or another --out")
     found, kind = newest(folder.checkpoints, step), None if dtype is None else getattr(torch, dtype)
     with waiting("writing the model", silent=as_json):
-        done = write(prepared.job, found, target, peer=peer, layout=layout, merge_adapter=merge, dtype=kind, gguf=gguf)
+        done = write(
+            prepared.job,
+            found,
+            target,
+            peer=peer,
+            layout=layout,
+            merge_adapter=merge,
+            dtype=kind,
+            gguf=gguf,
+            held_out_losses=reported(folder).held_out,
+        )
     files = {"gguf": str(target / GGUF), "modelfile": str(target / MODELFILE)} if gguf else {}
     if as_json:
         data = {"path": str(done.path), "step": done.step, "peers": done.peers, "parameters": done.parameters}

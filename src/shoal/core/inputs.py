@@ -22,6 +22,7 @@ from torch import Tensor
 
 from shoal.data import Corpus
 from shoal.data.packing import IGNORE, Packed
+from shoal.data.records.system_prompts import system_prompt_of
 from shoal.data.splits import find_files
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
@@ -44,6 +45,7 @@ class Outline(BaseModel):
         labels, pad: a classifier's classes in the order of its outputs, and the id of its padding.
         largest_token: of a causal language model's data.
         has_prompts: some samples begin with tokens that are not learned.
+        system: the system prompt of most conversations.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -52,6 +54,7 @@ class Outline(BaseModel):
     pad: int | None
     largest_token: int | None
     has_prompts: bool
+    system: str | None = None
 
 
 class Record(BaseModel):
@@ -93,6 +96,7 @@ class OutlinedCorpus(Corpus):
         self.vocab = outline.vocab
         self.labels = outline.labels
         self.pad = outline.pad
+        self.system = outline.system
 
     def digest(self) -> str:
         return ""
@@ -115,6 +119,7 @@ def outline_of(corpus: Any) -> Outline | None:
             pad=getattr(corpus, "pad", None),
             largest_token=largest_token(corpus),
             has_prompts=has_prompts(corpus),
+            system=system_prompt_of(corpus),
         )
     return None
 

@@ -12,12 +12,11 @@ from shoal.core.inputs import has_prompts
 from shoal.core.tasks import load_task
 from shoal.data import Corpus
 from shoal.data.chat import Template, load_template
+from shoal.data.chat.formatted import Frame
+from shoal.data.records.system_prompts import system_prompt_of
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
-from shoal.data.turns import ASSISTANT, USER, Conversation, Turn
+from shoal.data.turns import SYSTEM, Conversation, Turn
 from shoal.job import Job, published
-
-_ANSWER = "8093716"
-_TRIAL = Conversation([Turn(role=USER, content="a"), Turn(role=ASSISTANT, content=_ANSWER)])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +28,7 @@ class Prompting:
         translates: the model is an encoder-decoder.
         ends: the ids that end an answer; first the one that was learned.
         context: the most tokens that the model can see.
+        system: the system prompt with which it was trained.
     """
 
     tokenizer: Tokenizer
@@ -36,6 +36,12 @@ class Prompting:
     translates: bool
     ends: tuple[int, ...]
     context: int
+    system: str | None = None
+
+    def with_system(self, turns: Sequence[Turn], system: str | None = None) -> list[Turn]:
+        """`turns` after the system prompt `system`, or by default that of training. An empty one is left out."""
+        text = self.system if system is None else system
+        return [Turn(role=SYSTEM, content=text), *turns] if text else [*turns]
 
     def ids(self, turns: Sequence[Turn]) -> list[int]:
         """The model's input for answering `turns`.
@@ -79,6 +85,7 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
         translates=task.translates,
         ends=tuple(dict.fromkeys(end for end in ends if isinstance(end, int) and 0 <= end < tokenizer.vocab)),
         context=next((length for length in lengths if isinstance(length, int) and length > 0), unlimited),
+        system=system_prompt_of(corpus) or job.data.system,
     )
 
 
@@ -94,11 +101,7 @@ def _learned_end(template: Template | None) -> list[int]:
     """The first special token that the model learns after the text of an answer."""
     if template is None:
         return []
-    try:
-        learned = "".join(text for text, is_learned in template.parts(_TRIAL) if is_learned)
-    except ValueError:
-        return []
     tokenizer = template.tokenizer
     special = {token for token in tokenizer.added if not token.isspace()}
-    after = tokenizer.encode(learned.partition(_ANSWER)[2])
+    after = tokenizer.encode(Frame(template).closing)
     return [token for token in after if tokenizer.decode([token]).strip() in special][:1]

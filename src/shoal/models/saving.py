@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shutil
 import warnings
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -139,3 +140,4 @@ def save_adapter(model: Any, out: Path, *, embeddings: bool, base: tuple[str, st
     if embeddings:
         placeholders.materialize(nn.ModuleList([model.get_input_embeddings(), model.get_output_embeddings()]))
     model.save_pretrained(out, save_embedding_layers=embeddings)
+    shutil.copymode(out / hub.ADAPTER_CONFIG, out / hub.ADAPTER_WEIGHTS[0])  # safetensors lets only the owner read

@@ -55,12 +55,13 @@ class _Pieces:
         )
 
 
-def modelfile(weights: str, tokenizer: Any, ends: Sequence[int], settings: Any) -> str:
+def modelfile(weights: str, tokenizer: Any, ends: Sequence[int], settings: Any, system: str | None = None) -> str:
     """The Modelfile for the GGUF file named `weights`, in the same folder.
 
     Args:
         ends: the ids that end an answer.
         settings: the contents of ``generation_config.json``.
+        system: the default of the tokenizer's template, which is repeated as ``SYSTEM`` if it needs no escaping.
     """
     lines = [f"FROM ./{weights}"]
     if not tokenizer.chat_template:
@@ -69,6 +70,8 @@ def modelfile(weights: str, tokenizer: Any, ends: Sequence[int], settings: Any) 
         lines.append(f'TEMPLATE """{pieces.in_go()}"""')
     else:
         warnings.warn("the chat template cannot be translated: add a TEMPLATE to the Modelfile", Notice, stacklevel=2)
+    if system and tokenizer.chat_template and '"""' not in system and not system.endswith('"'):
+        lines.append(f'SYSTEM """{system}"""')
     lines += [f'PARAMETER stop "{token}"' for token in tokenizer.convert_ids_to_tokens(ends) if _plain(token)]
     numbers = {"temperature": None, "top_p": None, "top_k": None, "repetition_penalty": 1.0} | settings
     for key, theirs in (("temperature",) * 2, ("top_p",) * 2, ("top_k",) * 2, ("repetition_penalty", "repeat_penalty")):

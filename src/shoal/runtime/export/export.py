@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import torch
@@ -25,6 +26,7 @@ from shoal.core.state import checkpoint, merge, snapshot
 from shoal.core.state.checkpoint import Found
 from shoal.core.world import Peer
 from shoal.data import Corpus
+from shoal.data.records.system_prompts import system_prompt_of
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.mixing import traits_of
@@ -32,8 +34,10 @@ from shoal.mixing._shared import is_personal
 from shoal.mixing.federated import GLOBAL, Options
 from shoal.models import hugging_face, local, partial, saving, weight_files
 from shoal.runtime.export import export_files
+from shoal.runtime.export.model_card import ModelCard
 from shoal.runtime.loop.resume_checks import refuse_other_base
 from shoal.utils import hub, placeholders
+from shoal.utils.files import write_whole
 
 FILE = "model.safetensors"
 ADAPTER = "adapter_model.safetensors"
@@ -112,6 +116,7 @@ def export(
     merge_adapter: bool = False,
     dtype: torch.dtype | None = None,
     gguf: bool = False,
+    held_out_losses: Mapping[int, float] = MappingProxyType({}),
 ) -> Exported:
     """Write the trained model atomically to the folder `out`.
 
@@ -122,6 +127,7 @@ def export(
         merge_adapter: merge the adapter into the base weights, and write the model without it.
         dtype: of a whole model in the huggingface layout; None: that of the pretrained model's files.
         gguf: add a GGUF file and an Ollama Modelfile to such a model.
+        held_out_losses: by step, for the model card.
 
     Raises:
         UserError: the workers do not hold one model, the checkpoint is damaged or of another model, or the model has
@@ -159,10 +165,21 @@ def export(
         if _holds_an_export(out):
             _remove(out, export_files.GGUF, export_files.MODELFILE)
         _hugging_face(job, model, out, metadata, dtype)
+    system = system_prompt_of(loaded.corpus) or job.data.system
     if layout == "huggingface":
         export_files.write_files(job, loaded.corpus, model, out)
+        card = ModelCard(
+            task=loaded.task,
+            step=saved.step,
+            base=_origin(job),
+            is_adapter=adapter_only,
+            labels=getattr(loaded.corpus, "labels", None) or (),
+            system=system,
+            held_out_losses=held_out_losses,
+        )
+        write_whole(out / export_files.CARD, card.text())
     if gguf:
-        export_files.write_gguf(job, out)
+        export_files.write_gguf(job, out, system)
     return Exported(path=path, step=saved.step, peers=peers, parameters=sum(p.numel() for p in model.parameters()))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import shutil
 from collections.abc import Callable
@@ -25,12 +26,25 @@ from shoal.utils.files import write_whole
 
 CONFIG = "config.json"
 TEMPLATE = "chat_template.jinja"
+TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
 TOKENIZER = "tokenizer_config.json"
 GENERATION = "generation_config.json"
 GGUF = "model.gguf"
 MODELFILE = "Modelfile"
+CARD = "README.md"
 LABELS = "classifier_config.json"
 _PROCESSORS = ("preprocessor_config.json", "processor_config.json")
+
+
+def first_in_the_way(out: Path, *, layout: str, gguf: bool) -> Path | None:
+    """A file in the folder `out` that an export may replace, or that belongs to another model."""
+    names = [*hub.WEIGHT_FILES, *hub.ADAPTER_WEIGHTS, *(f"{name}.index.json" for name in hub.WEIGHT_FILES)]
+    if layout == "huggingface":
+        names += [CONFIG, GENERATION, LABELS, CARD, TOOL_TEMPLATE, hub.ADAPTER_CONFIG]
+        names += [*hub.TOKENIZER_FILES, *_PROCESSORS]
+    if gguf:
+        names += [GGUF, MODELFILE]
+    return next((out / name for name in names if os.path.lexists(out / name)), None)
 
 
 def restore_settings(job: Job, model: nn.Module) -> None:
@@ -109,8 +123,11 @@ def check_gguf() -> None:
         raise UserError("it needs the gguf library", key="--gguf", hint="pip install 'shoal[hf]'")
 
 
-def write_gguf(job: Job, out: Path) -> None:
+def write_gguf(job: Job, out: Path, system: str | None = None) -> None:
     """Add `GGUF` and `MODELFILE` to the whole model that is in the folder `out`.
+
+    Args:
+        system: the default system prompt.
 
     Raises:
         UserError: it cannot be converted; gives the command of llama.cpp's converter.
@@ -135,7 +152,7 @@ def write_gguf(job: Job, out: Path) -> None:
         command = shlex.join(["python", "convert_hf_to_gguf.py", str(out.resolve())])
         hint = f"the Hugging Face model is written; for llama.cpp's own converter, run in its source folder: {command}"
         raise UserError(f"Shoal cannot convert {error}", key="--gguf", hint=hint) from None
-    write_whole(out / MODELFILE, modelfile(GGUF, tokenizer, ends, settings))
+    write_whole(out / MODELFILE, modelfile(GGUF, tokenizer, ends, settings, system))
 
 
 def _write_tokenizer(job: Job, prompting: Prompting, out: Path) -> None:
@@ -149,9 +166,17 @@ def _write_tokenizer(job: Job, prompting: Prompting, out: Path) -> None:
         _copy(named, hub.TOKENIZER_FILES, out)
     else:  # a bare tokenizer.json, which does not name its special tokens
         prompting.tokenizer.transformers.save_pretrained(out)  # type: ignore[attr-defined]
-    if template is not None and template.source not in prompting.tokenizer.templates.values():
-        write_whole(out / TEMPLATE, template.source)
-        _edit(out / TOKENIZER, lambda saved: {key: value for key, value in saved.items() if key != "chat_template"})
+    if template is None:
+        return
+    preamble = "" if prompting.system is None else template.defaulting_to(prompting.system)
+    is_own = template.source in prompting.tokenizer.templates.values()
+    if is_own and not preamble:
+        return
+    write_whole(out / TEMPLATE, preamble + template.source)
+    _edit(out / TOKENIZER, lambda saved: {key: value for key, value in saved.items() if key != "chat_template"})
+    if is_own and (for_tools := prompting.tokenizer.templates.get("tool_use")):
+        (out / TOOL_TEMPLATE).parent.mkdir(exist_ok=True)
+        write_whole(out / TOOL_TEMPLATE, preamble + for_tools)
 
 
 def _copy(folder: Path, names: tuple[str, ...], out: Path) -> None:

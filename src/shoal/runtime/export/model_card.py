@@ -1,0 +1,94 @@
+"""The ``README.md`` of an export, in the format of the Hugging Face Hub. It names no file or folder of this machine."""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from shoal.models import heads
+from shoal.tasks import Task
+from shoal.utils.text import plural
+
+LISTED_CLASSES = 100
+_PIPELINES = {
+    heads.TEXT_CLASSIFIER: "text-classification",
+    heads.IMAGE_CLASSIFIER: "image-classification",
+    heads.MASKED_LM: "fill-mask",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModelCard:
+    """What is known of an exported model.
+
+    Args:
+        base: the name and commit of the pretrained model, if it is on the Hub.
+        is_adapter: the export holds only an adapter.
+        system: the system prompt of training.
+        held_out_losses: by step.
+    """
+
+    task: Task
+    step: int
+    base: tuple[str, str | None] | None
+    is_adapter: bool
+    labels: Sequence[str]
+    system: str | None
+    held_out_losses: Mapping[int, float]
+
+    def text(self) -> str:
+        sections = [self._metadata(), f"# {self.task.job.name}", self._introduction(), "## Training", self._training()]
+        if self.labels:
+            names = [json.dumps(label, ensure_ascii=False) for label in self.labels[:LISTED_CLASSES]]
+            sections += ["## Classes", f"The model has {len(self.labels):,} outputs, which begin with:"]
+            sections.append(_quoted("\n".join(names)))
+        if self.system is not None:
+            sections += ["## System prompt", "The model was trained with this system prompt:", _quoted(self.system)]
+        return "\n\n".join(sections) + "\n"
+
+    def _metadata(self) -> str:
+        fields: dict[str, object] = {"library_name": "peft" if self.is_adapter else "transformers"}
+        if self.base is not None:
+            fields["base_model"] = self.base[0]
+        if (pipeline := self._pipeline()) is not None:
+            fields["pipeline_tag"] = pipeline
+        fields["tags"] = ["shoal", "lora"] if self.is_adapter else ["shoal"]
+        return "\n".join(["---", *(f"{key}: {json.dumps(value)}" for key, value in fields.items()), "---"])
+
+    def _pipeline(self) -> str | None:
+        task = self.task
+        if task.head is not None:
+            return _PIPELINES.get(task.head)
+        return "text-generation" if task.causal else None
+
+    def _introduction(self) -> str:
+        if self.task.job.model.pretrained is None:
+            return "This model was trained with Shoal."
+        base = "a model that is not on the Hub"
+        if self.base is not None:
+            name, commit = self.base
+            base = f"`{name}`" if commit is None else f"`{name}` at `{commit}`"
+        if self.is_adapter:
+            return f"This is a LoRA adapter for {base}, trained with Shoal. Load it with `peft`."
+        return f"This is a version of {base} that was fine-tuned with Shoal. Load it with `transformers`."
+
+    def _training(self) -> str:
+        job = self.task.job
+        adapt = job.model.adapt
+        rows = {
+            "task": self.task.name,
+            "trained": "all weights" if adapt.name == "none" else f"LoRA of rank {adapt.rank}",
+            "length": f"{plural(self.step, 'step')} of {plural(job.batch.size, 'sample')}",
+            "optimizer": f"{job.optimizer.name}, with a peak learning rate of {job.optimizer.lr:g}",
+        }
+        for label, step in (("held-out loss before training", 0), ("held-out loss", self.step)):
+            if step in self.held_out_losses:
+                rows[label] = f"{self.held_out_losses[step]:.4f}"
+        return "\n".join(["| | |", "|---|---|", *(f"| {label} | {text} |" for label, text in rows.items())])
+
+
+def _quoted(text: str) -> str:
+    """An indented code block, which nothing in `text` can end."""
+    return textwrap.indent("\n".join(text.splitlines()), "    ", lambda line: True)
