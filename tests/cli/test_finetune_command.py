@@ -19,7 +19,7 @@ from shoal import models
 from shoal.core import loading
 from shoal.data import tokens
 from shoal.errors import UserError
-from shoal.integrations import notebook
+from shoal.integrations import in_memory, notebook
 from shoal.runtime.launch.preparation import finetuning
 from shoal.runtime.launch.preparation.slots import Slot
 from shoal.utils.devices import GpuInfo
@@ -263,7 +263,7 @@ def test_tables_and_numpy_values_become_records(home):
     pandas = pytest.importorskip("pandas")
     table = pandas.DataFrame({"text": ["fine", "dull"], "label": np.arange(2)})
     for data in (table, [{"text": text, "label": n} for text, n in zip(table.text, np.arange(2), strict=True)]):
-        (path,) = notebook._paths(data, home)
+        (path,) = in_memory.paths_of(data, home)
         assert Path(path).read_text() == '{"text": "fine", "label": 0}\n{"text": "dull", "label": 1}\n'
     for wrong in ([], [1], {"text": ["fine"]}, [{"text": object()}]):
         with pytest.raises(UserError):

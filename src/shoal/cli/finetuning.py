@@ -50,6 +50,10 @@ def finetune(
             autocompletion=complete_task,
         ),
     ] = None,
+    system: Annotated[
+        str | None,
+        typer.Option("--system", metavar="TEXT", help="The system prompt for training, and later for answering."),
+    ] = None,
     epochs: Annotated[float | None, typer.Option("--epochs", help="Passes over the data (default: 1 to 3).")] = None,
     steps: training.Steps = None,
     overrides: Overrides = None,
@@ -72,8 +76,8 @@ def finetune(
     as_json: training.AsJson = False,
 ) -> None:
     """Fine-tune MODEL on DATA. The task, sequence length, adapter, learning rate and number of steps are chosen from
-    the model, the data and this machine. They are printed, and written to a job file that `shoal train`, `shoal host`
-    and `shoal data` accept.
+    the model, the data and this machine. They are printed with a sample of what is learned, and written to a job file
+    that `shoal train`, `shoal host` and `shoal data` accept.
 
     Ctrl-C saves a checkpoint and stops; the same command with --resume continues.
     """
@@ -85,10 +89,12 @@ def finetune(
     from shoal.runtime.launch.forkserver import ForkServer, pretrained_modules
 
     given = {"data.validation": validation, "model.task": task, "run.epochs": epochs, "run.steps": steps}
+    given["data.system"] = system
     flags = [f"{key}={toml.inline(value)}" for key, value in given.items() if value is not None]
     with ForkServer.started_early(starting(silent=as_json), pretrained_modules()), ExitStack() as stack:
         with starting(silent=as_json):
             from shoal.analysis.report.progress import json_line
+            from shoal.analysis.report.samples import Preview
             from shoal.core import resolution
             from shoal.runtime.launch.preparation import finetuning
 
@@ -104,11 +110,14 @@ def finetune(
                 memory_bytes=memory_bytes,
                 resumed_in=runs if resume else None,
             )
+            preview = Preview.of(finetuning.chosen_job(settings))
         file = finetuning.write_job(settings)
         if as_json:
-            json_line({"kind": "job", "file": str(file), "settings": [asdict(setting) for setting in settings]})
+            job = {"kind": "job", "file": str(file), "settings": [asdict(setting) for setting in settings]}
+            json_line(job | preview.to_json())
         else:
             typer.echo("\n".join(finetuning.describe(settings, file)))
+            preview.show()
         if dry_run:
             return
         if host:

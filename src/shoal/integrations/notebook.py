@@ -6,7 +6,6 @@ its event loop and signal handlers, and holds no copy of the model afterwards.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import signal
@@ -19,16 +18,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from shoal.analysis.report.samples import Preview
 from shoal.analysis.report.summary import Summary
 from shoal.errors import ShoalError, UserError
+from shoal.integrations import in_memory
 from shoal.runtime.launch.preparation import finetuning
 from shoal.runtime.launch.preparation.resuming import last_ended
 from shoal.utils import toml
-from shoal.utils.files import write_whole
 
 PathLike = str | os.PathLike[str]
-Data = PathLike | Iterable[PathLike] | Iterable[Mapping[str, Any]]
-"""Files, folders or globs; or records, such as a list of dicts, a ``datasets.Dataset`` or a pandas table."""
+Data = PathLike | Iterable[PathLike] | Iterable[Mapping[str, Any]] | Mapping[str, Any]
+"""Files, folders or globs; or texts or records, such as a list of dicts, a pandas table, or a ``Dataset`` or
+``DatasetDict`` of the `datasets` library."""
 
 _STOP_S = 60.0
 """Time that an interrupted run gets to save its checkpoint."""
@@ -82,6 +83,7 @@ def finetune(
     *,
     validation: Data | None = None,
     task: str | None = None,
+    system: str | None = None,
     epochs: float | None = None,
     steps: int | None = None,
     settings: Mapping[str, Any] | None = None,
@@ -99,6 +101,7 @@ def finetune(
         data: records that are given in memory are written to a file in `runs`.
         validation: the data to evaluate on (default: 5 % of `data`).
         task: by default it follows from the model and the data.
+        system: the system prompt for training, and later for answering.
         epochs, steps: the length of the run; give at most one.
         settings: values for any keys of a job file, as in ``{"optimizer.lr": 1e-4}``.
         host: print an invitation with which other machines join.
@@ -109,12 +112,24 @@ def finetune(
         ShoalError: training failed.
     """
     runs = Path(runs)
-    held_out = None if validation is None else _paths(validation, runs)
+    data, own_validation = in_memory.splits_of(data)
+    validation = own_validation if validation is None else validation
+    held_out = None if validation is None else in_memory.paths_of(validation, runs)
     given = {"data.validation": held_out, "model.task": task, "run.epochs": epochs, "run.steps": steps}
+    given["data.system"] = system
     overrides = [_override(key, value) for key, value in {**given, **(settings or {})}.items() if value is not None]
-    chosen = finetuning.choose(os.fspath(model), _paths(data, runs), overrides, pooled=host, workers=workers)
+    chosen = finetuning.choose(
+        os.fspath(model),
+        in_memory.paths_of(data, runs),
+        overrides,
+        pooled=host,
+        workers=workers,
+        resumed_in=runs if resume else None,
+        class_names=in_memory.class_names(data),
+    )
     file = finetuning.write_job(chosen)
     _show("\n".join(finetuning.describe(chosen, file)) + "\n")
+    Preview.of(finetuning.chosen_job(chosen)).show()
     workers = workers or (None if host else finetuning.default_workers(chosen))
     options = [f"--runs={runs}", *["--resume"] * resume, *[f"--workers={workers}"] * (workers is not None)]
     _run(["host" if host else "train", str(file), *options], _show)
@@ -138,32 +153,6 @@ def _override(key: str, value: Any) -> str:
     except TypeError:
         hint = "give text, a number, a list or a dict"
         raise UserError("a job file cannot hold this value", key=key, value=value, hint=hint) from None
-
-
-def _paths(data: Any, runs: Path) -> list[str]:
-    """The paths that `data` names, or that of a JSON Lines file with its records, named after their content."""
-    if isinstance(data, str | os.PathLike):
-        return [os.fspath(data)]
-    items = list(data.to_dict("records") if hasattr(data, "iterrows") else data)
-    if items and not isinstance(data, Mapping) and all(isinstance(item, str | os.PathLike) for item in items):
-        return [os.fspath(item) for item in items]
-    if not items or not all(isinstance(item, Mapping) for item in items):
-        raise UserError("neither paths nor records", key="data", hint="give a path, or a list of dicts")
-    try:
-        text = "".join(json.dumps(dict(item), default=_plain) + "\n" for item in items)
-    except TypeError as error:
-        raise UserError(f"a record cannot be stored as JSON: {error}", key="data", hint="give a path") from None
-    path = runs / "data" / f"records-{hashlib.sha256(text.encode()).hexdigest()[:8]}.jsonl"
-    path.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(path, text)
-    return [str(path)]
-
-
-def _plain(value: Any) -> Any:
-    """A NumPy or torch value as numbers and lists."""
-    if not hasattr(value, "tolist"):
-        raise TypeError(f"it holds a {type(value).__name__}")
-    return value.tolist()
 
 
 def _show(text: str) -> None:

@@ -23,6 +23,8 @@ from typing import Any, Literal, TypeVar
 from shoal.errors import Notice, UserError
 from shoal.utils import pieces
 
+EMBEDDING_FILES = ("sentence_bert_config.json", "config_sentence_transformers.json")
+"""They mark a model of the `sentence-transformers` library."""
 CONFIG_FILES = ("generation_config.json", "preprocessor_config.json", "config.json")
 TOKENIZER_FILES = (
     *("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
@@ -200,7 +202,7 @@ class _Repository:
         there = {file.rfilename for file in info.siblings or ()}
         if (marker := next((file for file in _markers(want) if file in there), None)) is None:
             raise self._lacks("tokenizer" if want == "tokenizer" else _markers(want)[0], there)
-        names = TOKENIZER_FILES if want == "tokenizer" else (*TOKENIZER_FILES, *CONFIG_FILES)
+        names = TOKENIZER_FILES if want == "tokenizer" else (*TOKENIZER_FILES, *CONFIG_FILES, *EMBEDDING_FILES)
         if want == "adapter":
             names = (*TOKENIZER_FILES, *[name for name in ADAPTER_WEIGHTS if name in there][:1])
         self._get([name for name in names if name in there and name != marker], info.sha)

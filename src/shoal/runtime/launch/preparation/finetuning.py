@@ -10,25 +10,31 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
-from shoal.core import loading, resolution
+from shoal.core import loading, prompts, resolution
 from shoal.core.checks import with_checked_model
+from shoal.core.inputs import has_prompts
 from shoal.core.loading import with_steps
 from shoal.core.tasks import load_task
-from shoal.data import Corpus, formats
+from shoal.data import Corpus
 from shoal.data.accounting import TRAINING, accounting_of
+from shoal.data.chat import load_template
+from shoal.data.chat.formatted import Frame
 from shoal.data.packing import DYNAMIC
-from shoal.data.splits import find_files
-from shoal.data.tasks.image_folders import FORMATS as IMAGE_FORMATS
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.job import from_source
-from shoal.runtime.launch.preparation import resuming
+from shoal.job.paths import absolute, value_of
+from shoal.models import hugging_face
+from shoal.models.untrained_tokens import untrained
+from shoal.runtime.launch.preparation import model_kinds, resuming
+from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
 from shoal.runtime.launch.preparation.slots import Slot
 from shoal.runtime.worker import RunFolder
 from shoal.tasks import Task
-from shoal.utils import toml
+from shoal.utils import added_tokens, toml
 from shoal.utils.files import Source
 from shoal.utils.text import count, plural, size
 
@@ -36,6 +42,7 @@ LONGEST = 2048
 """The longest sequence that is chosen. Attention's cost grows with it, so a longer one is the user's decision."""
 TEXT_SEQUENCE = 512
 """The sequence length for plain text, which has no length of its own."""
+SHORTEST_WINDOW = 32
 SMALL_MODEL = 150e6
 """A model with fewer parameters trains all of them, if that is usual for its task."""
 WEIGHT_SHARE = 0.7
@@ -47,6 +54,7 @@ EXPECTED_MEMBERS = 4
 smaller, since on little data more steps reach a lower loss."""
 PRIVATE_STEPS = 20
 """The fewest steps with private data: the first ones pass while the members join."""
+_KEPT_ON_RESUME = ("data.source", "data.fields", "data.labels", "data.sequence", "model.task", "model.add_tokens")
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +92,12 @@ class _Draft:
             warnings.simplefilter("ignore", Notice)
             return published.pinned(from_source(self.source), weights=False)
 
+    def any_job(self) -> Job:
+        """The job so far, before its source is known."""
+        if self.has("data.source"):
+            return self.job()
+        return _Draft(_with(self.source, "data.source", "records")).job()
+
     def settings(self) -> list[Setting]:
         return [Setting(key, value, self.reasons.get(key, "")) for key, value in _leaves(self.source.raw)]
 
@@ -99,10 +113,11 @@ def choose(
     workers: int | None = None,
     memory_bytes: float | None = None,
     resumed_in: Path | None = None,
+    class_names: Mapping[str, Sequence[str]] = MappingProxyType({}),
 ) -> list[Setting]:
     """The settings of a job that fine-tunes `model` on `data`. Paths are relative to the working folder.
 
-    Reads the data and the model's configuration, but not its weights.
+    Reads the data and the model's configuration. The weights are needed only for a base model with a chat template.
 
     Args:
         model: a name on the Hugging Face Hub, or a folder.
@@ -112,11 +127,13 @@ def choose(
         private: other machines will train on their own data, and receive nothing of `data`.
         workers: on this machine, if the user has asked for a number.
         memory_bytes: the user's limit per worker, if any.
-        resumed_in: the folder of runs, if one of them is resumed. A run that packs records into windows keeps doing so.
+        resumed_in: the folder of runs, if one of them is resumed. It keeps its way of reading and packing the data.
+        class_names: by field, the names of the classes that the data has as numbers.
 
     Raises:
         UserError: the model, the data or an override cannot be used.
     """
+    model_kinds.check_path(model)
     name = "private" if private else _name_of(data[0])  # members see it
     tables = {"name": name, "model": {"pretrained": model}, "data": {"files": list(data)}}
     given = Source.parse(toml.dumps(tables), file="", overrides=overrides)
@@ -127,15 +144,16 @@ def choose(
         draft.default("data.private", True, "each member trains on its own data, and sends only updates")
         if draft.source.value(("data", "private")) is not True:
             raise UserError("it contradicts --private", key="data.private", hint="leave it out")
-    draft.default("data.source", *_source_of(data))
     if draft.has("model.adapt"):
         draft.default("model.adapt.name", "lora", "its settings are given")
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # they are about trial values; the run repeats those that hold
-        task = load_task(draft.job())
-        draft.default("model.task", task.name, task.purpose)
+        stored = _resumed_job(draft.any_job(), resumed_in, hosted=pooled or private)
+        resumed = stored if stored is not None and _has_same_inputs(draft.any_job(), stored) else None
+        invocation = Invocation(model=model, data=data, overrides=overrides, class_names=class_names)
+        task = _choose_reading(draft, invocation, resumed)
         _choose_sequence(draft, task)
-        windowed = _windowed_run(draft.job(), resumed_in, hosted=pooled or private)
+        windowed = stored if stored is not None and stored.data.pack is True else None
         if windowed is None:
             _choose_packing(draft, task)
         base = loading.base_skeleton(draft.job())
@@ -152,6 +170,8 @@ def choose(
     if pooled and windowed is not None:
         members = min(EXPECTED_MEMBERS, windowed.batch.size)  # as released versions chose it for a hosted run
     _choose_length(draft, task, corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
+    if resumed is None:
+        _choose_trained_tokens(draft, corpus)
     draft.job()  # checks the chosen values against the given ones
     return draft.settings()
 
@@ -162,17 +182,35 @@ def _name_of(path: str) -> str:
     return re.sub(r"[^A-Za-z0-9_-]+", "-", named.name.partition(".")[0]).strip("-_")[:60] or "finetune"
 
 
-def _source_of(data: Sequence[str]) -> tuple[str, str]:
-    """``data.source`` and the reason, by the files' extensions."""
-    files = find_files(data, Path.cwd(), key="DATA")
-    images = sum(path.suffix.lower() in IMAGE_FORMATS for path in files)
-    records = sum(bool(formats.reader(path)) and not formats.is_metadata(path) for path in files)
-    texts = sum(path.suffix.lower() in (".txt", ".md", ".rst", ".py") for path in files)
-    if images > max(records, texts):
-        return "images", plural(images, "image")
-    if records and (texts <= records + 2):  # a dataset's folder also has a README and a licence
-        return "records", f"{plural(records, 'file')} of records"
-    return "files", f"{plural(len(files), 'file')} of plain text"
+def _resumed_job(job: Job, runs: Path | None, *, hosted: bool) -> Job | None:
+    """The stored job of the newest run of this name."""
+    if runs is None:
+        return None
+    with suppress(OSError):  # reported when the run is prepared
+        for folder in RunFolder.newest_first(runs, resuming.run_name(job, "open" if hosted else "processes")):
+            if (stored := resuming.stored_job(folder)) is not None:
+                return stored
+    return None
+
+
+def _has_same_inputs(job: Job, stored: Job) -> bool:
+    is_same_model = Path(job.model.pretrained or "").name == Path(stored.model.pretrained or "").name
+    return is_same_model and absolute(job.data.files, job.base) == absolute(stored.data.files, stored.base)
+
+
+def _choose_reading(draft: _Draft, invocation: Invocation, resumed: Job | None) -> Task:
+    """Set how the data is read, and return the task. A run that is `resumed` goes on reading it in the same way."""
+    if resumed is None:
+        choices = interpret(draft.any_job(), invocation, source=draft.source.value(("data", "source")))
+    else:
+        values = {key: value_of(resumed, key) for key in _KEPT_ON_RESUME}
+        values["data.held_out"] = 0 if resumed.data.held_out == 0 else None
+        choices = {key: (value, "as in the run that is resumed") for key, value in values.items() if value is not None}
+    for key, (value, reason) in choices.items():
+        draft.default(key, value, reason)
+    task = load_task(draft.job())
+    draft.revise("model.task", task.name, task.purpose)
+    return task
 
 
 def _choose_sequence(draft: _Draft, task: Task) -> None:
@@ -183,9 +221,12 @@ def _choose_sequence(draft: _Draft, task: Task) -> None:
     config = config.get("text_config") or config
     known = [config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len")]
     longest = min([LONGEST, *(value for value in known if isinstance(value, int) and value > 1)])
+    if job.data.source == "files":
+        _choose_window(draft, longest)
+        return
     accounting = None
     if job.data.source == "records":
-        accounting = accounting_of(loading.load_corpus(job.with_values({"data.sequence": longest})))
+        accounting = accounting_of(_measured_records(draft, longest))
     if accounting is None or not accounting.lengths:
         draft.default("data.sequence", min(TEXT_SEQUENCE, longest), "tokens in a window of text")
         return
@@ -199,15 +240,66 @@ def _choose_sequence(draft: _Draft, task: Task) -> None:
     draft.default("data.sequence", sequence, reason)
 
 
-def _windowed_run(job: Job, runs: Path | None, *, hosted: bool) -> Job | None:
-    """The stored job of the newest run of this name, if its samples are windows."""
-    if runs is None:
-        return None
-    with suppress(OSError):  # reported when the run is prepared
-        for folder in RunFolder.newest_first(runs, resuming.run_name(job, "open" if hosted else "processes")):
-            if (stored := resuming.stored_job(folder)) is not None:
-                return stored if stored.data.pack is True else None
+def _measured_records(draft: _Draft, longest: int) -> Corpus:
+    try:
+        return loading.load_corpus(draft.job().with_values({"data.sequence": longest}))
+    except UserError as error:
+        if error.key != "data.held_out" or draft.has("data.held_out"):
+            raise
+    draft.default("data.held_out", 0, "there are too few records to hold any out")
+    return loading.load_corpus(draft.job().with_values({"data.sequence": longest}))
+
+
+def _choose_window(draft: _Draft, longest: int) -> None:
+    """For plain text: the longest window that both the training and the held-out text fill."""
+    lengths = [min(longest, TEXT_SEQUENCE)]
+    while lengths[-1] > SHORTEST_WINDOW:
+        lengths.append(lengths[-1] // 2)
+    length = _first_fitting(draft.job(), lengths)
+    if length is None and not draft.has("data.held_out", "data.validation"):
+        draft.default("data.held_out", 0, "there is too little text to hold any out")
+        length = _first_fitting(draft.job(), lengths)
+    reason = "tokens in a window of text" if length == lengths[0] else "the text is too short for longer windows"
+    draft.default("data.sequence", length or lengths[-1], reason)
+
+
+def _first_fitting(job: Job, lengths: Sequence[int]) -> int | None:
+    for length in lengths:
+        try:
+            loading.load_corpus(job.with_values({"data.sequence": length}))
+        except UserError as error:
+            if error.key not in ("data.sequence", "data.held_out", "data.validation"):
+                raise
+        else:
+            return length
     return None
+
+
+def _choose_trained_tokens(draft: _Draft, corpus: Corpus) -> None:
+    """With a frozen head, a model could not learn to end its answers with a token that it has never been trained on."""
+    job = draft.job()
+    if job.model.adapt.name != "lora" or job.model.adapt.initial is not None or not has_prompts(corpus):
+        return
+    tokenizer = prompts.tokenizer_of(job)
+    frame = Frame(load_template(job.data.template, tokenizer, job.base))
+    if not frame.end_token or frame.end_token in (job.model.add_tokens or ()):
+        return
+    ids = added_tokens.vocabulary(job.base / published.tokenizer(job))
+    config = published.configuration(job)
+    config |= config.get("text_config") or {}
+    ends = config.get("eos_token_id")
+    if ids.get(frame.end_token) in (ends if isinstance(ends, list) else [ends, None]):
+        return
+    sources = hugging_face.sources_in(published.model_folder(job, weights=True))
+    shape = (config.get("vocab_size", 0), config.get("hidden_size", 0))
+    untrained_ids = untrained(sources, shape, [ids[t] for t in frame.tokens], [ids[t] for t in tokenizer.added])
+    if ids[frame.end_token] not in untrained_ids:
+        return
+    tokens = [token for token in frame.tokens if ids[token] in untrained_ids]
+    if draft.has("model.add_tokens"):
+        problem = f"the model has never learned {frame.end_token}, so its answers would not end"
+        raise UserError(problem, key="model.add_tokens", hint=f"add {', '.join(map(toml.inline, tokens))}")
+    draft.default("model.add_tokens", tokens, "the model has never learned these tokens of its chat template")
 
 
 def _choose_packing(draft: _Draft, task: Task) -> None:
@@ -303,6 +395,13 @@ def job_text(settings: Sequence[Setting]) -> str:
             if (head if rest else "") == table:
                 lines.append(f"{rest or head} = {toml.inline(setting.value)}  # {setting.reason}".removesuffix("  # "))
     return "\n".join(lines) + "\n"
+
+
+def chosen_job(settings: Sequence[Setting]) -> Job:
+    """The job that `write_job` would write, with its model pinned and checked."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", Notice)  # the run shows them
+        return with_checked_model(_Draft(Source.parse(job_text(settings), file="")).job())
 
 
 def write_job(settings: Sequence[Setting]) -> Path:

@@ -1,0 +1,76 @@
+"""Says what MODEL is, if ``shoal finetune`` cannot train it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from shoal.data import formats
+from shoal.errors import UserError
+from shoal.runtime.worker import RunFolder
+from shoal.utils import hub
+
+KEY = "MODEL"
+TRAINED = "Shoal trains text generators, encoders, and classifiers of texts or images"
+_SPEECH = ("ForCTC", "ForAudio", "ForSpeech", "Whisper", "Speech2Text", "Wav2Vec2", "Hubert", "WavLM")
+_VISION = ("ForObjectDetection", "Segmentation", "ForDepthEstimation")
+_OTHER_HEADS = {
+    "ForTokenClassification": "a token classifier",
+    "ForQuestionAnswering": "a model that finds answers in a text",
+    "ForMultipleChoice": "a model for multiple choice",
+}
+
+
+def check_path(model: str) -> None:
+    """Raise a `UserError` unless `model` is a name on the Hub, or the folder of a model or an adapter."""
+    path = Path(model).expanduser()
+    if hub.is_name(model, Path.cwd()) or any((path / name).is_file() for name in ("config.json", hub.ADAPTER_CONFIG)):
+        return
+    problem, hint = _what_it_is(path)
+    raise UserError(problem, key=KEY, value=model, hint=hint)
+
+
+def _what_it_is(path: Path) -> tuple[str, str]:
+    example = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    if not path.exists():
+        return "neither a folder nor a name on the Hugging Face Hub", f"a name has the form {example}"
+    if path.suffix.lower() == ".gguf" or (path.is_dir() and any(path.glob("*.gguf"))):
+        return "a GGUF file cannot be trained", "name the Hugging Face model from which it was converted"
+    if formats.reader(path) and path.name != "config.json":
+        return "this is data", "name the model first: shoal finetune MODEL DATA"
+    if path.is_file():
+        return "this is a file", "name the folder that has the model's config.json"
+    latest = RunFolder(path / str(RunFolder.last_number(path)))
+    if runs := [folder for folder in (RunFolder(path), latest) if folder.plan.is_file()]:
+        export = shlex.join(["shoal", "export", str(runs[0].root), "--out", "trained"])
+        return "this is a run", f"continue it with --resume, or type `{export}` and name that folder"
+    if (path / "model_index.json").is_file():
+        return "this is a diffusion model", TRAINED
+    return "the folder has no config.json", "name one that save_pretrained has written"
+
+
+def check_kind(config: Mapping[str, Any]) -> None:
+    """Raise a `UserError` if no built-in task suits the model that has this configuration."""
+    saved = _saved_class(config)
+    if "pretrained_cfg" in config or config.get("model_type") == "timm_wrapper":
+        hint = 'name one in the format of transformers, such as "microsoft/resnet-50"'
+        raise UserError("this is a timm model, which Shoal does not load", key=KEY, hint=hint)
+    if any(word in saved for word in _SPEECH):
+        raise UserError("this is a speech model", key=KEY, hint=TRAINED)
+    if any(word in saved for word in _VISION):
+        raise UserError("this model predicts regions or pixels of an image", key=KEY, hint=TRAINED)
+
+
+def other_purpose(config: Mapping[str, Any], folder: Path) -> str | None:
+    """What the model is, if Shoal can train it only for another task than it was made for."""
+    if any((folder / name).is_file() for name in hub.EMBEDDING_FILES):
+        return "an embedding model"
+    saved = _saved_class(config)
+    return next((kind for ending, kind in _OTHER_HEADS.items() if saved.endswith(ending)), None)
+
+
+def _saved_class(config: Mapping[str, Any]) -> str:
+    names = config.get("architectures")
+    return str(names[0]) if isinstance(names, list) and names else ""
