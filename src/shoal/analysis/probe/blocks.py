@@ -38,7 +38,11 @@ KEPT = 2
 """Blocks kept per shape. The first may need no gradient for its input, so the second represents the others."""
 SECONDS = 10.0
 REPEATS = 25
-"""After a warm-up, passes are repeated for about this long, or this many times; one is always timed."""
+"""After the warm-up, passes are repeated for about this long, or this many times; one is always timed."""
+WARM_UP = 2
+"""Passes that are not timed. The heap still grows in the second, and its page faults would count for every block."""
+GOLDEN_RATIO = (1 + 5**0.5) / 2
+"""Its multiples spread evenly over a corpus, however few are taken. Packed windows are ordered by record length."""
 NEIGHBOUR_SIZE = 1536
 CACHE_BYTES = 64 << 20
 """Overwritten before each pass on a CPU. Two blocks would stay in its caches, unlike those of the whole model."""
@@ -172,10 +176,13 @@ def _passes(
     world: World, job: Job, loaded: LoadedJob, watch: _Stopwatch, repeats: int, seconds: float, conditions: Conditions
 ) -> list[Mapping[str, Took]]:
     """Layer times of each pass after the warm-up, on samples spread over the corpus."""
-    count, passes, until = len(loaded.corpus.train), list[Mapping[str, Took]](), 0.0
+    count = len(loaded.corpus.train)
+    passes = list[Mapping[str, Took]]()
+    until = 0.0
     evict_caches = torch.zeros(CACHE_BYTES if world.device.type == "cpu" else 0, dtype=torch.uint8).neg_
-    while len(passes) < 2 or (len(passes) <= repeats and world.now() < until):
-        samples = [(len(passes) * count // (1 + repeats) + k) % count for k in range(job.batch.micro)]
+    while len(passes) <= WARM_UP or (len(passes) < WARM_UP + repeats and world.now() < until):
+        first = int(len(passes) * GOLDEN_RATIO % 1 * count)
+        samples = [(first + k) % count for k in range(job.batch.micro)]
         batch = fetch(loaded, job, world.device, samples, train=True)
         if conditions.trimming:
             heap.trim()
@@ -187,8 +194,9 @@ def _passes(
         watch.turn(evict_caches)
         total.backward()
         passes.append(watch.stop())
-        until = until or world.now() + seconds
-    return passes[1:]
+        if len(passes) == WARM_UP:
+            until = world.now() + seconds
+    return passes[WARM_UP:]
 
 
 def _with_values(device: torch.device, old: nn.Parameter) -> nn.Parameter:
