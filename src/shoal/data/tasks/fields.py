@@ -42,7 +42,7 @@ def first_records(files: Sequence[str], base: Path, encoding: str | None) -> Rec
 
 
 def first_records_in(paths: Sequence[Path], encoding: str | None) -> Records:
-    """The first records of the first of these files that has any. None if one cannot be read: loading reports that."""
+    """The first records of the first of these files that has any. Empty if one is unreadable, which loading reports."""
     splits = Splits(train=paths)
     try:
         files = open_records(splits, encoding, splits.accounting())
