@@ -101,10 +101,15 @@ def with_task(job: Job) -> Job:
     return job.with_values({"model.task": task_of(job)})
 
 
+def saved_class(config: Mapping[str, Any]) -> str:
+    """The name of the class that a model was saved as; empty if its configuration has none."""
+    names = config.get("architectures")
+    return str(names[0]) if isinstance(names, list) and names else ""
+
+
 def saved_task(config: Mapping[str, Any]) -> str:
     """The task of the saved class, or for a class without a head, that of the architecture."""
-    names = config.get("architectures")
-    saved = str(names[0]) if isinstance(names, list) and names else ""
+    saved = saved_class(config)
     if saved.endswith("ForSequenceClassification"):
         return "classification"
     if "ForImageClassification" in saved:

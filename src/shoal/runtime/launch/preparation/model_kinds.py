@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from shoal.core.tasks import saved_class
 from shoal.data import formats
 from shoal.errors import UserError
 from shoal.runtime.worker import RunFolder
@@ -53,7 +54,7 @@ def _what_it_is(path: Path) -> tuple[str, str]:
 
 def check_kind(config: Mapping[str, Any]) -> None:
     """Raise a `UserError` if no built-in task suits the model that has this configuration."""
-    saved = _saved_class(config)
+    saved = saved_class(config)
     if "pretrained_cfg" in config or config.get("model_type") == "timm_wrapper":
         hint = 'name one in the format of transformers, such as "microsoft/resnet-50"'
         raise UserError("this is a timm model, which Shoal does not load", key=KEY, hint=hint)
@@ -67,10 +68,5 @@ def other_purpose(config: Mapping[str, Any], folder: Path) -> str | None:
     """What the model is, if Shoal can train it only for another task than it was made for."""
     if any((folder / name).is_file() for name in hub.EMBEDDING_FILES):
         return "an embedding model"
-    saved = _saved_class(config)
+    saved = saved_class(config)
     return next((kind for ending, kind in _OTHER_HEADS.items() if saved.endswith(ending)), None)
-
-
-def _saved_class(config: Mapping[str, Any]) -> str:
-    names = config.get("architectures")
-    return str(names[0]) if isinstance(names, list) and names else ""
