@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 
 from shoal import data
 from shoal.data.chat import load_template
+from shoal.data.chat.jinja import Jinja
 from shoal.data.tokenizer import load_tokenizer
 from shoal.data.turns import Conversation, Turn
 from shoal.errors import Notice, UserError
@@ -191,3 +193,51 @@ def test_the_first_rendering_keeps_its_tokens(folder: Path) -> None:
     corpus = load(folder, [records[0]] * 100 + records[1:], rendering=1)
     assert corpus.train.samples == 100
     assert texts(corpus)[0] == "<|im_start|>user\na<|im_end|>\n<|im_start|>assistant\n{b<|im_end|>\n}"
+
+
+UNTRIMMED = """{% for m in messages %}{{ m.role }} {1}: {{ m.content }}{{ eos_token }}{% endfor %}
+{%- if add_generation_prompt %}assistant {1}: {% endif %}"""
+OPENS_THINKING = CHATML.replace("assistant\\n' }}{% endif %}", "assistant\\n<think>\\n' }}{% endif %}")
+MARKED = """{% for m in messages %}{{ m.role }}: {% if m.role == 'assistant' %}{% generation %}{{ m.content | upper }}
+{%- endgeneration %}{% else %}{{ m.content }}{% endif %}{% endfor %}
+{%- if add_generation_prompt %}assistant: {% endif %}"""
+
+
+@pytest.mark.parametrize("source", [CHATML, THINKING, UNTRIMMED, OPENS_THINKING, MARKED])
+def test_a_reused_pattern_gives_the_parts_that_a_search_finds(folder: Path, source: str) -> None:
+    template = Jinja({"default": source}, load_tokenizer(str(folder), folder))
+    pieces = ["a", "B", " ", "\n", "{0}", "<think>\n", "</think>", "<|im_end|>", "<|im_", "assistant", "ü"]
+    draw = random.Random(0)
+    for _ in range(100):
+        roles = ["user", "assistant"] * draw.randint(1, 2)
+        turns = [Turn(role=role, content="".join(draw.choices(pieces, k=draw.randint(1, 3)))) for role in roles]
+        notes: tuple[list[str], list[str]] = [], []
+        assert template.parts(Conversation(turns), notes[0]) == template._located_parts(Conversation(turns), notes[1])
+        assert notes[0] == notes[1]
+    assert bool(template._patterns) == (source != OPENS_THINKING)
+
+
+def test_records_in_batches_get_the_tokens_of_single_ones(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (folder / "chat_template.jinja").write_text(CHATML)
+    records = [
+        {"text": f"f {n}"} if n % 7 == 0 else {"prompt": f"{n} f", "completion": " f" * (n % 5)} for n in range(300)
+    ]
+    (folder / "data.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
+    corpora = []
+    for samples in (1, 100):
+        monkeypatch.setenv("XDG_CACHE_HOME", str(folder / f"cache-{samples}"))
+        monkeypatch.setattr("shoal.data.records.spool.BATCH_SAMPLES", samples)
+        with pytest.warns(Notice, match="missing or empty"):
+            corpora.append(
+                data.load(
+                    source="records",
+                    files=["data.jsonl"],
+                    tokenizer=str(folder),
+                    sequence=64,
+                    held_out=0.1,
+                    args={},
+                    base=folder,
+                )
+            )
+    assert corpora[0].digest() == corpora[1].digest()
+    assert corpora[0].examples(5, held_out=True) == corpora[1].examples(5, held_out=True)

@@ -31,7 +31,7 @@ CHAT: list[list[Part]] = [
 
 
 def row_of(samples: list[list[Part]]) -> Any:
-    return np.concatenate([ids for sample in samples for ids in Marking(Bytes()).pieces(sample)]).astype("<u2")
+    return np.concatenate(Marking(Bytes()).marked(samples)).astype("<u2")
 
 
 def windows(samples: list[list[Part]], sequence: int, *, together: bool = True) -> Packed:

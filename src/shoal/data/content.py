@@ -17,6 +17,11 @@ _ATTACHMENT = re.compile("image|audio|video|file|document|tool|function|refusal|
 """Occurs in the type of a part without text, or in its only key."""
 
 
+def plain(name: Any) -> str:
+    """The name of a field or a role, as it is compared."""
+    return str(name).strip().casefold()
+
+
 def text_of(value: Any) -> str:
     """A text or a number as text. Raises `ValueError` for other values."""
     if value is None or isinstance(value, str):
@@ -47,13 +52,13 @@ def _is_part(part: Any) -> bool:
         return isinstance(part, str)
     keys = _filled_keys(part)
     if "type" not in keys:
-        return keys in (["text"], []) or {*keys} == {"text", "thought"} or _is_attachment(keys[0])
+        return keys in (["text"], []) or {*keys} == {"text", "thought"} or is_attachment(keys[0])
     if part["type"] in (*_TEXT_TYPES, *REASONING):
         return True
-    return "text" not in keys and _is_attachment(part["type"])
+    return "text" not in keys and is_attachment(part["type"])
 
 
-def _is_attachment(name: Any) -> bool:
+def is_attachment(name: Any) -> bool:
     return _ATTACHMENT.search(str(name).casefold()) is not None
 
 

@@ -26,7 +26,7 @@ from torch import Tensor
 
 from shoal.data.accounting import Accounting, Place
 from shoal.data.corpus import Corpus
-from shoal.data.tokenizer import Part, Tokenizer, encoded, with_opening
+from shoal.data.tokenizer import Part, Tokenizer, opened, with_opening
 
 LEARNED, READ, BEGINS, BEGINS_TEXT = range(4)
 """Token marks, stored as id + mark · vocab. The last two mark a sample's first token, which is never a target. Plain
@@ -42,33 +42,39 @@ Packing = bool | Literal["dynamic"]
 
 
 class Marking:
-    """Writes samples, each a list of parts, as marked ids; see `shoal.data.tokens.write`.
+    """Turns samples, each a list of parts, into marked ids.
 
     A text, all of whose parts are learned, gets the tokenizer's beginning-of-text ids, and a conversation `opening`.
     Written as text instead, they would change how SentencePiece tokenises the first word.
     """
 
-    begin: tuple[int, ...] = ()
-    end: tuple[int, ...] = ()
-
     def __init__(self, tokenizer: Tokenizer, opening: tuple[int, ...] = ()) -> None:
-        self._tokenizer, self.vocab, self._opening = tokenizer, tokenizer.vocab, opening
+        self._tokenizer = tokenizer
+        self._opening = opening
+        self.vocab = tokenizer.vocab
 
-    def pieces(self, document: Sequence[Part]) -> Iterator[NDArray[Any]]:
-        if all(learned for _, learned in document):  # plain text may be very long
-            text = "".join(text for text, _ in document).encode(errors="replace")
-            first = BEGINS_TEXT
-            for ids in self._tokenizer.pieces(text):
-                ids = with_opening(ids, self._tokenizer.begin) if first == BEGINS_TEXT else ids
-                ids = ids.astype(np.int64)
-                ids[:1] += first * self.vocab
-                first = LEARNED if len(ids) else first
-                yield ids
-            return
-        ids, learned = encoded(self._tokenizer, document, self._opening)
+    def marked(self, samples: Sequence[Sequence[Part]]) -> list[NDArray[np.int64]]:
+        """The marked ids of each sample."""
+        is_text = [all(learned for _, learned in parts) for parts in samples]
+        conversations = [parts for parts, plain in zip(samples, is_text, strict=True) if not plain]
+        encoded = iter(self._tokenizer.marked_each(conversations))
+        return [
+            self._text(parts) if plain else self._conversation(*next(encoded))
+            for parts, plain in zip(samples, is_text, strict=True)
+        ]
+
+    def _text(self, parts: Sequence[Part]) -> NDArray[np.int64]:
+        """Plain text may be very long, so it is tokenised in pieces."""
+        pieces = self._tokenizer.pieces("".join(text for text, _ in parts).encode(errors="replace"))
+        ids = with_opening(np.concatenate([np.empty(0, np.int64), *pieces]), self._tokenizer.begin)
+        ids[:1] += BEGINS_TEXT * self.vocab
+        return ids
+
+    def _conversation(self, ids: NDArray[Any], learned: NDArray[np.bool_]) -> NDArray[np.int64]:
+        ids, learned = opened(ids, learned, self._opening)
         marks = np.where(learned, LEARNED, READ)
         marks[:1] = BEGINS
-        yield ids + marks * self.vocab
+        return ids + marks * self.vocab
 
 
 class Origins:
@@ -178,6 +184,18 @@ class Packed:
             start, length = self._sample_starts[index], int(self._lengths[index])
             marked = self._tokens[start : start + min(length, self._sequence + 1)].astype(np.int64)
             yield index, marked % self._vocab, marked < self._vocab, length
+
+    def last_exchange(self, index: int) -> tuple[list[int], list[int]] | None:
+        """Of the sample `index`, untruncated: the ids before its last answer, and that answer. None for plain text."""
+        start = self._sample_starts[index]
+        marked = self._tokens[start : start + self._lengths[index]].astype(np.int64)
+        learned = np.flatnonzero(marked < self._vocab)
+        if marked[0] >= BEGINS_TEXT * self._vocab or not len(learned):
+            return None
+        stop = learned[-1] + 1
+        begin = np.flatnonzero(marked[:stop] >= self._vocab)[-1] + 1
+        ids = marked % self._vocab
+        return ids[:begin].tolist(), ids[begin:stop].tolist()
 
     def batch(self, samples: Sequence[int]) -> tuple[Tensor, ...]:
         """Inputs, targets and, where samples share windows, positions: each int64 [len(samples), sequence].

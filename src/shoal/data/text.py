@@ -24,6 +24,7 @@ from shoal.data.packing import Origins, Packed, Packing
 from shoal.data.splits import Splits, find_files
 from shoal.data.tokenizer import Tokenizer, decoded_parts
 from shoal.errors import UserError
+from shoal.utils import progress
 
 __all__ = ["TextCorpus", "Windows", "cached", "checked", "find_files", "load_text", "load_tokens"]
 
@@ -192,7 +193,8 @@ def load_text(
                     accounting.note(place, "in both the validation and the training data")
         accounting.rename(splits.alias)
         about = {"accounting": accounting.to_json(), "begin": tokenizer.begin}
-        tokens.write(path, (part.read() for part in train), (part.read() for part in held), tokenizer, about)
+        counted = progress.counted(train, "tokenising files", len(train))
+        tokens.write(path, (part.read() for part in counted), (part.read() for part in held), tokenizer, about)
 
     found = cached(splits, (FORMAT, tokenizer.digest, tokenizer.begin, float(held_out), encoding), write)
     corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence, splits=splits)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import hashlib
 import json
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from itertools import groupby
@@ -27,7 +28,8 @@ CHUNK = 1 << 20
 END_OF_TEXT = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")
 """Tokens that mark the end of a document, in the vocabularies that have one."""
 
-_NEVER = 1 << 62
+PARALLEL_FROM = 64
+"""Fewer documents are not worth starting the library's threads."""
 
 Part = tuple[str, bool]
 """A piece of text, and whether it counts towards the loss (a prompt does not)."""
@@ -65,6 +67,10 @@ class Tokenizer(Protocol):
         """The ids of the concatenated parts, and the loss mask."""
         ...
 
+    def marked_each(self, documents: Sequence[Sequence[Part]]) -> list[tuple[NDArray[Any], NDArray[np.bool_]]]:
+        """`marked` for each of them. It may use all cores."""
+        ...
+
     def encode(self, text: str) -> list[int]: ...
     def decode(self, tokens: Sequence[int]) -> str: ...
 
@@ -87,6 +93,9 @@ class Bytes:
         texts = [text.encode(errors="replace") for text, _ in parts]
         learned = np.repeat(np.array([learned for _, learned in parts], np.bool_), [len(text) for text in texts])
         return np.frombuffer(b"".join(texts), np.uint8), learned
+
+    def marked_each(self, documents: Sequence[Sequence[Part]]) -> list[tuple[NDArray[Any], NDArray[np.bool_]]]:
+        return [self.marked(parts) for parts in documents]
 
     def encode(self, text: str) -> list[int]:
         return list(text.encode())
@@ -158,13 +167,27 @@ class HuggingFace:
             yield np.array(self.encode(piece.decode(errors="replace")), np.uint32)
 
     def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+        return self._marked(self._encoding("".join(text for text, _ in parts)), parts)
+
+    def marked_each(self, documents: Sequence[Sequence[Part]]) -> list[tuple[NDArray[Any], NDArray[np.bool_]]]:
+        if self._inner is None or len(documents) < PARALLEL_FROM:
+            return [self.marked(parts) for parts in documents]
+        texts = [_encodable("".join(text for text, _ in parts)) for parts in documents]
+        encodings = self._unlimited().encode_batch(texts, add_special_tokens=False)
+        return [self._marked(encoding, parts) for encoding, parts in zip(encodings, documents, strict=True)]
+
+    def _marked(self, encoding: Any, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
         """As in `transformers`, a token is learned if it overlaps a learned part."""
-        found = self._encoding("".join(text for text, _ in parts))
-        starts, stops = np.array(found.offsets, np.int64).reshape(-1, 2).T
-        ends = np.cumsum([len(text) for text, _ in parts]).tolist()
-        spans = [(end - len(text), end) for (text, learned), end in zip(parts, ends, strict=True) if learned and text]
-        opens, closes = np.array([*spans, (_NEVER, _NEVER)], np.int64).T
-        return np.array(found.ids, np.uint32), opens[np.searchsorted(closes, starts, side="right")] < stops
+        tokens = range(len(encoding))
+        span_of = encoding.token_to_chars  # the list of all offsets takes longer than a search
+        mask = np.zeros(len(tokens), np.bool_)
+        start = 0
+        for text, learned in parts:
+            if learned and text:
+                first = bisect_right(tokens, start, key=lambda token: span_of(token)[1])
+                mask[first : bisect_left(tokens, start + len(text), key=lambda token: span_of(token)[0])] = True
+            start += len(text)
+        return np.array(encoding.ids, np.uint32), mask
 
     def encode(self, text: str) -> list[int]:
         return self._encoding(text).ids
@@ -177,9 +200,12 @@ class HuggingFace:
         return self._encoding(text, special=True).ids
 
     def _encoding(self, text: str, *, special: bool = False) -> Any:
+        return self._unlimited().encode(_encodable(text), add_special_tokens=special)
+
+    def _unlimited(self) -> Any:
         self._inner.no_truncation()  # calls of `transformers` leave their settings behind
         self._inner.no_padding()
-        return self._inner.encode(_encodable(text), add_special_tokens=special)
+        return self._inner
 
 
 class Pretrained(HuggingFace):
@@ -234,11 +260,10 @@ class _FirstRendering(HuggingFace):
         super().__init__(path)
         self.begin = ()
 
-    def marked(self, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
-        found = self._encoding("".join(text for text, _ in parts))
-        last = np.array([stop for _, stop in found.offsets], np.int64) - 1
+    def _marked(self, encoding: Any, parts: Sequence[Part]) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+        last = np.array([stop for _, stop in encoding.offsets], np.int64) - 1
         part = np.searchsorted(np.cumsum([len(text) for text, _ in parts]), last, side="right")
-        return np.array(found.ids, np.uint32), np.array([learned for _, learned in parts], np.bool_)[part]
+        return np.array(encoding.ids, np.uint32), np.array([learned for _, learned in parts], np.bool_)[part]
 
 
 def load_tokenizer(name: str, base: Path, rendering: int = RENDERING) -> Tokenizer:
@@ -305,7 +330,15 @@ def encoded(
     tokenizer: Tokenizer, parts: Sequence[Part], opening: tuple[int, ...]
 ) -> tuple[NDArray[Any], NDArray[np.bool_]]:
     """The ids of `parts` with their `opening`, and the loss mask."""
-    ids, learned = tokenizer.marked(parts)
+    return opened(*tokenizer.marked(parts), opening)
+
+
+def opened(
+    ids: NDArray[Any], learned: NDArray[np.bool_], opening: tuple[int, ...]
+) -> tuple[NDArray[Any], NDArray[np.bool_]]:
+    """`ids` and their loss mask after `opening`."""
+    if not opening:
+        return ids, learned
     ids = with_opening(ids, opening)
     return ids, np.concatenate([np.zeros(len(ids) - len(learned), np.bool_), learned])
 

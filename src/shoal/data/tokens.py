@@ -37,6 +37,18 @@ class Writer(Protocol[T]):
     def pieces(self, document: T) -> Iterator[NDArray[Any]]: ...
 
 
+@dataclass
+class Verbatim:
+    """A `Writer` of arrays that hold ids already."""
+
+    vocab: int
+    begin: tuple[int, ...] = ()
+    end: tuple[int, ...] = ()
+
+    def pieces(self, document: NDArray[Any]) -> Iterator[NDArray[Any]]:
+        yield document
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tokens:
     """Read-only, memory-mapped tokens. `digest` is a hash of the tokens alone, `largest` the largest id, and `about`

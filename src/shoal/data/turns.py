@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, NotRequired, TypedDict
 
 from shoal.data.accounting import is_empty
-from shoal.data.content import REASONING, are_parts, first_of, joined, text_of, text_or_json
+from shoal.data.content import REASONING, are_parts, first_of, joined, plain, text_of, text_or_json
 from shoal.data.formats.json_values import MOST_DEPTH, is_too_deep
 
 SYSTEM, USER, ASSISTANT, TOOL = "system", "user", "assistant", "tool"
@@ -22,6 +22,7 @@ MARKS = ("weight", "train", "training", "loss", "loss_mask", "loss_weight", "lab
 MOST_TURNS = 10_000
 """Messages in a list."""
 
+_USUAL_ROLES = (SYSTEM, USER, ASSISTANT)
 _CALLS = ("function_call", "tool_call")
 _ROLES = {
     **dict.fromkeys((SYSTEM, "developer"), SYSTEM),
@@ -103,13 +104,15 @@ def read_turns(messages: Sequence[Any], ignored: list[str] | None = None) -> lis
 def _turn(message: Any, ignored: list[str]) -> Turn:
     if not isinstance(message, Mapping):
         raise ValueError("has a list where one text or a list of messages is expected; join or choose its items")
-    given = {_plain(key): value for key, value in message.items()}
+    if len(message) == 2 and isinstance(text := message.get("content"), str) and message.get("role") in _USUAL_ROLES:
+        return Turn(role=message["role"], content=text)  # as below, but ten times as fast
+    given = {plain(key): value for key, value in message.items()}
     if not isinstance(role := first_of(given, _ROLE_KEYS), str):
         raise ValueError('has a message without a role; write each as {"role": "user", "content": "…"}')
-    turn = Turn(role=_ROLES.get(_plain(role), role), content="")
+    turn = Turn(role=_ROLES.get(plain(role), role), content="")
     content, reasoning = first_of(given, _CONTENT_KEYS), text_of(first_of(given, REASONING))
     calls = first_of(given, ("tool_calls", "function_call"))
-    if _plain(role) in _CALLS and calls is None:
+    if plain(role) in _CALLS and calls is None:
         calls = content
     elif are_parts(content) or (isinstance(content, list) and content is given.get("parts")):
         turn["content"], thought = joined(content, ignored)
@@ -155,7 +158,7 @@ def is_messages(value: Any) -> bool:
     """Whether `value` is a list of messages."""
     if not (isinstance(value, list) and value and isinstance(value[0], Mapping)):
         return False
-    return any(_plain(key) in _ROLE_KEYS for key in value[0])
+    return any(plain(key) in _ROLE_KEYS for key in value[0])
 
 
 def unpacked(value: Any) -> Any:
@@ -180,9 +183,9 @@ def messages_or_text(value: Any) -> Any:
 
 
 def _is_known_message(message: Mapping[Any, Any]) -> bool:
-    given = {_plain(key): value for key, value in message.items()}
+    given = {plain(key): value for key, value in message.items()}
     has_content = not given.keys().isdisjoint((*_CONTENT_KEYS, "tool_calls", "function_call"))
-    return has_content and _plain(first_of(given, _ROLE_KEYS)) in _ROLES
+    return has_content and plain(first_of(given, _ROLE_KEYS)) in _ROLES
 
 
 def parsed(value: Any) -> Any:
@@ -210,7 +213,3 @@ def json_list(value: Any, what: str) -> list[Any]:
     if not isinstance(found, list | dict):
         raise ValueError(f"has {what} that cannot be read as a JSON list")
     return found if isinstance(found, list) else [found]
-
-
-def _plain(name: Any) -> str:
-    return str(name).strip().casefold()

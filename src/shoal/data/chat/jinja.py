@@ -6,11 +6,13 @@ import hashlib
 import json
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
+from shoal.data.chat.patterns import Pattern, Roles, roles_of, with_stand_ins
 from shoal.data.chat.spans import Layout, Span
 from shoal.data.chat.template import CALLS, REASONING, RESULTS, TOOLS, Template, features_of, inlined
 from shoal.data.tokenizer import Part, Tokenizer
@@ -24,6 +26,7 @@ FIXED_DATE = "{% macro strftime_now(format) %}{{ format" + _FILLED + " }}{% endm
 """Prepended to templates that use the date, so that tokens do not depend on the day of tokenisation."""
 MOST_BYTES = 1 << 20
 """Size of a template file."""
+MOST_PATTERNS = 256
 _GENERATION = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 _PROBE = "7391046285"
 _ASKED = Turn(role=USER, content="a")
@@ -50,6 +53,7 @@ class Jinja(Template):
         self._sources = [FIXED_DATE * ("strftime_now" in source) + source for source in both]
         self._special = dict(tokenizer.special)
         self.digest = hashlib.sha256(repr((self._sources, sorted(self._special.items()))).encode()).hexdigest()[:16]
+        self._patterns: dict[Roles, Pattern | None] = {}
 
     def prompt(self, conversation: Conversation) -> str:
         return self._render(self._adapted(conversation, []), opening=True)[0]
@@ -58,6 +62,34 @@ class Jinja(Template):
         return _message(turn, self._dialect)
 
     def _parts(self, conversation: Conversation, notes: list[str]) -> list[Part]:
+        pattern = self._pattern(conversation)
+        if pattern is None or (parts := pattern.parts(conversation, self._render(conversation)[0])) is None:
+            return self._located_parts(conversation, notes)
+        notes += pattern.notes
+        return parts
+
+    def _pattern(self, conversation: Conversation) -> Pattern | None:
+        """None if the messages themselves may move the beginning or the end of an answer."""
+        roles = roles_of(conversation)
+        if roles is None or not self._has_fixed_opening:
+            return None
+        if any(token in turn["content"] for turn in conversation.turns for token in (*self._control, "</think>")):
+            return None
+        if roles not in self._patterns and len(self._patterns) < MOST_PATTERNS:
+            self._patterns[roles] = None
+            notes = list[str]()
+            with suppress(ValueError):
+                self._patterns[roles] = Pattern.of(self._located_parts(with_stand_ins(conversation), notes), notes)
+        return self._patterns.get(roles)
+
+    @cached_property
+    def _has_fixed_opening(self) -> bool:
+        """Whether the rendering of an answer begins with the whole generation prompt."""
+        with suppress(ValueError):
+            return self._trial(_answered(_PROBE), self._dialect).startswith(self.prompt(Conversation([_ASKED])))
+        return False
+
+    def _located_parts(self, conversation: Conversation, notes: list[str]) -> list[Part]:
         reasoning = [_reasoning(turn) for turn in conversation.turns if turn["role"] == ASSISTANT]
         conversation = self._adapted(conversation, notes)
         turns = conversation.turns
@@ -177,6 +209,7 @@ def read_template(name: str, base: Path) -> str:
     return source
 
 
+@cache
 def _renderer() -> Any:
     try:
         from transformers.utils.chat_template_utils import render_jinja_template

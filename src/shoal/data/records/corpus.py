@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import tempfile
 from array import array
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,11 +17,13 @@ from shoal.data.accounting import Accounting
 from shoal.data.packing import MARKS, Marking, Origins, Packing
 from shoal.data.records import forms, legacy
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
+from shoal.data.records.spool import Spool
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.splits import Splits
 from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import RENDERING, Part, Tokenizer
 from shoal.data.turns import Conversation
+from shoal.utils import progress
 
 FORMAT = 8
 """Cache version. Increase it when the same records would give other tokens, another split or another accounting."""
@@ -66,21 +70,23 @@ def load_records(
         accounting = splits.accounting()
         files = open_records(splits, encoding, accounting)
         reader = legacy.Forms if rendering == 1 else forms.Forms
-        samples = _Samples([(file, reader(file.first, file.name, fields)) for file in files], accounting)
-        held = samples.survey(0.0 if splits.validation else held_out)
-        marking, origins = Marking(tokenizer, template.opening), (Origins(), Origins())
+        readers = [(file, reader(file.first, file.name, fields)) for file in files]
         system_prompts = SystemPrompts(system)
-        writer = _Writer(tokenizer, template, rendering, system_prompts)
-        train = samples.rendered(~held, writer, origins[0])
-        apart = samples.rendered(held, writer, origins[1])
-
-        def about() -> dict[str, Any]:
+        samples = _Samples(accounting, _Writer(tokenizer, template, rendering, system_prompts))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=path.parent) as file, ThreadPoolExecutor(1, "tokenizer") as executor:
+            spool = Spool(file, Marking(tokenizer, template.opening), executor)
+            for parts in progress.counted(samples.rendered(readers), "tokenising records"):
+                spool.add(parts)
+            spool.finish()
+            held = samples.held_out(0.0 if splits.validation else held_out)
+            origins = samples.origins(~held), samples.origins(held)
             for each in (accounting, *origins):
                 each.rename(splits.alias)
-            counted = {"accounting": accounting.to_json(), "origins": [origin.to_json() for origin in origins]}
-            return {"vocab": tokenizer.vocab, "begin": tokenizer.begin, "system": system_prompts.usual(), **counted}
-
-        tokens.write(path, train, apart, marking, about, marks=MARKS)
+            about = {"vocab": tokenizer.vocab, "begin": tokenizer.begin, "system": system_prompts.usual()}
+            about |= {"accounting": accounting.to_json(), "origins": [origin.to_json() for origin in origins]}
+            writer = tokens.Verbatim(tokenizer.vocab)
+            tokens.write(path, [spool.chosen(~held)], [spool.chosen(held)], writer, about, marks=MARKS)
 
     key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields, system)
     found = text.cached(splits, key, write)
@@ -105,49 +111,60 @@ class _Writer:
 
 
 class _Samples:
-    """The samples in some files. They are read three times, so that memory does not grow with their size."""
+    """The samples in some files, which are read once. A few bytes of each are kept, to split them afterwards."""
 
-    def __init__(self, files: Sequence[tuple[RecordFile, forms.Forms | legacy.Forms]], accounting: Accounting) -> None:
-        self._files, self._accounting = files, accounting
+    def __init__(self, accounting: Accounting, write: _Writer) -> None:
+        self._accounting = accounting
+        self._write = write
+        self._digests = array("Q")
+        """Of the samples in the training files."""
+        self._sorted_digests: NDArray[np.uint64] | None = None
+        self._is_rendered = array("b")
+        """For those samples, and then for those in the validation files."""
+        self._origins = Origins()
 
-    def survey(self, share: float) -> NDArray[np.bool_]:
-        """Count fields and dropped records, and return a mask of the held-out samples."""
-        accounting, digests, validation = self._accounting, array("Q"), 0
-        trained: NDArray[np.uint64] | None = None
-        for file, reader in self._files:
-            if file.validation and trained is None:
-                trained = np.sort(np.array(digests, np.uint64))
+    def rendered(self, files: Sequence[tuple[RecordFile, forms.Forms | legacy.Forms]]) -> Iterator[list[Part]]:
+        """The parts of each sample. Fields, notes and dropped records are counted."""
+        accounting = self._accounting
+        for file, reader in files:
             for place, record in file:
+                notes = list[str]()
                 with blaming(place):
                     reading = reader.read(record)
+                    parts = [] if reading.sample is None else self._write(reading.sample, notes)
                 accounting.fields(place, record, reading.used)
                 reading.account(accounting, place)
                 if (sample := reading.sample) is None:
                     accounting.drop(place, reading.dropped)
                     continue
                 digest = digest_of(sample if isinstance(sample, str) else sample.turns)
-                if trained is None:
-                    digests.append(digest)
-                    continue
-                validation += 1
-                if digest in trained[np.searchsorted(trained, np.uint64(digest)) :][:1].tolist():
+                if not file.validation:
+                    self._digests.append(digest)
+                elif self._is_trained_on(digest):
                     accounting.note(place, "in both the validation and the training data")
-        return np.concatenate([hold_out(digests, share), np.ones(validation, np.bool_)])
-
-    def rendered(self, chosen: NDArray[np.bool_], write: _Writer, origins: Origins) -> Iterator[list[list[Part]]]:
-        """The chosen samples as `tokens.write` takes them: documents of one piece."""
-        wanted = iter(chosen)
-        for file, reader in self._files if chosen.any() else ():
-            for place, record in file:
-                if (sample := reader.read(record).sample) is None or not next(wanted):
-                    continue
-                notes = list[str]()
-                with blaming(place):
-                    parts = write(sample, notes)
                 for note in dict.fromkeys(notes):
-                    self._accounting.note(place, note)
-                if any(text for text, _ in parts):
-                    origins.append(place)
-                    yield [parts]
+                    accounting.note(place, note)
+                self._is_rendered.append(any(text for text, _ in parts))
+                if self._is_rendered[-1]:
+                    self._origins.append(place)
+                    yield parts
                 else:
-                    self._accounting.drop(place, "the chat template renders it as nothing")
+                    accounting.drop(place, "the chat template renders it as nothing")
+
+    def held_out(self, share: float) -> NDArray[np.bool_]:
+        """A mask of the `rendered` samples that are held out."""
+        validation = np.ones(len(self._is_rendered) - len(self._digests), np.bool_)
+        return np.concatenate([hold_out(self._digests, share), validation])[np.array(self._is_rendered, np.bool_)]
+
+    def origins(self, mask: NDArray[np.bool_]) -> Origins:
+        """Those of the `rendered` samples for which `mask` is true."""
+        origins = Origins()
+        for sample in np.flatnonzero(mask).tolist():
+            origins.append(self._origins[sample])
+        return origins
+
+    def _is_trained_on(self, digest: int) -> bool:
+        if self._sorted_digests is None:
+            self._sorted_digests = np.sort(np.array(self._digests, np.uint64))
+        place = np.searchsorted(self._sorted_digests, np.uint64(digest))
+        return digest in self._sorted_digests[place : place + 1].tolist()

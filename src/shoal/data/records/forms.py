@@ -13,7 +13,7 @@ from itertools import chain, product, takewhile
 from typing import Any
 
 from shoal.data.accounting import Accounting, Place, is_empty
-from shoal.data.content import REASONING, joined, text_of
+from shoal.data.content import REASONING, joined, plain, text_of
 from shoal.data.records.names import (
     ANSWERS,
     CHOSEN,
@@ -24,7 +24,6 @@ from shoal.data.records.names import (
     SYSTEMS,
     TEXTS,
     is_preference,
-    plain,
     preference_pair,
     side_of,
 )

@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
+from shoal.data.content import plain
+
 CONVERSATIONS = ("messages", "conversations", "conversation")
 TEXTS = ("text", "content")
 PROMPTS = ("prompt", "instruction", "question", "query", "problem", "input")
@@ -18,10 +20,6 @@ REJECTED = "rejected"
 _REJECTED_WORDS = {"rejected", "dispreferred", "unpreferred", "nonpreferred", "non", "loser"}
 _CHOSEN_WORDS = {"chosen", "preferred", "accepted", "winner"}
 _ANSWER_WORDS = {*ANSWERS, *CONVERSATIONS, "text", "reply", "summary"}
-
-
-def plain(name: str) -> str:
-    return name.strip().casefold()
 
 
 def words_in(name: str) -> set[str]:

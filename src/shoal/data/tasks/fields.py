@@ -8,9 +8,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from shoal.data.content import plain
 from shoal.data.records import open_records
 from shoal.data.records.forms import check_given
-from shoal.data.records.names import CONVERSATIONS, PROMPTS, REJECTED, is_preference, plain, preference_pair, side_of
+from shoal.data.records.names import CONVERSATIONS, PROMPTS, REJECTED, is_preference, preference_pair, side_of
 from shoal.data.splits import Splits, find_splits
 from shoal.errors import UserError
 

@@ -30,6 +30,7 @@ from shoal.data.tasks import store
 from shoal.data.tasks.image_folders import FORMATS, ImageFile, find_images
 from shoal.data.tasks.labels import classes_of
 from shoal.errors import UserError
+from shoal.utils import progress
 from shoal.utils.files import write_whole
 
 FORMAT = 2
@@ -125,7 +126,7 @@ class ImageCorpus(Corpus):
             anonymous = Accounting.from_json(self.accounting.to_json())
             anonymous.rename(lambda name: "a file of the host")
             about = {"settings": settings, "images": index, "accounting": anonymous.to_json()}
-            tokens.write(path, contents(0), contents(1), store.Verbatim(256), lambda: about)
+            tokens.write(path, contents(0), contents(1), tokens.Verbatim(256), lambda: about)
         found = tokens.read(path)
         assert found is not None, f"{path} was just written"
         return found
@@ -218,7 +219,7 @@ def _verdicts(files: Sequence[ImageFile]) -> list[tuple[int, bool] | str]:
     with suppress(OSError, ValueError, TypeError):
         if len(known := json.loads(path.read_bytes())) == len(files):
             return known
-    made = [_verdict(file.path) for file in files]
+    made = [_verdict(file.path) for file in progress.counted(files, "checking images", len(files))]
     with suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
         write_whole(path, json.dumps(made))

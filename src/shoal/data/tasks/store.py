@@ -10,7 +10,7 @@ import hashlib
 import json
 from abc import ABC, abstractmethod
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -28,6 +28,7 @@ from shoal.data.records import hold_out
 from shoal.data.tasks.labels import classes_of
 from shoal.data.tokenizer import Part, Tokenizer
 from shoal.errors import UserError
+from shoal.utils import progress
 
 Rows = Sequence[Any]
 """A sample's rows, each a list or an array of ids."""
@@ -218,7 +219,7 @@ def write(
         UserError: no entry is left for training, or the classes are unusable.
     """
     spool = _Spool()
-    for entry in entries:
+    for entry in progress.counted(entries, "tokenising records"):
         if entry.validation and entry.label is not None and entry.label not in spool.first_of_class and not labels:
             accounting.drop(entry.place, "its class is not in the training data")
         else:
@@ -240,7 +241,7 @@ def write(
     }
     numbers = {label: number for number, label in enumerate(classes)}
     train, held = (([spool.ids_of(k, numbers, separator)] for k in order) for order in orders)
-    tokens.write(path, train, held, Verbatim(separator + 1), about)
+    tokens.write(path, train, held, tokens.Verbatim(separator + 1), about)
 
 
 def split(
@@ -264,18 +265,6 @@ def split(
             accounting.note(place, "in both the validation and the training data")
     apart = sorted((k for k, is_held in enumerate(held) if is_held), key=digests.__getitem__)
     return [k for k, is_held in enumerate(held) if not is_held], apart
-
-
-@dataclass
-class Verbatim:
-    """A `shoal.data.tokens.Writer` of arrays that hold ids already."""
-
-    vocab: int
-    begin: tuple[int, ...] = ()
-    end: tuple[int, ...] = ()
-
-    def pieces(self, document: NDArray[Any]) -> Iterator[NDArray[Any]]:
-        yield document
 
 
 class _Spool:

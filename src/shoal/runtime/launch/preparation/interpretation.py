@@ -17,9 +17,10 @@ from typing import Any
 from shoal.core.tasks import saved_task, suggested_task
 from shoal.data import formats
 from shoal.data.accounting import is_empty
+from shoal.data.content import plain
 from shoal.data.formats import columnar
 from shoal.data.records import Forms
-from shoal.data.records.names import ANSWERS, PROMPTS, SYSTEMS, plain, preference_pair
+from shoal.data.records.names import ANSWERS, PROMPTS, SYSTEMS, preference_pair
 from shoal.data.splits import find_files, find_splits
 from shoal.data.tasks import fields
 from shoal.data.tasks.fields import Records
@@ -49,17 +50,19 @@ class Invocation:
     Args:
         overrides: as given to ``--set``.
         class_names: by field, the names of the classes that records in memory have as numbers.
+        options: the other words of the command.
     """
 
     model: str
     data: Sequence[str]
     overrides: Sequence[str]
     class_names: Mapping[str, Sequence[str]]
+    options: Sequence[str] = ()
 
     def command(self, *options: str, data: Sequence[str] | None = None) -> str:
         """The same command with further `options`, or with other `data`."""
         settings = [word for override in self.overrides for word in ("--set", override)]
-        return shlex.join(["shoal", "finetune", self.model, *(data or self.data), *settings, *options])
+        return shlex.join(["shoal", "finetune", self.model, *(data or self.data), *self.options, *settings, *options])
 
     def with_fields(self, names: Sequence[str], *options: str) -> str:
         return self.command(*options, "--set", f"data.fields={toml.inline([*names])}")

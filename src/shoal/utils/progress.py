@@ -1,0 +1,34 @@
+"""Counts of long loops, for whichever command shows progress meanwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TypeVar
+
+T = TypeVar("T")
+EVERY = 500
+_show = ContextVar[Callable[[str], None]]("show", default=lambda text: None)
+
+
+@contextmanager
+def shown_by(show: Callable[[str], None]) -> Iterator[None]:
+    """In this context `show` gets the text of each count, and an empty one when the loop has ended."""
+    token = _show.set(show)
+    try:
+        yield
+    finally:
+        _show.reset(token)
+
+
+def counted(items: Iterable[T], activity: str, total: int | None = None) -> Iterator[T]:
+    """`items`, while their count is shown as in "tokenising records: 1,500 of 20,000"."""
+    show = _show.get()
+    of_total = "" if total is None else f" of {total:,}"
+    every = EVERY if total is None else max(1, min(EVERY, total // 100))
+    for number, item in enumerate(items, 1):
+        yield item
+        if number % every == 0:
+            show(f"{activity}: {number:,}{of_total}")
+    show("")
