@@ -20,7 +20,7 @@ from shoal.core import loading
 from shoal.data import tokens
 from shoal.errors import UserError
 from shoal.integrations import in_memory, notebook
-from shoal.runtime.launch.preparation import finetuning
+from shoal.runtime.launch.preparation import finetuning, job_writing
 from shoal.runtime.launch.preparation.slots import Slot
 from shoal.utils.devices import GpuInfo
 from task_jobs import CASES, FILMS, QUESTIONS, save_model, write_records
@@ -59,7 +59,7 @@ def test_records_are_tokenised_once(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     CASES[name].write(tmp_path)
     with mock.patch.object(tokens, "write", wraps=tokens.write) as write:
-        job = jobs.load(finetuning.write_job(finetuning.choose("model", [CASES[name].file])))
+        job = jobs.load(job_writing.write_job(finetuning.choose("model", [CASES[name].file])))
         digest = loading.load_corpus(job).digest()
     assert write.call_count == 1
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "empty"))
@@ -127,7 +127,7 @@ def test_a_run_that_was_begun_with_windows_resumes_with_them(shoal, home):
 
 def test_a_hosted_run_that_was_begun_with_a_window_for_each_of_four_members_keeps_its_batch(home):
     given = ("data.sequence=128",)
-    file = finetuning.write_job(finetuning.choose("model", ["fish.jsonl"], [*given, "data.pack=true", "batch.size=4"]))
+    file = job_writing.write_job(finetuning.choose("model", ["fish.jsonl"], [*given, "data.pack=true", "batch.size=4"]))
     folder = home / "runs/fish-open/1"
     folder.mkdir(parents=True)
     (folder / "job.toml").write_text(jobs.dump(jobs.load(file)))
@@ -268,3 +268,9 @@ def test_tables_and_numpy_values_become_records(home):
     for wrong in ([], [1], {"text": ["fine"]}, [{"text": object()}]):
         with pytest.raises(UserError):
             package.finetune("model", wrong)
+
+
+def test_the_commands_that_a_refusal_lists_keep_the_options(shoal, home):
+    write_records(home / "two.jsonl", [{"prompt": "a", "completion": "cod", "response": "oak"}] * 4)
+    ran = shoal("finetune", "model", "two.jsonl", "--host", "--memory", "1 GB", "--dry-run")
+    assert ran.status == 2 and ran.err.count("shoal finetune model two.jsonl --host --memory '1 GB' --set") == 2

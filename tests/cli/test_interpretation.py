@@ -14,7 +14,7 @@ from shoal.core import loading
 from shoal.data.tasks.images import decode_image
 from shoal.errors import Notice
 from shoal.integrations import in_memory
-from shoal.runtime.launch.preparation import finetuning
+from shoal.runtime.launch.preparation import finetuning, job_writing
 from task_jobs import FILMS, QUESTIONS, save_model, write_images, write_records
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:data. ")]
@@ -307,7 +307,7 @@ def test_model_for_another_purpose_trains_only_as_a_text_classifier(shoal, guess
 
 def test_resumed_run_keeps_its_reading_of_the_data(home):
     data = saved("a.jsonl", [{"text": each["question"], "response": each["answer"]} for each in QUESTIONS])
-    stored = jobs.load(finetuning.write_job(finetuning.choose("llama", [data])))
+    stored = jobs.load(job_writing.write_job(finetuning.choose("llama", [data])))
     (home / "runs/a/1").mkdir(parents=True)
     (home / "runs/a/1/job.toml").write_text(jobs.dump(stored.with_values({"data.fields": None})))
     assert stored.data.fields == ["text", "response"]

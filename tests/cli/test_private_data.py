@@ -19,7 +19,7 @@ from shoal import job as jobs
 from shoal.core import loading, private
 from shoal.errors import UserError
 from shoal.runtime.hooks.federation import members_needed, refuse_unfederated_plan
-from shoal.runtime.launch.preparation import finetuning, private_data
+from shoal.runtime.launch.preparation import finetuning, job_writing, private_data
 from shoal.runtime.launch.preparation.prepare import Prepared, prepare
 from shoal.runtime.launch.preparation.resources import Resources
 from task_jobs import CASES, FILMS, PREFERENCES, QUESTIONS, write_images, write_job, write_records
@@ -148,7 +148,7 @@ def test_unusable_data_is_reported_before_a_member_enters(tmp_path: Path, monkey
 def test_finetune_chooses_a_job_that_can_be_hosted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     CASES["texts"].write(tmp_path)
-    job = hosted(finetuning.write_job(finetuning.choose("model", ["data.csv"], private=True)).absolute()).job
+    job = hosted(job_writing.write_job(finetuning.choose("model", ["data.csv"], private=True)).absolute()).job
     assert (job.name, job.data.labels, job.run.epochs) == ("private", ["dull", "fine"], None)
     assert job.run.steps >= 10 * job.mixing.extra["period"]
 

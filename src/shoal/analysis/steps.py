@@ -119,7 +119,9 @@ class StepTable:
 
     def interrupted(self, job: Job) -> frozenset[int]:
         """Steps whose time includes an evaluation, a checkpoint or a membership change."""
-        periods = (job.run.eval_every, job.run.checkpoint_every) if self._losses else ()  # timing mode does neither
+        periods = (
+            (job.run.evaluation_period, job.run.checkpoint_every) if self._losses else ()
+        )  # timing mode does neither
         due = {step for step in self.ended if any(n and step % n == 0 for n in periods)}
         return frozenset((due | self._interrupted) & self.ended.keys() - {0})
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
@@ -90,13 +91,14 @@ def finetune(
 
     given = {"data.validation": validation, "model.task": task, "run.epochs": epochs, "run.steps": steps}
     given["data.system"] = system
+    local = {"workers": workers, "runs": None if runs == Path("runs") else runs}
     flags = [f"{key}={toml.inline(value)}" for key, value in given.items() if value is not None]
     with ForkServer.started_early(starting(silent=as_json), pretrained_modules()), ExitStack() as stack:
         with starting(silent=as_json):
             from shoal.analysis.report.progress import json_line
             from shoal.analysis.report.samples import Preview
             from shoal.core import resolution
-            from shoal.runtime.launch.preparation import finetuning
+            from shoal.runtime.launch.preparation import finetuning, job_writing
 
         stack.enter_context(resolution.resolving())  # planning uses the corpus and the skeleton of the choices
         with waiting("reading the data and the model's configuration", silent=as_json):
@@ -109,14 +111,15 @@ def finetune(
                 workers=workers,
                 memory_bytes=memory_bytes,
                 resumed_in=runs if resume else None,
+                options=_words({"host": host, "private": private, "relay": relays, **hosting, **local}),
             )
             preview = Preview.of(finetuning.chosen_job(settings))
-        file = finetuning.write_job(settings)
+        file = job_writing.write_job(settings)
         if as_json:
             job = {"kind": "job", "file": str(file), "settings": [asdict(setting) for setting in settings]}
             json_line(job | preview.to_json())
         else:
-            typer.echo("\n".join(finetuning.describe(settings, file)))
+            typer.echo("\n".join(job_writing.describe(settings, file)))
             preview.show()
         if dry_run:
             return
@@ -125,3 +128,15 @@ def finetune(
         else:
             workers = workers or finetuning.default_workers(settings)
             training.train(file, resume=resume, workers=workers, runs=runs, as_json=as_json)
+
+
+def _words(options: Mapping[str, Any]) -> list[str]:
+    """The options that were given, as they are typed."""
+    words = []
+    for name, value in options.items():
+        if value is True:
+            words.append(f"--{name}")
+        elif value:
+            for each in value if isinstance(value, list) else [value]:
+                words += [f"--{name}", str(each)]
+    return words

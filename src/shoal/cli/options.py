@@ -44,6 +44,10 @@ Run = Annotated[Path, typer.Argument(help="A run's folder.", autocompletion=comp
 RunOrRuns = Annotated[
     Path, typer.Argument(help="A run's folder, or runs/JOB for the job's newest run.", autocompletion=complete_run)
 ]
+CheckpointStep = Annotated[
+    int | None, typer.Option("--step", help="Step of the checkpoint (default: the best if it was kept, or the newest).")
+]
+AskedPeer = Annotated[str | None, typer.Option("--peer", help="Ask this worker's copy (default: the mean).")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
 T = TypeVar("T")

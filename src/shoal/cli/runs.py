@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from shoal.cli.options import AsJson, Run, RunOrRuns
+from shoal.cli.options import AsJson, CheckpointStep, Run, RunOrRuns
 from shoal.cli.waiting import waiting
 from shoal.errors import UserError
 from shoal.utils.text import plural
@@ -118,7 +118,7 @@ def export(
     out: Annotated[
         Path | None, typer.Option("--out", help="Folder to write (default: RUN/export, or RUN/gguf).")
     ] = None,
-    step: Annotated[int | None, typer.Option("--step", help="Step of the checkpoint (default: the newest).")] = None,
+    step: CheckpointStep = None,
     peer: Annotated[str | None, typer.Option("--peer", help="Export this worker's copy (default: the mean).")] = None,
     layout: Annotated[
         str | None,
@@ -165,7 +165,7 @@ def export(
     from shoal.analysis.report.metrics import reported
     from shoal.core.tasks import load_task
     from shoal.runtime.elastic.elastic_pipeline import is_pooled
-    from shoal.runtime.export.export import ADAPTER, FILE, LAYOUTS, newest
+    from shoal.runtime.export.export import ADAPTER, FILE, LAYOUTS, chosen
     from shoal.runtime.export.export import export as write
     from shoal.runtime.export.export_files import GGUF, MODELFILE, check_gguf, first_in_the_way
     from shoal.runtime.launch.preparation.prepare import read
@@ -189,7 +189,7 @@ def export(
     if not force and (existing := first_in_the_way(target, layout=layout, gguf=gguf)) is not None:
         problem = "a model exists already" if existing.name in (FILE, ADAPTER) else "it exists already"
         raise UserError(problem, file=str(existing), hint="write --force, or another --out")
-    found, kind = newest(folder.checkpoints, step), None if dtype is None else getattr(torch, dtype)
+    found, kind = chosen(folder.checkpoints, step), None if dtype is None else getattr(torch, dtype)
     with waiting("writing the model", silent=as_json):
         done = write(
             prepared.job,

@@ -18,11 +18,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.samples import Preview
 from shoal.analysis.report.summary import Summary
+from shoal.core.state import checkpoint
 from shoal.errors import ShoalError, UserError
 from shoal.integrations import in_memory
-from shoal.runtime.launch.preparation import finetuning
+from shoal.runtime.launch.preparation import finetuning, job_writing
 from shoal.runtime.launch.preparation.resuming import last_ended
 from shoal.utils import toml
 
@@ -42,7 +44,8 @@ class Finetuned:
     Args:
         folder: the run's folder, for commands such as ``shoal report``.
         job: the job file that was written.
-        loss_before, loss: on held-out data, before and after training; None without such data.
+        loss_before, loss: on held-out data, before training and of the checkpoint that is used, which is the best
+            one; None without such data.
         accuracy: on held-out data, from 0 to 1, for classifiers and DPO.
     """
 
@@ -127,8 +130,8 @@ def finetune(
         resumed_in=runs if resume else None,
         class_names=in_memory.class_names(data),
     )
-    file = finetuning.write_job(chosen)
-    _show("\n".join(finetuning.describe(chosen, file)) + "\n")
+    file = job_writing.write_job(chosen)
+    _show("\n".join(job_writing.describe(chosen, file)) + "\n")
     Preview.of(finetuning.chosen_job(chosen)).show()
     workers = workers or (None if host else finetuning.default_workers(chosen))
     options = [f"--runs={runs}", *["--resume"] * resume, *[f"--workers={workers}"] * (workers is not None)]
@@ -137,13 +140,15 @@ def finetune(
     folder = last_ended(runs, f"{name}-open" if host else name)
     if folder is None or (summary := Summary.read(folder)) is None:
         raise ShoalError(f"the run ended without a summary in {runs}")
+    metrics = reported(folder)
+    best_step = checkpoint.best_step(folder.checkpoints) if summary.best_checkpoint else None
     return Finetuned(
         folder=folder.root.resolve(),
         job=file.resolve(),
         steps=summary.step,
         loss_before=summary.held_out_before,
-        loss=summary.held_out_loss,
-        accuracy=summary.held_out_accuracy,
+        loss=summary.held_out_loss if best_step is None else metrics.held_out.get(best_step),
+        accuracy=summary.held_out_accuracy if best_step is None else metrics.held_out_accuracy.get(best_step),
     )
 
 

@@ -72,11 +72,15 @@ class Metrics(ExitStack):
             self._writer.close()
 
     def _to_tensorboard(self, report: Report) -> None:
-        step = report.fields["step"]
-        where = "train" if report.kind == "step" else "held-out"
-        for name, value in report.fields.items():
-            if name != "step" and isinstance(value, int | float):
-                self._writer.add_scalar(f"{where}/{name}", value, step)
+        for name, value in scalars(report).items():
+            self._writer.add_scalar(name, value, report.fields["step"])
+
+
+def scalars(report: Report) -> dict[str, float]:
+    """The metrics in `report`, as TensorBoard and trackers name them."""
+    where = "train" if report.kind == "step" else "held-out"
+    numbers = {name: value for name, value in report.fields.items() if isinstance(value, int | float)}
+    return {f"{where}/{name}": value for name, value in numbers.items() if name != "step" and report.kind in _KEPT}
 
 
 @dataclass(slots=True)
@@ -92,6 +96,13 @@ class Reported:
     held_out_accuracy: dict[int, float] = field(default_factory=dict)
     sent_bytes: int = 0
     """By all workers so far."""
+    evaluators: dict[int, frozenset[str]] = field(default_factory=dict)
+    """With private data, the members whose losses make up the held-out loss."""
+
+    def comparable_held_out(self, also: int | None = None) -> dict[int, float]:
+        """The held-out losses on the same data as the last one, and that of the step `also`."""
+        last = self.evaluators.get(max(self.held_out, default=0))
+        return {step: loss for step, loss in self.held_out.items() if step == also or self.evaluators.get(step) == last}
 
 
 def reported(folder: RunFolder) -> Reported:
@@ -107,6 +118,8 @@ def reported(folder: RunFolder) -> Reported:
                 for name, values in series[line["kind"]].items():
                     if line.get(name) is not None:
                         values[int(line["step"])] = float(line[name])
+                if line["kind"] == "eval" and "members" in line:
+                    found.evaluators[int(line["step"])] = frozenset(line["members"])
                 if line["kind"] == "step":
                     found.sent_bytes = int(line["sent_bytes"])
     return found

@@ -18,6 +18,8 @@ class Commands:
         options: of an elastic run, this machine's options for ``shoal join``.
         peer: the worker to name in chat and export, where the workers hold different models.
         can_chat: the model is pretrained and takes prompts.
+        can_evaluate: `shoal evaluate` has held-out questions or labels.
+        may_train_longer: the held-out loss has not stopped falling.
         can_replay: `shoal replay` accepts the run as it has just ended.
         expelled: the members of the elastic run refuse this machine.
     """
@@ -26,6 +28,8 @@ class Commands:
     options: tuple[str, ...] = ()
     peer: str | None = None
     can_chat: bool = True
+    can_evaluate: bool = False
+    may_train_longer: bool = True
     can_replay: bool = True
     expelled: bool = False
 
@@ -42,13 +46,13 @@ def after_fixed_run(
         return resume, *replay
     if not steps:
         return replay
-    longer = f"{resume} --steps {2 * steps}"
+    longer = _longer(commands, steps)
     if not pretrained:
-        return longer, *replay
+        return *longer, *replay
     if not commands.can_chat:
-        return export(commands, folder, checkpoint), longer
+        return export(commands, folder, checkpoint), *longer
     chat = shlex.join(["shoal", "chat", str(folder.root), *_peer_option(commands)])
-    return chat, export(commands, folder, checkpoint), longer
+    return chat, export(commands, folder, checkpoint), *_evaluate(commands, folder), *longer
 
 
 def after_elastic_run(
@@ -65,16 +69,15 @@ def after_elastic_run(
     is_whole = checkpoint is not None and Path(checkpoint).parent == folder.checkpoints
     is_over = done or commands.expelled
     if checkpoint is not None and is_whole and (is_over or _is_final(checkpoint, steps)):
-        if not hosted or commands.expelled:
-            return (export(commands, folder, checkpoint),)
-        return export(commands, folder, checkpoint), f"{resume} --steps {2 * steps}"
+        longer = _longer(commands, steps) if hosted and not commands.expelled else ()
+        return export(commands, folder, checkpoint), *_evaluate(commands, folder), *longer
     if is_over:
         return ()
     return (resume,) if hosted and alone else (rejoin,)
 
 
 def export(commands: Commands, folder: RunFolder, checkpoint: str) -> str:
-    """The command that exports `checkpoint`, the newest, and keeps earlier exports."""
+    """The command that exports the run, whose newest is `checkpoint`, and keeps earlier exports."""
     words = ["shoal", "export", str(folder.root), *_peer_option(commands)]
     if any((folder.root / "export").glob("*.safetensors")):
         out = folder.root / f"export-{_step_of(checkpoint)}"
@@ -82,6 +85,15 @@ def export(commands: Commands, folder: RunFolder, checkpoint: str) -> str:
         if out.exists():
             words.append("--force")
     return shlex.join(words)
+
+
+def _evaluate(commands: Commands, folder: RunFolder) -> tuple[str, ...]:
+    command = shlex.join(["shoal", "evaluate", str(folder.root), *_peer_option(commands)])
+    return (command,) if commands.can_evaluate else ()
+
+
+def _longer(commands: Commands, steps: int) -> tuple[str, ...]:
+    return (f"{commands.start} --resume --steps {2 * steps}",) if commands.may_train_longer else ()
 
 
 def _peer_option(commands: Commands) -> list[str]:

@@ -15,7 +15,9 @@ from shoal.analysis.report.members import Results, result_lines, round_lines
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, export
+from shoal.analysis.report.overfitting import Lowest, earlier_lowest, overfitting_lines
 from shoal.analysis.report.progress import Progress, epsilon_text
+from shoal.core.state import checkpoint as checkpoints
 from shoal.core.tasks import described_task
 from shoal.data.accounting import Accounting
 from shoal.runtime.launch.messages import Failure
@@ -49,6 +51,8 @@ class Summary:
         missing: the members of a finished elastic run that are not known to have its model.
         work_shares: member of an elastic run → its fraction of the computation.
         speed_up: of their steps over this worker alone, estimated from its own speed in them.
+        lowest: the lowest held-out loss, unless the last evaluation had it.
+        best_checkpoint: of that step, if it was kept.
         task: says what a loss is counted per, and what the accuracies (from 0 to 1) mean.
     """
 
@@ -94,6 +98,8 @@ class Summary:
     missing: Sequence[str] = field(default_factory=list)
     work_shares: Mapping[str, float] = field(default_factory=dict)
     speed_up: float | None = None
+    lowest: Lowest | None = None
+    best_checkpoint: str | None = None
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -105,7 +111,8 @@ class Summary:
         with suppress(OSError, ValueError, TypeError, LookupError):
             raw = json.loads(folder.summary.read_text(encoding="utf-8"))
             failures = tuple(Failure(**failure) for failure in raw["failures"])
-            return cls(**raw | {"failures": failures, "next": tuple(raw["next"])})
+            lowest = raw.get("lowest") and Lowest(**raw["lowest"])
+            return cls(**raw | {"failures": failures, "next": tuple(raw["next"]), "lowest": lowest})
         return None
 
     def lines(self) -> list[str]:
@@ -142,6 +149,7 @@ class Summary:
         shares = [("held-out", self.held_out_accuracy), ("training", self.train_accuracy)]
         if text := ", ".join(f"{name} {share:.1%}" for name, share in shares if share is not None):
             rows.append(("accuracy", f"{text} {task.accuracy_meaning}".rstrip()))
+        rows += self._overfitting()
         rows += [("" if n else "members", line) for n, line in enumerate(result_lines(self.held_out_members))]
         rows += [("" if n else "rounds", line) for n, line in enumerate(round_lines(self.member_rounds, self.rounds))]
         counts = {"drawn again after a failure": self.again, "trained twice during a network partition": self.twice}
@@ -155,6 +163,14 @@ class Summary:
                 )
             ]
         return rows
+
+    def _overfitting(self) -> list[tuple[str, str]]:
+        if self.lowest is None or not (self.lowest.overfitted or self.best_checkpoint):
+            return []
+        label = "overfitted" if self.lowest.overfitted else "best"
+        return [
+            ("" if n else label, line) for n, line in enumerate(overfitting_lines(self.lowest, self.best_checkpoint))
+        ]
 
     def _missing(self) -> list[tuple[str, str]]:
         if not self.missing:
@@ -246,11 +262,22 @@ def summarize(
     seconds = max([progress.seconds, *(e.seconds for e in ends)])
     steps_per_s = max(0, step - progress.first_step) / seconds if seconds > 0 else 0.0
     kept = next((e.checkpoint for e in ends if e.checkpoint), None) or progress.checkpoint or checkpoint
-    before = progress.held_out_before or reported(folder).held_out.get(0)  # from an earlier session, if resumed
+    metrics = reported(folder)
+    before = progress.held_out_before or metrics.held_out.get(0)  # from an earlier session, if resumed
     before = progress.held_out_before if progress.held_out_members else before  # then of the same members
     only_baseline = step > 0 and not progress.held_out_step and held_out == progress.held_out_before
     compared = status != "failed" and before is None and not progress.pretrained
     commands = Commands(start=command) if isinstance(command, str) else command
+    best_step = checkpoints.best_step(folder.checkpoints)
+    lowest = earlier_lowest(metrics.comparable_held_out(best_step), best_step)
+    best_checkpoint = None
+    if lowest is not None and best_step in checkpoints.committed(folder.checkpoints)[:-1]:
+        best_checkpoint = str(checkpoints.step_folder(folder.checkpoints, best_step))
+    if lowest is not None and (lowest.overfitted or best_checkpoint):
+        commands = replace(commands, may_train_longer=False)
+    is_over = status == "done"
+    if status == "stopped" and world not in ("open", "joined") and lowest is not None and lowest.overfitted:
+        is_over = True  # resuming it would not help
     prompt, sample_before = _sample_before(progress, folder)
     return Summary(
         name=name,
@@ -285,13 +312,15 @@ def summarize(
         failures=tuple(failures),
         privacy=progress.privacy,
         held_out_members={} if only_baseline else progress.held_out_members,
-        next=_next(commands, folder, world, progress, kept, done=status == "done", workers_here=len(ends)),
+        next=_next(commands, folder, world, progress, kept, done=is_over, workers_here=len(ends)),
         pace_debt=pace_debt or {},
         memory_above_plan=memory_above_plan or {},
         rounds=max([0, *(e.rounds for e in ends)]),
         member_rounds=next((e.member_rounds for e in ends), {}),
         missing=next((list(e.missing) for e in ends), []),
         work_shares=progress.overall.shares,
+        lowest=lowest,
+        best_checkpoint=best_checkpoint,
         speed_up=progress.overall.speed_up,
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),

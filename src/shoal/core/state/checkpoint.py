@@ -28,6 +28,7 @@ import safetensors
 import safetensors.torch
 from torch import Tensor
 
+from shoal.core.state import best
 from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.utils.files import sync, write_whole, writing
@@ -233,6 +234,26 @@ def committed(folder: Path) -> list[int]:
     return [step for step in _steps(folder) if (step_folder(folder, step) / MANIFEST).is_file()]
 
 
+def best_so_far(folder: Path) -> best.Best | None:
+    """What the newest checkpoint with a readable manifest records."""
+    for step in reversed(committed(folder)):
+        with suppress(UserError):
+            return best.in_meta(find(folder, step).meta)
+    return None
+
+
+def best_step(folder: Path) -> int | None:
+    """The step of `best_so_far`. A member that joined later has no checkpoint of it."""
+    record = best_so_far(folder)
+    return None if record is None else record.step
+
+
+def expendable(folder: Path) -> list[int]:
+    """The committed checkpoints but the newest, in the order in which a full disk deletes them: the best one last."""
+    best_one = best_step(folder)
+    return sorted(committed(folder)[:-1], key=lambda step: step == best_one)
+
+
 def offers(folder: Path, *, peers: Sequence[Peer], mine: Peer) -> list[int]:
     """The steps that peer `mine` can resume from, oldest first: those with an undamaged manifest and shards.
 
@@ -310,7 +331,7 @@ def shard_file(found: Found, peer: Peer) -> Path:
 def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:
     """Delete all but the newest `keep` committed checkpoints, and unfinished ones older than the newest whole one.
 
-    The newest intact checkpoint stays whatever `keep` says, and so do files that Shoal did not write.
+    The newest intact checkpoint and the best one stay whatever `keep` says, and so do files that Shoal did not write.
 
     Args:
         mine: the calling peer. If peers do not share a disk, a checkpoint counts as intact when this peer's shard and
@@ -320,14 +341,15 @@ def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:
         The steps deleted, oldest first.
     """
     steps = _steps(folder)
-    if {*steps} <= {*committed(folder)[-max(keep, 1) :]}:  # nothing could go, so no shard need be hashed
+    best_one = best_step(folder)
+    if {*steps} <= {best_one, *committed(folder)[-max(keep, 1) :]}:  # nothing could go, so no shard need be hashed
         return []
     whole = next((step for step in reversed(steps) if _is_whole(folder, step, mine)), None)
     if whole is None:
         return []
     newest_whole = find(folder, whole)
     apart = len(_here(newest_whole)) < len(newest_whole.shards)
-    stay = {whole, *committed(folder)[-max(keep, 1 + apart) :]}
+    stay = {whole, best_one, *committed(folder)[-max(keep, 1 + apart) :]}
     gone = [step for step in steps if step < whole and step not in stay]
     for step in gone:
         withdraw(folder, step)
@@ -335,13 +357,13 @@ def prune(folder: Path, keep: int, *, mine: Peer | None = None) -> list[int]:
 
 
 def make_room(folder: Path) -> bool:
-    """Delete the oldest checkpoint, if the local shards of a newer one are intact. Returns whether it did."""
+    """Delete the most `expendable` checkpoint, if the local shards of a newer one are intact. False if none is."""
     steps = committed(folder)
     for step in reversed(steps[1:]):
         with suppress(UserError):
             found = find(folder, step)
             _verify_shards(found, only=_here(found) or None)
-            withdraw(folder, steps[0])
+            withdraw(folder, next(older for older in expendable(folder) if older < step))
             return True
     return False
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any, Literal
 
 from pydantic import Field, field_validator, model_validator
@@ -67,6 +68,19 @@ class Run(Table):
     eval_batches: int = Field(
         default=8, ge=1, description="Micro-batches per evaluation. Raise it if the held-out loss is noisy."
     )
+    keep_best: bool = Field(
+        default=False,
+        description="Save a checkpoint whenever an evaluation has the lowest held-out loss so far, and keep it. It is"
+        " then the default of `shoal chat`, `evaluate`, `serve` and `export`. `shoal finetune` sets it.",
+    )
+    patience: int | None = Field(
+        default=None,
+        ge=1,
+        le=limits.STEPS,
+        examples=[2],
+        description="Early stopping: end the run after this many evaluations without a lower held-out loss. It implies"
+        " keep_best, and ten evaluations unless eval_every is set (default: train all steps).",
+    )
     checkpoint_interval: Seconds = Field(
         default=600.0,
         ge=0,
@@ -107,6 +121,12 @@ class Run(Table):
         description="Warn at an evaluation if the workers' parameters differ by more than this fraction of their norm.",
     )
     tensorboard: bool = Field(default=False, description="Also write TensorBoard logs (needs shoal[tensorboard]).")
+    tracker: Literal["wandb", "trackio", "mlflow"] | None = Field(
+        default=None,
+        examples=["wandb"],
+        description="Also send the settings and metrics to this experiment tracker (needs the extra of that name). It"
+        " is configured by its own environment variables.",
+    )
     max_bad_steps: int = Field(
         default=10,
         ge=1,
@@ -118,6 +138,16 @@ class Run(Table):
     def _steps_replace_interval(cls, data: Any) -> Any:
         steps = isinstance(data, dict) and "checkpoint_every" in data
         return {"checkpoint_interval": "0 s", **data} if steps else data
+
+    @model_validator(mode="before")
+    @classmethod
+    def _patience_keeps_best(cls, data: Any) -> Any:
+        return {**data, "keep_best": True} if isinstance(data, dict) and data.get("patience") else data
+
+    @property
+    def evaluation_period(self) -> int:
+        """Steps between evaluations; 0 if there is only the last."""
+        return self.eval_every or (math.ceil(self.steps / 10) if self.patience else 0)
 
     @field_validator("transport")
     @classmethod

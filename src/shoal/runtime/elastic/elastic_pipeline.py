@@ -30,6 +30,7 @@ from shoal.core import loading
 from shoal.core.decisions import LONG_WAIT_S, all_gather
 from shoal.core.inputs import with_restored_model
 from shoal.core.plan import Plan
+from shoal.core.state.best import latest
 from shoal.core.world import Members, Peer, Tag, World
 from shoal.errors import FINISHED, NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
@@ -54,6 +55,7 @@ from shoal.runtime.elastic.resharding import Shard, State, Version
 from shoal.runtime.elastic.spares import Notices, among
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.early_stopping import is_last_step
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
 from shoal.runtime.loop.log_exchange import receive_logs
 from shoal.runtime.loop.membership import LOAD, Membership
@@ -79,6 +81,8 @@ REPLICATE_S = 30.0
 """The least time between checkpoints."""
 REPLICATION_SHARE = 0.1
 """The largest share of the time for which a checkpoint is being written or copied."""
+SHARED_KEYS = {"steps", "seed", "log_every", "eval_every", "keep_best", "patience", "checkpoint_every", "sample"}
+"""The keys of ``[run]`` on which all members must agree."""
 
 
 def is_pooled(job: Job) -> bool:
@@ -252,7 +256,8 @@ class Pool(Membership):
             state = resharding.newest({peer: status.held for peer, status in reports.items()})
             self._confirmed = max(status.confirmed for status in reports.values())
             self._servers = {peer for peer, status in reports.items() if status.serves and not status.leaving}
-            if state is not None and state.saved and state.step >= self._job.run.steps:
+            history.best = latest(status.best for status in reports.values())
+            if state is not None and state.saved and is_last_step(self._job, state.step, history.best):
                 reports = await self._hand_over(reports, state)
             order = await self._planner.order(reports, state, self._placement, self._names)
             entered = await self._reshard(reports, state, order) if order.plan else order.why
@@ -261,10 +266,10 @@ class Pool(Membership):
             if entered is not None:
                 if state is not None:
                     cluster = cluster_of({peer: status.machine for peer, status in reports.items()})
-                    if (saved := await self._holdings.save_live(state, cluster)) is not None:
+                    if (saved := await self._holdings.save_live(state, cluster, history.best)) is not None:
                         self._replicated(state.step, saved)
                     history.done = state.step
-                finished = history.done >= self._job.run.steps and entered != ""  # do not wait only to evaluate
+                finished = history.is_at_end(self._job) and entered != ""  # do not wait only to evaluate
                 if (finished and not self._servers) or all(status.leaving for status in reports.values()):
                     return None
                 self._wait(entered)
@@ -312,6 +317,7 @@ class Pool(Membership):
             speeds=self._planner.speeds.known,
             has_baseline=self._history.has_baseline,
             baseline_batches=self._history.baseline.batches,
+            best=latest([self._history.best, self._holdings.best]),
             ways=None if parts is None else parts.trainer.unfinished(self._history.done),
         )
         reports = await self._gather("status", own_status)
@@ -424,7 +430,7 @@ class Pool(Membership):
         self._holdings.meta = manifest_meta(job, parts.corpus, parts.loaded.frozen)
         self._move_s = self._move_s if loaded is None else world.now() - began
         compared = {name: digest for name, digest in brief(hello(plan, parts, [])).items() if name != "weights"}
-        run = job.run.model_dump(include={"steps", "seed", "log_every", "eval_every", "checkpoint_every", "sample"})
+        run = job.run.model_dump(include=SHARED_KEYS)
         compared["plan"] = hashlib.sha256(repr((run, job.batch.size, job.optimizer.lr)).encode()).hexdigest()[:16]
         return Loaded(contents=tuple(resharding.contents(resharding.live(parts))), hello=compared)
 
@@ -477,6 +483,7 @@ class Pool(Membership):
             await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
 
     def _replicated(self, step: int, result: Path | str) -> None:
+        self._history.best = latest([self._history.best, self._holdings.best])
         self._history.record_checkpoint(step, result, self._run_options.tell)
 
     def _wait(self, why: str) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
+from shoal.core.state.best import Best, as_meta, in_meta, latest
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.elastic import resharding
@@ -67,6 +68,13 @@ class Holdings:
     def confirmed(self) -> int:
         """The last step that is known to have been replicated."""
         return 0 if self._store is None else self._store.confirmed
+
+    @property
+    def best(self) -> Best | None:
+        """The latest that a checkpoint records, if the job keeps the best one."""
+        if self._store is None or not self._job.run.keep_best:
+            return None
+        return latest(map(in_meta, self._store.metadata()))
 
     def held(self) -> tuple[Held, ...]:
         return (*(() if self._store is None else self._store.held()), *(() if self._live is None else (self._live,)))
@@ -132,7 +140,7 @@ class Holdings:
             on_wait=self._on_wait,
         )
 
-    async def save_live(self, state: State, cluster: Cluster) -> Path | str | None:
+    async def save_live(self, state: State, cluster: Cluster, best: Best | None) -> Path | str | None:
         """Checkpoint `state` if it exists only in memory. All members call this; returns as `Replicator.replicate`."""
         replicator = self.replicator(state.version, state.holders, cluster)
         if replicator is None or state.saved or not state.step:
@@ -140,7 +148,7 @@ class Holdings:
         own_report: dict[str, Any] = {}
         for shard in self.shards(state).values():
             write = partial(replicator.write, state.step, shard, {"job": self.meta["trained_by"]})
-            own_report = await self._world.run(write, DISK) | {"meta": self.meta}
+            own_report = await self._world.run(write, DISK) | {"meta": {**self.meta, **as_meta(best)}}
         return await replicator.replicate(state.step, own_report, stopped=True)
 
 

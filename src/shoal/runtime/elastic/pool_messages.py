@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from shoal.core.state.best import Best
 from shoal.core.world import Peer
 from shoal.runtime.elastic.placement import Machine
 from shoal.runtime.elastic.resharding import Held, State
@@ -33,6 +34,7 @@ class Status:
         speeds: its `StageSpeeds.known`.
         has_baseline: it has just evaluated the initial model.
         baseline_batches: the batches of that evaluation which it has done, if it was cut short.
+        best: the latest that it knows.
     """
 
     machine: Machine
@@ -50,6 +52,7 @@ class Status:
     speeds: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     has_baseline: bool = False
     baseline_batches: int = 0
+    best: Best | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

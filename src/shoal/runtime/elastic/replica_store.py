@@ -101,8 +101,10 @@ class Store:
             return stored.path
         public = self.published(step)
         _link(stored, public)
+        best_step = checkpoint.best_step(self._published)
         for older in checkpoint.committed(self._published)[: -self._job.run.keep]:
-            checkpoint.withdraw(self._published, older)
+            if older != best_step:
+                checkpoint.withdraw(self._published, older)
         return public
 
     def with_room(self, write: Callable[[], T]) -> T:

@@ -16,6 +16,7 @@ from typing import Any
 
 from shoal.core.decisions import all_gather
 from shoal.core.plan import Plan
+from shoal.core.state.best import Best, latest
 from shoal.core.world import Members, Peer, Tag, World
 from shoal.errors import PeerError, PeerLost, UserError
 from shoal.job import Job
@@ -49,6 +50,7 @@ class RollCall:
         restored: that model is from its own checkpoint, which it may have finished without the others.
         serves: it keeps the finished run up.
         idle: it has evaluated and saved that model together with all present members.
+        best: as in its `History`.
     """
 
     attendance: Attendance
@@ -58,6 +60,7 @@ class RollCall:
     restored: bool
     serves: bool
     idle: bool
+    best: Best | None = None
 
     def has_final_model(self, calls: Sequence[RollCall]) -> bool:
         """A restored model gives way to one that is served."""
@@ -93,19 +96,20 @@ class Replicas(Membership):
         self._first = parts = self._executor(own_plan).assemble(clients=plan.peers, preloaded=preloaded)
         if (reader := self._reader(parts)) is not None and (restored := await world.run(reader.load_alone, LOAD)):
             self._history.done = self._history.reported_step = restored[0]
+            self._history.best = reader.best_at(restored[0])
             self._group.resume(parts, *restored)
-            self._restore(*restored)
+            self._restore(restored[1])
             world.event("resume", step=restored[0])
         if world.members.mark == 0 or len(world.present) > len(world.peers):
             await self._group.measure(parts)  # before it asks to join, so that nobody waits for this
 
-    def _restore(self, done: int, meta: Mapping[str, Any]) -> None:
+    def _restore(self, meta: Mapping[str, Any]) -> None:
         """Restore what `_kept` has added to the group's metadata."""
         history = self._history
         history.attendance.restore(meta)
         if self._run_options.local_workers is not None and self._first.trainer.holds_whole_model:
-            complete = done >= self._job.run.steps
-            history.finished = complete or (self._run_options.serve and bool(meta.get("exhausted")))
+            serves_exhausted = self._run_options.serve and bool(meta.get("exhausted"))
+            history.finished = history.is_at_end(self._job) or serves_exhausted
             self._restored = history.finished
 
     def _kept(self, parts: Parts, done: int) -> dict[str, Any]:
@@ -233,6 +237,7 @@ class Replicas(Membership):
         parts = last or self._first
         by_member = await self._roll_call()
         calls = list(by_member.values())
+        history.best = latest(call.best for call in calls)
         finished = any(call.finished for call in calls)
         if finished and not all(call.has_final_model(calls) for call in calls):
             history.finished = by_member[self._world.me].has_final_model(calls)
@@ -248,7 +253,7 @@ class Replicas(Membership):
         self._assembled = self._assembled or len(members.peers) >= self._min_members
         if finished:
             history.finished = True
-            history.exhausted = history.done < self._job.run.steps
+            history.exhausted = not history.is_at_end(self._job)
             history.evaluated = -1
         return Epoch(
             world=group.world,
@@ -258,7 +263,7 @@ class Replicas(Membership):
             baseline=group.fresh or group.baseline_from > 0,
             baseline_from=group.baseline_from,
             note="" if finished or self.lacks_members() else group.note,
-            saves_last=finished or history.done >= self._job.run.steps,
+            saves_last=finished or history.is_at_end(self._job),
             idle=finished and all(call.idle for call in calls),
             report_pending=group.report_pending,
             checkpoint_pending=group.checkpoint_pending,
@@ -266,10 +271,10 @@ class Replicas(Membership):
         )
 
     async def _roll_call(self) -> dict[Peer, RollCall]:
-        """Every member's `RollCall`; none where members neither wait for each other nor come after the last step."""
+        """Every member's `RollCall`; none where it could not matter."""
         world = self._world
         history = self._history
-        if self._run_options.local_workers is None and not has_sites(self._job):
+        if self._run_options.local_workers is None and not has_sites(self._job) and not self._job.run.keep_best:
             return {}
         history.attendance.add_members(world.peers)
         own = RollCall(
@@ -280,6 +285,7 @@ class Replicas(Membership):
             restored=self._restored,
             serves=self._run_options.serve,
             idle={*world.peers} <= {*self._finished_with},
+            best=history.best,
         )
         tag = Tag(ROLL_CALL, part=(world.members.epoch,))
         calls = await all_gather(self._group.world, tag, own)

@@ -1,7 +1,7 @@
 """Checkpoints of a pooled run, copied to other members while training goes on.
 
-Every member gets all shards of an adapter, and of the last checkpoint. Otherwise each shard has one copy, on the next
-machine. A checkpoint is *confirmed* once each shard is on two disks; only then are older ones deleted.
+Every member gets all shards of an adapter, and of the best and the last checkpoint. Otherwise each shard has one copy,
+on the next machine. A checkpoint is *confirmed* once each shard is on two disks; only then are older ones deleted.
 
 A member that cannot write sends its shard from memory, and the copies that it should keep go to the next member too.
 It keeps its older checkpoints, and nobody else notices.
@@ -18,9 +18,11 @@ from typing import Any
 
 import torch
 from pydantic import TypeAdapter, ValidationError
+from torch import nn
 
 from shoal.core.decisions import LONG_WAIT_S, all_gather, read, to_payload
 from shoal.core.state import checkpoint
+from shoal.core.state.best import Best, in_meta
 from shoal.core.state.checkpoint import ShardInfo
 from shoal.core.world import Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
@@ -32,7 +34,7 @@ from shoal.runtime.elastic.spares import among
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import Saver, cannot_write
-from shoal.runtime.loop.resume_checks import manifest_meta
+from shoal.runtime.loop.early_stopping import is_last_step
 from shoal.runtime.step.setup import Parts
 from shoal.utils.text import size
 
@@ -52,9 +54,10 @@ _INFOS = TypeAdapter(list[ShardInfo])
 DISK = Work("replica", lane="to_host", slow=True)
 
 
-def to_all(job: Job, step: int) -> bool:
+def to_all(job: Job, step: int, best: Best | None) -> bool:
     """Whether every member gets all shards of this checkpoint."""
-    return job.model.adapt.name != "none" or step >= job.run.steps
+    is_best = best is not None and best.step == step
+    return job.model.adapt.name != "none" or is_best or is_last_step(job, step, best)
 
 
 def targets(
@@ -142,8 +145,11 @@ class Replicator:
             own_header: of a writer, the result of `write` and the manifest's ``"meta"``.
             stopped: training has stopped for it, as it has for the last checkpoint.
         """
-        with self._reporting_waits() if stopped or step >= self.job.run.steps else nullcontext():
+        with self._reporting_waits() if stopped or self._is_last(step, own_header.get("meta", {})) else nullcontext():
             return await self._replicate(step, own_header)
+
+    def _is_last(self, step: int, meta: Mapping[str, Any]) -> bool:
+        return is_last_step(self.job, step, in_meta(meta))
 
     async def _replicate(self, step: int, own_header: Mapping[str, Any]) -> Path | str:
         world = self.world
@@ -159,22 +165,23 @@ class Replicator:
         for header in headers.values():
             self.attendance.restore(header)
         full = self._full | {peer for peer, header in headers.items() if "problem" in header}
-        destinations = targets(self.writers, self.hosts, everywhere=to_all(self.job, step), full=full)
+        meta = headers[self.writers[0]]["meta"]
+        destinations = targets(self.writers, self.hosts, everywhere=to_all(self.job, step, in_meta(meta)), full=full)
         receivers = destinations.get(world.me, ())
         sends = [world.spawn(self._send(infos[world.me], to, step, len(receivers)), PIECE) for to in receivers]
         incoming = [(infos[peer], peer) for peer, to in destinations.items() if world.me in to]
         problem = await self._receive_all(incoming, step)
         result = str(own_header.get("problem", problem))
-        result = result or await self._commit(step, [*infos.values()], headers[self.writers[0]]["meta"])
+        result = result or await self._commit(step, [*infos.values()], meta)
         for send in sends:  # after the commit, which a slow receiver must not delay
             await send
         self._unwritten.pop(step, None)
         if isinstance(result, str):
             await world.run(partial(self.store.discard, self.version, step), DISK)
-        return await self._conclude(step, result, destinations)
+        return await self._conclude(step, meta, result, destinations)
 
     async def _commit(self, step: int, infos: Sequence[ShardInfo], meta: Mapping[str, Any]) -> Path | str:
-        if step >= self.job.run.steps:
+        if self._is_last(step, meta):
             self.attendance.add_results(step, self.hosts)
         meta = {**meta, attendance.KEY: asdict(self.attendance)}
         commit = partial(self.store.commit, self.version, step, infos, meta)
@@ -218,10 +225,10 @@ class Replicator:
             await send
         if isinstance(result, str) and world.me not in state.holders:
             await world.run(partial(self.store.discard, self.version, step), DISK)
-        await self._exchange_results(step, result)
+        await self._exchange_results(step, header["meta"], result)
         return result
 
-    async def _exchange_results(self, step: int, result: Path | str) -> dict[Peer, _Stored]:
+    async def _exchange_results(self, step: int, meta: Mapping[str, Any], result: Path | str) -> dict[Peer, _Stored]:
         """Learn which members have stored the checkpoint."""
         world = self.world
         own_report = _Stored(result if isinstance(result, str) else "")
@@ -231,13 +238,15 @@ class Replicator:
             reports = await all_gather(members, self._tag(STORED, step), own_report, within=LONG_WAIT_S)
         self._full.clear()
         self._full.update(peer for peer, report in reports.items() if report.problem)
-        if step >= self.job.run.steps:
+        if self._is_last(step, meta):
             self.attendance.add_results(step, reports, self._full)
         return reports
 
-    async def _conclude(self, step: int, result: Path | str, destinations: Mapping[Peer, Sequence[Peer]]) -> Path | str:
+    async def _conclude(
+        self, step: int, meta: Mapping[str, Any], result: Path | str, destinations: Mapping[Peer, Sequence[Peer]]
+    ) -> Path | str:
         """Confirm the checkpoint if its shards are on enough disks."""
-        reports = await self._exchange_results(step, result)
+        reports = await self._exchange_results(step, meta, result)
         if isinstance(result, str):
             return result
         copies = min(len({writer, *receivers} - self._full) for writer, receivers in destinations.items())
@@ -359,9 +368,11 @@ class ReplicatingSaver(Saver):
         self._replicator = replicator
         self._on_begin = on_begin
 
-    async def save(self, step: int, *, counted: bool = True) -> None:
+    async def save(
+        self, step: int, *, counted: bool = True, best: Best | None = None, model: nn.Module | None = None
+    ) -> None:
         self._began = self._world.now()
-        await super().save(step, counted=counted)
+        await super().save(step, counted=counted, best=best, model=model)
         self._replicator.paced_steps.add(step)
 
     async def flush(self) -> None:
@@ -374,5 +385,4 @@ class ReplicatingSaver(Saver):
 
     async def _commit_all(self, step: int, own_report: dict[str, Any], counted: bool) -> Path | str:
         self._on_begin(step, self._began)
-        meta = manifest_meta(self._job, self._corpus, self._frozen)
-        return await self._replicator.replicate(step, own_report | {"meta": meta})
+        return await self._replicator.replicate(step, own_report | {"meta": self._manifest_meta(step)})

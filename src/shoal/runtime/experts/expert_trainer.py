@@ -23,7 +23,7 @@ from shoal.runtime.experts.expert_pass import ExpertPass
 from shoal.runtime.experts.local_experts import Backup, ExpertMove, LocalExperts, elsewhere, free_parameters
 from shoal.runtime.experts.placement import Name
 from shoal.runtime.step.compute import precision
-from shoal.runtime.step.evaluate import batches
+from shoal.runtime.step.evaluate import OnBatch, announced, batches
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.pipeline import Pipeline
@@ -293,10 +293,12 @@ class ExpertTrainer(Trainer):
 
         return ExpertStep(self.pipeline, t, micros, ready, begin=begin)
 
-    async def held_out(self, t: int, mean: nn.Module, *, own: bool, part: range | None = None) -> tuple[float, float]:
+    async def held_out(
+        self, t: int, mean: nn.Module, *, own: bool, part: range | None = None, on_batch: OnBatch | None = None
+    ) -> tuple[float, float]:
         self.serve()
         loss = weight = 0.0
-        for k, samples in enumerate(batches(self.pipeline, own=own, part=part)):
+        for k, samples in enumerate(announced(batches(self.pipeline, own=own, part=part), on_batch)):
             expert_pass = ExpertPass(self.pipeline, self.plan, self._asking, t, k, samples, model=mean)
             batch_loss, targets = await expert_pass.forward()
             loss += batch_loss

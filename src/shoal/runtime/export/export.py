@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from shoal.core import loading
 from shoal.core.inputs import OutlinedCorpus
 from shoal.core.loading import LoadedJob
-from shoal.core.state import checkpoint, merge, snapshot
+from shoal.core.state import best, checkpoint, merge, snapshot
 from shoal.core.state.checkpoint import Found
 from shoal.core.world import Peer
 from shoal.data import Corpus
@@ -69,6 +69,24 @@ def newest(folder: Path, step: int | None) -> Found:
     if saved is None:
         raise UserError("no checkpoint was ever finished", file=str(folder), hint="write run.checkpoint_every")
     return saved
+
+
+def chosen(folder: Path, step: int | None) -> Found:
+    """The checkpoint of `step`. By default that is the newest, unless an earlier one was kept as the best.
+
+    Raises:
+        UserError: as `newest`.
+    """
+    saved = newest(folder, step)
+    if step is not None or (preferred := best.preferred_step(best.in_meta(saved.meta), saved.step)) == saved.step:
+        return saved
+    if preferred not in checkpoint.committed(folder):
+        text = f"step {preferred:,} had the lowest held-out loss, but this machine has no checkpoint of it"
+        warnings.warn(f"{text}; using step {saved.step:,}", Notice, stacklevel=2)
+        return saved
+    text = f"using step {preferred:,}, which had the lowest held-out loss"
+    warnings.warn(f"{text}; --step {saved.step} takes the newest", Notice, stacklevel=2)
+    return checkpoint.find(folder, preferred)
 
 
 def peers_of(job: Job, saved: Found, peer: Peer | None) -> tuple[Peer, ...]:

@@ -22,6 +22,7 @@ from shoal.core.state.loss_scale import MINIMUM, LossScale, newest
 from shoal.core.world import Work, World
 from shoal.job import AUTO, Job
 from shoal.runtime.loop.reporting import Report
+from shoal.runtime.step.evaluate import OnBatch
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.step import Computation, Ready
@@ -65,13 +66,15 @@ class Float16Trainer(Trainer):
             return super()._begin(t, micros, ready)
         return _CheckedStep(self, t, partial(super()._begin, t, micros), ready)
 
-    async def held_out(self, t: int, mean: nn.Module, *, own: bool, part: range | None = None) -> tuple[float, float]:
-        loss, weight = await super().held_out(t, mean, own=own, part=part)
+    async def held_out(
+        self, t: int, mean: nn.Module, *, own: bool, part: range | None = None, on_batch: OnBatch | None = None
+    ) -> tuple[float, float]:
+        loss, weight = await super().held_out(t, mean, own=own, part=part, on_batch=on_batch)
         if math.isfinite(loss) or self.state.precision != "float16":
             return loss, weight
         self.pipeline.evaluated.take()
         self.state.precision = "float32"
-        loss, weight = await super().held_out(t, mean, own=own, part=part)
+        loss, weight = await super().held_out(t, mean, own=own, part=part, on_batch=on_batch)
         self.conclude(t, finite=math.isfinite(loss))
         return loss, weight
 

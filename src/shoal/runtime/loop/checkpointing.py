@@ -15,10 +15,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state import checkpoint, merge, snapshot
+from shoal.core.state.best import Best, as_meta, in_meta
 from shoal.core.world import Peer, Tag, Task, Work, World
 from shoal.errors import BadMessage
 from shoal.job import Job
@@ -36,7 +37,7 @@ class Saver:
         folder: the run's checkpoint folder, shared by all peers or on each peer's own disk.
         on_whole: called at every peer with the step and folder of each committed checkpoint.
         on_problem: called at every peer with the step and the reason when a checkpoint fails. `problem` keeps the
-            reason until the next success. The oldest checkpoint is deleted to free space.
+            reason until the next success. An older checkpoint is deleted to free space.
     """
 
     all_or_nothing = True
@@ -72,6 +73,9 @@ class Saver:
         """Whether communication is drained before saving, which makes workers wait for each other."""
         self._pending: Task[None] | None = None
         self._saved = self._confirmed = -1
+        self._best_at: dict[int, Best | None] = {}
+        """For each checkpoint's manifest, which is written later."""
+        self._replacement: nn.Module | None = None
 
     def offers(self) -> list[int]:
         """Steps that this peer can resume from, with its own shard or with other peers' shards on this disk.
@@ -95,12 +99,18 @@ class Saver:
             notes.append("the data has changed since that checkpoint: the run continues with the current data")
         return notes
 
-    async def save(self, step: int, *, counted: bool = True) -> None:
+    async def save(
+        self, step: int, *, counted: bool = True, best: Best | None = None, model: nn.Module | None = None
+    ) -> None:
         """Write the state after `step` steps. Returns once this shard is on disk; the commit runs in the background.
 
         Args:
             counted: as for `decide_at_leader`.
+            best: is recorded in the manifest.
+            model: its values are written in place of the worker's own.
         """
+        self._best_at[step] = best
+        self._replacement = model
         if self.settles:
             await self.flush()
             await self._mixing.settle()
@@ -150,6 +160,10 @@ class Saver:
         snapshot.restore(self._model, self._blocks, tensors, scalars)
         self._world.event("merged", step=step, shards=len(stored.shards))
 
+    def best_at(self, step: int) -> Best | None:
+        """What the checkpoint of `step` records, if the job keeps the best one."""
+        return in_meta(checkpoint.find(self._folder, step).meta) if self._job.run.keep_best else None
+
     def load_alone(self) -> tuple[int, Mapping[str, Any]] | None:
         """Restore the newest shard on this disk, preferably this peer's. Other members supply any newer state.
 
@@ -186,6 +200,10 @@ class Saver:
     def _shard(self, step: int) -> tuple[dict[str, Tensor], dict[str, checkpoint.Scalar], dict[str, Any]]:
         """The tensors, scalars and metadata of this peer's shard."""
         tensors, scalars = snapshot.capture(self._model, self._blocks)
+        if (model := self._replacement) is not None:
+            named = (*model.named_parameters(), *model.named_buffers())
+            values = {f"{snapshot.MODEL}/{name}": tensor.detach() for name, tensor in named}
+            tensors = {key: values.get(key, tensor) for key, tensor in tensors.items()}
         for key, value in self._trainer.copies().items():
             if isinstance(value, Tensor):
                 tensors[key] = value
@@ -222,7 +240,7 @@ class Saver:
         def decide(reports: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             nonlocal committed
             if failed := [report for report in reports if "problem" in report]:
-                return {**failed[0], "oldest": checkpoint.committed(self._folder)[:-1][:1]}
+                return {**failed[0], "oldest": checkpoint.expendable(self._folder)[:1]}
             infos = [
                 shard for peer, report in zip(peers, reports, strict=True) for shard in _shards(report, peer, step)
             ]
@@ -250,8 +268,11 @@ class Saver:
         """Write the manifest; False if the leader has already written it to a shared folder."""
         if (checkpoint.step_folder(self._folder, step) / checkpoint.MANIFEST).exists():
             return False
-        checkpoint.commit(self._folder, step, infos, manifest_meta(self._job, self._corpus, self._frozen))
+        checkpoint.commit(self._folder, step, infos, self._manifest_meta(step))
         return True
+
+    def _manifest_meta(self, step: int) -> dict[str, Any]:
+        return manifest_meta(self._job, self._corpus, self._frozen) | as_meta(self._best_at[step])
 
 
 class ReplicaSaver(Saver):

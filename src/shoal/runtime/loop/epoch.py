@@ -11,13 +11,15 @@ from typing import Any
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Budget, Ledger
+from shoal.core.state.best import Best
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.chat import Mailbox
+from shoal.runtime.loop.early_stopping import is_last_step
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.log_exchange import SharedLogs
-from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.reporting import Activity, Report
 from shoal.runtime.loop.weights import Weights
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.setup import Executor, Parts
@@ -31,6 +33,7 @@ class RunOptions:
     folder: RunFolder | None
     resume: bool
     tell: Callable[[Report], None]
+    show_activity: Callable[[Activity], None]
     should_stop: Callable[[], bool]
     last_step: int | None
     saves: Collection[int] | None
@@ -67,6 +70,7 @@ class History:
         since: losses since the last report.
         reporting: losses of a report that is still under way.
         baseline: the part of the initial model's evaluation that this worker did before others joined it.
+        best: with ``run.keep_best``; all members of an epoch have the same.
         unsaved: a checkpoint was interrupted.
         save_problem: why the newest checkpoint has failed, if it has.
         budget: its privacy budget, in a run with differential privacy.
@@ -81,6 +85,7 @@ class History:
     reported_step: int = 0
     evaluated: int = -1
     baseline: Evaluated = field(default_factory=Evaluated)
+    best: Best | None = None
     saved: int = -1
     unsaved: bool = False
     save_problem: str = ""
@@ -100,6 +105,10 @@ class History:
     def has_baseline(self) -> bool:
         """Whether the initial model has been evaluated, and no step is done."""
         return self.done == self.evaluated == 0
+
+    def is_at_end(self, job: Job) -> bool:
+        """Whether no step is left to do."""
+        return is_last_step(job, self.done, self.best)
 
     def record_checkpoint(self, step: int, result: Path | str, tell: Callable[[Report], None]) -> None:
         """Report a checkpoint's folder, or why there is none. Consecutive failures are reported once."""

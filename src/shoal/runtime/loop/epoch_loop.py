@@ -16,11 +16,12 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.contributions import contribution, contribution_fields
+from shoal.runtime.loop.early_stopping import stops_early
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
 from shoal.runtime.loop.evaluation import Evaluator
 from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.membership import Membership
-from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.reporting import Activity, Report
 from shoal.runtime.loop.samples import Sampler
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.meter import Meter, Tally
@@ -93,6 +94,7 @@ class Training:
             history,
             self.meter,
             tell=self.tell,
+            show_activity=self._show_activity,
             global_model=next((hook.global_model for hook in self._hooks if hook.global_model is not None), None),
             is_alone=lambda: membership.is_alone,
         )
@@ -109,6 +111,10 @@ class Training:
             self.run_options.tell(report)
             self._membership.reported(report)
 
+    def _show_activity(self, activity: Activity) -> None:
+        if self._reports_to_user:
+            self.run_options.show_activity(activity)
+
     async def begin(self) -> None:
         """Do the work that is due before the epoch's first step."""
         epoch = self._epoch
@@ -120,6 +126,7 @@ class Training:
         if self.baseline_due and (self.job.model.pretrained or self.job.model.weights):
             await self._evaluator.evaluate(0)
             if not self.history.baseline.batches and (sampler := self._sampler()) is not None:
+                self._show_activity(Activity("sampling", done))
                 with interlude(self.world, "samples"):
                     await sampler.before_training()
         if done == self.history.first:
@@ -164,7 +171,10 @@ class Training:
     async def end(self) -> None:
         """The run is over, or stopped: evaluate, save, and leave nothing in flight."""
         done = self.history.done
-        stopped = done < self.job.run.steps and not self.history.exhausted
+        stopped = not (self.history.is_at_end(self.job) or self.history.exhausted)
+        if stops_early(self.job, done, self.history.best):
+            text = "stopping early: the held-out loss has not fallen for run.patience evaluations"
+            self.tell(Report(kind="note", fields={"step": done, "text": text}))
         if not stopped and self.world.open:
             await self.parts.trainer.complete(done)
         await self.parts.mixing.leave()
@@ -180,6 +190,7 @@ class Training:
         if self.saver is not None and self.saver.problem and self.saver.all_or_nothing:
             await self._retry_save(self.saver, done)
         if not stopped and (sampler := self._sampler()) is not None:
+            self._show_activity(Activity("sampling", done))
             with interlude(self.world, "samples"):
                 await sampler.after_training(done)
 
@@ -250,6 +261,7 @@ class Training:
             await self._save(t, counted=False)
         for hook in self._hooks:
             await hook.prepare_step(t)
+        self._show_activity(Activity("training", t))
         tally = await self.parts.trainer.step(t)
         self.world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
         since = self.history.since
@@ -267,16 +279,29 @@ class Training:
             self._report(done)
             if loaded is not None:
                 self._warn_unfrozen(done, loaded.model)
-        if loaded is not None and run.eval_every and done % run.eval_every == 0:
-            await self._evaluator.evaluate(done)
-        saved_by_end = done == run.steps and self._keeps_own_result
-        if loaded is not None and run.checkpoint_every and done % run.checkpoint_every == 0 and not saved_by_end:
-            await self._save(done)
+        if loaded is not None and not (run.keep_best and done == run.steps):  # only `end` has the final model
+            await self._evaluate_and_save(done)
         self.history.reported_step = done
+
+    async def _evaluate_and_save(self, done: int) -> None:
+        run = self.job.run
+        if run.evaluation_period and done % run.evaluation_period == 0:
+            await self._evaluator.evaluate(done)
+            if self.history.best is not None and self.history.best.step == done:
+                await self._save(done, model=self._evaluated_model())
+        saved_by_end = self.history.is_at_end(self.job) and self._keeps_own_result
+        if run.checkpoint_every and done % run.checkpoint_every == 0 and not saved_by_end:
+            await self._save(done)
+
+    def _evaluated_model(self) -> nn.Module | None:
+        """The mean model, if the shards on this disk would not give it."""
+        mean = self._evaluator.mean
+        differs = self._keeps_own_result and len(self.peers) > 1 and self._replicas_differ()
+        return mean.copy if differs and mean is not None else None
 
     async def _retry_save(self, saver: Saver, done: int) -> None:
         """Retry the final checkpoint; the failed attempt has freed disk space."""
-        await saver.save(done)
+        await saver.save(done, best=self.history.best)
         await saver.flush()
         if saver.problem:
             folder = self.run_options.folder
@@ -353,13 +378,14 @@ class Training:
 
         self.meter.gather("metric", done, [*values, *predictions], then)
 
-    async def _save(self, done: int, *, counted: bool = True) -> None:
+    async def _save(self, done: int, *, counted: bool = True, model: nn.Module | None = None) -> None:
         if self.saver is not None and self.history.saved != done:
             self.history.saved = done
+            self._show_activity(Activity("saving", done))
             with interlude(self.world, "checkpoints"):
                 await self.finish_updates()
                 await self.digest(done)
-                await self.saver.save(done, counted=counted)
+                await self.saver.save(done, counted=counted, best=self.history.best, model=model)
         self.stopping.saved()
 
     def _on_saved(self, step: int, path: Path) -> None:

@@ -7,20 +7,25 @@ epoch's members divide the remaining batches.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from torch import Tensor, nn
 
-from shoal.core.state import Block
+from shoal.core.decisions import decide_at_leader
+from shoal.core.state import Block, best
+from shoal.core.world import Tag
 from shoal.job import Job
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.loop.epoch import Epoch, Evaluated, History
 from shoal.runtime.loop.interludes import interlude
-from shoal.runtime.loop.reporting import Report
-from shoal.runtime.step.evaluate import batch_count
+from shoal.runtime.loop.reporting import Activity, Report
+from shoal.runtime.step.evaluate import OnBatch, batch_count
 from shoal.runtime.step.meter import Meter
 from shoal.runtime.step.predictions import accuracy_field
 from shoal.runtime.step.trainer import Trainer
+
+BEST = "best"
 
 
 class Evaluator:
@@ -39,6 +44,7 @@ class Evaluator:
         meter: Meter,
         *,
         tell: Callable[[Report], None],
+        show_activity: Callable[[Activity], None],
         global_model: Callable[[Block], Tensor] | None,
         is_alone: Callable[[], bool],
     ) -> None:
@@ -48,6 +54,7 @@ class Evaluator:
         self._history = history
         self._meter = meter
         self._tell = tell
+        self._show_activity = show_activity
         self._global_model = global_model
         self._is_alone = is_alone
         self.parts = epoch.parts
@@ -55,6 +62,8 @@ class Evaluator:
         self.mean_is_fresh = False
         """Whether `mean` has been computed since this was last reset."""
         self._distance = (0.0, 0.0)
+        self._losses: best.Losses = {}
+        """Of the last evaluation, wherever its result is reported."""
         self._initial_sizes = {} if self.parts.loaded is None else sizes_of(self.parts.loaded.model)
 
     async def evaluate(self, done: int) -> None:
@@ -65,6 +74,7 @@ class Evaluator:
         if self._history.evaluated == done or loaded is None or not (private or len(loaded.corpus.held_out)):
             return
         agrees = self.parts.mixing.traits.agrees
+        self._show_activity(Activity("evaluating", done))
         with interlude(self._world, "evaluation"):
             mean = await self.refreshed_mean(done)
             evaluated = await self._held_out(done, mean.copy, own=private or not agrees)
@@ -82,6 +92,8 @@ class Evaluator:
             losses, weights, distances, norms, *predictions = zip(*rows, strict=True)
             loss = sum(losses)
             weight = sum(weights)
+            sets = dict(zip(peers, rows, strict=True)) if private else {self.parts.corpus: [loss, weight]}
+            self._losses = {name: (row[0], row[1]) for name, row in sets.items() if row[1]}
             if private and not weight:  # no member holds anything out
                 return
             self._history.eval_loss = loss / weight if weight else None
@@ -104,18 +116,37 @@ class Evaluator:
                 self._warn_drift(done, fields["drift"], unlike)
 
         self._meter.gather("eval", done, [loss, weight, *apart, *predictions], then)
+        if done and self._job.run.keep_best:
+            with interlude(self._world, "evaluation"):
+                await self._agree_on_best(done)
+
+    async def _agree_on_best(self, done: int) -> None:
+        """Wait for the result of the evaluation, and take the leader's comparison with the earlier ones."""
+        world = self._world
+        history = self._history
+        await self._meter.flush()
+
+        def decide(_: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+            return best.as_meta(best.updated(history.best, done, self._losses))
+
+        decision = await decide_at_leader(world, world.peers, Tag(BEST, done), {}, decide, patient=True, counted=False)
+        history.best = best.in_meta(decision)
 
     async def _held_out(self, done: int, mean: nn.Module, *, own: bool) -> Evaluated:
         """This worker's part of an evaluation. That of the initial model may be cut short."""
         trainer = self.parts.trainer
         count = batch_count(trainer.pipeline)
+
+        def on_batch(number: int, total: int) -> None:
+            self._show_activity(Activity("evaluating", done, number, total))
+
         if done or own or not self._world.open:
-            return await _evaluate(trainer, done, mean, range(count), own=own)
+            return await _evaluate(trainer, done, mean, range(count), on_batch, own=own)
         first = self._epoch.baseline_from
         earlier = self._history.baseline if first else Evaluated()
         if self._world.founder and self._is_alone():
-            return earlier.plus(await _evaluate_until_joined(trainer, mean, first))
-        return earlier.plus(await _evaluate(trainer, done, mean, range(first, count), own=False))
+            return earlier.plus(await _evaluate_until_joined(trainer, mean, first, on_batch))
+        return earlier.plus(await _evaluate(trainer, done, mean, range(first, count), on_batch, own=False))
 
     def _warn_drift(self, done: int, share: float, unlike: Mapping[str, float]) -> None:
         """Warn if the workers' models have diverged so far that their mean may be worse than any of them."""
@@ -151,16 +182,20 @@ class Evaluator:
         return self.mean
 
 
-async def _evaluate(trainer: Trainer, t: int, mean: nn.Module, part: range, *, own: bool) -> Evaluated:
+async def _evaluate(
+    trainer: Trainer, t: int, mean: nn.Module, part: range, on_batch: OnBatch | None = None, *, own: bool
+) -> Evaluated:
     """This worker's share of the batches in `part`."""
-    loss, weight = await trainer.held_out(t, mean, own=own, part=part)
+    loss, weight = await trainer.held_out(t, mean, own=own, part=part, on_batch=on_batch)
     return Evaluated(part.stop, [loss, weight, *trainer.pipeline.evaluated.take()])
 
 
-async def _evaluate_until_joined(trainer: Trainer, mean: nn.Module, first: int) -> Evaluated:
+async def _evaluate_until_joined(trainer: Trainer, mean: nn.Module, first: int, on_batch: OnBatch) -> Evaluated:
     """Evaluate alone from batch `first` on, until the last one or a change of members."""
     evaluated = Evaluated(first)
-    for k in range(first, batch_count(trainer.pipeline)):
+    count = batch_count(trainer.pipeline)
+    for k in range(first, count):
+        on_batch(k + 1, count)
         evaluated = evaluated.plus(await _evaluate(trainer, 0, mean, range(k, k + 1), own=False))
         if trainer.world.change_agreed():
             break

@@ -205,6 +205,7 @@ class Fixed(Membership):
             if step is not None and reader is not None:
                 await world.run(partial(reader.load, step), LOAD)
                 self._history.done = self._history.saved = step
+                self._history.best = reader.best_at(step)
                 world.event("resume", step=step)
                 fields = {"notes": notes} if (notes := reader.notes(step)) else {}
         return Epoch(world=world, plan=plan, parts=parts, baseline=True, fields=fields)

@@ -24,6 +24,7 @@ Kind = Literal[
     "sample",
     "privacy",
     "note",
+    "activity",
     "done",
 ]
 
@@ -62,12 +63,23 @@ class Report:
     privacy       step, epsilon (the most that any member has spent), own (this member's), limit, delta, rounds_left
                   (that this member's budget allows, up to the run's end), exhausted (the run ends for lack of budget)
     note          step, text
+    activity      the fields of an `Activity`; launchers only show it, at most a few times a second
     done          step, seconds, loss
     ============  ===================================================================================
     """
 
     kind: Kind
     fields: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """What a worker begins after `step` steps: of an evaluation, the batch with this `number` among its own `count`."""
+
+    phase: Literal["training", "evaluating", "saving", "sampling"]
+    step: int
+    number: int = 0
+    count: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

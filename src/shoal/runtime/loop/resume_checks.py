@@ -6,13 +6,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from shoal.core.state import checkpoint
+from shoal.core.state import best, checkpoint
 from shoal.core.tasks import load_task, with_task
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.paths import without_local_keys
 from shoal.job.stored import with_implied
 from shoal.mixing import traits_of
+from shoal.runtime.loop.early_stopping import stops_early
 
 RETUNED = {(before, "gossip"): {"lr", "betas"} for before in ("all-reduce", "direct-all-reduce", "zero")}
 """Changes of synchronisation algorithm → the optimizer settings that may change too. Under gossip a worker steps with
@@ -110,6 +111,9 @@ def refuse_to_resume(folder: Path, job: Job, *, if_finished: str | None = "raise
     if newest.step >= job.run.steps and not job.run.serve and if_finished is not None:
         problem = f"the run has done {newest.step} steps already"
         raise UserError(problem, key="run.steps", value=job.run.steps, hint=if_finished)
+    if stops_early(job, newest.step, best.in_meta(newest.meta)) and not job.run.serve and if_finished is not None:
+        problem = f"the run has stopped early, after {newest.step} steps"
+        raise UserError(problem, key="run.patience", value=job.run.patience, hint="raise it with --set to train on")
 
 
 def refuse_other_base(saved: Mapping[str, Any], now: Mapping[str, str], job: Job) -> None:

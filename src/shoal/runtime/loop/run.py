@@ -162,7 +162,7 @@ class Run:
         if epoch.idle:
             await training.release()
             return await self._stay(training)
-        if self._membership.lacks_members() and (history.done < self._job.run.steps or self._last_round_interrupted):
+        if self._membership.lacks_members() and (not history.is_at_end(self._job) or self._last_round_interrupted):
             return await self._wait(training)
         await training.begin()
         return await self._train(training)
@@ -172,7 +172,7 @@ class Run:
         history = self._history
         await training.begin_waiting()
         await training.release()
-        if history.first < history.done < self._job.run.steps:
+        if history.first < history.done and not history.is_at_end(self._job):
             await training.save_alone()
             history.saved = -1  # the members of the next epoch must agree on it
         with interlude(self._world, "membership"):
@@ -181,7 +181,7 @@ class Run:
     async def _train(self, training: Training) -> bool:
         """The steps of one epoch. True if the run has ended for this worker."""
         history = self._history
-        while history.done < self._job.run.steps and not history.finished:
+        while not history.is_at_end(self._job) and not history.finished:
             if await self._membership.regroup() != self._members:
                 await training.pause(save=self._membership.saves_on_change())
                 await training.release()
@@ -314,7 +314,7 @@ class Run:
     def _last_round_interrupted(self) -> bool:
         """Whether all steps are done, but the model is not final."""
         training = self._training
-        return training is not None and self._history.done >= self._job.run.steps and training.round_interrupted
+        return training is not None and self._history.is_at_end(self._job) and training.round_interrupted
 
     def _earlier_checkpoint(self) -> str | None:
         """The newest checkpoint of a member that has saved none since it returned, as a spare or to wait."""
@@ -335,7 +335,7 @@ class Run:
         outcome = Outcome(
             peer=world.me,
             step=history.done,
-            stopped=(history.done < self._job.run.steps and not history.exhausted) or self._last_round_interrupted,
+            stopped=not (history.is_at_end(self._job) or history.exhausted) or self._last_round_interrupted,
             train_loss=history.train_loss,
             eval_loss=history.eval_loss,
             digest=digest,

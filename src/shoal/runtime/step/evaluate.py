@@ -7,7 +7,7 @@ The leader sums the results.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -22,10 +22,18 @@ from shoal.runtime.step.stage import Stage
 from shoal.utils.gpu import Number, total
 
 EVALUATED = "eval-value"
+OnBatch = Callable[[int, int], None]
+"""Called before each of a worker's batches with its number, from 1, and their count."""
 
 
 async def held_out_loss(
-    pipeline: Pipeline, t: int, mean: nn.Module, *, own: bool, part: range | None = None
+    pipeline: Pipeline,
+    t: int,
+    mean: nn.Module,
+    *,
+    own: bool,
+    part: range | None = None,
+    on_batch: OnBatch | None = None,
 ) -> tuple[float, float]:
     """This worker's part of the held-out evaluation: (sum of losses, weight); zeros except at the last stage.
 
@@ -37,7 +45,7 @@ async def held_out_loss(
     results: list[tuple[Number, Number]] = []
     send = Sending(pipeline.world, None)
     lent = None if pipeline.job.plan.execution == "graph" else dict[str, Tensor]()  # older runs keep their traffic
-    for k, samples in enumerate(batches(pipeline, own=own, part=part)):
+    for k, samples in enumerate(announced(batches(pipeline, own=own, part=part), on_batch)):
         result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, lent=lent)
         if result is not None:
             results.append(result)
@@ -125,6 +133,13 @@ async def forward(
                     body = dense(value.contiguous())
                 send(to, replace(tag, part=(*tag.part, edge.value)), body)
     return result
+
+
+def announced(own: Sequence[Sequence[int]], on_batch: OnBatch | None) -> Iterator[Sequence[int]]:
+    for number, samples in enumerate(own, 1):
+        if on_batch is not None:
+            on_batch(number, len(own))
+        yield samples
 
 
 def batch_count(pipeline: Pipeline) -> int:

@@ -22,7 +22,7 @@ from shoal.mixing._protocol import EarlyHead
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
-from shoal.runtime.step.evaluate import held_out_loss
+from shoal.runtime.step.evaluate import OnBatch, held_out_loss
 from shoal.runtime.step.generation import with_batches
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
@@ -274,9 +274,11 @@ class Trainer:
         self._seconds = step.clock[-1] - step.clock[-2]
         return self._seconds
 
-    async def held_out(self, t: int, mean: nn.Module, *, own: bool, part: range | None = None) -> tuple[float, float]:
+    async def held_out(
+        self, t: int, mean: nn.Module, *, own: bool, part: range | None = None, on_batch: OnBatch | None = None
+    ) -> tuple[float, float]:
         """This worker's part of an evaluation; see `held_out_loss`."""
-        return await held_out_loss(self.pipeline, t, mean, own=own, part=part)
+        return await held_out_loss(self.pipeline, t, mean, own=own, part=part, on_batch=on_batch)
 
     # ------------------------------------------------------------------------------------- the state, for checkpoints
 

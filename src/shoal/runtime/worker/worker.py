@@ -41,7 +41,7 @@ from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.membership import Fixed, Membership
-from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.runtime.loop.reporting import Activity, Outcome, Report
 from shoal.runtime.loop.run import Run
 from shoal.runtime.loop.weights import LocalWeights, Weights
 from shoal.runtime.step.setup import Executor, Parts, mixing_options
@@ -57,6 +57,7 @@ async def work(
     folder: RunFolder | None = None,
     resume: bool = False,
     tell: Callable[[Report], None] = lambda report: None,
+    show_activity: Callable[[Activity], None] = lambda activity: None,
     should_stop: Callable[[], bool] = lambda: False,
     last_step: int | None = None,
     saves: Collection[int] | None = None,
@@ -96,6 +97,7 @@ async def work(
         folder=folder,
         resume=resume,
         tell=tell,
+        show_activity=show_activity,
         should_stop=should_stop,
         last_step=last_step,
         saves=saves,

@@ -1,14 +1,13 @@
-"""Chooses a fine-tuning job for a model and its data, and writes it as a job file with the reason for each value."""
+"""Chooses a fine-tuning job for a model and its data, with the reason for each value."""
 
 from __future__ import annotations
 
-import itertools
 import math
 import re
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
@@ -31,6 +30,7 @@ from shoal.models import hugging_face
 from shoal.models.untrained_tokens import untrained
 from shoal.runtime.launch.preparation import model_kinds, resuming
 from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
+from shoal.runtime.launch.preparation.job_writing import Setting, job_text
 from shoal.runtime.launch.preparation.slots import Slot
 from shoal.runtime.worker import RunFolder
 from shoal.tasks import Task
@@ -49,21 +49,16 @@ WEIGHT_SHARE = 0.7
 """The share of the memory that frozen weights may take; the rest is for activations, adapters and the runtime."""
 EVALUATED = 128
 """Held-out samples per evaluation."""
+EVALUATION_SHARE = 0.05
+FEWEST_EVALUATIONS = 3
+MOST_EVALUATIONS = 10
+"""After the first step, a run evaluates as often as that share of its time allows, within these bounds."""
 EXPECTED_MEMBERS = 4
 """In a private run or on a cluster, a batch has at least a sample for each of this many machines. Otherwise it may be
 smaller, since on little data more steps reach a lower loss."""
 PRIVATE_STEPS = 20
 """The fewest steps with private data: the first ones pass while the members join."""
 _KEPT_ON_RESUME = ("data.source", "data.fields", "data.labels", "data.sequence", "model.task", "model.add_tokens")
-
-
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """A key of the job file with its value, and why it was chosen; no reason if the user gave it."""
-
-    key: str
-    value: Any
-    reason: str = ""
 
 
 class _Draft:
@@ -114,6 +109,7 @@ def choose(
     memory_bytes: float | None = None,
     resumed_in: Path | None = None,
     class_names: Mapping[str, Sequence[str]] = MappingProxyType({}),
+    options: Sequence[str] = (),
 ) -> list[Setting]:
     """The settings of a job that fine-tunes `model` on `data`. Paths are relative to the working folder.
 
@@ -129,6 +125,7 @@ def choose(
         memory_bytes: the user's limit per worker, if any.
         resumed_in: the folder of runs, if one of them is resumed. It keeps its way of reading and packing the data.
         class_names: by field, the names of the classes that the data has as numbers.
+        options: the command's other words, which an error repeats when it lists commands.
 
     Raises:
         UserError: the model, the data or an override cannot be used.
@@ -150,7 +147,7 @@ def choose(
         warnings.simplefilter("ignore", Notice)  # they are about trial values; the run repeats those that hold
         stored = _resumed_job(draft.any_job(), resumed_in, hosted=pooled or private)
         resumed = stored if stored is not None and _has_same_inputs(draft.any_job(), stored) else None
-        invocation = Invocation(model=model, data=data, overrides=overrides, class_names=class_names)
+        invocation = Invocation(model=model, data=data, overrides=overrides, class_names=class_names, options=options)
         task = _choose_reading(draft, invocation, resumed)
         _choose_sequence(draft, task)
         windowed = stored if stored is not None and stored.data.pack is True else None
@@ -170,6 +167,9 @@ def choose(
     if pooled and windowed is not None:
         members = min(EXPECTED_MEMBERS, windowed.batch.size)  # as released versions chose it for a hosted run
     _choose_length(draft, task, corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
+    _choose_evaluations(draft, corpus, stored)
+    if task.defaults.sample_tokens:
+        draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
     if resumed is None:
         _choose_trained_tokens(draft, corpus)
     draft.job()  # checks the chosen values against the given ones
@@ -369,12 +369,29 @@ def _choose_length(draft: _Draft, task: Task, corpus: Corpus, *, least_batch: in
         draft.default("mixing.period", max(1, min(20, steps // 10)), "local steps between two averages")
     draft.default("schedule.warmup", min(100, steps // 20), f"of {plural(steps, 'step')}")
     draft.default("run.log_every", max(1, min(10, steps // 10)), "steps between progress lines")
-    if len(corpus.held_out):
-        draft.default("run.eval_every", 0 if steps < 100 else math.ceil(steps / 4), "0 evaluates only at the end")
-        batches = math.ceil(min(len(corpus.held_out), EVALUATED))  # enough even if micro-batches shrink to one sample
-        draft.default("run.eval_batches", batches, "at most this many micro-batches of held-out data")
-    if task.defaults.sample_tokens:
-        draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
+
+
+def _choose_evaluations(draft: _Draft, corpus: Corpus, resumed: Job | None) -> None:
+    job = with_steps(draft.job())
+    if not len(corpus.held_out):
+        if job.run.patience:
+            hint = "leave it out, or give --validation"
+            raise UserError("no data is held out to stop by", key="run.patience", value=job.run.patience, hint=hint)
+        return
+    samples = min(len(corpus.held_out), EVALUATED)
+    if resumed is not None and not resumed.run.keep_best and not job.run.keep_best:
+        draft.default("run.eval_every", resumed.run.eval_every, "as in the run that is resumed")
+    else:
+        draft.default("run.eval_every", _evaluation_period(job, samples), "steps between evaluations")
+        draft.default("run.keep_best", True, "the checkpoint with the lowest held-out loss is kept and used")
+    draft.default("run.eval_batches", samples, "at most this many micro-batches of held-out data")
+
+
+def _evaluation_period(job: Job, samples: int) -> int:
+    cost_in_steps = samples / (3 * job.batch.size)  # a forward pass is about a third of a step
+    count = min(MOST_EVALUATIONS, max(FEWEST_EVALUATIONS, int(EVALUATION_SHARE * job.run.steps / cost_in_steps)))
+    round_steps = getattr(job.options.get("mixing"), "period", 1) if job.data.private else 1
+    return round_steps * math.ceil(job.run.steps / (count * round_steps))
 
 
 def _epochs_for(records: int) -> int:
@@ -383,50 +400,11 @@ def _epochs_for(records: int) -> int:
     return 2 if records < 20_000 else 1
 
 
-def job_text(settings: Sequence[Setting]) -> str:
-    """The job file, with each reason as a comment."""
-    lines = ["# Written by `shoal finetune`. To change a value, edit it and run `shoal train` on this file."]
-    tables = dict.fromkeys(["", *(setting.key.partition(".")[0] for setting in settings if "." in setting.key)])
-    for table in tables:
-        if table:
-            lines += ["", f"[{table}]"]
-        for setting in settings:
-            head, _, rest = setting.key.partition(".")
-            if (head if rest else "") == table:
-                lines.append(f"{rest or head} = {toml.inline(setting.value)}  # {setting.reason}".removesuffix("  # "))
-    return "\n".join(lines) + "\n"
-
-
 def chosen_job(settings: Sequence[Setting]) -> Job:
-    """The job that `write_job` would write, with its model pinned and checked."""
+    """The job that these settings give, with its model pinned and checked."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # the run shows them
         return with_checked_model(_Draft(Source.parse(job_text(settings), file="")).job())
-
-
-def write_job(settings: Sequence[Setting]) -> Path:
-    """Write the job file into the working folder, named after the job. A different file of that name is kept, and the
-    new one gets a number.
-
-    Raises:
-        UserError: the folder cannot be written.
-    """
-    text = job_text(settings)
-    name = next(setting.value for setting in settings if setting.key == "name")
-    for number in itertools.count(1):
-        path = Path(f"{name}.toml" if number == 1 else f"{name}-{number}.toml")
-        try:
-            with path.open("x", encoding="utf-8") as file:
-                file.write(text)
-            return path
-        except FileExistsError:
-            if path.is_file() and path.stat().st_size < 2 * len(text.encode()) and path.read_bytes() == text.encode():
-                return path
-        except OSError as error:
-            raise UserError(
-                f"cannot write here: {error.strerror}", file=str(path), hint="use another folder"
-            ) from error
-    raise AssertionError("itertools.count does not end")
 
 
 def _with(source: Source, key: str, value: Any) -> Source:
@@ -445,13 +423,6 @@ def _leaves(table: Mapping[str, Any], path: tuple[str, ...] = ()) -> Iterator[tu
             yield from _leaves(value, (*path, name))
         else:
             yield toml.dotted((*path, name)), value
-
-
-def describe(settings: Sequence[Setting], file: Path) -> list[str]:
-    """The chosen settings as aligned lines."""
-    chosen = [(f"{each.key} = {toml.inline(each.value)}", each.reason) for each in settings if each.reason]
-    width = max((len(line) for line, _ in chosen), default=0)
-    return [f"wrote {file}, with these choices:", *(f"  {line:<{width}}   {reason}" for line, reason in chosen)]
 
 
 def default_workers(settings: Sequence[Setting]) -> int | None:

@@ -1,0 +1,67 @@
+"""Writes the settings that ``shoal finetune`` has chosen as a job file, with the reason for each value."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from shoal.errors import UserError
+from shoal.utils import toml
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """A key of the job file with its value, and why it was chosen; no reason if the user gave it."""
+
+    key: str
+    value: Any
+    reason: str = ""
+
+
+def job_text(settings: Sequence[Setting]) -> str:
+    """The job file, with each reason as a comment."""
+    lines = ["# Written by `shoal finetune`. To change a value, edit it and run `shoal train` on this file."]
+    tables = dict.fromkeys(["", *(setting.key.partition(".")[0] for setting in settings if "." in setting.key)])
+    for table in tables:
+        if table:
+            lines += ["", f"[{table}]"]
+        for setting in settings:
+            head, _, rest = setting.key.partition(".")
+            if (head if rest else "") == table:
+                lines.append(f"{rest or head} = {toml.inline(setting.value)}  # {setting.reason}".removesuffix("  # "))
+    return "\n".join(lines) + "\n"
+
+
+def write_job(settings: Sequence[Setting]) -> Path:
+    """Write the job file into the working folder, named after the job. A different file of that name is kept, and the
+    new one gets a number.
+
+    Raises:
+        UserError: the folder cannot be written.
+    """
+    text = job_text(settings)
+    name = next(setting.value for setting in settings if setting.key == "name")
+    for number in itertools.count(1):
+        path = Path(f"{name}.toml" if number == 1 else f"{name}-{number}.toml")
+        try:
+            with path.open("x", encoding="utf-8") as file:
+                file.write(text)
+            return path
+        except FileExistsError:
+            if path.is_file() and path.stat().st_size < 2 * len(text.encode()) and path.read_bytes() == text.encode():
+                return path
+        except OSError as error:
+            raise UserError(
+                f"cannot write here: {error.strerror}", file=str(path), hint="use another folder"
+            ) from error
+    raise AssertionError("itertools.count does not end")
+
+
+def describe(settings: Sequence[Setting], file: Path) -> list[str]:
+    """The chosen settings as aligned lines."""
+    chosen = [(f"{each.key} = {toml.inline(each.value)}", each.reason) for each in settings if each.reason]
+    width = max((len(line) for line, _ in chosen), default=0)
+    return [f"wrote {file}, with these choices:", *(f"  {line:<{width}}   {reason}" for line, reason in chosen)]
