@@ -15,6 +15,7 @@ import transformers
 
 import forks
 from shoal.cli import conversation
+from shoal.data.detokenizer import Detokenizer
 from shoal.data.tokenizer import Bytes
 from shoal.runtime.launch import answering
 from task_jobs import CASES, QUESTIONS, save_model, write_job, write_records
@@ -121,7 +122,7 @@ def test_a_conversation_has_a_history_without_interrupted_answers(
 ) -> None:
     trained(shoal, {"data.template": "plain", "run.steps": 2})
     succeeds(shoal, "export", RUN, "--out", "out")
-    typed, add = io.StringIO("name a fish\nstop\nname a tree\n/reset\nname a tree\n"), conversation._Text.add
+    typed, add = io.StringIO("name a fish\nstop\nname a tree\n/reset\nname a tree\n"), Detokenizer.add
     typed.isatty = lambda: True
 
     def interrupted(text: Any, token: int) -> str:
@@ -130,7 +131,7 @@ def test_a_conversation_has_a_history_without_interrupted_answers(
         return add(text, token)
 
     monkeypatch.setattr("sys.stdin", typed)
-    monkeypatch.setattr(conversation._Text, "add", interrupted)
+    monkeypatch.setattr(Detokenizer, "add", interrupted)
     first, second, fresh = answers(shoal, RUN, "--system", "the film", "--max-tokens", 12)
     model = load("out")
     assert first["tokens"] == generated(model, "out", "name a fish", system="the film")
@@ -223,7 +224,7 @@ def test_a_classifier_prints_the_labels_that_both_of_its_exports_give(
 
 
 def test_text_is_streamed_in_whole_characters_and_without_control_codes() -> None:
-    text = conversation._Text(Bytes(), b"a ")
+    text = Detokenizer(Bytes(), b"a ")
     assert [text.add(byte) for byte in "é魚".encode()] == ["", "é", "", "", "魚"]
     assert (text.add(0xC3), text.rest(), text.whole()) == ("", "\ufffd", "é魚\ufffd")
     assert (

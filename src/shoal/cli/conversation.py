@@ -6,30 +6,25 @@ import json
 import re
 import sys
 import time
-import warnings
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 
 import typer
 
 from shoal.cli.waiting import waiting
-from shoal.core import loading, prompts
 from shoal.core.prompts import Prompting
 from shoal.core.tasks import load_task
-from shoal.data.tokenizer import Tokenizer
+from shoal.data.detokenizer import Detokenizer
 from shoal.data.turns import ASSISTANT, USER, Turn
-from shoal.errors import Notice, UserError
-from shoal.job import Job, published
+from shoal.errors import UserError
 from shoal.models.decoding import Prompt
-from shoal.runtime.launch.answering import Answerer, LocalModel
-from shoal.runtime.loop.chat import Reply, longest_context
+from shoal.runtime.launch.answering import Answerer, LocalModel, ModelSource, limited, prompting_of
+from shoal.runtime.loop.chat import Reply
 from shoal.tasks import Task
 from shoal.utils.imports import explained
 
-_HELD_TOKENS = 32
-"""How many tokens may wait for the rest of a character."""
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 """What could move a terminal's cursor, change its state or reorder its text. Tabs and line ends cannot."""
 _CUT_OFF = {
@@ -63,33 +58,25 @@ class Partner(ABC):
         typer.echo(f"shoal: {harmless(' '.join(text.split()))}", err=True)
 
 
-def partner(
-    job: Job, settings: Settings, *, answerer: Callable[[], Answerer], local: Callable[[], LocalModel]
-) -> Partner:
-    """The partner for the job's task. Options are checked before a model is loaded.
+def partner(source: ModelSource, settings: Settings) -> Partner:
+    """The partner for the run's task. Options are checked before a model is loaded.
 
     Raises:
         UserError: the model takes no text, or an option does not apply to it.
     """
+    job = source.prepared.job
     task = load_task(job)
-    pretrained = job.model.pretrained is not None
-    if "base" in settings.models and (not task.generates or not (pretrained or job.model.weights)):
+    if "base" in settings.models and not (task.generates and (job.model.pretrained or job.model.weights)):
         problem = "it needs a run that began with a pretrained text generator"
         raise UserError(problem, key="--compare" if "trained" in settings.models else "--base", hint="leave it out")
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", Notice)  # the run has shown them
-        if task.predicts:
-            return _Predicting(task, local(), settings)
-        if job.data.source not in published.TEXT_SOURCES or not task.generates:
-            problem = f"Shoal cannot turn a prompt into this model's input, which comes from {job.data.source}"
-            raise UserError(problem, key="data.source", hint="use the model from `shoal export` in your own code")
-        prompting = prompts.prompting(job, loading.outline(job))
-        prompting = replace(prompting, template=None, system=None) if settings.raw else prompting
-        if settings.system and prompting.template is None and not prompting.translates:
-            raise UserError("the model continues text, without a chat template", key="--system", hint="leave it out")
-        if not isinstance(source := answerer(), LocalModel):
-            prompting = replace(prompting, context=min(prompting.context, longest_context(job)))
-        return _Writer(prompting, source, settings, slides=not pretrained)
+    if task.predicts:
+        return _Predicting(task, source.local(), settings)
+    prompting = prompting_of(job)
+    prompting = replace(prompting, template=None, system=None) if settings.raw else prompting
+    if settings.system and prompting.continues:
+        raise UserError("the model continues text, without a chat template", key="--system", hint="leave it out")
+    answerer = source.answerer()
+    return _Writer(limited(prompting, job, answerer), answerer, settings)
 
 
 def harmless(text: str) -> str:
@@ -98,18 +85,13 @@ def harmless(text: str) -> str:
 
 
 class _Writer(Partner):
-    """A model that writes text. Only one with a chat template has a history.
+    """A model that writes text. Only one with a chat template has a history."""
 
-    Args:
-        slides: the model goes on with the latest tokens when its context is full.
-    """
-
-    def __init__(self, prompting: Prompting, answerer: Answerer, settings: Settings, *, slides: bool) -> None:
+    def __init__(self, prompting: Prompting, answerer: Answerer, settings: Settings) -> None:
         self._prompting = prompting
         self._answerer = answerer
         self._settings = settings
-        self._slides = slides
-        self._continues = prompting.template is None and not prompting.translates
+        self._continues = prompting.continues
         self.reset()
 
     def reset(self) -> None:
@@ -132,13 +114,13 @@ class _Writer(Partner):
         settings = self._settings
         prompt = self._prompt(model, question)
         began = time.monotonic()
-        text = _Text(self._prompting.tokenizer, prompt.ids if self._continues else ())
+        text = Detokenizer(self._prompting.tokenizer, prompt.ids if self._continues else ())
         show = (lambda _: None) if settings.as_json else _show
         show(f"{model}:\n" if len(settings.models) > 1 else "")
         tokens = list[int]()
         last = Reply()
         try:
-            with closing(self._answerer(prompt)) as replies:
+            with closing(self._answerer([prompt])) as replies:
                 for last in self._tokens(replies):
                     assert last.token is not None
                     show(question["content"] if self._continues and not tokens else "")
@@ -179,57 +161,17 @@ class _Writer(Partner):
             raise UserError(f"the conversation {error}", hint=hint) from error
         if len(history) < before:
             self.note(f"the oldest messages are forgotten: the model sees at most {context:,} tokens")
-        room = settings.max_tokens if self._slides else context - (0 if prompting.translates else len(ids))
-        if not ids or room < 1 or (prompting.translates and len(ids) > context):
-            problem = f"it has {len(ids):,} tokens, and the model takes 1 to {context - 1:,}"
-            raise UserError(problem, key="PROMPT", hint="shorten it" if ids else "write some words")
-        return Prompt(
-            ids=tuple(ids),
-            max_tokens=min(settings.max_tokens, room),
-            context=context,
-            temperature=settings.temperature,
-            seed=settings.seed + self._questions,
-            stop=prompting.ends,
-            base=model == "base",
-        )
+        try:
+            prompt = prompting.prompt(ids, settings.max_tokens)
+        except ValueError as error:
+            raise UserError(f"it {error}", key="PROMPT", hint="shorten it" if ids else "write some words") from error
+        seed = settings.seed + self._questions
+        return replace(prompt, temperature=settings.temperature, seed=seed, base=model == "base")
 
 
 def _show(text: str) -> None:
     sys.stdout.write(harmless(text))
     sys.stdout.flush()
-
-
-class _Text:
-    """Decodes an answer while it grows. A token's text depends on its neighbours, and may be part of a character.
-
-    Args:
-        before: the tokens that the answer continues.
-    """
-
-    def __init__(self, tokenizer: Tokenizer, before: Sequence[int]) -> None:
-        self._tokenizer = tokenizer
-        self._tokens = list(before[-4:])
-        self._start = len(tokenizer.decode(self._tokens))
-        self._context = 0  # indices of tokens
-        self._shown = len(self._tokens)
-
-    def add(self, token: int) -> str:
-        """The text that is certain now."""
-        if token < self._tokenizer.vocab:  # an embedding may have spare rows
-            self._tokens.append(token)
-        partial = self._tokenizer.decode(self._tokens[self._context :]).endswith("\N{REPLACEMENT CHARACTER}")
-        return "" if partial and len(self._tokens) - self._shown < _HELD_TOKENS else self.rest()
-
-    def rest(self) -> str:
-        """The text that has not been returned yet."""
-        old, new = (self._tokenizer.decode(self._tokens[self._context : end]) for end in (self._shown, None))
-        if len(new) > len(old):
-            self._context = self._shown
-            self._shown = len(self._tokens)
-        return new[len(old) :]
-
-    def whole(self) -> str:
-        return self._tokenizer.decode(self._tokens)[self._start :]
 
 
 class _Predicting(Partner):

@@ -1,4 +1,4 @@
-"""How a job's model is prompted, and where its answers end. ``shoal chat`` and exports use what training used."""
+"""How a job's model is prompted, and where its answers end. Answers and exports use what training used."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from shoal.data.records.system_prompts import system_prompt_of
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.data.turns import SYSTEM, Conversation, Turn
 from shoal.job import Job, published
+from shoal.models.decoding import Prompt
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +30,7 @@ class Prompting:
         ends: the ids that end an answer; first the one that was learned.
         context: the most tokens that the model can see.
         system: the system prompt with which it was trained.
+        slides: the model goes on with the latest tokens when its context is full.
     """
 
     tokenizer: Tokenizer
@@ -37,6 +39,7 @@ class Prompting:
     ends: tuple[int, ...]
     context: int
     system: str | None = None
+    slides: bool = False
 
     def with_system(self, turns: Sequence[Turn], system: str | None = None) -> list[Turn]:
         """`turns` after the system prompt `system`, or by default that of training. An empty one is left out."""
@@ -55,6 +58,23 @@ class Prompting:
         if self.translates and (library := getattr(self.tokenizer, "transformers", None)) is not None:
             return library.encode(text, verbose=False)
         return [*self.tokenizer.begin, *self.tokenizer.encode(text)]
+
+    @property
+    def continues(self) -> bool:
+        """Whether an answer is the continuation of its prompt's text."""
+        return self.template is None and not self.translates
+
+    def prompt(self, ids: Sequence[int], max_tokens: int) -> Prompt:
+        """The greedy request for `ids`, with as many of `max_tokens` as the context has room for.
+
+        Raises:
+            ValueError: it has none; the text continues a sentence that begins with the prompt.
+        """
+        context = self.context
+        room = max_tokens if self.slides else context - (0 if self.translates else len(ids))
+        if not ids or room < 1 or (self.translates and len(ids) > context):
+            raise ValueError(f"has {len(ids):,} tokens, and the model takes 1 to {context - 1:,}")
+        return Prompt(ids=tuple(ids), max_tokens=min(max_tokens, room), context=context, stop=self.ends)
 
 
 def tokenizer_of(job: Job) -> Tokenizer:
@@ -86,6 +106,7 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
         ends=tuple(dict.fromkeys(end for end in ends if isinstance(end, int) and 0 <= end < tokenizer.vocab)),
         context=next((length for length in lengths if isinstance(length, int) and length > 0), unlimited),
         system=system_prompt_of(corpus) or job.data.system,
+        slides=job.model.pretrained is None,
     )
 
 

@@ -2,29 +2,37 @@
 
 Hugging Face models keep a key-value cache, so each pass computes only the new token. Other modules, and stages whose
 cache is more than keys and values (see `shoal.models.stage_cache`), see the whole context in every pass.
+
+Prompts are answered together where padding cannot change their answers. An answer that has ended leaves its batch.
 """
 
 from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 
 from shoal.models.generate import draw, evaluating
 from shoal.models.losses import logits_of
 
+BATCH = 16
+"""The most prompts that are answered together."""
 _CACHE_NAMES = ("cache", "past_key_values", "cache_params")
 """What models, and versions of transformers, call the argument and the output."""
 _UNCACHED = ("cpmant", "prophetnet")
 """Their caches work only with inputs that ``generate`` prepares."""
 _UNCACHED_IN_STAGES = ("mllama_text_model", "xlstm")
 """They have more than keys and values in their caches, although their configurations do not say so."""
+_ROBERTAS = ("roberta", "roberta-prelayernorm", "xlm-roberta", "xlm-roberta-xl", "camembert", "data2vec-text", "xmod")
+_UNBATCHED = (*_UNCACHED, *_UNCACHED_IN_STAGES, *_ROBERTAS, "git", "xlm")
+"""Padding changes their results, although they take a mask and positions."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,6 +44,7 @@ class Prompt:
         temperature: 0 takes the most likely token.
         stop: tokens that end the answer.
         base: answer with the adapters switched off.
+        top_p: for sampling, instead of that of the model's ``generation_config.json``.
     """
 
     ids: tuple[int, ...]
@@ -45,10 +54,13 @@ class Prompt:
     seed: int = 0
     stop: tuple[int, ...] = ()
     base: bool = False
+    top_p: float | None = None
 
     def __post_init__(self) -> None:
         if not self.ids or min(self.max_tokens, self.context) < 1 or not 0 <= self.temperature < math.inf:
             raise ValueError("a prompt needs a token, positive lengths and a finite temperature of at least 0")
+        if self.top_p is not None and not 0 <= self.top_p <= 1:
+            raise ValueError("top_p must be between 0 and 1")
 
     def ending(self, written: Sequence[int]) -> str:
         """Why the answer ends with `written`: "end", "length", or "" if it goes on."""
@@ -57,82 +69,178 @@ class Prompt:
         return "length" if len(written) >= self.max_tokens else ""
 
 
-class Decoder:
-    """The state of one answer.
+class _Interface:
+    """How a model is called for decoding."""
+
+    def __init__(self, model: nn.Module) -> None:
+        inner: Any = model.get_base_model() if hasattr(model, "peft_config") else model  # type: ignore[operator]
+        self.config: Any = inner.config if hasattr(inner, "can_generate") else None
+        self.arguments = inspect.signature(inner.forward).parameters if self.config is not None else {}
+        self.cache_name = next((name for name in _CACHE_NAMES if name in self.arguments), None)
+        self.kind = None if self.config is None else self.config.get_text_config().model_type
+        self.settings = getattr(inner, "generation_config", None)
+        self.translates: bool = getattr(self.config, "is_encoder_decoder", False)
+        self.rescaled_at: int | None = getattr(self.config, "original_max_position_embeddings", None)
+        """Beyond this length, LongRoPE rotates all keys differently."""
+
+    def takes_batches(self, *, in_float64: bool) -> bool:
+        if self.cache_name is None or self.kind in _UNBATCHED:
+            return False
+        if in_float64 and self.config._attn_implementation == "eager":
+            return False  # its softmax is in float32, where the mask overflows, so the padding would be NaN
+        from shoal.models.stage_cache import stage_cache  # it imports transformers
+
+        has_positions = self.translates or "position_ids" in self.arguments
+        return has_positions and "attention_mask" in self.arguments and stage_cache(self.config) is not None
+
+
+def batches(
+    model: nn.Module, prompts: Sequence[Prompt], most_tokens: int, *, in_float64: bool = False
+) -> list[list[int]]:
+    """The indices of the prompts, in groups that one `Decoder` can answer.
 
     Args:
+        most_tokens: of a group with its padding and its answers, which bounds the cache.
+    """
+    interface = _Interface(model)
+    if len(prompts) == 1 or not interface.takes_batches(in_float64=in_float64):
+        return [[index] for index in range(len(prompts))]
+
+    def fit_together(members: Sequence[Prompt]) -> bool:
+        length = max(len(prompt.ids) for prompt in members) + max(prompt.max_tokens for prompt in members)
+        longest = min(most_tokens // len(members), interface.rescaled_at or math.inf, *(p.context for p in members))
+        return len(members) <= BATCH and length <= longest and members[0].base == members[-1].base
+
+    groups: list[list[int]] = []
+    for index in sorted(range(len(prompts)), key=lambda index: (prompts[index].base, len(prompts[index].ids))):
+        if groups and fit_together([prompts[member] for member in (*groups[-1], index)]):
+            groups[-1].append(index)
+        else:
+            groups.append([index])
+    return groups
+
+
+class Decoder:
+    """The state of the answers to one of the groups of `batches`.
+
+    Args:
+        prompts: by any number that identifies them.
         device: where the model takes its inputs.
         layers: for a pipeline stage, the paths of the modules that it runs; the stage skips the others.
     """
 
     def __init__(
-        self, model: nn.Module, prompt: Prompt, device: torch.device, layers: Sequence[str] | None = None
+        self, model: nn.Module, prompts: Mapping[int, Prompt], device: torch.device, layers: Sequence[str] | None = None
     ) -> None:
         self._model = model
-        self._prompt = prompt
         self._device = device
         self._layers = layers
-        inner: Any = model.get_base_model() if hasattr(model, "peft_config") else model  # type: ignore[operator]
-        self._config = inner.config if hasattr(inner, "can_generate") else None
-        arguments = inspect.signature(inner.forward).parameters if self._config is not None else ()
-        self._cache_name = next((name for name in _CACHE_NAMES if name in arguments), None)
-        kind = None if self._config is None else self._config.get_text_config().model_type
-        self._caches = self._cache_name is not None and kind not in _UNCACHED + _UNCACHED_IN_STAGES * bool(layers)
-        self._options: dict[str, Any] = {"logits_to_keep": 1} if "logits_to_keep" in arguments else {}
-        settings = getattr(inner, "generation_config", None)
-        self._translates = getattr(self._config, "is_encoder_decoder", False)
-        self._start = (_decoder_start(settings, self._config),) if self._translates else prompt.ids
-        self._penalties, self._filters = _processors(settings, prompt) if settings is not None else ([], [])
-        self._generator = torch.Generator().manual_seed(prompt.seed)
+        self._interface = interface = _Interface(model)
+        uncached = _UNCACHED + _UNCACHED_IN_STAGES * bool(layers)
+        self._caches = interface.cache_name is not None and interface.kind not in uncached
+        self._context = min(prompt.context for prompt in prompts.values())
+        self._options: dict[str, Any] = {"logits_to_keep": 1} if "logits_to_keep" in interface.arguments else {}
+        start = (_decoder_start(interface.settings, interface.config),) if interface.translates else None
+        self._rows = {index: _Row(prompt, start or prompt.ids, interface.settings) for index, prompt in prompts.items()}
         self._cache: Any = None
-        self._cached = 0  # the number of tokens in it
+        self._cached = 0  # the number of positions in it
+        self._encoded: Tensor | None = None
+        self._width = max(len(prompt.ids) for prompt in prompts.values())
+        self._is_padded = any(len(prompt.ids) < self._width for prompt in prompts.values())
 
-    def next_token(self, written: Sequence[int]) -> int:
-        """The token after `written`, which extends what the last call was given. It calls the model once."""
-        ids = [*self._start, *written]
-        scores = self._logits(ids).cpu().double()[None]
-        so_far = torch.tensor([ids])
-        for penalty in self._penalties:
-            scores = penalty(so_far, scores)
-        if not self._prompt.temperature:
-            return draw(scores[0], 0.0, None, self._generator)
-        scores = scores / self._prompt.temperature
-        for keep in self._filters:
-            scores = keep(so_far, scores)
-        return draw(scores[0], 1.0, None, self._generator)
+    def next_tokens(self, written: Mapping[int, Sequence[int]]) -> dict[int, int]:
+        """The token after each of these answers. It calls the model once.
 
-    def _logits(self, ids: list[int]) -> Tensor:
-        window = ids[-self._prompt.context :]
-        rescaled = len(ids) - 1 == getattr(self._config, "original_max_position_embeddings", None)  # LongRoPE
-        if self._cache is None or len(window) < len(ids) or rescaled:
+        Args:
+            written: those answers of the last call that go on, each with one more token.
+        """
+        self._keep_only(written)
+        sequences = [[*row.start, *written[index]] for index, row in self._rows.items()]
+        logits = self._logits(sequences).cpu()
+        rows = zip(self._rows.items(), sequences, logits, strict=True)
+        return {index: row.draw(ids, scores) for (index, row), ids, scores in rows}
+
+    def _keep_only(self, written: Mapping[int, Sequence[int]]) -> None:
+        if len(written) == len(self._rows):
+            return
+        places = torch.tensor([k for k, index in enumerate(self._rows) if index in written], device=self._device)
+        self._rows = {index: row for index, row in self._rows.items() if index in written}
+        if self._cache is not None:
+            self._cache.batch_select_indices(places)
+        if self._encoded is not None:
+            self._encoded = self._encoded[places]
+
+    def _logits(self, sequences: Sequence[list[int]]) -> Tensor:
+        interface = self._interface
+        padding = [0 if interface.translates else self._width - len(row.start) for row in self._rows.values()]
+        length = padding[0] + len(sequences[0])
+        if self._cache is None or length > self._context or length - 1 == interface.rescaled_at:
             self._cache = self._empty_cache()
             self._cached = 0
-        new = torch.tensor([window[self._cached :]], device=self._device)
+        windows = [([0] * pad + ids)[-self._context :] for pad, ids in zip(padding, sequences, strict=True)]
+        new = torch.tensor([window[self._cached :] for window in windows], device=self._device)
         options = dict(self._options)
         keeps = self._caches and (self._layers is None or self._cache is not None)
-        if self._cache_name is not None:
-            options |= {"use_cache": keeps, self._cache_name: self._cache}
+        if interface.cache_name is not None:
+            options |= {"use_cache": keeps, interface.cache_name: self._cache}
         inputs = new
-        if self._translates:
-            inputs = torch.tensor([self._prompt.ids], device=self._device)
-            options["decoder_input_ids"] = new
+        if interface.translates:
+            inputs, encoder_options = self._encoder_inputs()
+            options |= {"decoder_input_ids": new, **encoder_options}
+        elif self._is_padded:
+            positions = (torch.arange(length) - torch.tensor(padding)[:, None]).to(self._device)
+            options |= {"attention_mask": (positions >= 0).long(), "position_ids": positions[:, self._cached :].relu()}
         cache: Any = self._cache
-        self._cached = len(window)  # now, since the pass of any stage but the last ends with an exception
+        self._cached = len(windows[0])  # now, since the pass of any stage but the last ends with an exception
         with cache.passing(self._model, self._layers, new.shape[1]) if keeps and self._layers else nullcontext():
             output = self._model(inputs, **options)
         if self._layers is None and keeps:
-            self._cache = getattr(output, str(self._cache_name), None)
-            if self._translates:
-                self._options["encoder_outputs"] = (output.encoder_last_hidden_state,)
-        return logits_of(output)[0, -1]
+            self._cache = getattr(output, str(interface.cache_name), None)
+            if interface.translates:
+                self._encoded = output.encoder_last_hidden_state
+        return logits_of(output)[:, -1]
+
+    def _encoder_inputs(self) -> tuple[Tensor, dict[str, Any]]:
+        """The prompts, padded on the right, and the options that go with them."""
+        prompts = [torch.tensor(row.prompt.ids, device=self._device) for row in self._rows.values()]
+
+        def padded(rows: Sequence[Tensor]) -> Tensor:
+            return torch.stack([F.pad(row, (0, self._width - len(row))) for row in rows])
+
+        options: dict[str, Any] = {} if self._encoded is None else {"encoder_outputs": (self._encoded,)}
+        if self._is_padded:
+            options["attention_mask"] = padded([torch.ones_like(ids) for ids in prompts])
+        return padded(prompts), options
 
     def _empty_cache(self) -> Any:
         """None for a whole model, which makes the kind that it needs, and for a stage that cannot have one."""
-        if self._layers is None or not self._caches or self._translates:
+        if self._layers is None or not self._caches or self._interface.translates:
             return None
         from shoal.models.stage_cache import stage_cache  # it imports transformers
 
-        return stage_cache(self._config)
+        return stage_cache(self._interface.config)
+
+
+class _Row:
+    """Draws the tokens of one answer, which follow the ids `start`."""
+
+    def __init__(self, prompt: Prompt, start: Sequence[int], settings: Any) -> None:
+        self.prompt = prompt
+        self.start = start
+        self._penalties, self._filters = _processors(settings, prompt) if settings is not None else ([], [])
+        self._generator = torch.Generator().manual_seed(prompt.seed)
+
+    def draw(self, ids: list[int], logits: Tensor) -> int:
+        scores = logits.double()[None]
+        so_far = torch.tensor([ids])
+        for penalty in self._penalties:
+            scores = penalty(so_far, scores)
+        if not self.prompt.temperature:
+            return draw(scores[0], 0.0, None, self._generator)
+        scores = scores / self.prompt.temperature
+        for keep in self._filters:
+            scores = keep(so_far, scores)
+        return draw(scores[0], 1.0, None, self._generator)
 
 
 @contextmanager
@@ -178,6 +286,7 @@ def _processors(settings: Any, prompt: Prompt) -> tuple[list[Any], list[Any]]:
         penalties.append(library.SuppressTokensLogitsProcessor(settings.suppress_tokens))
     if settings.top_k:
         filters.append(library.TopKLogitsWarper(settings.top_k))
-    if settings.top_p not in (None, 1):
-        filters.append(library.TopPLogitsWarper(settings.top_p))
+    top_p = settings.top_p if prompt.top_p is None else prompt.top_p
+    if top_p not in (None, 1):
+        filters.append(library.TopPLogitsWarper(top_p))
     return penalties, filters

@@ -45,6 +45,10 @@ class StageCache(DynamicCache):
                 if index not in self._own:
                     layer.update(counter, counter)  # type: ignore[union-attr]
 
+    def batch_select_indices(self, indices: Tensor) -> None:
+        for index in self._own:
+            self.layers[index].batch_select_indices(indices)  # type: ignore[union-attr]
+
     def update(
         self, key_states: Tensor, value_states: Tensor, layer_idx: int, *args: Any, **kwargs: Any
     ) -> tuple[Tensor, Tensor]:

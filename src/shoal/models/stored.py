@@ -23,6 +23,7 @@ from shoal.utils.torch_private import is_fake
 CPU_TILE = 2**21
 GPU_TILE = 2**25
 """Elements upcast at once. A GPU needs larger tiles to stay busy."""
+FEW_ROWS = 16
 
 
 @dataclass(frozen=True, eq=False)
@@ -151,12 +152,12 @@ def multiply(x: Tensor, matrix: Stored) -> Tensor:
     """``x @ matrix`` in the dtype of `x`, outside autograd and without the matrix's update."""
     data = matrix.data
     if matrix.scale is None and data.dtype == x.dtype and data.shape == matrix.size:
-        return F.linear(x, data) if matrix.flipped else x @ data
+        return _linear(x, data) if matrix.flipped else x @ data
     flat = x.reshape(-1, x.shape[-1])
     y = None
     for rows, tile in (_outline if is_fake(matrix.data) else Stored.tiles)(matrix, x.dtype):
         if len(tile) == matrix.size[0]:
-            return F.linear(x, tile) if matrix.flipped else x @ tile
+            return _linear(x, tile) if matrix.flipped else x @ tile
         y = x.new_zeros((*x.shape[:-1], matrix.shape[-1])) if y is None else y
         into = y.view(-1, y.shape[-1])
         if matrix.flipped:
@@ -165,6 +166,13 @@ def multiply(x: Tensor, matrix: Stored) -> Tensor:
             accumulate(into, flat[:, rows], tile)
     assert y is not None
     return y
+
+
+def _linear(x: Tensor, weight: Tensor) -> Tensor:
+    """``F.linear``. For one token of each of a few answers, a CPU computes the transposed product faster."""
+    if x.is_cpu and x.dtype == torch.float32 and x.ndim == 3 and x.shape[1] == 1 and 1 < len(x) <= FEW_ROWS:
+        return (weight @ x[:, 0].T).T.contiguous()[:, None]
+    return F.linear(x, weight)
 
 
 def _outline(matrix: Stored, dtype: torch.dtype) -> Iterator[tuple[slice, Tensor]]:

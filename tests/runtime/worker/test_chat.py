@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 
+from runtime.worker.test_best_checkpoint import overfit
 from runtime.worker.test_module_stages import plan_of
 from runtime.worker.test_published_stages import CONFIGS, DECODER, LORA, SMALL, published
 from runtime.worlds.clusters import flat
@@ -51,11 +52,11 @@ class User:
     patience: int = 1000
     answers: list[list[Reply]] = field(default_factory=list)
 
-    def take(self) -> Prompt | None:
+    def take(self) -> list[Prompt]:
         if not self.prompts or not self.ready():
-            return None
+            return []
         self.answers.append([])
-        return self.prompts.pop(0)
+        return [self.prompts.pop(0)]
 
     def reply(self, reply: Reply) -> None:
         self.answers[-1] += [] if reply.waiting else [reply]
@@ -71,6 +72,25 @@ class User:
     @property
     def tokens(self) -> list[list[int | None]]:
         return [[reply.token for reply in answer] for answer in self.answers]
+
+
+@dataclass
+class BatchUser(User):
+    """Asks all its prompts in one request."""
+
+    def take(self) -> list[Prompt]:
+        if not self.prompts or not self.ready():
+            return []
+        asked, self.prompts = self.prompts, []
+        self.answers = [[] for _ in asked]
+        return asked
+
+    def reply(self, reply: Reply) -> None:
+        self.answers[reply.index] += [] if reply.waiting else [reply]
+
+    @property
+    def done(self) -> bool:
+        return not self.prompts and all(answer and answer[-1].ending for answer in self.answers)
 
 
 def lively(job_file: Path, folder: Path, kind: str, *more: str) -> Job:
@@ -150,6 +170,21 @@ def test_a_fully_trained_model_answers_and_bad_prompts_do_not_end_the_run(job_fi
     assert "base model" in errors[0] and "vocabulary" in errors[1] and "IndexError" in errors[2]
     assert "at most 4,096 tokens" in errors[4]
     assert user.tokens[3] == generated(exported(job, folder))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", ["llama", "gemma2", "gpt2", "bloom"])
+def test_stages_answer_a_batch_as_transformers_answers_each_prompt(job_file: Path, tmp_path: Path, kind: str) -> None:
+    job = lively(job_file, tmp_path, kind, LORA, 'run.precision="float64"')
+    folder = RunFolder(tmp_path / "run").make()
+    texts = {b"a": 3, b"a shoal": 8, b"of herring swims": 1, b"cod": 6}
+    prompts = [replace(PROMPT, ids=tuple(text), max_tokens=length) for text, length in texts.items()]
+    simulation = serve(job, folder, 3, user := BatchUser([*prompts]))
+    model = exported(job, folder).double()
+    assert user.tokens == [generated(model, prompt) for prompt in prompts]
+    spans = [span for trace in simulation.traces.values() for span in trace.spans if span.name == "chat-pass"]
+    passes = 1 + max(span.args["part"][2] for span in spans)
+    assert passes == (sum if kind in ("bloom", "gemma2") else max)(texts.values())  # no positions; eager attention
 
 
 CLUSTER = flat(4, latency=1e-2, bandwidth=2e6, flops=1e6, memory_bandwidth=2e8)
@@ -255,6 +290,22 @@ def test_a_pool_serves_after_its_last_step_survives_a_failure_and_resumes_to_ser
 
     resumed = Pool(pooled, tmp_path / "first").run({C: (user := User([PROMPT]))}, server=server, resume=True)
     assert user.tokens == [wanted] and resumed.outcomes[C].step == 4
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("adapter", [LORA, 'model.adapt={name="none"}'])
+def test_a_pool_that_has_stopped_early_answers_with_its_best_model(
+    job_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, adapter: str
+) -> None:
+    overfit(monkeypatch, after=1)
+    job = lively(job_file, tmp_path, "llama", adapter, "run.steps=9", "run.eval_every=1", "run.patience=2")
+    pool = Pool(job, tmp_path / "pool")
+    pool.run({D: (user := User([PROMPT], lambda: pool.serving_since > 0))}, server=D)
+    assert {(outcome.step, outcome.stopped) for outcome in pool.outcomes.values()} == {(3, False)}
+    assert user.answers[0][0].step == 1
+    assert user.tokens == [generated(pool.model(1))] != [generated(pool.model(3))]
+    quiet = Pool(job, tmp_path / "quiet").run({})
+    assert pool.outcomes[A].digest == quiet.outcomes[A].digest
 
 
 @pytest.mark.system

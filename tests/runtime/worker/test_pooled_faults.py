@@ -168,7 +168,7 @@ def test_every_sample_counts_once_under_random_faults(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Every member gets all shards here, as of an adapter: with one copy, two failures may lose a stage for good."""
-    monkeypatch.setattr("shoal.runtime.elastic.replication.to_all", lambda job, step: True)
+    monkeypatch.setattr("shoal.runtime.elastic.replication.to_all", lambda job, step, best: True)
     faults, leaves = storm(seed, undisturbed.seconds)
     check(train(job, tmp_path, *faults, leaves=leaves, seed=seed), loss)
 

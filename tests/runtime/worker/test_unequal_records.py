@@ -137,9 +137,9 @@ def test_a_friend_generates_one_of_the_samples_unless_it_is_slow(
     generated = []
     generate = samples.generate
 
-    def recording(pipeline: Any, model: Any, prompt: Any, *arguments: Any, **named: Any) -> Any:
-        generated.append((pipeline.world.me, prompt.base))
-        return generate(pipeline, model, prompt, *arguments, **named)
+    def recording(pipeline: Any, model: Any, prompts: Any, *arguments: Any, **named: Any) -> Any:
+        generated.append((pipeline.world.me, prompts[0].base))
+        return generate(pipeline, model, prompts, *arguments, **named)
 
     monkeypatch.setattr(samples, "generate", recording)
     played = train(records(*ADAPTIVE, "run.steps=2", "run.sample=2"), homes(2, p1=speed))

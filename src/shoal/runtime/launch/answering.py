@@ -1,26 +1,32 @@
-"""Where ``shoal chat`` gets its answers: from a model in this process, or from the stages of a run.
+"""Where commands get their answers: from a model in this process, or from the stages of a run.
 
-An `Answerer` yields the replies to a prompt, up to the last token. Closing its iterator cancels the answer.
+An `Answerer` yields the replies to some prompts, up to the last token. Closing its iterator cancels the answers.
 """
 
 from __future__ import annotations
 
+import shlex
 import signal
 import threading
-from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+import warnings
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
 from functools import cached_property
 
 import torch
 from torch import nn
 
-from shoal.core import loading
+from shoal.core import loading, prompts
+from shoal.core.prompts import Prompting
+from shoal.core.state import checkpoint as checkpoints
 from shoal.core.state.checkpoint import Found
+from shoal.core.tasks import load_task
 from shoal.core.world import Peer
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.models import hugging_face, weight_files
-from shoal.models.decoding import Decoder, Prompt, answering
+from shoal.models.decoding import Decoder, Prompt, answering, batches
 from shoal.runtime.export import export
 from shoal.runtime.launch import heap, mailbox
 from shoal.runtime.launch.credentials import is_going_on
@@ -28,15 +34,18 @@ from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.processes import Ending, child_command, launch
 from shoal.runtime.launch.signals import StopSignals
-from shoal.runtime.loop.chat import Reply
+from shoal.runtime.loop.chat import OPERATOR_GRAPH, Reply
 from shoal.runtime.step.compute import precision
+from shoal.runtime.step.generation import can_generate, longest_context
 from shoal.utils import cgroups, devices, placeholders
 from shoal.utils.text import size
 
-Answerer = Callable[[Prompt], Generator[Reply, None, None]]
+Answerer = Callable[[Sequence[Prompt]], Generator[Reply, None, None]]
 
 USABLE = 0.8
 """The share of a device's memory that weights may take. The rest is for the cache and for other programs."""
+BATCH_TOKENS = 8192
+"""The most tokens in the cache of a batch."""
 _AMPLE = 0.25
 """Up to this share of the memory, frozen 16-bit weights are widened once instead of for every token."""
 
@@ -76,22 +85,29 @@ class LocalModel:
         return model.to(self.device).eval()
 
     @cached_property
-    def _base(self) -> nn.Module:
-        if self._job.model.adapt.name != "none":
-            return self.model
+    def initial(self) -> nn.Module:
+        """A second model, as it was before the first step."""
         return self._place(loading.skeleton(self._job, corpus=loading.outline(self._job)).model)
 
-    def __call__(self, prompt: Prompt) -> Generator[Reply, None, None]:
-        model = self._base if prompt.base else self.model
-        written = list[int]()
-        ending = ""
-        decoder = Decoder(model, prompt, self.device)
-        with answering(model, prompt):
-            while not ending:
-                with torch.no_grad(), nullcontext() if self.device.type == "cpu" else precision(self._job, self.device):
-                    written.append(decoder.next_token(written))
-                ending = prompt.ending(written)
-                yield Reply(token=written[-1], ending=ending, step=self.step)
+    def computing(self) -> AbstractContextManager[object]:
+        """The precision in which it answers."""
+        return nullcontext() if self.device.type == "cpu" else precision(self._job, self.device)
+
+    def __call__(self, asked: Sequence[Prompt]) -> Generator[Reply, None, None]:
+        for group in batches(self.model, asked, BATCH_TOKENS, in_float64=self._job.run.precision == "float64"):
+            first = asked[group[0]]
+            model = self.initial if first.base and self._job.model.adapt.name == "none" else self.model
+            decoder = Decoder(model, {index: asked[index] for index in group}, self.device)
+            written = {index: list[int]() for index in group}
+            with answering(model, first):
+                while written:
+                    with torch.no_grad(), self.computing():
+                        tokens = decoder.next_tokens(written)
+                    for index, token in tokens.items():
+                        written[index].append(token)
+                        if ending := asked[index].ending(written[index]):
+                            del written[index]
+                        yield Reply(index=index, token=token, ending=ending, step=self.step)
 
 
 def _widened(job: Job, limit_bytes: float) -> Job:
@@ -104,15 +120,94 @@ def _widened(job: Job, limit_bytes: float) -> Job:
     return job.with_values({"model.adapt.frozen": "float32"})
 
 
-def of_active_run(prepared: Prepared) -> Answerer:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModelSource:
+    """Which model of a run a command asks. Arguments as the options ``--step``, ``--peer`` and ``--stages``.
+
+    Args:
+        stack: stops any workers that are started.
+    """
+
+    prepared: Prepared
+    stack: ExitStack
+    step: int | None = None
+    peer: Peer | None = None
+    stages: bool | None = None
+    server: ForkServer | None = None
+
+    def local(self) -> LocalModel:
+        return LocalModel(self.prepared.job, export.chosen(self.prepared.folder.checkpoints, self.step), self.peer)
+
+    def answerer(self, *, prefers_active_run: bool = True) -> Answerer:
+        """Unless `stages` decides: the workers of an active run, this process if the model fits, or new workers.
+
+        Args:
+            prefers_active_run: otherwise its workers are asked only for a model that does not fit here.
+
+        Raises:
+            UserError: none of these can answer.
+        """
+        prepared = self.prepared
+        plan = prepared.plan
+        root = prepared.folder.root
+        stages = False if self.step is not None or self.peer is not None else self.stages
+        able = can_generate(plan.routes[0])
+        is_active = stages is not False and able and mailbox.is_open(root)
+        has_checkpoint = bool(checkpoints.committed(prepared.folder.checkpoints))
+        if is_active and (stages or prefers_active_run or not has_checkpoint):
+            return _of_active_run(prepared)
+        problem = "the run is not active"
+        if not stages:
+            try:
+                return self.local()
+            except TooLarge as error:
+                if stages is False or not able or not (plan.pipelined or prepared.open):
+                    raise
+                problem = error.problem
+        if is_active:
+            return _of_active_run(prepared)
+        if not able:
+            raise UserError(OPERATOR_GRAPH, key="--stages", hint="leave it out")
+        if prepared.open:
+            serve = shlex.join(["shoal", "join", str(root), "--serve"])
+            hint = f"type `{serve}` here, and `shoal join RUN` at the other members"
+            raise UserError(problem, file=str(root), hint=hint)
+        if not plan.pipelined:
+            raise UserError("the run has no pipeline stages", key="--stages", hint="leave it out")
+        export.newest(prepared.folder.checkpoints, None)  # without one the workers would have the untrained model
+        return self.stack.enter_context(on_new_workers(prepared, self.server))
+
+
+def prompting_of(job: Job) -> Prompting:
+    """How the model of a run is prompted.
+
+    Raises:
+        UserError: it writes no text.
+    """
+    if job.data.source not in published.TEXT_SOURCES or not load_task(job).generates:
+        problem = f"Shoal cannot turn a prompt into this model's input, which comes from {job.data.source}"
+        raise UserError(problem, key="data.source", hint="use the model from `shoal export` in your own code")
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", Notice)  # the run has shown them
+        return prompts.prompting(job, loading.outline(job))
+
+
+def limited(prompting: Prompting, job: Job, answerer: Answerer) -> Prompting:
+    """`prompting` with the context that `answerer` allows."""
+    if isinstance(answerer, LocalModel):
+        return prompting
+    return replace(prompting, context=min(prompting.context, longest_context(job)))
+
+
+def _of_active_run(prepared: Prepared) -> Answerer:
     """Asks the workers that are training or serving the run."""
     root = prepared.folder.root
     within = prepared.job.run.wait_deadline
-    return lambda prompt: mailbox.ask(root, prompt, within=within, alive=lambda: is_going_on(root))
+    return lambda asked: mailbox.ask(root, asked, within=within, alive=lambda: is_going_on(root))
 
 
 @contextmanager
-def on_new_workers(prepared: Prepared, server: ForkServer | None = None) -> Iterator[Answerer]:
+def on_new_workers(prepared: Prepared, server: ForkServer | None) -> Iterator[Answerer]:
     """Start the workers of a run with fixed membership, each with its stages of the newest checkpoint.
 
     Raises:
@@ -141,9 +236,9 @@ def on_new_workers(prepared: Prepared, server: ForkServer | None = None) -> Iter
         causes = [f"{failure.peer}: {failure.text}" for ending in endings for failure in ending.failures]
         return mailbox.NoAnswer(causes[0] if causes else "the run's workers have ended")
 
-    def answer(prompt: Prompt) -> Generator[Reply, None, None]:
+    def answer(asked: Sequence[Prompt]) -> Generator[Reply, None, None]:
         try:
-            yield from mailbox.ask(folder.root, prompt, within=run.wait_deadline, alive=thread.is_alive)
+            yield from mailbox.ask(folder.root, asked, within=run.wait_deadline, alive=thread.is_alive)
         except mailbox.NoAnswer as error:
             raise (error if thread.is_alive() else failed()) from None
 

@@ -1,9 +1,9 @@
-"""How ``shoal chat`` reaches the workers of an active run on this machine: through files in its folder.
+"""How a command reaches the workers of an active run on this machine: through files in its folder.
 
 chat/               exists while workers take prompts
-  NAME/             one answer; locked by the command that waits for it, and deleted afterwards
-    prompt.json
-    replies.jsonl   created by the worker that has taken the prompt
+  NAME/             one request; locked by the command that waits for it, and deleted afterwards
+    prompts.json
+    replies.jsonl   created by the worker that has taken it
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import json
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -26,7 +26,7 @@ from shoal.runtime.loop.chat import Reply
 from shoal.utils.files import locked, write_whole
 
 FOLDER = "chat"
-PROMPT = "prompt.json"
+PROMPTS = "prompts.json"
 REPLIES = "replies.jsonl"
 POLL_S = 0.02
 
@@ -54,22 +54,22 @@ class FolderMailbox:
         with suppress(OSError):  # a command may still be reading its replies
             self._root.rmdir()
 
-    def take(self) -> Prompt | None:
+    def take(self) -> Sequence[Prompt]:
         with suppress(OSError):
             for folder in sorted(self._root.iterdir()):
                 self._taken = folder
-                if (folder / PROMPT).exists() and self.wanted():
+                if (folder / PROMPTS).exists() and self.wanted():
                     with suppress(FileExistsError):  # another worker of this machine has it
                         (folder / REPLIES).touch(exist_ok=False)
-                        return self._read(folder / PROMPT)
-        return None
+                        return self._read(folder / PROMPTS)
+        return ()
 
-    def _read(self, file: Path) -> Prompt | None:
+    def _read(self, file: Path) -> Sequence[Prompt]:
         try:
-            return TypeAdapter(Prompt).validate_json(file.read_bytes())
+            return TypeAdapter(list[Prompt]).validate_json(file.read_bytes())
         except ValueError:
             self.reply(Reply(error="the workers cannot read the prompt; they may run another version of Shoal"))
-            return None
+            return ()
 
     def reply(self, reply: Reply) -> None:
         assert self._taken is not None
@@ -94,8 +94,10 @@ def is_open(run: Path) -> bool:
     return (run / FOLDER).is_dir() and is_going_on(run)
 
 
-def ask(run: Path, prompt: Prompt, *, within: float, alive: Callable[[], bool]) -> Generator[Reply, None, None]:
-    """The replies of the run's workers, up to the last token. Closing the iterator cancels the answer.
+def ask(
+    run: Path, prompts: Sequence[Prompt], *, within: float, alive: Callable[[], bool]
+) -> Generator[Reply, None, None]:
+    """The replies of the run's workers, up to the last token. Closing the iterator cancels the answers.
 
     Args:
         within: the longest wait for a reply, in seconds.
@@ -103,7 +105,7 @@ def ask(run: Path, prompt: Prompt, *, within: float, alive: Callable[[], bool]) 
 
     Raises:
         NoAnswer: they report a failure, end, or stay silent.
-        UserError: the prompt cannot be written.
+        UserError: the prompts cannot be written.
     """
     ended = NoAnswer("the run's workers ended before the answer was complete")
     try:
@@ -115,15 +117,17 @@ def ask(run: Path, prompt: Prompt, *, within: float, alive: Callable[[], bool]) 
     try:
         with locked(folder):
             try:
-                write_whole(folder / PROMPT, json.dumps(asdict(prompt)))
+                write_whole(folder / PROMPTS, json.dumps([asdict(prompt) for prompt in prompts]))
             except OSError as error:
                 raise _unwritable(run, error) from error
+            unfinished = len(prompts)
             for line in _lines(folder / REPLIES, within, alive):
                 reply = Reply(**json.loads(line))
                 if reply.error:
                     raise NoAnswer(reply.error)
                 yield reply
-                if reply.ending:
+                unfinished -= bool(reply.ending)
+                if not unfinished:
                     return
         raise ended
     except FileNotFoundError:

@@ -1,8 +1,8 @@
-"""Answers ``shoal chat`` on the workers of a run, between its steps or after the last one.
+"""Answers prompts on the workers of a run, between its steps or after the last one.
 
 Any member, also a spare, takes prompts from its `Mailbox` and sends them to the leader. The leader makes all training
-peers pause after the same step (`shoal.runtime.loop.stopping`) and tells them each prompt in a *round*. The first
-pipeline replica generates the answer, and its last stage sends every token to the member that asked. Without prompts
+peers pause after the same step (`shoal.runtime.loop.stopping`) and tells them each request in a *round*. The first
+pipeline replica generates the answers, and its last stage sends every token to the member that asked. Without prompts
 nothing is sent.
 """
 
@@ -18,8 +18,9 @@ from shoal.core.world import Message, Peer, Tag, World
 from shoal.errors import PeerError, PeerLost
 from shoal.job import Job
 from shoal.models.decoding import Prompt
+from shoal.runtime.loop.served_model import ServedModel
 from shoal.runtime.loop.stopping import Stopping
-from shoal.runtime.step.generation import can_generate, generate
+from shoal.runtime.step.generation import can_generate, generate, longest_context, problem_of
 from shoal.runtime.step.pipeline import Pipeline
 
 REQUEST = "chat-request"
@@ -41,12 +42,14 @@ class Reply:
     """One event of an answer.
 
     Args:
+        index: of the prompt in its request.
         ending: the answer is complete: "end" (at a stop token), "length", or "time".
-        error: there is no further token, for this reason.
+        error: no answer of the request gets a further token, for this reason.
         waiting: why the answer has not begun.
         step: the number of training steps that the answering model has done.
     """
 
+    index: int = 0
     token: int | None = None
     ending: str = ""
     error: str = ""
@@ -55,16 +58,16 @@ class Reply:
 
 
 class Mailbox(Protocol):
-    """The prompts of one member's user, one at a time."""
+    """The requests of one member's user, one at a time."""
 
-    def take(self) -> Prompt | None:
-        """The next prompt, to which `reply` and `wanted` refer from now on."""
+    def take(self) -> Sequence[Prompt]:
+        """The prompts of the next request, if there is one, to which `reply` and `wanted` refer from now on."""
         ...
 
     def reply(self, reply: Reply) -> None: ...
 
     def wanted(self) -> bool:
-        """Whether the user still waits for the answer."""
+        """Whether the user still waits for the answers."""
         ...
 
 
@@ -72,7 +75,7 @@ class Mailbox(Protocol):
 class _ChatRequest:
     asker: Peer
     number: int
-    prompt: Prompt
+    prompts: tuple[Prompt, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,11 +84,6 @@ class _Round:
 
     request: _ChatRequest | None = None
     over: bool = False
-
-
-def longest_context(job: Job) -> int:
-    """The most tokens of a prompt and its answer. The workers' memory was planned for training, not for a cache."""
-    return max(4096, 2 * job.data.sequence)
 
 
 class Chat:
@@ -102,7 +100,8 @@ class Chat:
         self._leader = leader
         self.stopping: Stopping | None = None
         """That of the current epoch, in which this member trains."""
-        self._prompt: Prompt | None = None  # this member's own
+        self._prompts: Sequence[Prompt] = ()  # of this member's own request
+        self._ended = 0  # answers to them
         self._number = 0
         self._sent_to = None
         self._begun = False
@@ -126,7 +125,7 @@ class Chat:
         """A member's failure has ended all work in progress."""
         self.stopping = None
         self._requests = {}
-        if self._prompt is not None and self._sent_to is not None:
+        if self._prompts and self._sent_to is not None:
             self._pass_on(Reply(error=f"{error.peer} failed during the answer ({error.why})"))
 
     async def _listen(self) -> None:
@@ -136,16 +135,17 @@ class Chat:
             leads = self._leader()[0] == self._world.me
             if leads and self._requests and self.stopping is not None and not self._paused:
                 await self.stopping.pause()
-            await self._world.sleep(POLL_S if self._prompt is None else STREAMING_POLL_S)
+            await self._world.sleep(STREAMING_POLL_S if self._prompts else POLL_S)
 
     async def _ask(self) -> None:
-        """Send the user's prompt to the leader, and again if the leader changes before the answer begins."""
-        if self._prompt is None or not self._mailbox.wanted():
-            self._prompt = self._mailbox.take()
+        """Send the user's request to the leader, and again if the leader changes before the answer begins."""
+        if not self._prompts or not self._mailbox.wanted():
+            self._prompts = self._mailbox.take()
+            self._ended = 0
             self._sent_to = None
             self._begun = False
             self._waiting = ""
-        if self._prompt is None or self._begun:
+        if not self._prompts or self._begun:
             return
         leader, why = self._leader()
         if leader is None and why != self._waiting:
@@ -154,7 +154,7 @@ class Chat:
         elif leader not in (None, self._sent_to):
             self._number = self._number + 1
             self._sent_to = leader
-            request = _ChatRequest(asker=self._world.me, number=self._number, prompt=self._prompt)
+            request = _ChatRequest(asker=self._world.me, number=self._number, prompts=tuple(self._prompts))
             if leader == self._world.me:
                 self._requests[leader] = request
             else:
@@ -175,8 +175,8 @@ class Chat:
         return [await self._world.recv(message.tag, source=message.source) for message in self._world.inbox(kind)]
 
     def _deliver(self, number: int, reply: Reply) -> bool:
-        """Give `reply` to the user, if it belongs to the prompt that they wait for."""
-        wanted = self._prompt is not None and self._sent_to is not None and number == self._number
+        """Give `reply` to the user, if it belongs to the request that they wait for."""
+        wanted = bool(self._prompts) and self._sent_to is not None and number == self._number
         if wanted := wanted and self._mailbox.wanted():
             self._pass_on(reply)
         return wanted
@@ -184,7 +184,9 @@ class Chat:
     def _pass_on(self, reply: Reply) -> None:
         self._mailbox.reply(reply)
         self._begun = True
-        self._prompt = None if reply.ending or reply.error else self._prompt
+        self._ended += bool(reply.ending)
+        if reply.error or self._ended == len(self._prompts):
+            self._prompts = ()
 
     async def _send(self, to: Peer, tag: Tag, body: Mapping[str, Any]) -> None:
         with suppress(PeerLost):  # it may have left or finished; the membership protocol notices failures
@@ -202,8 +204,10 @@ class Chat:
         finally:
             self._paused = False
 
-    async def serve(self, pipeline: Pipeline, step: int, *, stop: bool, over: Callable[[set[Peer]], bool]) -> bool:
-        """One round after the last step, with at most one answer. Returns whether serving goes on.
+    async def serve(
+        self, pipeline: Pipeline, model: ServedModel, *, stop: bool, over: Callable[[set[Peer]], bool]
+    ) -> bool:
+        """One round after the last step, with at most one request. Returns whether serving goes on.
 
         Args:
             stop: this peer was asked to stop.
@@ -211,7 +215,8 @@ class Chat:
         """
         decision = await self._round(pipeline.world, stop, over)
         if decision.request is not None:
-            await self._answer(pipeline, decision.request, step)
+            with model.installed():
+                await self._answer(pipeline, decision.request, model.step)
         return not decision.over
 
     async def _round(self, among: World, stop: bool, over: Callable[[set[Peer]], bool]) -> _Round:
@@ -236,25 +241,35 @@ class Chat:
     async def _answer(self, pipeline: Pipeline, request: _ChatRequest, step: int) -> None:
         world = self._world
         route = pipeline.routes[0]
-        prompt = request.prompt
+        prompts = request.prompts
         assert pipeline.loaded is not None
-        if refusal := self._refusal(pipeline, prompt):
+        if refusal := next(filter(None, (self._refusal(pipeline, prompt) for prompt in prompts)), ""):
             if world.me == pipeline.world.peers[0]:
                 await self._reply(request, Reply(error=refusal))
             return
         until = world.now() + PAUSE_SHARE * self._job.run.wait_deadline
+        ended = set[int]()
+        is_wanted = True
 
-        async def drawn(tokens: Sequence[int]) -> bool:
-            ending = prompt.ending(tokens) or ("time" if world.now() > until else "")
-            wanted = await self._reply(request, Reply(token=tokens[-1], ending=ending, step=step))
+        async def drawn(written: Mapping[int, Sequence[int]]) -> bool:
+            nonlocal is_wanted
+            is_late = world.now() > until
+            for index, tokens in written.items():
+                if ending := prompts[index].ending(tokens) or ("time" if is_late else ""):
+                    ended.add(index)
+                is_wanted &= await self._reply(request, Reply(index=index, token=tokens[-1], ending=ending, step=step))
             cancelled = {(message.source, message.tag.step) for message in await self._arrived(CANCEL)}
-            return wanted and not ending and (request.asker, request.number) not in cancelled
+            is_wanted &= (request.asker, request.number) not in cancelled
+            if is_late:
+                for index in sorted({*range(len(prompts))} - ended):
+                    await self._reply(request, Reply(index=index, ending="time", step=step))
+            return is_wanted and not is_late
 
         tag = Tag(PASS, step, (self._epoch, self._rounds))
         peers = pipeline.world.peers
-        completion = await generate(pipeline, pipeline.loaded.model, prompt, tag, route=route, peers=peers, drawn=drawn)
-        if completion.problem:
-            await self._reply(request, Reply(error=f"the model failed on {world.me} ({completion.problem})"))
+        answers = await generate(pipeline, pipeline.loaded.model, prompts, tag, route=route, peers=peers, drawn=drawn)
+        if problem := problem_of(answers):
+            await self._reply(request, Reply(error=f"the model failed on {world.me} ({problem})"))
 
     def _refusal(self, pipeline: Pipeline, prompt: Prompt) -> str:
         assert pipeline.loaded is not None

@@ -8,6 +8,7 @@ runs/NAME/1/
   spans/PEER.jsonl                      spans of each peer, merged into timeline.json at the end
   checkpoints/step-00000100/            one safetensors file per peer and a manifest, committed atomically
   timeline.json  summary.json
+  evaluations/NAME/                     the results of ``shoal evaluate``
   privacy/PEER.json                     differential privacy: the budget that each peer has spent
   epochs/0001/                          pooled runs: each epoch's plan and cluster
   replicas/PEER/                        pooled runs: replicated checkpoints
@@ -41,6 +42,7 @@ class RunFolder:
     timeline = _inside("timeline.json")
     summary = _inside("summary.json")
     checkpoints = _inside("checkpoints")
+    evaluations = _inside("evaluations")
     epochs = _inside("epochs")
 
     def replicas(self, peer: str) -> Path:

@@ -25,6 +25,7 @@ from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.log_exchange import exchange_results, receive_logs, send_logs
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.runtime.loop.served_model import served_model
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.setup import Parts
 
@@ -248,7 +249,9 @@ class Run:
         should_stop = self._run_options.should_stop
         if not should_stop():
             training.tell(Report(kind="serving", fields={"step": done, "chat": True}))
-        while await chat.serve(pipeline, done, stop=should_stop(), over=membership.ends_serving):
+        folder = self._run_options.folder
+        model = await served_model(pipeline, done, self._history.best, folder and folder.checkpoints)
+        while await chat.serve(pipeline, model, stop=should_stop(), over=membership.ends_serving):
             membership.idled()
             if await membership.regroup() != self._members:
                 return False

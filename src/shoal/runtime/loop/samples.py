@@ -122,7 +122,7 @@ class Sampler:
         answer = Completion()
         if (self.plan.pipelined or trainer.holds_whole_model) and can_generate(pipeline.route):
             tag = Tag(SAMPLE, step)
-            answer = await generate(pipeline, self.model, prompt, tag, route=pipeline.route, peers=devices)
+            (answer,) = await generate(pipeline, self.model, [prompt], tag, route=pipeline.route, peers=devices)
         elif not small(self.job, self.plan, devices, pipeline.captured):
             return _Sample(problem=TOO_LARGE if world.me == owner else "")
         elif (whole := await gather(world, self.job, self.plan, devices, self.model, step)) is not None:

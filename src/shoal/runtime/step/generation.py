@@ -1,7 +1,7 @@
 """Generates text on the workers: for a task's batches, for the sample that a run prints, and for ``shoal chat``.
 
 Each stage keeps the key-value cache of its own layers, so after the prompt only one token's activations travel per
-pass. The last stage draws the token and sends it to all peers.
+pass and answer. The last stage draws the tokens and sends them to all peers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from shoal.data import Corpus
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models.decoding import Decoder, Prompt, adapter_off, answering
+from shoal.models.decoding import Decoder, Prompt, adapter_off, answering, batches
 from shoal.models.generate import evaluating
 from shoal.models.losses import IGNORE
 from shoal.runtime.step.compute import MadeBatch
@@ -50,6 +50,20 @@ class Completion:
     problem: str = ""
 
 
+Drawn = Callable[[Mapping[int, Sequence[int]]], Awaitable[bool]]
+"""Is given the tokens so far of the answers that have just got one, by their index. False ends all answers."""
+
+
+def problem_of(answers: Sequence[Completion]) -> str:
+    return next((answer.problem for answer in answers if answer.problem), "")
+
+
+def longest_context(job: Job) -> int:
+    """The most tokens of a prompt and its answer, or of a batch of them. The workers' memory was planned for training,
+    not for a cache."""
+    return max(4096, 2 * job.data.sequence)
+
+
 def can_generate(route: Route) -> bool:
     """Whether `route` runs the model's own code. An operator graph is fixed to the shape of training batches."""
     return route.segments[0].span is not None or not route.segments[0].ops
@@ -70,28 +84,25 @@ async def with_batches(pipeline: Pipeline, step: int, micros: list[Sequence[int]
     numbers = itertools.count()
 
     async def complete(prompts: Sequence[Prompt]) -> list[list[int]]:
-        completions = []
-        for prompt in prompts:
-            tag = Tag(ROLLOUT, step, (next(numbers),))
-            route = pipeline.route
-            answer = await generate(pipeline, loaded.model, prompt, tag, route=route, peers=route.devices)
-            if not prompt.ending(answer.tokens):
-                problem = await _first_problem(pipeline, Tag(_PROBLEM, step), answer.problem)
-                raise UserError(f"the model cannot generate: {problem}", key="model.task", value=task.name)
-            completions.append(answer.tokens)
-        return completions
+        tag = Tag(ROLLOUT, step, (next(numbers),))
+        route = pipeline.route
+        answers = await generate(pipeline, loaded.model, prompts, tag, route=route, peers=route.devices)
+        if not all(prompt.ending(answer.tokens) for prompt, answer in zip(prompts, answers, strict=True)):
+            problem = await _first_problem(pipeline, Tag(_PROBLEM, step), problem_of(answers))
+            raise UserError(f"the model cannot generate: {problem}", key="model.task", value=task.name)
+        return [answer.tokens for answer in answers]
 
-    batches: list[Sequence[int]] = []
+    made: list[Sequence[int]] = []
     for samples in micros:
         if not samples:
-            batches.append(samples)
+            made.append(samples)
             continue
         with explained(task.name, key="model.task"):
             tensors: object = await task.make_batch(loaded.corpus, step, samples, complete)
         if not isinstance(tensors, tuple) or not all(isinstance(tensor, Tensor) for tensor in tensors):
             raise UserError("make_batch must return a tuple of tensors", key="model.task", value=task.name)
-        batches.append(MadeBatch(samples, tensors))
-    return batches
+        made.append(MadeBatch(samples, tensors))
+    return made
 
 
 async def _first_problem(pipeline: Pipeline, tag: Tag, own: str) -> str:
@@ -114,104 +125,127 @@ async def _first_problem(pipeline: Pipeline, tag: Tag, own: str) -> str:
 async def generate(
     pipeline: Pipeline,
     model: nn.Module,
-    prompt: Prompt,
+    prompts: Sequence[Prompt],
     tag: Tag,
     *,
     route: Route,
     peers: Sequence[Peer],
-    drawn: Callable[[Sequence[int]], Awaitable[bool]] | None = None,
-) -> Completion:
-    """Answer `prompt` on the stages of `route`. An error in the model ends the answer, not the run.
+    drawn: Drawn | None = None,
+) -> list[Completion]:
+    """Answer `prompts` on the stages of `route`. An error in the model ends the answers, not the run.
 
     Args:
         model: holds this worker's stages.
         peers: all of them call this: the devices of `route`, and any others that wait for them.
-        drawn: the last stage calls it with the tokens so far; the answer goes on while it returns true.
+        drawn: is called by the last stage.
     """
     with evaluating(model):
-        return await _answer(pipeline, model, prompt, tag, route=route, peers=peers, drawn=drawn)
+        return await _answer(pipeline, model, prompts, tag, route=route, peers=peers, drawn=drawn)
 
 
 async def generate_together(pipeline: Pipeline, model: nn.Module, prompts: Mapping[Tag, Prompt]) -> list[Completion]:
     """Answer several prompts on this replica's stages, which each work on one answer while the others are elsewhere."""
     answer = partial(_answer, pipeline, model, route=pipeline.route, peers=pipeline.route.devices, drawn=None)
     with evaluating(model):
-        tasks = [pipeline.world.spawn(answer(prompt, tag), tag.kind) for tag, prompt in prompts.items()]
-        return [await task for task in tasks]
+        tasks = [pipeline.world.spawn(answer([prompt], tag), tag.kind) for tag, prompt in prompts.items()]
+        return [(await task)[0] for task in tasks]
 
 
 async def _answer(
     pipeline: Pipeline,
     model: nn.Module,
-    prompt: Prompt,
+    prompts: Sequence[Prompt],
     tag: Tag,
     *,
     route: Route,
     peers: Sequence[Peer],
-    drawn: Callable[[Sequence[int]], Awaitable[bool]] | None,
-) -> Completion:
+    drawn: Drawn | None,
+) -> list[Completion]:
     world = pipeline.world
     last = route.segments[-1].device
-    answer = Completion()
-    stages = _Stages(pipeline, model, prompt, answer) if world.me in route.devices else None
+    answers = [Completion() for _ in prompts]
     send = Sending(world, None)
     lent: dict[str, Tensor] = {}
-    more = True
-    while more:
-        here = Tag(tag.kind, tag.step, (*tag.part, len(answer.tokens)))
-        outputs = None
-        if stages is not None:
-            outputs = await forward(pipeline, here, model, send, stages.compute, samples=0, lent=lent)
-        if outputs:
-            token = int(outputs[SAMPLE])
-            tokens = [*answer.tokens, token]
-            more = token != _FAILED and (drawn is None or await drawn(tokens)) and not prompt.ending(tokens)
-            for peer in sorted({*peers} - {last}):
-                send(peer, here, dense(torch.tensor([token, more])))
-        else:
-            token, more = (await world.recv(here, source=last)).one(torch.zeros(2, dtype=torch.int64)).tolist()
-        if token != _FAILED:
-            answer.tokens.append(token)
+    passes = itertools.count()
+    is_wanted = True
+    job = pipeline.job
+    for group in batches(model, prompts, longest_context(job), in_float64=job.run.precision == "float64"):
+        batch = _Batch(pipeline, model, {index: prompts[index] for index in group}, answers)
+        while is_wanted and (written := batch.unfinished()):
+            here = Tag(tag.kind, tag.step, (*tag.part, next(passes)))
+            outputs = None
+            if world.me in route.devices:
+                outputs = await forward(pipeline, here, model, send, batch.compute, samples=0, lent=lent)
+            if outputs:
+                tokens = outputs[SAMPLE].tolist()
+                longer = {index: [*written[index], token] for index, token in zip(written, tokens, strict=True)}
+                is_wanted = _FAILED not in tokens and (drawn is None or await drawn(longer))
+                for peer in sorted({*peers} - {last}):
+                    send(peer, here, dense(torch.tensor([*tokens, is_wanted])))
+            else:
+                message = await world.recv(here, source=last)
+                *tokens, is_wanted = message.one(torch.zeros(len(written) + 1, dtype=torch.int64)).tolist()
+            for index, token in zip(written, tokens, strict=True):
+                if token != _FAILED:
+                    answers[index].tokens.append(token)
     await send.done()
-    return answer
+    return answers
 
 
-class _Stages:
-    """This worker's part of one answer. A stage that fails sends empty activations, which later stages pass on."""
+class _Batch:
+    """This worker's part of a batch of answers. A stage that fails sends empty activations, which later ones pass on.
 
-    def __init__(self, pipeline: Pipeline, model: nn.Module, prompt: Prompt, answer: Completion) -> None:
+    Args:
+        prompts: by their index in `answers`.
+    """
+
+    def __init__(
+        self, pipeline: Pipeline, model: nn.Module, prompts: Mapping[int, Prompt], answers: Sequence[Completion]
+    ) -> None:
         self._pipeline = pipeline
         self._model = model
-        self._prompt = prompt
-        self._answer = answer
+        self._prompts = prompts
+        self._answers = answers
         self._decoders: dict[int, Decoder] = {}
 
+    def unfinished(self) -> dict[int, list[int]]:
+        """The tokens so far of the answers that go on."""
+        written = {index: self._answers[index].tokens for index in self._prompts}
+        return {index: tokens for index, tokens in written.items() if not self._prompts[index].ending(tokens)}
+
     def compute(self, stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """The stage's activations for the next token, or that token at the last stage."""
+        """The stage's activations for the next tokens, or these tokens at the last stage."""
+        written = self.unfinished()
+        first = next(iter(written))
         if not any(values[edge.value].shape == (0,) for edge in stage.takes):
             try:
-                with self._pipeline.precision(), adapter_off(self._model) if self._prompt.base else nullcontext():
-                    return self._compute(stage, values)
+                with (
+                    self._pipeline.precision(),
+                    adapter_off(self._model) if self._prompts[first].base else nullcontext(),
+                ):
+                    return self._compute(stage, values, written)
             except Exception as error:  # the model's own code may raise anything
-                self._answer.problem = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
+                self._answers[first].problem = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
         empty = {edge.value: torch.empty(0, dtype=getattr(torch, edge.dtype)) for edge in stage.gives}
-        return {SAMPLE: torch.tensor(_FAILED)} if stage.last else empty
+        return {SAMPLE: torch.full((len(written),), _FAILED)} if stage.last else empty
 
-    def _compute(self, stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def _compute(
+        self, stage: Stage, values: Mapping[str, Tensor], written: Mapping[int, Sequence[int]]
+    ) -> dict[str, Tensor]:
         pipeline = self._pipeline
         model = self._model
         span = stage.segment.span
         if stage.place not in self._decoders:
             layers = span.own if span is not None and len(pipeline.devices) > 1 else None
-            self._decoders[stage.place] = Decoder(model, self._prompt, pipeline.world.device, layers)
+            self._decoders[stage.place] = Decoder(model, self._prompts, pipeline.world.device, layers)
 
-        def token() -> dict[str, Tensor]:
-            return {SAMPLE: torch.tensor(self._decoders[stage.place].next_token(self._answer.tokens))}
+        def tokens() -> dict[str, Tensor]:
+            return {SAMPLE: torch.tensor([*self._decoders[stage.place].next_tokens(written).values()])}
 
         if isinstance(stage, ModuleStage):
-            return stage.infer(values, Inputs(samples=1, batch=(), seed=lambda _: None, step=0), model, token)
+            return stage.infer(values, Inputs(samples=1, batch=(), seed=lambda _: None, step=0), model, tokens)
         with torch.no_grad(), nullcontext() if pipeline.offload is None else pipeline.offload.present(model, SAMPLE):
-            return token()
+            return tokens()
 
 
 def sample_prompt(world: World, job: Job, corpus: Corpus) -> Prompt:
@@ -231,9 +265,9 @@ def sample_prompt(world: World, job: Job, corpus: Corpus) -> Prompt:
 async def complete_with(world: World, model: nn.Module, prompt: Prompt) -> Completion:
     """The answer of a whole `model` that is not the one of this worker's stages."""
     answer = Completion()
-    decoder = Decoder(model, prompt, next(model.parameters()).device)
-    next_token = torch.no_grad()(partial(decoder.next_token, answer.tokens))
+    decoder = Decoder(model, {0: prompt}, next(model.parameters()).device)
+    next_tokens = torch.no_grad()(partial(decoder.next_tokens, {0: answer.tokens}))
     with answering(model, prompt):
         while not prompt.ending(answer.tokens):
-            answer.tokens.append(await world.run(next_token, Work(SAMPLE, slow=True)))
+            answer.tokens.append((await world.run(next_tokens, Work(SAMPLE, slow=True)))[0])
     return answer

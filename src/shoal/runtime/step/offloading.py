@@ -41,9 +41,13 @@ class OffloadManager:
         self._names: dict[Keeper, set[str]] = {keeper: set() for keeper, _ in self._offloaded}
 
     @property
+    def offloads(self) -> bool:
+        return bool(self._offloaded)
+
+    @property
     def on_disk(self) -> bool:
         """Whether `building` puts large parameters into files, where they stay."""
-        return bool(self._offloaded) and self._device.type == "cpu"
+        return self.offloads and self._device.type == "cpu"
 
     def building(self) -> AbstractContextManager[object]:
         """A context in which to build the model."""
