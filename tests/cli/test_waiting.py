@@ -6,36 +6,59 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import chain, repeat
 from pathlib import Path
 from queue import Queue
 from typing import Any
 
 import pytest
 
+from shoal.analysis.report import Progress
 from shoal.cli import training
 from shoal.cli.waiting import Heartbeat, Silence, Tell, waiting
+from shoal.utils import progress
 
 
 def test_a_log_hears_of_what_takes_long_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also while nothing is told; each new line ends the wait for it."""
     said: Queue[str] = Queue()
-    monkeypatch.setattr("shoal.cli.waiting.PATIENCE_S", 0.01)
-    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
-    monkeypatch.setattr("shoal.cli.waiting.typer.echo", lambda line, err: said.put(line))
+    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 0.01)
+    monkeypatch.setattr("shoal.cli.waiting.typer.echo", lambda line, err: said.put(line.rpartition(" (")[0]))
     with waiting("planning", silent=False) as tell:
         assert said.get(timeout=60) == "planning"
         for told, line in (((0, 0, "measuring"), "measuring"), ((1, 3, "gossip"), "1/3  gossip")):
             tell(*told)
             assert said.get(timeout=60) == line
+        for number in progress.counted(range(2), "tokenising records", 2):
+            if number:
+                assert said.get(timeout=60) == "tokenising records: 1 of 2"
+                break
     assert said.empty()
 
 
-def test_a_log_is_never_left_in_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_log_gets_no_line_that_says_nothing_new(monkeypatch: pytest.MonkeyPatch) -> None:
     said: Queue[str] = Queue()
     monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 0.01)
-    with Heartbeat(lambda: "loading", said.put):
+    activities = chain(["loading"] * 5, ["step 1"] * 5, repeat("saving"))
+    with Heartbeat(lambda: next(activities), said.put):
         lines = [said.get(timeout=60) for _ in range(3)]
-    assert all(re.fullmatch(r"loading \([\d.:]+( s)?\)", line) for line in lines)
+    assert [re.sub(r" \([\d.:]+( s)?\)$", "", line) for line in lines] == ["loading", "step 1", "saving"]
+
+
+@pytest.mark.system
+def test_a_run_names_its_phases_and_reports_its_first_step_at_once(
+    shoal: Callable[..., Any], tiny_job: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    activities: list[str] = []
+    update = Progress.__call__
+    monkeypatch.setattr(
+        Progress, "__call__", lambda self, report: update(self, report) or activities.append(self.activity)
+    )
+    ran = shoal("train", tiny_job, "--workers", 1)
+    assert ran.status == 0 and re.search(r"\nstep 1/6  the first step took .* s\nstep 2/6  loss", ran.out)
+    phases = ["training: step 1 of 6", "saving a checkpoint after step 3", "evaluating after step 6"]
+    phases.append("generating sample text after step 6")
+    assert [activity for activity in dict.fromkeys(activities) if activity in phases] == phases
 
 
 def test_the_silence_of_an_earlier_phase_counts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,7 +72,7 @@ def test_the_silence_of_an_earlier_phase_counts(monkeypatch: pytest.MonkeyPatch)
 def test_what_is_quick_or_silent_leaves_no_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shoal.cli.waiting.PATIENCE_S", 3600.0)
+    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
     for silent in (False, True):
         with waiting("planning", silent=silent) as tell:
             tell(1, 2, "gossip")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from shoal.utils import progress
 from shoal.utils.text import clock
 
 if TYPE_CHECKING:
@@ -19,11 +20,8 @@ if TYPE_CHECKING:
     from shoal.job import Job
     from shoal.runtime.launch.preparation.prepare import Prepared
 
-PATIENCE_S = 2.0
-"""Shorter phases show no progress."""
-
 QUIET_S = 3.0
-"""The longest time without output."""
+"""The time without output after which a log is told of a new activity."""
 
 SWITCH_NOW_HINT = """\
   these can change only together with the algorithm: to try them, press Ctrl-C twice before the next checkpoint, and
@@ -43,11 +41,15 @@ class Silence:
 
 
 class Heartbeat:
-    """A context that prints the `activity` and elapsed time whenever `QUIET_S` passes without a `reset`."""
+    """A context that prints the `activity` and elapsed time after `QUIET_S` without output, unless it is not new."""
 
     def __init__(self, activity: Callable[[], str], say: Callable[[str], None], silence: Silence | None = None) -> None:
-        self._activity, self._say, self._over = activity, say, Event()
-        self._began, self._silence = time.monotonic(), silence or Silence()
+        self._activity = activity
+        self._say = say
+        self._over = Event()
+        self._began = time.monotonic()
+        self._silence = silence or Silence()
+        self._known = ""
         self._thread = Thread(target=self._beat, name="heartbeat", daemon=True)
 
     def __enter__(self) -> Heartbeat:
@@ -59,14 +61,21 @@ class Heartbeat:
         self._thread.join()
 
     def reset(self) -> None:
-        """Call this when something else was printed."""
+        """Call this when something else was printed, which makes the present activity known."""
         self._silence.since = time.monotonic()
+        self._known = self._activity()
 
     def _beat(self) -> None:
-        while not self._over.wait(self._silence.since + QUIET_S - time.monotonic()):
-            if time.monotonic() >= self._silence.since + QUIET_S:
-                self._say(f"{self._activity()} ({clock(time.monotonic() - self._began)})")
-                self.reset()
+        delay = self._silence.since + QUIET_S - time.monotonic()
+        while not self._over.wait(delay):
+            delay = self._silence.since + QUIET_S - time.monotonic()
+            if delay > 0:
+                continue
+            delay = QUIET_S / 10
+            if (activity := self._activity()) != self._known:
+                self._known = activity
+                self._silence.since = time.monotonic()
+                self._say(f"{activity} ({clock(time.monotonic() - self._began)})")
 
 
 def starting(*, silent: bool, silence: Silence | None = None) -> AbstractContextManager[object]:
@@ -76,50 +85,33 @@ def starting(*, silent: bool, silence: Silence | None = None) -> AbstractContext
 
 @contextmanager
 def waiting(title: str, *, silent: bool, silence: Silence | None = None) -> Iterator[Tell]:
-    """Show progress as a status line on a terminal, as occasional lines elsewhere, or not at all if `silent`."""
+    """Show progress as a status line on a terminal, as occasional lines elsewhere, or not at all if `silent`.
+
+    The counts of `shoal.utils.progress` are shown too.
+    """
     from rich.console import Console
+    from rich.text import Text
 
     console = Console(stderr=True)
     if silent:
         yield lambda done, total, what: None
-    elif console.is_terminal:
-        with console.status(title) as status:
-            yield lambda done, total, what: status.update(_said(done, total, what))
-    else:
-        with _lines(title, silence) as tell:
-            yield tell
+        return
+    status = console.status(title) if console.is_terminal else None
+    phase = shown = title
 
-
-def _said(done: int, total: int, what: str) -> str:
-    return f"{done}/{total}  {what}" if total else what
-
-
-@contextmanager
-def _lines(now: str, silence: Silence | None) -> Iterator[Tell]:
-    """Print the current phase every `PATIENCE_S` if it has changed, and a heartbeat if it has not."""
-    over = Event()
+    def show(text: str) -> None:
+        nonlocal shown
+        shown = text or phase
+        if status is not None:
+            status.update(Text(shown))
 
     def tell(done: int, total: int, what: str) -> None:
-        nonlocal now
-        now = _said(done, total, what)
+        nonlocal phase
+        phase = f"{done}/{total}  {what}" if total else what
+        show(phase)
 
-    def say() -> None:
-        said = ""
-        while not over.wait(PATIENCE_S):
-            if (found := now) != said:
-                typer.echo(found, err=True)
-                heartbeat.reset()
-            said = found
-
-    heartbeat = Heartbeat(lambda: now, partial(typer.echo, err=True), silence)
-    watch = Thread(target=say, name="progress", daemon=True)
-    watch.start()
-    try:
-        with heartbeat:
-            yield tell
-    finally:
-        over.set()
-        watch.join()
+    with status or Heartbeat(lambda: shown, partial(typer.echo, err=True), silence), progress.shown_by(show):
+        yield tell
 
 
 def suggest(prepared: Prepared, *, silent: bool) -> Prepared:

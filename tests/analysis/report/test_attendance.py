@@ -58,7 +58,7 @@ def test_live_display_shows_a_wait_until_the_next_step() -> None:
     assert progress.activity == "waiting for bob" and "waiting for bob" in screen()
     figures = {"loss": 2.0, "tokens_per_s": 1.0, "sent_bytes": 1, "received_bytes": 1, "seconds": 11.0}
     progress(Report(kind="step", fields={"step": 20, **figures}))
-    assert progress.activity.startswith("working") and "waiting" not in screen()
+    assert progress.activity.startswith("training") and "waiting" not in screen()
 
 
 def test_metrics_that_cannot_be_written_do_not_end_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

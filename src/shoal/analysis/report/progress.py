@@ -22,6 +22,7 @@ from rich.text import Text
 from shoal.analysis.report.contributions import Contributions, shares_text, speed_up_text
 from shoal.analysis.report.members import Results, result_lines
 from shoal.core.tasks import described_task
+from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
 from shoal.utils.text import baselines, clock, count, nats, plural, size, to_json
 from shoal.utils.units import show_seconds
@@ -92,6 +93,11 @@ class Progress:
     recent: Contributions = field(default_factory=Contributions)
     overall: Contributions = field(default_factory=Contributions)
     """The members' work since the previous report, and in all reports."""
+    doing: Activity | None = None
+    """What the reporting worker has last begun."""
+    first_step_s: float | None = None
+    """The wall-clock time of this session's first step."""
+    _first_step_began: tuple[int, float] | None = field(default=None, init=False)
     _timed_from: tuple[int, float] | None = field(default=None, init=False)
     """Step and wall-clock time of the first step report since the start or the last membership change."""
 
@@ -139,6 +145,7 @@ class Progress:
             case "plan":
                 self.started = self.started or self.clock()
                 self.steps, self.step = fields["steps"], fields["step"]
+                self.doing = None
                 self.peers = (*fields["layers"], *fields["spares"])
             case "waiting":
                 self.steps, self.waiting = fields["steps"], fields["text"]
@@ -151,20 +158,39 @@ class Progress:
                 most = max(fields["epsilon"], self.privacy["epsilon"] if self.privacy else 0.0)  # members may leave
                 self.privacy = {key: value for key, value in fields.items() if key != "step"} | {"epsilon": most}
             case "serving":
+                self.doing = None
                 self.waiting = SERVING if fields.get("chat", True) else HANDING_OVER
+            case "activity":
+                self._begin(Activity(**fields))
             case "stopping" | "compression" | "drifting" | "untrained" | "note" | "unsaved":
                 pass
+
+    def _begin(self, activity: Activity) -> None:
+        self.doing = activity
+        if self._first_step_began is None:
+            if activity.phase == "training":
+                self._first_step_began = activity.step, self.clock()
+        elif self.first_step_s is None and activity.step > self._first_step_began[0]:
+            self.first_step_s = self.clock() - self._first_step_began[1]
+
+    @property
+    def steps_done(self) -> int:
+        """Also those since the last report."""
+        return self.step if self.doing is None else max(self.step, self.doing.step)
 
     @property
     def activity(self) -> str:
         """What the workers are doing, according to their reports."""
-        if self.waiting or self.cause:
+        doing = "" if self.doing is None else _activity_text(self.doing, self.steps)
+        if self.waiting or not doing.startswith(self.cause):
             return self.waiting or self.cause
         if self.started is None:
             return "starting the workers and loading the model"
+        if doing:
+            return doing
         if self.step >= self.steps:
             return "evaluating and saving"
-        return f"working, {self.step} of {self.steps} steps reported"
+        return f"training: {self.step:,} of {plural(self.steps, 'step')} reported"
 
     @property
     def time_left(self) -> float | None:
@@ -262,8 +288,8 @@ class Live(Plain):
         left = p.time_left
         head = Table.grid(padding=(0, 2))
         head.add_row(
-            Text(f"step {p.step}/{p.steps}", style="bold"),
-            ProgressBar(total=max(1, p.steps), completed=p.step, width=40),
+            Text(f"step {p.steps_done}/{p.steps}", style="bold"),
+            ProgressBar(total=max(1, p.steps), completed=p.steps_done, width=40),
             Text("" if left is None else f"{clock(left)} left"),
             Text(f"{clock(p.clock() - p.started)} elapsed", style="dim"),
         )
@@ -278,6 +304,8 @@ class Live(Plain):
         lines = [Text(f"work   {_work(p)}")] if p.recent.shares else []
         if p.waiting or p.cause:
             lines.append(Text(p.activity, style="bold"))
+        elif p.doing is not None and p.doing.phase != "training":
+            lines.append(Text(f"{p.activity} …", style="dim"))
         return Group(head, figures, *lines)
 
 
@@ -292,6 +320,19 @@ def display(progress: Progress, *, as_json: bool = False, console: Console | Non
 def epsilon_text(privacy: Mapping[str, Any]) -> str:
     """The largest ε of any member, from a report on the privacy budget."""
     return f"ε {privacy['epsilon']:.3g} of {privacy['limit']:g}"
+
+
+def _activity_text(activity: Activity, steps: int) -> str:
+    when = f"after step {activity.step:,}" if activity.step else "before training"
+    match activity.phase:
+        case "training":
+            return f"training: step {activity.step + 1:,} of {steps:,}"
+        case "evaluating":
+            return f"evaluating {when}" + f": batch {activity.number:,} of {activity.count:,}" * bool(activity.count)
+        case "saving":
+            return f"saving a checkpoint {when}"
+        case "sampling":
+            return f"generating sample text {when}"
 
 
 def _accuracy(share: float | None, task: str) -> str:
@@ -362,5 +403,5 @@ def _line(report: Report, p: Progress) -> str:
             return f"step {fields['step']}/{p.steps}  checkpoint {fields['path']}"
         case "stopping":
             return f"asked to stop: all workers have stopped after step {fields['step']}"
-        case "sample" | "done" | "members":  # the launcher announces members that come and go
+        case "sample" | "done" | "activity" | "members":  # the launcher announces members that come and go
             return ""

@@ -9,12 +9,14 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 import torch
 
 from shoal.core.plan import Plan
 from shoal.job import Job
+from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
 from shoal.utils.gpu import peak_bytes
 from shoal.utils.text import size
@@ -24,6 +26,7 @@ MEMORY_EVERY_S = 10.0
 """Interval between measurements of the peak memory."""
 MIN_GROWTH = 1.01
 """Factor by which a peak must grow to be logged again."""
+ACTIVITY_EVERY_S = 0.2
 DISK_EVERY_S = 1.0
 """The least time between two looks at the disk."""
 
@@ -79,6 +82,25 @@ def checkpoint_bytes(job: Job, plan: Plan) -> int:
     elements = sum(piece.numel for spec in plan.blocks for piece in spec.slices)
     vectors = getattr(job.options.get("optim"), "vectors", None) or 0
     return elements * (1 + vectors) * (8 if job.run.precision == "float64" else 4)
+
+
+class ActivityReports:
+    """Passes a worker's activities on to `on_report`: its first two steps, every change of phase, and otherwise one per
+    `ACTIVITY_EVERY_S`."""
+
+    def __init__(self, on_report: Callable[[Report], None]) -> None:
+        self._on_report = on_report
+        self._phase = ""
+        self._steps = 0
+        self._reported_at = -math.inf
+
+    def __call__(self, activity: Activity) -> None:
+        self._steps += activity.phase == "training"
+        is_due = time.monotonic() >= self._reported_at + ACTIVITY_EVERY_S
+        if is_due or activity.phase != self._phase or self._steps <= 2:
+            self._phase = activity.phase
+            self._reported_at = time.monotonic()
+            self._on_report(Report(kind="activity", fields=asdict(activity)))
 
 
 class DiskWatch:

@@ -30,7 +30,7 @@ from shoal.runtime.launch import heap
 from shoal.runtime.launch.log_reader import OF_A_STEP, REPLAYED
 from shoal.runtime.launch.logs import EventLog, event_line, last_session, read_events, span_file, write_spans
 from shoal.runtime.launch.mailbox import FolderMailbox
-from shoal.runtime.launch.monitors import DiskWatch, PeakMemory, checkpoint_bytes
+from shoal.runtime.launch.monitors import ActivityReports, DiskWatch, PeakMemory, checkpoint_bytes
 from shoal.runtime.launch.preparation import consent
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.preparation.resources import (
@@ -126,6 +126,7 @@ def run_session(
             folder=prepared.folder,
             resume=prepared.resume,
             tell=lambda report: tell(_with_paths(report, paths)),
+            show_activity=ActivityReports(tell),
             should_stop=lambda: should_stop() or bool(member and member.turned_away),
             cluster=cluster,
             check_plan=check_plan,
