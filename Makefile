@@ -11,6 +11,8 @@ JAVA := $(if $(or $(JAVA_HOME),$(shell command -v java)),,$(if $(shell command -
 ifneq ($(JAVA),)
 test-system test-all: export JAVA_HOME := $(abspath $(VENV)/java/lib/jvm)
 endif
+# The tests of run.tracker need its libraries. Those are kept apart, because other libraries import them if they can.
+TRACKERS := $(VENV)/trackers/.ready
 
 # Cache bytecode even where a container has turned that off, because setup does not precompile the libraries.
 export PYTHONDONTWRITEBYTECODE :=
@@ -26,7 +28,7 @@ $(READY): pyproject.toml constraints.txt
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@echo "Installing Shoal into $(VENV) (about a minute the first time)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt \
-		--editable '.[dev,hf,lightning,tensorboard,open,parquet,excel,exact,privacy,zstd]'
+		--editable '.[dev,hf,lightning,tensorboard,open,parquet,excel,exact,privacy,zstd,serve]'
 	@$(BIN)/python -c 'import torch._dynamo'
 	@touch $@
 
@@ -38,6 +40,12 @@ $(MANAGERS): $(READY)
 	@echo "Installing Spark and Ray into $(VENV)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt \
 		--editable '.[spark,ray]'
+	@touch $@
+
+$(TRACKERS): | $(READY)
+	@echo "Installing Weights & Biases, Trackio and MLflow into $(@D)"
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-warn-conflicts --upgrade \
+		--target $(@D) wandb trackio mlflow
 	@touch $@
 
 $(VENV)/java/lib/jvm/bin/java: | $(READY)
@@ -72,10 +80,10 @@ timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
 test: $(READY) ## lint, types, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,220)
 
-test-system: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) ## whole runs, real processes and networks, published models; CI runs it after make test
+test-system: $(READY) $(LLAMA) $(MANAGERS) $(TRACKERS) $(JAVA) ## whole runs, real processes and networks, published models; CI runs it after make test
 	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu',$(SYSTEM_WORKERS)),2300)
 
-test-all: $(READY) $(LLAMA) $(MANAGERS) $(JAVA) style ## both tiers and the slow checks
+test-all: $(READY) $(LLAMA) $(MANAGERS) $(TRACKERS) $(JAVA) style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
 
 # Offline and with an empty model cache, so that a test which needs a published model fails on every machine.
@@ -116,7 +124,7 @@ docs: $(READY) ## regenerate the reference and the generated parts of the guides
 	@SHOAL_WRITE_DOCS=1 $(BIN)/python -m pytest -n 0 -m 'not gpu' tests/cli/test_feature_matrix.py \
 		tests/house/test_snippets.py::test_the_example_plan_is_current
 
-ON_RECORDS := $(addprefix benchmarks/,capped_stages.py finetune_defaults.py lean_step.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py with_a_friend.py)
+ON_RECORDS := $(addprefix benchmarks/,batched_answers.py capped_stages.py finetune_defaults.py large_data.py lean_step.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py with_a_friend.py)
 # These compare with projects that `make setup` does not install; each script says how to run it.
 WITH_PEERS := $(addprefix benchmarks/,flower.py two_machines.py)
 

@@ -15,21 +15,25 @@ from typing import Any
 from rich.console import Console
 
 from shoal.analysis.report import Metrics, Progress, display, summarize, write_timeline
-from shoal.analysis.report.measured import pace_debts
+from shoal.analysis.report.measured import flat, pace_debts
 from shoal.analysis.report.members import client_lines
 from shoal.analysis.report.memory import above_plan, peak_memory
+from shoal.analysis.report.metrics import scalars
 from shoal.analysis.report.next_commands import Commands
 from shoal.analysis.report.placement import plan_log_lines
 from shoal.analysis.report.planning import codec_lines
 from shoal.analysis.report.progress import UNPRINTED, Live, json_line
 from shoal.analysis.report.summary import World
+from shoal.analysis.trackers.tracker import Tracker, check_installed
 from shoal.cli.waiting import Heartbeat
-from shoal.core import loading, private
+from shoal.core import inputs, loading, private
 from shoal.core.state.checkpoint import committed, latest
+from shoal.core.tasks import load_task
 from shoal.errors import Notice, PeerLost, ShoalError, UserError
-from shoal.job import published
+from shoal.job import Job, published
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.export.export import newest, peers_of
+from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.external.ranks import RankInfo
 from shoal.runtime.launch.external.torchrun import Make, assemble
 from shoal.runtime.launch.forkserver import ForkServer
@@ -42,6 +46,7 @@ from shoal.runtime.launch.preparation.private_data import protection
 from shoal.runtime.launch.preparation.resources import shrink_launcher
 from shoal.runtime.launch.processes import Ending, child_command, launch
 from shoal.runtime.launch.signals import StopSignals
+from shoal.runtime.loop.resume_checks import trained_by
 from shoal.runtime.worker import Outcome, Report
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
@@ -49,7 +54,7 @@ from shoal.simulation.jobs import Rehearsal, planned, rehearse
 from shoal.simulation.lab import Change
 from shoal.transport.peering.admission import expelled_text
 from shoal.utils import registry
-from shoal.utils.text import plural
+from shoal.utils.text import clock, plural
 from shoal.utils.trace import Event
 
 
@@ -79,6 +84,8 @@ class Watching:
         self._metrics = Metrics(prepared.folder, tensorboard=prepared.job.run.tensorboard, resume=prepared.resume)
         self._display = display(self._progress, as_json=shown.as_json)
         self._heartbeat = Heartbeat(lambda: self._progress.activity, self._display.note)
+        self._tracker = _tracker(prepared, self._display.note)
+        self._has_shown_first_step = False
         self._stack = ExitStack()
 
     def __enter__(self) -> Watching:
@@ -89,6 +96,8 @@ class Watching:
             self._stack.enter_context(self._heartbeat)
         for line in (_opening_line(self._prepared), *_plan_lines(self._prepared), *codec_lines(self._prepared.plan)):
             self._display.note(line)
+        if self._tracker is not None:
+            self._stack.enter_context(self._tracker)
         self._show_clients()
         return self
 
@@ -117,7 +126,12 @@ class Watching:
     def tell(self, report: Report) -> None:
         """Record and show a report from the leader."""
         self._progress(report)
+        if report.kind == "activity":
+            self._show_first_step(report.fields["step"])
+            return
         self._metrics(report)
+        if self._tracker is not None and (metrics := scalars(report)):
+            self._tracker.log(report.fields["step"], metrics)
         self._display(report)
         if report.kind not in UNPRINTED:
             self._heartbeat.reset()
@@ -125,6 +139,15 @@ class Watching:
             self._display.note("no checkpoint to resume from: starting at the first step")
         for text in report.fields.get("notes", ()):
             self._display.note(text)
+
+    def _show_first_step(self, done: int) -> None:
+        """It is announced at once, unless it has a report of its own."""
+        progress = self._progress
+        if progress.first_step_s is not None and not self._has_shown_first_step:
+            self._has_shown_first_step = True
+            if done % self._prepared.job.run.log_every and done < progress.steps:
+                self._display.note(f"step {done}/{progress.steps}  the first step took {clock(progress.first_step_s)}")
+                self._heartbeat.reset()
 
     def finish(self, outcomes: Mapping[str, Outcome], failures: Sequence[Failure], status: int) -> int:
         """Write the timeline and the summary, show the summary, and return `status`."""
@@ -173,9 +196,30 @@ class Watching:
             options=self._shown.options,
             peer=_own_model(self._prepared),
             can_chat=can_chat,
+            can_evaluate=self._progress.held_out is not None and _has_answers(job),
             can_replay=_can_replay(self._prepared, logs),
             expelled=any(expelled_text("") in each.text for each in failures),
         )
+
+
+def _tracker(prepared: Prepared, tell: Callable[[str], None]) -> Tracker | None:
+    """A member that has joined another's run sends nothing anywhere. The settings have no paths."""
+    job = prepared.job
+    if job.run.tracker is None or NetworkFolder(prepared.folder.root).came_with:
+        return None
+    check_installed(job.run.tracker)
+    settings = flat(trained_by(job) | {"schedule": job.schedule.model_dump(mode="json")}) | {"run.steps": job.run.steps}
+    given = {key: value for key, value in settings.items() if value not in (None, [], {})}
+    return Tracker(job.run.tracker, prepared.folder, job.name, given, tell)
+
+
+def _has_answers(job: Job) -> bool:
+    """Whether the data of a run has labels, or prompts with answers."""
+    record = inputs.record_in(job.inputs)
+    if record is None or record.outline is None:
+        return False
+    task = load_task(job)
+    return task.classifies or task.translates or task.always_chats or (task.generates and record.outline.has_prompts)
 
 
 def _can_replay(prepared: Prepared, logs: Mapping[str, Sequence[Event]]) -> bool:

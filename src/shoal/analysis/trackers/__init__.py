@@ -1,0 +1,4 @@
+"""Sends a run's settings and metrics to Weights & Biases, Trackio or MLflow.
+
+The library runs in a process of its own, so that it can neither stop nor delay the run, whatever it does.
+"""
