@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import Any, ClassVar
 
 import torch
@@ -147,13 +148,19 @@ def classification(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor,
         batch: inputs [B, …] and labels, int64 [B] or [B, d₁, …]; labels of `IGNORE` are not counted.
             Between them, padded texts have an attention mask, and pairs of texts may add token type ids.
     """
-    inputs, *more, labels = batch
-    logits = logits_of(model(inputs, **dict(zip(("attention_mask", "token_type_ids")[: len(more)], more, strict=True))))
+    *inputs, labels = batch
+    logits = class_logits(model, inputs)
     accuracy.note_classes(logits, labels)
     return _cross_entropy(logits, labels)
 
 
 classification.reports_accuracy = True  # type: ignore[attr-defined]
+
+
+def class_logits(model: nn.Module, inputs: Sequence[Tensor]) -> Tensor:
+    """The logits for a batch of `classification` without its labels."""
+    first, *more = inputs
+    return logits_of(model(first, **dict(zip(("attention_mask", "token_type_ids")[: len(more)], more, strict=True))))
 
 
 def regression(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, Tensor]:

@@ -33,6 +33,8 @@ class Prediction:
     fields: Mapping[str, Any]
 
 
+Question = tuple[Sequence[int], Sequence[int]]
+"""The ids of a prompt, and those of the right answer."""
 Predictor = Callable[[str], Sequence[Prediction]]
 
 
@@ -163,6 +165,10 @@ class Task:
         if adapter:
             return 5e-4, "for adapters of an encoder"
         return 5e-5, "for all weights of an encoder"
+
+    def questions(self, dataset: Any) -> Sequence[Question | None]:
+        """The records of the corpus's `dataset`, for ``shoal evaluate``; None for one that has no answer to compare."""
+        return ()
 
     def predictor(self, model: nn.Module, device: torch.device) -> Predictor:
         """A function that answers the user's input in ``shoal chat``, for a model that writes no text."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 import torch
@@ -11,12 +12,26 @@ from torch import nn
 from shoal.data.tokenizer import load_tokenizer
 from shoal.job import published
 from shoal.models import hugging_face
-from shoal.tasks._base import Defaults, Prediction, Predictor, Task
+from shoal.tasks._base import Defaults, Prediction, Predictor, Question, Task
 
 LORA_RATE = 2e-4
 """The usual peak learning rate of LoRA on a model of `REFERENCE_WIDTH`. Narrower models need more."""
 REFERENCE_WIDTH = 4096
 SHOWN_LABELS = 5
+
+
+class Questions(Sequence[Question | None]):
+    """A sequence of `count` questions that are read when they are needed."""
+
+    def __init__(self, count: int, read: Callable[[int], Question | None]) -> None:
+        self._indices = range(count)
+        self._read = read
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._read(self._indices[index])
 
 
 class Generator(Task):

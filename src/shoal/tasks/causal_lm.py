@@ -5,11 +5,15 @@ The loss is the cross entropy of the next token. Of records with prompts, only t
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 from shoal.data import Corpus
+from shoal.data.packing import Packed
 from shoal.errors import UserError
 from shoal.tasks import _corpora
-from shoal.tasks._base import Defaults
-from shoal.tasks._families import Generator
+from shoal.tasks._base import Defaults, Question
+from shoal.tasks._families import Generator, Questions
 
 
 class CausalLM(Generator):
@@ -24,6 +28,9 @@ class CausalLM(Generator):
             problem = "this task does not learn from images"
             raise UserError(problem, key="model.task", value=self.name, hint="leave it out")
         return _corpora.default(self.job)
+
+    def questions(self, dataset: Any) -> Sequence[Question | None]:
+        return Questions(dataset.samples, dataset.last_exchange) if isinstance(dataset, Packed) else ()
 
 
 strategy = CausalLM

@@ -9,13 +9,16 @@ Source: Rafailov et al., "Direct Preference Optimization", NeurIPS 2023.
 from __future__ import annotations
 
 import warnings
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from shoal.data import Corpus
+from shoal.data.tasks.store import Sequences
 from shoal.errors import Notice, UserError
 from shoal.models import accuracy
 from shoal.models.build import Loss
@@ -23,7 +26,8 @@ from shoal.models.decoding import adapter_off
 from shoal.models.lean.head import Logits, deferring
 from shoal.models.losses import ReferenceLoss, logits_of, of_tokens
 from shoal.tasks import _corpora
-from shoal.tasks._families import Generator
+from shoal.tasks._base import Question
+from shoal.tasks._families import Generator, Questions
 
 
 class Dpo(Generator):
@@ -53,6 +57,13 @@ class Dpo(Generator):
             hint = "to make the adapted model the reference, write it with `shoal export --merge` and start from that"
             warnings.warn(f"{problem}; {hint}", Notice, stacklevel=3)
         return PreferenceLoss(model.dpo_beta)
+
+    def questions(self, dataset: Any) -> Sequence[Question | None]:
+        def read(index: int) -> Question:
+            prompt, chosen, _ = dataset[index]
+            return prompt.tolist(), chosen[len(prompt) :].tolist()
+
+        return Questions(len(dataset), read) if isinstance(dataset, Sequences) else ()
 
     def before_adapting(self, model: nn.Module) -> list[str]:
         for module in model.modules():

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 from shoal.data import Corpus
+from shoal.data.tasks.store import Sequences
 from shoal.models import heads, losses
 from shoal.models.build import Loss
 from shoal.tasks import _corpora
-from shoal.tasks._families import Generator
+from shoal.tasks._base import Question
+from shoal.tasks._families import Generator, Questions
 
 
 class Seq2Seq(Generator):
@@ -20,6 +25,13 @@ class Seq2Seq(Generator):
 
     def default_loss(self) -> Loss:
         return losses.seq2seq
+
+    def questions(self, dataset: Any) -> Sequence[Question | None]:
+        def read(index: int) -> Question:
+            prompt, answer = dataset[index]
+            return prompt.tolist(), answer.tolist()
+
+        return Questions(len(dataset), read) if isinstance(dataset, Sequences) else ()
 
 
 strategy = Seq2Seq

@@ -15,10 +15,12 @@ from pathlib import Path
 from typing import Any
 from xml.etree.ElementTree import Element
 
+from shoal.analysis.evaluation import results
 from shoal.analysis.report.page import sections
 from shoal.analysis.report.page.charts import accuracy_chart, loss_chart, step_chart
 from shoal.analysis.report.page.content import Told, gather
 from shoal.analysis.report.page.element import data, html, note, table, tag
+from shoal.analysis.report.page.evaluations import evaluation_section
 from shoal.analysis.report.page.islands import draw_map
 from shoal.analysis.report.page.lanes import draw_lanes
 from shoal.analysis.report.page.membership import membership_table
@@ -132,6 +134,11 @@ def _accuracy(told: Told) -> Element | None:
     return _part(task.accuracy_name.capitalize(), _chart("accuracy"))
 
 
+def _evaluations(told: Told) -> Element | None:
+    evaluations = results.stored(told.prepared.folder)
+    return _part("Evaluation", *map(evaluation_section, evaluations)) if evaluations else None
+
+
 def _data(told: Told) -> Element | None:
     rows = data_rows(told.summary.get("data"))
     return _part("Data", table(Table((), rows), wrap=True)) if rows else None
@@ -199,6 +206,7 @@ PARTS: Mapping[str, Callable[[Told], Element | None]] = {
     "head": sections.head,
     "loss": _loss,
     "accuracy": _accuracy,
+    "evaluations": _evaluations,
     "data": _data,
     "layers": _plan,
     "membership": _membership,

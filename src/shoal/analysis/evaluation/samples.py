@@ -1,0 +1,104 @@
+"""The data of an evaluation: what a run has held out, or other files, which are read as the run's were."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import warnings
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from shoal.analysis.evaluation.results import HELD_OUT
+from shoal.core import loading
+from shoal.core.tasks import load_task
+from shoal.data import Corpus
+from shoal.data.records.system_prompts import system_prompt_of
+from shoal.data.splits import SPLIT_NAMES, find_splits
+from shoal.errors import Notice, UserError
+from shoal.job import Job
+
+LONGEST_RECORD = 4096
+"""Tokens of a generator's record that are read, unless the run's sequences were longer."""
+_ARGUMENT = "DATA"
+_ERRORS = {
+    "data.files": ("", ""),
+    "data.labels": ("", "the model knows only the classes of its training, so leave such samples out"),
+    "data.system": ("it has no prompts with answers", "name records that have them"),
+}
+"""Errors about these keys are about the files, and get another problem or hint."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Samples:
+    """One `dataset` of a `corpus`. `name` describes it, and `folder_name` is the same for the same files."""
+
+    corpus: Corpus
+    dataset: Any
+    name: str
+    folder_name: str
+
+
+def held_out(job: Job) -> Samples:
+    """Raises `UserError` if the run has held nothing out."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", Notice)  # the run has shown them
+        corpus = loading.load_corpus(job)
+    if not len(corpus.held_out):
+        raise UserError("the run has held no data out", key=_ARGUMENT, hint="name a file that it was not trained on")
+    return Samples(corpus=corpus, dataset=corpus.held_out, name=HELD_OUT, folder_name=HELD_OUT)
+
+
+def from_files(job: Job, patterns: Sequence[str]) -> Samples:
+    """All samples in these files, folders or globs. Of a folder with splits, those of its test or validation split.
+
+    Raises:
+        UserError: they cannot be read, or do not suit the run's task.
+    """
+    if ":" in job.data.source:
+        raise UserError("the run reads its data with a source of your own", key=_ARGUMENT, hint="leave it out")
+    outline = loading.outline(job)
+    is_images = job.data.source == "images"
+    try:
+        files = _image_folders(patterns) if is_images else _record_files(patterns)
+        values: dict[str, Any] = {"data.files": [str(file) for file in files], "data.validation": None}
+        values |= {"data.held_out": 0.0, "data.labels": getattr(outline, "labels", None)}
+        values["data.source"] = "images" if is_images else "records"
+        if load_task(job).generates:
+            values["data.sequence"] = max(job.data.sequence, LONGEST_RECORD)
+            values["data.system"] = system_prompt_of(outline) or job.data.system
+        corpus: Any = load_task(job.with_values(values)).corpus()
+    except UserError as error:
+        if error.key not in _ERRORS:
+            raise
+        problem, hint = _ERRORS[error.key]
+        raise UserError(problem or error.problem, key=_ARGUMENT, value=error.value, hint=hint or error.hint) from error
+    name = files[0].name + f" and {len(files) - 1:,} more" * (len(files) > 1)
+    stem = re.sub(r"[^A-Za-z0-9_-]+", "-", files[0].name.partition(".")[0]).strip("-")[:40] or "data"
+    digest = hashlib.sha256(repr(files).encode(errors="replace")).hexdigest()[:6]
+    return Samples(corpus=corpus, dataset=corpus.train, name=name, folder_name=f"{stem}-{digest}")
+
+
+def _record_files(patterns: Sequence[str]) -> list[Path]:
+    splits = find_splits(patterns, None, Path.cwd(), held_out=1.0)
+    test = [path for path, reason in splits.skipped.items() if reason == "the test split"]
+    return [*(test or splits.validation or splits.train)]
+
+
+def _image_folders(patterns: Sequence[str]) -> list[Path]:
+    folders = []
+    for pattern in patterns:
+        root = Path(pattern).expanduser().absolute()
+        inner = sorted(root.iterdir()) if root.is_dir() else []
+        names = {path: {*re.split(r"[-._ 0-9]+", path.name.casefold())} for path in inner if path.is_dir()}
+        splits = {split: [path for path in names if names[path] & words] for split, words in SPLIT_NAMES.items()}
+        folders += (splits["train"] and (splits["test"] or splits["validation"])) or [root]
+    return folders
+
+
+def shuffled(count: int) -> list[int]:
+    """The indices of `count` samples in a fixed random order, so that the first ones are representative."""
+    return np.random.default_rng(0).permutation(count).tolist()

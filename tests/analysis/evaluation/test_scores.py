@@ -1,0 +1,67 @@
+"""The metrics of ``shoal evaluate``, against scikit-learn and SciPy."""
+
+from decimal import Decimal
+
+import numpy as np
+import pytest
+from scipy import stats
+from sklearn import metrics as reference
+
+from shoal.analysis.evaluation import metrics
+
+
+@pytest.mark.parametrize(("seed", "classes", "count"), [(0, 2, 40), (1, 5, 12), (2, 30, 50), (3, 3, 1)])
+def test_class_metrics_equal_those_of_scikit_learn(seed, classes, count):
+    generator = np.random.default_rng(seed)
+    labels = generator.integers(classes, size=count)
+    predicted = np.where(generator.random(count) < 0.6, labels, generator.integers(classes, size=count))
+    scores = metrics.class_scores(predicted.tolist(), labels.tolist())
+    assert scores["accuracy"].value == pytest.approx(reference.accuracy_score(labels, predicted))
+    assert scores["macro F1"].value == pytest.approx(reference.f1_score(labels, predicted, average="macro"))
+    assert scores["macro F1"].low <= scores["macro F1"].value <= scores["macro F1"].high
+    matrix = metrics.confusion([*map(str, predicted)], [*map(str, labels)])
+    dense = [[matrix.get(str(label), {}).get(str(guess), 0) for guess in range(classes)] for label in range(classes)]
+    assert dense == reference.confusion_matrix(labels, predicted, labels=range(classes)).tolist()
+
+
+@pytest.mark.parametrize(("hits", "count"), [(0, 10), (10, 10), (37, 200)])
+def test_the_interval_of_a_share_is_wilsons(hits, count):
+    score = metrics.mean_score([1] * hits + [0] * (count - hits))
+    assert (score.low, score.high) == pytest.approx(stats.binomtest(hits, count).proportion_ci(method="wilson"))
+
+
+def test_the_interval_of_macro_f1_is_wide_if_a_class_is_rare():
+    scores = metrics.class_scores([0] * 96 + [1, 1, 0, 0], [0] * 96 + [1] * 4)
+    assert scores["macro F1"].low < 0.55 < 0.9 < scores["accuracy"].low
+
+
+@pytest.mark.parametrize(
+    ("text", "number"),
+    [
+        ("9 * 2 = 18\n#### 1,800", "1800"),
+        ("It costs $3.50.", "3.5"),
+        ("x = \N{MINUS SIGN}4", "-4"),
+        ("pages 3-7", "7"),
+        ("1,2,3", "3"),
+        ("about .5", "0.5"),
+        ("the end.5 more", "5"),
+        ("none", None),
+    ],
+)
+def test_final_number(text, number):
+    assert metrics.final_number(text) == (number and Decimal(number))
+
+
+def test_token_f1_equals_scikit_learns_on_distinct_words_and_counts_repeats():
+    wanted = reference.f1_score([1, 1, 1, 0, 0], [1, 1, 0, 1, 1])
+    assert metrics.token_f1("Cod, eel; oak elm!", "eel cod herring") == pytest.approx(wanted)
+    assert metrics.token_f1("cod cod cod", "cod") == 0.5
+    assert metrics.token_f1("我爱鱼", "我爱猫") == pytest.approx(2 / 3)
+    assert [metrics.token_f1(answer, "?") for answer in ("?", "!", "cod")] == [1, 0, 0]
+
+
+def test_answers_get_the_metrics_that_their_references_suit():
+    scores = metrics.answer_scores(['{"a": 1}', '{"a": NaN}', "7", "[" * 10**5], ['{"a": 1}', "[2]", '{"b": 7}', "[]"])
+    assert [*scores] == ["exact match", "valid JSON", "token F1"] and scores["valid JSON"].value == 0.25
+    scores = metrics.answer_scores(["so 18.0", "17", "no"], ["#### 18", "#### 18", "no"])
+    assert (scores["final number"].value, scores["final number"].count) == (0.5, 2) and "valid JSON" not in scores
