@@ -17,7 +17,8 @@ FIRST = (
     ("shoal doctor", "diagnose this machine"),
 )
 GROUPS = {
-    "Start": ("finetune", "init", "doctor", "data", "train", "chat", "export"),
+    "Start": ("finetune", "init", "doctor", "data", "train"),
+    "Use the result": ("evaluate", "chat", "serve", "export"),
     "Elastic runs": ("host", "join", "leave", "peers", "invite", "expel", "relay"),
     "Measure and predict": ("probe", "plan", "simulate"),
     "Inspect a run": ("watch", "report", "explain", "compare", "replay"),

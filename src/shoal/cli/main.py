@@ -27,6 +27,7 @@ from shoal.cli import (
     chat,
     data,
     doctor,
+    evaluating,
     explain,
     files,
     finetuning,
@@ -40,6 +41,7 @@ from shoal.cli import (
     predicting,
     probing,
     runs,
+    serving,
     speeds,
     topologies,
     training,
@@ -72,6 +74,8 @@ learning.add_to(app)
 watching.add_to(app)
 runs.add_to(app)
 chat.add_to(app)
+evaluating.add_to(app)
+serving.add_to(app)
 explain.add_to(app)
 topologies.add_to(app)
 listing.add_to(app)

@@ -1,0 +1,86 @@
+"""``shoal serve``: answer through the OpenAI API."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+from typing import Annotated
+
+import typer
+
+from shoal.cli.model_source import Stages, model_source
+from shoal.cli.options import AskedPeer, CheckpointStep, RunOrRuns
+from shoal.cli.waiting import waiting
+from shoal.errors import UserError
+
+EXAMPLES = """\
+\b
+Examples:
+  shoal serve runs/job
+  SHOAL_API_KEY=... shoal serve runs/job --address 0.0.0.0
+"""
+
+
+def add_to(app: typer.Typer) -> None:
+    app.command(epilog=EXAMPLES, short_help="Serve a run's model through the OpenAI API.")(serve)
+
+
+def serve(
+    run: RunOrRuns,
+    port: Annotated[int, typer.Option("--port", min=0, max=65535, help="The TCP port; 0 takes a free one.")] = 8000,
+    address: Annotated[
+        str, typer.Option("--address", help="The address to listen on. Any but loopback needs a key.")
+    ] = "127.0.0.1",
+    key: Annotated[
+        str | None,
+        typer.Option(
+            "--key",
+            envvar="SHOAL_API_KEY",
+            show_envvar=False,
+            help="The API key that clients must send (default: the variable SHOAL_API_KEY, which others cannot see).",
+        ),
+    ] = None,
+    stages: Stages = None,
+    step: CheckpointStep = None,
+    peer: AskedPeer = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the address as one JSON line.")] = False,
+) -> None:
+    """Serve /v1/models, /v1/chat/completions and /v1/completions, with streaming, until Ctrl-C.
+
+    The model is prompted as in training, and answers as in `shoal chat`, also through the stages of a pool. Requests
+    that wait are answered together. Traffic is not encrypted.
+    """
+    if importlib.util.find_spec("aiohttp") is None:
+        raise UserError("serving needs the aiohttp library", hint="pip install 'shoal[serve]'")
+    from shoal.runtime.launch.serving import listening
+
+    with model_source(run, step=step, peer=peer, stages=stages, silent=as_json) as source:
+        import asyncio
+
+        from shoal.cli.conversation import harmless
+        from shoal.core.tasks import load_task
+        from shoal.runtime.launch.answering import limited, prompting_of
+        from shoal.runtime.launch.serving.scheduler import Scheduler
+        from shoal.runtime.launch.serving.server import Server
+
+        job = source.prepared.job
+        if not (task := load_task(job)).generates:
+            hint = "ask it with `shoal chat`, or load its export"
+            raise UserError("only a model that writes text can be served", key="model.task", value=task.name, hint=hint)
+        prompting = prompting_of(job)
+        listener = source.stack.enter_context(listening.listen(address, port, key))
+        with waiting("loading the model", silent=as_json):
+            answerer = source.answerer()
+        url = listening.url_of(listener)
+
+        def on_ready() -> None:
+            ready = {"url": url, "model": job.name}
+            typer.echo(json.dumps(ready) if as_json else f"serving the model {job.name} at {url} until Ctrl-C")
+
+        def on_failure(text: str) -> None:
+            typer.echo(f"shoal: {harmless(text)}", err=True)
+
+        with Scheduler(answerer) as scheduler:
+            server = Server(job.name, limited(prompting, job, answerer), scheduler, key, on_failure)
+            signal_number = asyncio.run(server.run(listener, on_ready))
+    raise typer.Exit(128 + signal_number)

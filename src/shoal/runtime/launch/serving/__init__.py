@@ -1,0 +1,1 @@
+"""``shoal serve``: a run's model behind the OpenAI API. Only `server` needs the extra ``serve``."""
