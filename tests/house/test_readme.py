@@ -35,6 +35,7 @@ DOCTOR = "cli/test_doctor.py::test_a_machine_with_its_job"
 LISTEN = "cli/test_doctor.py::test_a_listener_is_tested_and_ends_with_ctrl_c"
 SITES = "cli/test_private_sites.py::test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round"
 ADAPTER = "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
+USED = "cli/test_serve.py::test_a_published_model_improves_and_is_served"
 ELSEWHERE = {
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct a.jsonl --host --private --set data.min_members=3"
     " --set mixing.secure=true": SITES,
@@ -46,14 +47,16 @@ ELSEWHERE = {
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl": (
         "cli/test_finetune_command.py::test_the_command_trains_resumes_and_its_job_file_gives_the_same_run"
     ),
-    'shoal chat runs/bookings "A table for two at eight"': ADAPTER,
+    'shoal chat runs/bookings "A table for two on Friday at 8 pm"': ADAPTER,
+    "shoal evaluate runs/bookings": USED,
+    "shoal serve runs/bookings": USED,
     "shoal train examples/finetune/job.toml": FINETUNE,
     "shoal export runs/finetune": FINETUNE,
     "shoal export runs/finetune --merge --out merged": ADAPTER,
     'shoal host examples/finetune/job.toml --memory "800 MB"': POOL,
     'shoal join INVITATION --memory "800 MB"': POOL,
     "shoal chat runs/finetune": "cli/test_chat.py::test_a_conversation_has_a_history_without_interrupted_answers",
-    'shoal chat runs/finetune "A table for two at eight" --compare': ADAPTER,
+    'shoal chat runs/finetune "A table for two on Friday at 8 pm" --compare': ADAPTER,
     "shoal export runs/finetune --gguf": "cli/test_gguf.py::test_llama_cpp_gives_the_learned_answer_and_stops",
     "shoal host examples/finetune/job.toml --resume --serve": (
         "cli/test_chat_with_friends.py::test_members_chat_while_they_train_and_after_resuming_to_serve"
