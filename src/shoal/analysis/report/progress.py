@@ -96,7 +96,7 @@ class Progress:
     doing: Activity | None = None
     """What the reporting worker has last begun."""
     first_step_s: float | None = None
-    """The wall-clock time of this session's first step."""
+    """The wall-clock time of the first step since the run started or resumed."""
     _first_step_began: tuple[int, float] | None = field(default=None, init=False)
     _timed_from: tuple[int, float] | None = field(default=None, init=False)
     """Step and wall-clock time of the first step report since the start or the last membership change."""
