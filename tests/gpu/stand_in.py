@@ -25,14 +25,14 @@ import threading
 import time
 import weakref
 from collections import Counter
-from functools import partial
+from collections.abc import Callable
+from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage
-from torch.utils import _pytree as pytree
 from torch.utils import backend_registration
 
 from shoal.utils import gpu
@@ -54,6 +54,9 @@ _C: Any = torch._C
 _aten = torch.ops.aten
 _CPU_KEYS = _C.DispatchKeySet(_C.DispatchKey.CPU)
 _DLPACK_DEVICE_OFFSET, _DLPACK_EXTENSION = 8, 12
+_CAPSULE_POINTER = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
+    ("PyCapsule_GetPointer", ctypes.pythonapi)
+)
 _held: dict[int, int] = {}  # the bytes of each live allocation
 _libraries: list[torch.library.Library] = []  # their kernels last as long as they do
 
@@ -101,6 +104,15 @@ def _is_here(value: object) -> bool:
     return isinstance(value, Tensor) and value.device.type == KIND
 
 
+def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
+    """`function` of each leaf of an operator's arguments or results. torch's pytree costs more than most kernels."""
+    if type(value) in (list, tuple):
+        return type(value)([_mapped(function, each) for each in value])
+    if isinstance(value, dict):
+        return {key: _mapped(function, each) for key, each in value.items()}
+    return function(value)
+
+
 def _storage_over(host: UntypedStorage) -> UntypedStorage:
     storage = _C._construct_storage_from_data_pointer(host.data_ptr(), torch.device(KIND, 0), host.nbytes())
     storage.host, storage.evicted = host, False
@@ -130,8 +142,7 @@ def _on_device(host: Tensor) -> Tensor:
         raise TypeError("the stand-in has no float64")
     _allocate(host.untyped_storage())
     capsule = _C._to_dlpack(torch.empty(1, dtype=host.dtype))
-    pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)
-    address = pointer(("PyCapsule_GetPointer", ctypes.pythonapi))(capsule, b"dltensor")
+    address = _CAPSULE_POINTER(capsule, b"dltensor")
     ctypes.c_int.from_address(address + _DLPACK_DEVICE_OFFSET).value = _DLPACK_EXTENSION
     return _point(_C._from_dlpack(capsule), host)
 
@@ -150,10 +161,17 @@ def _check(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         return
     if threading.current_thread() is not threading.main_thread() and not gpu._TURN._is_owned():  # type: ignore
         raise RuntimeError(f"{name} was called out of turn, by {threading.current_thread().name}")
-    operands = (args[0], args[2:]) if name in INDEXING else (args, kwargs)
-    for value in pytree.tree_leaves(operands):
+
+    def refuse_hosts(value: Any) -> None:
         if isinstance(value, torch.Generator) or (isinstance(value, Tensor) and value.ndim and not _is_here(value)):
             raise RuntimeError(f"{name} got a {type(value).__name__} of the host")
+
+    _mapped(refuse_hosts, (args[0], args[2:]) if name in INDEXING else (args, kwargs))
+
+
+@cache
+def _tensor_positions(op: Any) -> list[int]:
+    return [index for index, formal in enumerate(op._schema.arguments) if str(formal.type) == "Tensor"]
 
 
 def _kernel(op: Any, *args: Any, **kwargs: Any) -> Any:
@@ -171,7 +189,9 @@ def _kernel(op: Any, *args: Any, **kwargs: Any) -> Any:
         originals[id(alias)] = value
         return alias
 
-    def lift(result: Tensor) -> Tensor:
+    def lift(result: Any) -> Any:
+        if not isinstance(result, Tensor):
+            return result
         is_narrow_product = name in ("mm", "addmm") and result.itemsize == 2
         if os.environ.get("STAND_IN_WRONG") in (name, is_narrow_product and "16_bits") and result.is_floating_point():
             result.mul_(1.1)
@@ -179,18 +199,19 @@ def _kernel(op: Any, *args: Any, **kwargs: Any) -> Any:
             return result if name == "copy_" else _on_device(result)
         return original if original.shape == result.shape else _point(original, result)
 
-    args, kwargs = pytree.tree_map(lower, (args, kwargs))
-    pairs = zip(op._schema.arguments, args, strict=False)
-    has_numbers = any(str(formal.type) == "Tensor" and not isinstance(value, Tensor) for formal, value in pairs)
-    return pytree.tree_map_only(Tensor, lift, (op.overloadpacket if has_numbers else op)(*args, **kwargs))
+    args, kwargs = _mapped(lower, (args, kwargs))
+    has_numbers = any(not isinstance(args[index], Tensor) for index in _tensor_positions(op) if index < len(args))
+    return _mapped(lift, (op.overloadpacket if has_numbers else op)(*args, **kwargs))
 
 
 def _autocast(op: Any, lowered: bool, *args: Any, **kwargs: Any) -> Any:
     dtype = torch.get_autocast_dtype(KIND) if lowered else torch.float32
+
+    def cast(value: Any) -> Any:
+        return value.to(dtype) if isinstance(value, Tensor) and value.is_floating_point() else value
+
     with _C._ExcludeDispatchKeyGuard(_C.DispatchKeySet(_C.DispatchKey.AutocastPrivateUse1)):
-        args, kwargs = pytree.tree_map_only(
-            Tensor, lambda x: x.to(dtype) if x.is_floating_point() else x, (args, kwargs)
-        )
+        args, kwargs = _mapped(cast, (args, kwargs))
         return op(*args, **kwargs)
 
 

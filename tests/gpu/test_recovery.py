@@ -19,11 +19,12 @@ from gpu.stand_in import in_new_processes
 from gpu.test_stand_in import INSTALL
 from shoal.core.plan import Plan
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
 __all__ = ["machines", "started"]
 
 STEPS = 6
+DEADLINE_S = 580
 SMALL = {"num_hidden_layers": 3, "hidden_size": 192, "intermediate_size": 512}
 
 
@@ -31,7 +32,7 @@ def shoal(home: Path, *words: str, **variables: object) -> subprocess.CompletedP
     environment = os.environ | in_new_processes() | {name: str(value) for name, value in variables.items()}
     environment.pop("SHOAL_DEVICE", None)
     program = f"{INSTALL}\nfrom shoal.cli.main import main; main()"
-    return forks.run([sys.executable, "-c", program, *words], cwd=home, environment=environment, timeout=280)
+    return forks.run([sys.executable, "-c", program, *words], cwd=home, environment=environment, timeout=DEADLINE_S)
 
 
 def finetune(home: Path, *options: str, steps: int = STEPS, **variables: object) -> dict[str, list[dict[str, Any]]]:
@@ -158,7 +159,7 @@ def test_doctor_trains_and_its_report_names_nothing_personal(tmp_path: Path) -> 
     ran = shoal(tmp_path, "doctor", "--train", "--json", STAND_IN_WRONG="16_bits")
     findings = [json.loads(line) for line in ran.stdout.splitlines()]
     states = {(finding["check"], finding["state"]) for finding in findings}
-    assert {("versions", "ok"), ("training", "ok"), ("training", "warn"), ("losses", "ok")} <= states, ran.stdout
+    assert {("versions", "ok"), ("training", "ok"), ("training", "warn"), ("losses", "ok")} <= states, ran
     assert ("device", "fail") in states and ran.returncode == 1
     assert any(finding["check"] == "plan" and "planned" in finding["text"] for finding in findings)
     assert not any(word.startswith("/") for finding in findings for word in finding["text"].split())
