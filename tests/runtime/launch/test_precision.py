@@ -11,7 +11,7 @@ import torch
 
 from miniatures import miniature
 from shoal.job import Job
-from shoal.runtime.launch.preparation.precision import with_members_precision, with_precision
+from shoal.runtime.launch.preparation.precision import own_precision, with_members_precision, with_precision
 from shoal.runtime.launch.preparation.prepare import prepare, read
 from shoal.runtime.launch.preparation.slots import Slot, cluster_for
 from shoal.runtime.launch.processes import launch
@@ -96,3 +96,14 @@ def test_stages_of_a_model_that_overflows_in_float16_get_float32(tmp_path: Path,
     (tmp_path / "config.json").write_text(f'{{"model_type": "{model_type}"}}')
     job = Job.model_validate({"model": {"pretrained": str(tmp_path)}, "plan": {"name": "even"}})
     assert with_precision(job, cluster_for([TURING]), [TURING]).run.precision == "float32"
+
+
+@pytest.mark.parametrize(("model_type", "wanted"), [("t5", "float32"), ("gemma3", "float32"), ("llama", "float16")])
+def test_a_gpu_without_bfloat16_gets_float16_unless_the_model_overflows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model_type: str, wanted: str
+) -> None:
+    monkeypatch.setattr("shoal.runtime.launch.preparation.precision.on_this_machine", lambda workers: [TURING])
+    (tmp_path / "config.json").write_text(f'{{"model_type": "{model_type}"}}')
+    cluster = cluster_for([TURING])
+    job = with_precision(Job.model_validate({"model": {"pretrained": str(tmp_path)}}), cluster, [TURING])
+    assert own_precision(job, cluster) == wanted
