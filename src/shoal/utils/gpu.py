@@ -194,7 +194,11 @@ _TURN = threading.RLock()
 
 
 class _OneOperatorAtATime(DispatchMode):
-    """Holds `_TURN` during each operator on a device of this `kind`. Autograd's threads inherit the mode."""
+    """Holds `_TURN` during each operator on a device of this `kind`. Autograd's threads inherit the mode.
+
+    A lock for a whole computation would cost less host time. But the event loop uses the device too, and would send no
+    heartbeat while it waited for a pass to end.
+    """
 
     supports_higher_order_operators = True
 
