@@ -38,7 +38,7 @@ from shoal.runtime.loop.epoch_loop import Training
 advance = Training.advance
 
 async def slowly(self):
-    await self.world.sleep(5.0 if len(self.peers) == 1 else 0.0)
+    await self.world.sleep(10.0 if len(self.peers) == 1 else 0.0)
     await advance(self)
 
 Training.advance = slowly
