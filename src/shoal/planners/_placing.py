@@ -12,8 +12,10 @@ Independent units on one device may run in either order.
 from __future__ import annotations
 
 import math
+import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import combinations, permutations
 from typing import Any
@@ -337,14 +339,28 @@ class _Program:
         lines, columns, factors = zip(*entries, strict=True)
         matrix = sparse.csr_array((factors, (lines, columns)), shape=(len(self.rows), len(self.cost)))
         low, high = np.array(self.bounds).T
-        result = optimize.milp(
-            self.cost,
-            integrality=np.array(self.whole, dtype=int),
-            bounds=optimize.Bounds(0.0, np.array(self.most)),  # type: ignore[arg-type]
-            constraints=optimize.LinearConstraint(matrix, low, high),
-            options={"node_limit": NODES, "mip_rel_gap": GAP},
-        )
+        with _without_standard_output():
+            result = optimize.milp(
+                self.cost,
+                integrality=np.array(self.whole, dtype=int),
+                bounds=optimize.Bounds(0.0, np.array(self.most)),  # type: ignore[arg-type]
+                constraints=optimize.LinearConstraint(matrix, low, high),
+                options={"node_limit": NODES, "mip_rel_gap": GAP},
+            )
         return None if result.x is None else (result.x, float(result.mip_dual_bound))
+
+
+@contextmanager
+def _without_standard_output() -> Iterator[None]:
+    """HiGHS prints debugging lines from C for some problems, which would corrupt the output of ``--json``."""
+    original = os.dup(1)
+    try:
+        with open(os.devnull, "wb") as nowhere:
+            os.dup2(nowhere.fileno(), 1)
+        yield
+    finally:
+        os.dup2(original, 1)
+        os.close(original)
 
 
 def _after(count: int, edges: Sequence[Pair]) -> list[set[int]]:
