@@ -47,6 +47,20 @@ def test_three_groups_on_two_machines_are_placed_at_their_best(seed: int) -> Non
     assert score(tag(problem, Options(groups=3), score)).step_s <= least
 
 
+def test_the_learned_prior_finds_better_placements_in_few_playouts() -> None:
+    """These problems are of another kind than those that it was trained on."""
+    steps = {"learned": 0.0, "uniform": 0.0}
+    for seed in range(12):
+        random = Random(seed)
+        problem = Problem(graph=random_chain(random, 8), cluster=random_cluster(random, 4), batch=8, micro=2)
+        for name in steps:
+            tree = Tree(problem, Options(prior=name))
+            assert tree.prior(()).sum() == pytest.approx(1.0, abs=1e-4)
+            explored = explore(len(tree.groups), tree.prior, tree.value, 5)
+            steps[name] += np.log(min(tree.pooling.cost(tree.pooled(each)) for each in explored)[1])
+    assert steps["learned"] < steps["uniform"]
+
+
 @pytest.mark.parametrize("memory", [1.5e6, 2.5e6, 4e6])
 def test_skipping_candidates_that_are_too_large_keeps_the_ranking(memory: float) -> None:
     graph = chain([1e8] * 6, parameters=40_000, saved=1e4)  # 3.84 MB of state

@@ -2,7 +2,8 @@
 
 For each group, heaviest first, the search chooses a subset of up to four machines (neighbours are merged if there are
 more), and whether to replicate the group on their devices or pipeline it across them. Undecided groups follow a decided
-neighbour. Every stage has a pool of devices, which works as described for ``zorse``.
+neighbour. A graph network that was trained on other models and clusters suggests which choices to try first. Every
+stage has a pool of devices, which works as described for ``zorse``.
 
 A linear map's weight gradient is the product of its inputs and its output gradients. For a wide map and few rows, as in
 a classifier's last layers, these factors are much smaller than the gradient. They are sent instead where that is
@@ -18,6 +19,7 @@ import math
 from collections.abc import Callable
 from functools import cache, partial
 from itertools import combinations, groupby, pairwise
+from typing import Literal
 
 import numpy as np
 from pydantic import Field
@@ -29,6 +31,8 @@ from shoal.planners._gpu_groups import machines
 from shoal.planners._pooled import Pool, Pooled, Pooling
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._search import Search
+from shoal.planners._tag_features import Features
+from shoal.planners._tag_prior import SearchGraph, prior
 from shoal.planners._units import units
 from shoal.utils import registry
 
@@ -51,6 +55,9 @@ class Options(registry.Options):
         " micro-batches.",
     )
     factors: bool = Field(default=True, description="Allow sending factors instead of gradients.")
+    prior: Literal["learned", "uniform"] = Field(
+        default="learned", description='What guides the search: the graph network, or "uniform" for comparison.'
+    )
 
 
 def tag(problem: Problem, options: Options, score: Callable[[Draft], Score]) -> Draft:
@@ -80,14 +87,18 @@ class Tree:
         own = own if len(own) > 1 else machines(estimator, MACHINES, apart=True)
         sets = [sum(some, ()) for count in range(len(own), 0, -1) for some in combinations(own, count)]
         self.actions = [(pool, copied) for pool in sets for copied in (True, False) if copied or len(pool) > 1]
+        self._features = Features(search, self.groups, own, self.actions)
+        self._learned = options.prior == "learned"
         self._crossing = np.add(*chain.cut_bytes(1))
         self._spread = cache(self._make_spread)
         self._usual_s = min(self.pooling.cost(self.pooled((n,))) for n in range(min(2, len(self.actions))))[1]
 
     def prior(self, decided: Decided) -> np.ndarray:
-        """A uniform prior over the next group's actions. A prior learned from other problems finds good candidates
-        sooner, but no better ones after `PLAYOUTS` (``benchmarks/claims/tag.py prior``)."""
-        return np.full(len(self.actions), 1.0 / len(self.actions))
+        """The probability of each action for the next group."""
+        return prior(self.graph(decided)) if self._learned else np.full(len(self.actions), 1.0 / len(self.actions))
+
+    def graph(self, decided: Decided) -> SearchGraph:
+        return self._features.graph(decided, self.chosen(decided) if decided else [])
 
     def value(self, decided: Decided) -> float:
         """0 for the speed of data parallelism or one pipeline over all devices, whichever is faster; -1 if overfull."""
