@@ -192,6 +192,8 @@ class Planner(Protocol):
     clusters up to that size. Other planners run only when named.
 
     If it sets ``free_cuts = True``, a pool may move the cuts of its plans to suit the measured speeds.
+
+    If it sets ``adapts = True``, a pool runs it again whenever the measured speeds depart from the planned ones.
     """
 
     def __call__(self, problem: Problem, options: BaseModel, score: Callable[[Draft], Score]) -> Draft:

@@ -5,6 +5,9 @@ parameters are replicated widely; layers with many parameters stay in one place,
 takes longer. Dynamic programming over the layers minimises the total time. By the cost model, the result is never
 slower than one placement for all layers. Every stage has a pool of devices, which works as described for ``zorse``.
 
+Under ``shoal host`` the strategy changes during the run. Members time their computation, and if their speeds depart
+from the plan's, the layers are placed again, provided that the remaining steps repay moving them.
+
 Source: Baligodugula and Amsaad, "Optimizing Distributed Training Approaches for Scaling Neural Networks", arXiv
 2503.23186.
 """
@@ -29,6 +32,7 @@ from shoal.utils.registry import NoOptions
 
 Options = NoOptions
 most_devices = 32
+adapts = True
 
 MOST = 32
 """The maximum number of single-device placements; beyond it, neighbouring devices are merged."""

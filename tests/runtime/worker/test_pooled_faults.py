@@ -81,8 +81,12 @@ def train(
     cluster: Cluster = CLUSTER,
     leaves: dict[Peer, float] | None = None,
     seed: int = 0,
+    actual: Cluster | None = None,
 ) -> Ran:
-    """Each member has a folder of its own. Whoever comes after the others have finished fails, and is left out."""
+    """Each member has a folder of its own. Whoever comes after the others have finished fails, and is left out.
+
+    The members take their devices to be those of `cluster`, but they compute as fast as those of `actual`.
+    """
     ran = Ran()
     plan = placement.planned(job, replace(CLUSTER, devices=CLUSTER.devices[:3]))
 
@@ -102,7 +106,7 @@ def train(
                 raise
 
     settings = {"seed": job.run.seed, "threads": 1, "peer_deadline": 0.05, "wait_deadline": 20.0, "start_deadline": 5.0}
-    simulation = Simulation(cluster, faults=faults, open=True, network_seed=seed, **cast(Any, settings))
+    simulation = Simulation(actual or cluster, faults=faults, open=True, network_seed=seed, **cast(Any, settings))
     simulation.run(program, peers=first)
     ran.seconds = simulation.now
     return ran
@@ -207,6 +211,20 @@ def test_a_slow_member_is_a_spare_until_it_is_needed(job: Job, loss: float, tmp_
     assert [plan["spares"] for plan in ran.fields(D, "plan")] == [[D]]
     assert ran.outcomes[D].eval_loss == ran.outcomes[A].eval_loss
     assert checkpoint.latest(tmp_path / D / "checkpoints", peers=(A, B, C)) is not None
+
+
+def test_asa_changes_its_strategy_when_a_member_is_slower_than_planned(
+    make_job: Callable[..., Job], tmp_path: Path
+) -> None:
+    job = make_job(*RUN, 'plan={name="asa", execution="graph"}', "run.steps=60", "run.checkpoint_every=0")
+    actual = replace(CLUSTER, devices=tuple(replace(d, flops=1e4) if d.name == B else d for d in CLUSTER.devices))
+    steady = train(job, tmp_path / "steady", first=(A, B))
+    assert [plan["spares"] for plan in steady.fields(A, "plan")] == [[]]
+    ran = train(job, tmp_path / "slowed", first=(A, B), actual=actual)
+    before, after = ran.fields(A, "plan")
+    assert (before["spares"], after["spares"], after["rolled_back"]) == ([], [B], 0)
+    assert 0 < after["step"] < 20
+    assert ran.outcomes[A].eval_loss == pytest.approx(steady.outcomes[A].eval_loss, abs=1e-9)
 
 
 def test_a_pool_that_is_too_small_waits_and_reports_why(

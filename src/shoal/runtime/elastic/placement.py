@@ -274,8 +274,8 @@ class _Costs:
         if plan.flows and all(present & {*pool} for pool in pools(plan)):
             return self._refilled(plan)
         lost = [peer for peer in plan.peers if peer not in present]
-        if not plan.pipelined:
-            return None if lost else plan
+        if lost and not plan.pipelined:
+            return None
         holder = {peer: peer for peer in plan.peers}
         if not lost:
             return _reassigned(current, holder, self.cluster)

@@ -13,6 +13,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage
 from shoal.job import Job
+from shoal.planners._problem import has_flag
 from shoal.runtime.elastic.placement import ANY, Chooser, Placement, parameters_of
 from shoal.runtime.elastic.pool_messages import Order, Status
 from shoal.runtime.elastic.resharding import State
@@ -31,7 +32,7 @@ class PoolPlanner:
         self._world = world
         self._job = job
         self._chooser = Chooser(job, before_planning)
-        self.speeds = StageSpeeds(estimated=estimated)
+        self.speeds = StageSpeeds(estimated=estimated, adapts=has_flag(job, "adapts"))
         self._move_s = 0.0  # the longest of all members
 
     def with_agreed_speeds(self, reports: Mapping[Peer, Status]) -> dict[Peer, Status]:

@@ -34,10 +34,12 @@ class StageSpeeds:
 
     Args:
         estimated: the members' devices state rough measurements, rather than the speeds of a cluster file.
+        adapts: correct the speeds under any kind of plan, and any number of times.
     """
 
-    def __init__(self, *, estimated: bool) -> None:
+    def __init__(self, *, estimated: bool, adapts: bool = False) -> None:
         self._estimated = estimated
+        self._adapts = adapts
         self.known: dict[Peer, float] = {}
         """Member → FLOP/s."""
         self._placement: Placement | None = None
@@ -79,7 +81,7 @@ class StageSpeeds:
         """
         before = self._reported_step
         self._reported_step = step
-        if before is None or self._corrections >= MOST_CORRECTIONS:
+        if before is None or (self._corrections >= MOST_CORRECTIONS and not self._adapts):
             return False
         self._steps += step - before
         for peer, seconds in computing_s.items():
@@ -104,7 +106,9 @@ class StageSpeeds:
     def _factors(self) -> dict[Peer, float]:
         """How many times faster than predicted each stage has computed; empty if cuts cannot be moved."""
         plan = None if self._placement is None else self._placement.plan
-        if plan is None or plan.prediction is None or plan.pooled or len(plan.routes) == len(plan.peers):
+        if plan is None or plan.prediction is None:
+            return {}
+        if not self._adapts and (plan.pooled or len(plan.routes) == len(plan.peers)):
             return {}
         predicted = {peer: plan.prediction.loads[peer].compute_s for peer in plan.peers}
         if not all(predicted[peer] > 0 and 0 < self._seconds.get(peer, 0.0) < float("inf") for peer in plan.peers):
