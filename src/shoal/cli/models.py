@@ -94,8 +94,10 @@ def profile(
     Set plan.profile to the resulting file, and planning and simulation use these timings instead of estimates from
     FLOPs and bytes. One file can hold several device kinds, dtypes and micro-batch sizes, so measure every kind of
     device in the cluster into it. A pretrained model is timed with the CPU threads that a worker of the cluster gets.
+    For a job with plan.fuse, the gain from compiling and the compile time are measured too.
     """
     from shoal import job as jobs
+    from shoal.analysis.probe.fusion import time_fusion
     from shoal.analysis.probe.profile import SECONDS, save
     from shoal.analysis.probe.profile import profile as measure
     from shoal.planners._profile import Profile, read
@@ -119,13 +121,18 @@ def profile(
             seconds=SECONDS,
             tell=lambda at: tell(at.done, at.total, at.text),
         )
-    count = len(save(Profile.of(timings), target).entries)
+        if loaded.plan.fuse:
+            tell(0, 0, "compiling the model's blocks")
+        fusion = time_fusion(loaded, named_device(device), repeats=repeats)
+    count = len(save(Profile.of(timings, fusion=[fusion] if fusion else []), target).entries)
     if as_json:
         layers = [{**timing.model_dump(mode="json"), "efficiency": timing.efficiency} for timing in timings]
-        typer.echo(json.dumps({"out": str(target), "layers": layers}))
+        compiled = {"fusion": fusion.model_dump(mode="json")} if fusion else {}
+        typer.echo(json.dumps({"out": str(target), "layers": layers, **compiled}))
         return
     written = f"wrote {target} ({plural(count, 'timing')})"
-    typer.echo("\n".join([*_table(timings), "", written, *_next(loaded, job, target)]))
+    gain = [f"compiling takes {fusion.compile_s:.1f} s and saves {fusion.gain:.1%} of a block's time"] if fusion else []
+    typer.echo("\n".join([*_table(timings), "", *gain, written, *_next(loaded, job, target)]))
 
 
 def named_device(said: str | None) -> torch.device:

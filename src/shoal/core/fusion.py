@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from functools import partial
@@ -17,6 +17,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from shoal.core.graph.layers import repeated
 from shoal.core.plan import Plan
 from shoal.errors import Notice, UserError
 from shoal.job import Job
@@ -60,6 +61,21 @@ def regions_of(model: nn.Module, patterns: Sequence[str]) -> dict[str, nn.Module
         if any(fnmatchcase(path, each) for each in patterns) and not path.startswith(tuple(f"{p}." for p in found)):
             found[path] = module
     return found
+
+
+def block_kinds(model: nn.Module) -> dict[str, Hashable]:
+    """The path of each repeated block that is trained → its `kind_of`."""
+    blocks = set(repeated(model))
+    return {
+        path: kind_of(module)
+        for path, module in model.named_modules()
+        if module in blocks and any(p.requires_grad for p in module.parameters())
+    }
+
+
+def kind_of(module: nn.Module) -> Hashable:
+    """Modules of one kind share their compiled code."""
+    return type(module), *(tuple(p.shape) for p in module.parameters())
 
 
 class Fusion:

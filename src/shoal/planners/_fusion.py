@@ -6,10 +6,12 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from itertools import accumulate
 
+from shoal.cluster import Cluster
 from shoal.core.fusion import NO_COMPILER, allows_fusion, can_compile
 from shoal.core.plan import Plan
 from shoal.core.state.layout import FORWARD_SHARE
 from shoal.job import AUTO, Job
+from shoal.planners._profile import named
 
 
 def fused(plan: Plan, order: Sequence[str], regions: Collection[str], gain: float) -> Plan:
@@ -32,6 +34,21 @@ def fused(plan: Plan, order: Sequence[str], regions: Collection[str], gain: floa
     costs, left = plan.costs, 1.0 - gain * sum(numel[name] for name in ready) / total
     costs = replace(costs, forward_flops=costs.forward_flops * left, backward_flops=costs.backward_flops * left)
     return replace(plan, blocks=blocks, costs=costs)
+
+
+def with_measured_gain(job: Job, cluster: Cluster) -> Job:
+    """`job` with its profile's gain and compile time, unless it sets them: the worst of the cluster's kinds of devices.
+
+    Raises:
+        UserError: the profile cannot be read.
+    """
+    found = named(job) if job.plan.fuse else None
+    wanted = {(device.kind, job.run.precision, job.plan.fuse_backend) for device in cluster.devices}
+    timings = [] if found is None else [timing for timing in found[1].fusion if timing.key in wanted]
+    if not timings:
+        return job
+    measured = {"fuse_gain": min(each.gain for each in timings), "fuse_time": max(each.compile_s for each in timings)}
+    return job.with_values({f"plan.{key}": measured[key] for key in measured.keys() - job.plan.model_fields_set})
 
 
 def fusion_notes(job: Job, plan: Plan) -> list[str]:

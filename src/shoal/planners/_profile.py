@@ -3,7 +3,7 @@
 ``shoal plan --measure`` writes one entry per layer, micro-batch size, dtype and device kind. An entry applies to every
 device of its kind, whatever its speed; the size nearest to the job's is used. The file also holds operator models from
 ``shoal probe --operators`` (`shoal.planners._durations`) and planner results from ``shoal plan --learn``
-(`shoal.planners._experience`).
+(`shoal.planners._experience`). For a job with ``plan.fuse``, ``--measure`` adds the gain from compiling.
 """
 
 from __future__ import annotations
@@ -81,6 +81,22 @@ class Timing(BaseModel):
         return min(1.0, self.ratio)
 
 
+class FusionTiming(BaseModel):
+    """What compiling achieves on one kind of device: the measured ``plan.fuse_gain`` and ``plan.fuse_time``."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, strict=True, allow_inf_nan=False)
+
+    kind: str
+    dtype: str
+    backend: str
+    gain: float = Field(ge=0, lt=1)
+    compile_s: float = Field(ge=0)
+
+    @property
+    def key(self) -> tuple[str, str, str]:
+        return self.kind, self.dtype, self.backend
+
+
 class Profile(BaseModel):
     """The whole file."""
 
@@ -90,17 +106,27 @@ class Profile(BaseModel):
     entries: tuple[Timing, ...]
     operators: tuple[Curve, ...] = ()
     cases: tuple[Case, ...] = ()
+    fusion: tuple[FusionTiming, ...] = ()
 
     @classmethod
-    def of(cls, entries: Iterable[Timing] = (), operators: Iterable[Curve] = (), cases: Iterable[Case] = ()) -> Profile:
-        return cls(format=FORMAT, entries=tuple(entries), operators=tuple(operators), cases=tuple(cases))
+    def of(
+        cls,
+        entries: Iterable[Timing] = (),
+        operators: Iterable[Curve] = (),
+        cases: Iterable[Case] = (),
+        fusion: Iterable[FusionTiming] = (),
+    ) -> Profile:
+        return cls(
+            format=FORMAT, entries=tuple(entries), operators=tuple(operators), cases=tuple(cases), fusion=tuple(fusion)
+        )
 
     def merged(self, new: Profile) -> Profile:
         """The union of both profiles; `new` wins on equal keys."""
         entries = {timing.key: timing for timing in (*self.entries, *new.entries)}
         operators = {curve.key: curve for curve in (*self.operators, *new.operators)}
         cases = {case.key: case for case in (*self.cases, *new.cases)}
-        return Profile.of(entries.values(), operators.values(), cases.values())
+        fusion = {timing.key: timing for timing in (*self.fusion, *new.fusion)}
+        return Profile.of(entries.values(), operators.values(), cases.values(), fusion.values())
 
     def as_text(self) -> str:
         """The file's JSON, with one line per entry, operator and case."""
@@ -108,7 +134,7 @@ class Profile(BaseModel):
         def lines(rows: Sequence[BaseModel]) -> str:
             return ",\n".join(f"  {row.model_dump_json(exclude_none=isinstance(row, Timing))}" for row in rows)
 
-        optional = {"operators": self.operators, "cases": self.cases}
+        optional = {"operators": self.operators, "cases": self.cases, "fusion": self.fusion}
         more = "".join(f',\n "{key}": [\n{lines(rows)}\n ]' for key, rows in optional.items() if rows)
         return f'{{\n "format": {FORMAT},\n "entries": [\n{lines(self.entries)}\n ]{more}\n}}\n'
 

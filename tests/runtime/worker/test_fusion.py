@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from analysis.predict import made
 from analysis.predict.test_policy import pair
+from released.stored import command
 from runtime.worker.exact import check_exact
 from runtime.worker.pipelines import BASE
 from shoal import cluster as clusters
@@ -21,6 +22,8 @@ from shoal.analysis.predict import settle
 from shoal.analysis.predict.buckets._groups import Groups
 from shoal.analysis.predict.buckets.fusion import JointSearch
 from shoal.analysis.predict.choices import Choice, plan_of
+from shoal.analysis.probe.fusion import time_fusion
+from shoal.core import loading
 from shoal.core.fusion import Fusion, can_compile, regions_of
 from shoal.core.plan import Plan
 from shoal.errors import Notice, UserError
@@ -29,6 +32,8 @@ from shoal.job.stored import load_stored, resumed
 from shoal.models.gpt import GPT, Block
 from shoal.planners import planning
 from shoal.planners._fusion import fused
+from shoal.planners._profile import Profile, read
+from shoal.runtime.worlds.process_world import ProcessWorld
 
 pytestmark = pytest.mark.system
 
@@ -119,3 +124,50 @@ def test_a_resumed_run_keeps_its_regions_and_buckets(make_job: Callable[..., Job
         (tmp_path / "job.toml").write_text(dump(stored))
         again = settle(resumed(job, load_stored(tmp_path / "job.toml")), FAST)
         assert (again.plan.fuse, again.mixing) == (stored.plan.fuse, stored.mixing)
+
+
+def test_the_gain_is_measured_on_the_model(make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch) -> None:
+    """By a clock that only the blocks advance: by 1 s, or by 0.75 s once they are compiled, which takes 30 s."""
+    clock = [0.0]
+    forward = Block.forward
+
+    def timed(block: Block, *args: object) -> Tensor:
+        clock[0] += 1.0
+        return forward(block, *args)
+
+    def compiled(plain: Callable[..., Tensor], backend: str) -> Callable[..., Tensor]:
+        delays = iter([30.0])
+
+        def faster(*args: object) -> Tensor:
+            clock[0] += next(delays, 0.0) - 0.25
+            return plain(*args)
+
+        return faster
+
+    monkeypatch.setattr(Block, "forward", timed)
+    monkeypatch.setattr(torch, "compile", compiled)
+    monkeypatch.setattr(ProcessWorld, "now", lambda world: clock[0])
+    job = make_job(*DISCO, "plan.fuse_backend=eager", "model.args={layers=1, width=32, heads=2}")
+    job = job.with_values({"plan.fuse": ["blocks.0"]})
+    model = loading.load(job).model
+    share = sum(p.numel() for p in model.blocks.parameters()) / sum(p.numel() for p in model.parameters())
+    timing = time_fusion(job, torch.device("cpu"), repeats=3)
+    assert (timing.gain, timing.compile_s) == pytest.approx((0.25 / share, 30.0))
+
+
+def test_planning_uses_the_measured_gain(make_job: Callable[..., Job], job_file: Path, tmp_path: Path) -> None:
+    path = tmp_path / "profile.json"
+    settings = (*BASE, *DISCO, "plan.fuse_backend=eager")
+    printed = command("plan", job_file, "--measure", f"--out={path}", *(f"--set={each}" for each in settings))
+    assert "compiling takes " in printed
+    profile = read(path)
+    (measured,) = profile.fusion
+
+    def settled(gain: float, *more: str) -> Job:
+        timing = measured.model_copy(update={"gain": gain, "compile_s": 0.0})
+        path.write_text(profile.merged(Profile.of(fusion=[timing])).as_text())
+        return settle(make_job(*settings, f'plan.profile="{path}"', *more), FAST)
+
+    assert settled(0.0).plan.fuse == []
+    assert settled(0.3).plan.fuse and settled(0.3).plan.fuse_gain == 0.3
+    assert settled(0.3, "plan.fuse_gain=0.0").plan.fuse == []

@@ -35,6 +35,7 @@ from shoal.core.world import Peer
 from shoal.errors import UserError
 from shoal.job import AUTO, Job
 from shoal.planners import planning
+from shoal.planners._fusion import with_measured_gain
 from shoal.simulation.jobs.steady_state import LONGEST, rhythm, rhythm_of
 from shoal.utils.units import show_seconds
 
@@ -336,6 +337,7 @@ def settle(job: Job, cluster: Cluster, *, progress: Progress = lambda done, tota
         if job.mixing.name == AUTO:
             found = forecasts(job, cluster, wanted=Wanted(mixings=EXACT), progress=progress)
             job = found.best(job.plan.objective).choice.job(job)
+        job = with_measured_gain(job, cluster)
         if job.plan.fuse == AUTO:
             progress(0, 0, "searching for regions to compile")
             job = with_fusion(job, cluster)

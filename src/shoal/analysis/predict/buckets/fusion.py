@@ -6,7 +6,8 @@ model's repeated blocks on and off. It minimises the step time plus the compile 
 compiled once. For algorithms without a formula it compares all blocks with none, by simulation.
 
 Source: Yi et al., "Optimizing DNN Compilation for Distributed Training With Joint OP and Tensor Fusion" (DisCo), IEEE
-Transactions on Parallel and Distributed Systems, 2022 (here with a fixed gain instead of a learned cost model).
+Transactions on Parallel and Distributed Systems, 2022. Instead of its learned cost model, the gain is measured once
+for the job's model (`shoal.analysis.probe.fusion`).
 """
 
 from __future__ import annotations
@@ -26,8 +27,7 @@ from shoal.analysis.predict.traffic import TransferModel
 from shoal.analysis.predict.workload import Workload
 from shoal.cluster import Cluster
 from shoal.core import loading
-from shoal.core.fusion import allows_fusion, can_compile
-from shoal.core.graph.layers import repeated
+from shoal.core.fusion import allows_fusion, block_kinds, can_compile
 from shoal.core.plan import Plan
 from shoal.job import AUTO, Job
 from shoal.planners import planning
@@ -96,19 +96,11 @@ def joint_search(job: Job, cluster: Cluster) -> JointSearch | None:
     if job.plan.name != "data-parallel":
         return None
 
-    def kinds_of(loaded: loading.LoadedJob) -> dict[str, Hashable]:
-        blocks = set(repeated(loaded.model))
-        return {
-            path: (type(module), *(tuple(p.shape) for p in module.parameters()))
-            for path, module in loaded.model.named_modules()
-            if module in blocks and any(p.requires_grad for p in module.parameters())
-        }
-
     fitted = planning.fit(with_bucket(with_regions(job, None), 1), cluster)
     if not allows_fusion(fitted.plan):
         return None
     job = job.model_copy(update={"batch": fitted.job.batch})
-    return JointSearch(job, cluster, fitted.plan, loading.inspect_job(job, kinds_of))
+    return JointSearch(job, cluster, fitted.plan, loading.inspect_job(job, lambda loaded: block_kinds(loaded.model)))
 
 
 def with_fusion(job: Job, cluster: Cluster) -> Job:
