@@ -13,7 +13,9 @@ from torch import Tensor
 
 from mixing.harness import Array, Problem, Setting, number, train
 from mixing.test_federated import PERIOD, PROBLEM, SAMPLES, STEPS, close, reference, sampled
+from shoal.errors import UserError
 from shoal.mixing import Context
+from shoal.mixing._user_embeddings import EmbeddingPredictor
 from shoal.mixing.fedfnn import FedFNN, Options, Predictor
 
 pytestmark = pytest.mark.system
@@ -76,3 +78,48 @@ def test_with_predictions_two_members_reach_the_optimum_of_all() -> None:
     optimum = np.average([problem.terms(0, i)[1] for i in range(4)], axis=0, weights=SAMPLES)
     predicted, plain = (train(problem, setting(rounds * PERIOD, clients=2, max_error=e)).xs[-1] for e in (0.9, 1e-30))
     assert abs(predicted - optimum).max() < 0.02 and abs(plain - optimum).max() > 0.1
+
+
+def after_two_rounds(change: Callable[[Tensor], Tensor]) -> tuple[Tensor, Tensor]:
+    """The true and the applied updates of 1,000 users in a second round. Each round has two members with 100 each."""
+    embeddings = torch.randn(1000, 4, generator=torch.Generator().manual_seed(0))
+    true = change(embeddings)
+    predictor = EmbeddingPredictor(0.9, torch.Generator().manual_seed(0))
+    member_of = torch.arange(1000)[:, None] // 100
+    first = predictor.update(embeddings, [true * (member_of == k) for k in (2, 3)])
+    assert torch.equal(first, true * (member_of // 2 == 1))  # it has not been tested yet
+    applied = predictor.update(embeddings, [true * (member_of == k) for k in (0, 1)])
+    assert torch.equal(applied[:200], true[:200])
+    return true, applied
+
+
+def test_absent_users_get_the_update_that_their_embedding_predicts() -> None:
+    true, applied = after_two_rounds(lambda embeddings: 0.01 - 0.05 * embeddings.flip(1))
+    assert (applied - true).square().sum() < 0.01 * true.square().sum()
+
+
+def test_absent_users_stay_if_their_updates_cannot_be_predicted() -> None:
+    _, applied = after_two_rounds(lambda x: torch.randn(x.shape, generator=torch.Generator().manual_seed(1)))
+    assert not applied[200:].any()
+
+
+class OwnRows(Stationary):
+    """Member i has a gradient only for row i of the 3 × 2 parameter ``a``."""
+
+    def terms(self, t: int, i: int) -> tuple[Array, Array]:
+        h, c = super().terms(t, i)
+        h[:6] = np.arange(6) // 2 == i
+        return h, c
+
+
+def test_a_user_s_row_is_not_diluted_by_other_members() -> None:
+    problem = OwnRows(3, equal_start=True, ripple=0.0)
+    start = problem.start(0)
+    plain, users = (train(problem, setting(PERIOD, **more)).xs[-1][0] - start for more in ({}, {"users": "a"}))
+    shares = np.repeat(SAMPLES[:3], 2) / sum(SAMPLES[:3])
+    np.testing.assert_allclose(users, np.concatenate([plain[:6] / shares, plain[6:]]), rtol=0, atol=1e-12)
+
+
+def test_users_must_name_a_matrix() -> None:
+    with pytest.raises(UserError, match=r"mixing\.users.*no trained matrix"):
+        train(PROBLEM, setting(users="b"))

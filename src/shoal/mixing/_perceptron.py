@@ -9,10 +9,14 @@ from torch import Generator, Tensor
 
 
 class Perceptron:
-    """``x @ linear + tanh(x @ inner) @ outer``, on the CPU in float32. It starts as the given linear map."""
+    """``x @ linear + tanh(x @ inner) @ outer``, on the CPU in float32. It starts as the given linear map.
+
+    `linear` may be a stack of maps [positions, inputs, outputs], for rows [positions, rows, inputs]. The positions
+    share the other weights.
+    """
 
     def __init__(self, linear: Tensor, hidden: int, generator: Generator) -> None:
-        inputs, outputs = linear.shape
+        inputs, outputs = linear.shape[-2:]
         self.linear = linear.float().clone(memory_format=torch.contiguous_format)
         self.inner = torch.randn(inputs, hidden, generator=generator) / inputs**0.5
         self.outer = torch.zeros(hidden, outputs)
@@ -39,17 +43,17 @@ def fit(
 
     A fifth of the rows is held out, and the weights that are best on it are kept, which may be the initial ones.
     """
-    order = torch.randperm(len(inputs), generator=generator)
+    order = torch.randperm(inputs.shape[-2], generator=generator)
     held_out, training = order[: min(batch, len(order) // 5)], order[len(order) // 5 :]
     if not len(held_out):
         return
     weights = [weight for network in networks for weight in network.weights]
 
     def error(rows: Tensor) -> Tensor:
-        x = inputs[rows]
+        x = inputs[..., rows, :]
         for network in networks:
             x = network(x)
-        return (x - targets[rows]).square().mean()
+        return (x - targets[..., rows, :]).square().mean()
 
     lowest, best = float(error(held_out)), [weight.clone() for weight in weights]
     optimizer = torch.optim.Adam([weight.requires_grad_() for weight in weights], lr=lr)

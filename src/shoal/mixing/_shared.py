@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from shoal.core.state import Block
+from shoal.core.state.layout import local_shape
 from shoal.errors import UserError
 
 
@@ -34,6 +35,7 @@ class Shared:
         if not self.names:
             hint = 'write fewer patterns, or mixing.name = "none"'
             raise UserError("no parameter is left to share", key="mixing.personal", value=list(personal), hint=hint)
+        shared = set(self.names)
         self.cuts = {
             block: [
                 slice(start, start + size)
@@ -46,6 +48,7 @@ class Shared:
         self.blocks = [block for block in blocks if self.cuts[block]]
         self.sizes = [cut.stop - cut.start for block in self.blocks for cut in self.cuts[block]]
         """The length of each of `names` in the vector."""
+        self.shapes = [local_shape(piece) for b in self.blocks for piece in b.spec.slices if piece.name in shared]
         self.numel = sum(self.sizes)
         self.dtype = reduce(torch.promote_types, (block.g.dtype for block in self.blocks))
         self.nbytes = self.numel * self.dtype.itemsize

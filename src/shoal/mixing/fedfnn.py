@@ -1,9 +1,20 @@
 """FedFNN: a small network at the aggregator predicts the updates of the members that were not sampled.
 
+With `users`, it follows the paper, which trains recommenders. The named parameter has one row for each user:
+
+    present user    its row takes the update of the member that has its data, undiluted by the others
+    absent user     its row takes net(the row), where the network is trained on the round's present users
+
+The other parameters are averaged. A row counts as present if it has changed, so use no weight decay or momentum. Where
+the paper lets predictions decay, here they are used while their error in the next round is below `max_error` times that
+of predicting no change.
+
+Without `users`, it predicts whole updates of any model instead:
+
     absent member i    u_i = net(i's last update, the global model's change since then, the present members' mean)
                        delta = the weighted mean of the received and the predicted updates
 
-The network is applied to each coordinate, and is trained in every round on the members that have returned. Before that
+That network is applied to each coordinate, and is trained in every round on the members that have returned. Before that
 it is tested on them. Predictions are used only while their error is below `max_error` times that of the best multiple
 of the other members' mean, which is what FedAvg assumes of an absent member. Otherwise the round is one of FedAvg.
 
@@ -11,7 +22,7 @@ The aggregator keeps two vectors for each member, in memory only. After a change
 again without predictions, so a resumed run differs from an uninterrupted one.
 
 Source: Fabbri et al., "FedFNN: Faster Training Convergence Through Update Predictions in Federated Recommender
-Systems", 2023, which predicts the embeddings of users.
+Systems", 2023.
 """
 
 from __future__ import annotations
@@ -25,12 +36,16 @@ from pydantic import Field, model_validator
 from torch import Generator, Tensor
 
 from shoal.core.world import Peer
+from shoal.errors import UserError
 from shoal.mixing import federated
 from shoal.mixing._base import chosen
 from shoal.mixing._federated_round import Round
 from shoal.mixing._merge import weighted_mean
 from shoal.mixing._perceptron import Perceptron, fit
 from shoal.mixing._protocol import Context
+from shoal.mixing._shared import Shared
+from shoal.mixing._user_embeddings import EmbeddingPredictor
+from shoal.utils import schema
 from shoal.utils.units import WrongValueError
 
 HIDDEN, FIT_STEPS, FIT_LR, FIT_BATCH = 16, 20, 3e-3, 512
@@ -47,6 +62,12 @@ class Options(federated.Options):
         gt=0,
         le=1,
         description="Predictions are used while their squared error is below this share of the error without them.",
+    )
+    users: str | None = Field(
+        default=None,
+        min_length=1,
+        examples=["users.weight"],
+        description="The parameter whose rows are the embeddings of users (default: predict whole updates).",
     )
 
     @model_validator(mode="after")
@@ -135,17 +156,39 @@ def _least_squares(features: Tensor, targets: Tensor) -> Tensor:
     return torch.linalg.lstsq(features.double(), targets.double(), driver="gelsd").solution.float()
 
 
+def _table(shared: Shared, name: str) -> tuple[slice, int]:
+    """The elements of the matrix `name` in the shared vector, and the length of its rows.
+
+    Raises:
+        UserError: there is no such matrix.
+    """
+    matrices = [each for each, shape in zip(shared.names, shared.shapes, strict=True) if len(shape) == 2]
+    if name not in matrices:
+        hint = schema.nearest(name, matrices)
+        raise UserError("it is no trained matrix that members share", key="mixing.users", value=name, hint=hint)
+    k = shared.names.index(name)
+    return slice(sum(shared.sizes[:k]), sum(shared.sizes[: k + 1])), shared.shapes[k][1]
+
+
 class FedFNN(federated.Federated):
     kind = Options
     runs_networks = True
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.predictor = Predictor(chosen(context, Options).max_error, self.world.rng("fedfnn"))
+        options = chosen(context, Options)
+        kind = Predictor if options.users is None else EmbeddingPredictor
+        self.predictor = kind(options.max_error, self.world.rng("fedfnn"))
+        self._users, self._width = (slice(0), 1) if options.users is None else _table(self.shared, options.users)
         self._announced: set[bool] = set()
 
     def aggregate(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], t: int) -> Tensor:
         mean, predictor = super().aggregate(updates, weights, t), self.predictor
+        if isinstance(predictor, EmbeddingPredictor):
+            embeddings = self.shared.read(federated.GLOBAL)[self._users].view(-1, self._width)
+            tables = [update[self._users].view(-1, self._width) for update in updates.values()]
+            mean[self._users] = predictor.update(embeddings, tables).flatten()
+            return mean
         if len(updates) == len(self.peers):
             return mean
         model = self.shared.read(federated.GLOBAL)
