@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from typing import Any
 
@@ -14,7 +15,8 @@ from mixing.test_federated import PERIOD, PROBLEM, SAMPLES, STEPS, N, close, ref
 from shoal.core.world import Payload, Tag, dense
 from shoal.errors import BadMessage
 from shoal.mixing import Context
-from shoal.mixing.cg_fedllm import CGFedLLM, Options, autoencoder
+from shoal.mixing._autoencoder import Pieces, autoencoder
+from shoal.mixing.cg_fedllm import CGFedLLM, Options
 
 pytestmark = pytest.mark.system
 
@@ -30,16 +32,20 @@ def trained(latent: int, **more: Any) -> Trained:
 
 @pytest.mark.quick
 def test_updates_are_projected_onto_the_components_of_the_first_round() -> None:
-    early, sizes = list[Array](), list[int]()
+    early, sizes = list[list[Array]](), list[int]()
 
     def release(i: int, update: Array) -> Array:
         scales = np.concatenate([np.full(len(x), np.sqrt(np.mean(x**2))) for x in np.split(update, [6, 10])])
-        pieces = (update / scales).reshape(-1, 2)
+        a, b, c = np.split(update / scales, [6, 10])
+        matrices = np.hstack([c.reshape(2, 2), a.reshape(3, 2).T, np.zeros((2, 1))])  # in the order of gradients
+        stacks = [matrices.reshape(-1, 2), b.reshape(-1, 2)]
         if len(early) < N:
-            early.append(pieces)
+            early.append(stacks)
             return update
-        direction = np.linalg.svd(np.concatenate(early))[2][0]
-        return np.outer(pieces @ direction, direction).reshape(-1) * scales
+        directions = [np.linalg.svd(np.concatenate(pieces))[2][0] for pieces in zip(*early, strict=True)]
+        matrices, b = (np.outer(pieces @ each, each) for pieces, each in zip(stacks, directions, strict=True))
+        matrices = matrices.reshape(2, 6)
+        return np.concatenate([matrices[:, 2:5].T, b, matrices[:, :2]], axis=None) * scales
 
     def watch(tag: Tag, body: Payload) -> Payload:
         if tag.part[-1:] == ("update",):
@@ -47,7 +53,7 @@ def test_updates_are_projected_onto_the_components_of_the_first_round() -> None:
         return body
 
     close(trained(1, mixing=lied_to(member, "p0001", watch)), reference(release=release), 5e-4)
-    assert sizes == [14 * 8, 7 * 2 + 3 * 4, 7 * 2 + 3 * 4]
+    assert sizes == [14 * 8, 8 * 2 + 3 * 4, 8 * 2 + 3 * 4]
 
 
 def test_without_compression_it_is_fedavg_up_to_float16() -> None:
@@ -69,14 +75,30 @@ def test_a_malformed_message_names_its_sender(what: str) -> None:
         trained(1, mixing=lied_to(member, liar, spoil))
 
 
-def test_training_improves_on_the_components_and_those_on_a_random_projection() -> None:
+@pytest.mark.parametrize("chunk", [1, 5, 64])
+def test_pieces_join_to_the_update(chunk: int) -> None:
+    shapes = [(4, 9), (7,), (11, 4), (), (3, 2, 2), (0, 5), (4, 4)]
+    update = torch.randn(sum(map(math.prod, shapes)), generator=torch.Generator().manual_seed(0))
+    update[36:43] = 0.0
+    pieces = Pieces(shapes, chunk)
+    stacks, scales = pieces.split(update)
+    assert [stack.shape for stack in stacks] == [(*shape, chunk) for shape in pieces.shapes]
+    torch.testing.assert_close(pieces.join(stacks, scales), update)
+
+
+def test_training_finds_the_subspace_of_each_position() -> None:
     generator = torch.Generator().manual_seed(0)
-    mixture = torch.randn(2, 16, generator=generator), torch.randn(2, 16, generator=generator)
-    causes = torch.randn(2000, 2, generator=generator)
-    early, later = (causes @ mixture[0] + (2 * causes).tanh() @ mixture[1]).split(1000)
+    bases = torch.randn(8, 4, 32, generator=generator)
+    early, later = (torch.randn(8, 400, 4, generator=generator) @ bases).split(200, 1)
 
-    def error(**options: Any) -> float:
-        encoder, decoder = autoencoder(early, Options(chunk=16, latent=2, **options), generator)
-        return float((decoder(encoder(later)) - later).square().mean())
+    def error(steps: int) -> float:
+        encoder, decoder = autoencoder(early, 4, steps, generator)
+        return float((decoder(encoder(later)) - later).square().mean() / later.square().mean())
 
-    assert error() < 0.9 * error(fit_steps=0) < 0.1 * error(encoder="random")
+    assert error(0) > 0.5
+    assert error(Options().fit_steps) < 0.1
+
+
+def test_a_random_encoder_differs_from_the_learned_one() -> None:
+    options = Options(period=PERIOD, warmup=1, chunk=2, latent=1, encoder="random")
+    assert not np.allclose(trained(1, options=options).xs[-1], trained(1).xs[-1], atol=1e-3)

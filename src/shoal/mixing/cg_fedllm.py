@@ -3,9 +3,10 @@
     first `warmup` rounds    updates are sent with `codec`; the aggregator then fits the autoencoder to them
     later rounds             each tensor / its RMS -> pieces of `chunk` values -> `latent` float16 values each
 
-The autoencoder starts from the principal components of the pieces. Only the encoder is sent to the members, so there is
-no error feedback, and what the autoencoder cannot represent is never learned. Quantisation with the same bytes does
-better (docs/benchmarks.md). The encoder tells every member something about the others' early updates.
+The autoencoder starts from the principal components of all pieces, and training adapts it to each layer. The encoder is
+sent to the members once; for LoRA of rank 16 it is as large as an uncompressed update. They get no decoder, so there is
+no error feedback, and what the autoencoder cannot represent is never learned. The encoder tells every member something
+about the others' early updates.
 
 The autoencoder is in memory only. After a change of members or a resume the warm-up is repeated.
 
@@ -19,28 +20,27 @@ from functools import partial
 from typing import Literal, Self
 
 import torch
-import torch.nn.functional as F
 from pydantic import Field, model_validator
-from torch import Generator, Tensor
+from torch import Tensor
 
 from shoal.core.world import Message, Payload, Peer, Work, dense, only_bytes
 from shoal.mixing import federated
+from shoal.mixing._autoencoder import Pieces, autoencoder, blank_encoder
 from shoal.mixing._base import chosen
 from shoal.mixing._encoding import tensors_of
 from shoal.mixing._federated_round import Round
-from shoal.mixing._perceptron import Perceptron, fit
+from shoal.mixing._perceptron import Perceptron
 from shoal.mixing._protocol import Context
 from shoal.utils.units import WrongValueError
 
 CODEC = "autoencoder"
-HIDDEN, FIT_LR, FIT_BATCH = 32, 1e-3, 128
-PIECES = 1 << 15
-"""The most pieces that the aggregator keeps for training."""
+KEPT_VALUES = 1 << 25
+"""About the most values that the aggregator keeps for training."""
 
 
 class Options(federated.Options):
     warmup: int = Field(default=3, ge=1, description="Rounds whose updates train the autoencoder.")
-    chunk: int = Field(default=256, ge=1, le=4096, description="Consecutive values that are encoded together.")
+    chunk: int = Field(default=256, ge=1, le=4096, description="Values of a row that are encoded together.")
     latent: int = Field(default=16, ge=1, description="The 16-bit values that are sent for each chunk.")
     fit_steps: int = Field(default=200, ge=0, description="Steps of Adam that train the autoencoder.")
     encoder: Literal["learned", "random"] = Field(
@@ -57,30 +57,6 @@ class Options(federated.Options):
         return self
 
 
-def to_pieces(update: Tensor, sizes: Sequence[int], chunk: int) -> tuple[Tensor, Tensor]:
-    """The normalised tensors of `update` as rows [pieces, chunk], and each tensor's RMS."""
-    tensors = update.float().cpu().split(list(sizes))
-    scales = torch.stack([tensor.norm() / max(1, len(tensor)) ** 0.5 for tensor in tensors])
-    flat = torch.cat([tensor / scale if scale else tensor for tensor, scale in zip(tensors, scales, strict=True)])
-    return F.pad(flat, (0, -len(flat) % chunk)).view(-1, chunk), scales
-
-
-def from_pieces(pieces: Tensor, scales: Tensor, sizes: Sequence[int]) -> Tensor:
-    """The inverse of `to_pieces`."""
-    return pieces.flatten()[: sum(sizes)] * scales.repeat_interleave(torch.tensor(sizes))
-
-
-def autoencoder(pieces: Tensor, options: Options, generator: Generator) -> tuple[Perceptron, Perceptron]:
-    """The encoder and the decoder for rows like `pieces`."""
-    learned = options.encoder == "learned" and len(pieces) > 0
-    rows = pieces if learned else torch.randn(options.chunk, options.chunk, generator=generator)
-    basis = torch.linalg.eigh((rows.T @ rows).double()).eigenvectors[:, -options.latent :]
-    networks = Perceptron(basis, HIDDEN, generator), Perceptron(basis.T, HIDDEN, generator)
-    if learned:
-        fit(networks, pieces, pieces, steps=options.fit_steps, lr=FIT_LR, batch=FIT_BATCH, generator=generator)
-    return networks
-
-
 class CGFedLLM(federated.Federated):
     kind = Options
     runs_networks = True
@@ -89,37 +65,43 @@ class CGFedLLM(federated.Federated):
         super().__init__(context)
         self._own = own = chosen(context, Options)
         self._generator = self.world.rng("cg-fedllm")
-        self._encoder = Perceptron(torch.zeros(own.chunk, own.latent), HIDDEN, self._generator)
-        self._decoder: Perceptron | None = None
+        self._pieces = Pieces(self.shared.shapes, own.chunk)
+        self._encoders: list[Perceptron] = []
+        self._decoders: list[Perceptron] = []
         self._warmup_left = own.warmup
-        self._collected: list[Tensor] = []
-        latents = torch.empty(-(-self.shared.numel // own.chunk), own.latent, dtype=torch.float16, device="meta")
-        self._layout = latents, torch.empty(len(self.shared.sizes), dtype=torch.float32, device="meta")
+        self._collected: list[list[Tensor]] = []
+        latents = (torch.empty(*shape, own.latent, dtype=torch.float16, device="meta") for shape in self._pieces.shapes)
+        self._layout = *latents, torch.empty(len(self.shared.sizes), dtype=torch.float32, device="meta")
 
     def encode(self, update: Tensor, t: int) -> Payload:
         if self._warmup_left:
             return super().encode(update, t)
-        pieces, scales = to_pieces(update, self.shared.sizes, self._own.chunk)
+        stacks, scales = self._pieces.split(update)
         largest = torch.finfo(torch.float16).max
-        latents = self._encoder(pieces).clamp(-largest, largest).half()
-        return Payload((latents, scales), self.encoded_size().nbytes, CODEC)
+        latents = (encoder(stack) for encoder, stack in zip(self._encoders, stacks, strict=True))
+        tensors = (each.clamp(-largest, largest).half().contiguous() for each in latents)
+        return Payload((*tensors, scales), self.encoded_size().nbytes, CODEC)
 
     def encoded_size(self) -> Payload:
         return super().encoded_size() if self._warmup_left else only_bytes(dense(*self._layout).nbytes, CODEC)
 
     def decode(self, message: Message) -> Tensor:
-        if self._decoder is None:
+        if not self._decoders:
             return super().decode(message)
-        latents, scales = tensors_of(message, self._layout)
-        return from_pieces(self._decoder(latents.float()), scales, self.shared.sizes).to(self.shared.like)
+        *latents, scales = tensors_of(message, self._layout)
+        stacks = [decoder(each.float()) for decoder, each in zip(self._decoders, latents, strict=True)]
+        return self._pieces.join(stacks, scales).to(self.shared.like)
 
     def aggregate(self, updates: Mapping[Peer, Tensor], weights: Mapping[Peer, float], t: int) -> Tensor:
-        for update in updates.values() if self._warmup_left else ():
-            pieces, _ = to_pieces(update, self.shared.sizes, self._own.chunk)
-            pieces = pieces[pieces.any(1)]
-            most = max(1, PIECES // (self._own.warmup * len(updates)))
-            self._collected.append(pieces[torch.randperm(len(pieces), generator=self._generator)[:most]])
+        if self._warmup_left:
+            row_values = self._own.chunk * sum(positions for positions, _ in self._pieces.shapes)
+            most_rows = max(1, KEPT_VALUES // (self._own.warmup * len(updates) * row_values))
+            for update in updates.values():
+                self._collected.append([self._sample(stack, most_rows) for stack in self._pieces.split(update)[0]])
         return super().aggregate(updates, weights, t)
+
+    def _sample(self, stack: Tensor, most_rows: int) -> Tensor:
+        return stack[:, torch.randperm(stack.shape[1], generator=self._generator)[:most_rows]]
 
     async def after_round(self, round_: Round, *, skipped: bool) -> None:
         if skipped or not self._warmup_left:
@@ -127,20 +109,35 @@ class CGFedLLM(federated.Federated):
         self._warmup_left -= 1
         if self._warmup_left:
             return
-        body, work = None, Work("autoencoder", lane="update", slow=True)
+        own = self._own
+        self._encoders = [blank_encoder(n, own.chunk, own.latent, self._generator) for n, _ in self._pieces.shapes]
+        body = None
+        work = Work("autoencoder", lane="update", slow=True)
         if round_.aggregates:
-            body = await self.world.run(self._pretrain, work, timing=only_bytes(dense(*self._encoder.weights).nbytes))
+            size = only_bytes(dense(*_weights(self._encoders)).nbytes)
+            body = await self.world.run(self._pretrain, work, timing=size)
         await self.world.run(partial(self._install, await round_.broadcast("encoder", body)), work)
         self.notices.append(f"the autoencoder is trained: an update now takes {self.encoded_size().nbytes:,} bytes")
 
     def _pretrain(self) -> Payload:
-        pieces, self._collected = torch.cat(self._collected), []
-        encoder, self._decoder = autoencoder(pieces, self._own, self._generator)
-        return dense(*encoder.weights)
+        own = self._own
+        stacks = [torch.cat(rows, 1) for rows in zip(*self._collected, strict=True)]
+        self._collected = []
+        if own.encoder == "random":  # the principal components of noise
+            stacks = [torch.randn(stack.shape, generator=self._generator) for stack in stacks]
+        steps = own.fit_steps if own.encoder == "learned" else 0
+        pairs = [autoencoder(stack, own.latent, steps, self._generator) for stack in stacks]
+        self._decoders = [decoder for _, decoder in pairs]
+        return dense(*_weights([encoder for encoder, _ in pairs]))
 
     def _install(self, message: Message) -> None:
-        for weight, value in zip(self._encoder.weights, tensors_of(message, self._encoder.weights), strict=True):
+        weights = _weights(self._encoders)
+        for weight, value in zip(weights, tensors_of(message, weights), strict=True):
             weight.copy_(value)
+
+
+def _weights(networks: Sequence[Perceptron]) -> list[Tensor]:
+    return [weight for network in networks for weight in network.weights]
 
 
 def rhythm(options: Options) -> tuple[int, int]:
