@@ -195,7 +195,9 @@ PLANNED: dict[str, Case] = {
     "manual": cut(f'"manual", schedule="interleaved", devices=["a", "b", "a", "b"], cuts={CUTS}'),
     "op-fence": cut('"op-fence"', cluster="slow"),
     "op-fence three": cut('"op-fence", replicas=1, recompute=true', cluster="three"),
-    "op-fence five": cut('"op-fence", replicas=1, schedule="gpipe"', 'compress={policy="adaptive"}', cluster="five"),
+    "op-fence five": cut(
+        '"op-fence", replicas=1, schedule="gpipe"', 'compress={policy="adaptive", factor=100}', cluster="five"
+    ),
 }
 """Only planned."""
 

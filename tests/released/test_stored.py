@@ -21,11 +21,13 @@ SAVES = ["run.checkpoint_interval=10 min", "run.keep=3"]
 """What a job that says nothing of checkpoints has, and had not in the release."""
 SUMS = ["run.collective=auto"]
 """Likewise for sums. It is the ring on CPUs, and a stored run keeps the ring everywhere."""
+FACTOR = ["compress.factor=4.0"]
+"""Likewise for the factor of adaptive compression. A stored run keeps the 100 that it has written out."""
 
 pytestmark = pytest.mark.xdist_group("released")
 
 
-@pytest.mark.parametrize(("name", "left_open"), [("whole", []), ("cut", SAVES + SUMS)])
+@pytest.mark.parametrize(("name", "left_open"), [("whole", FACTOR), ("cut", SAVES + SUMS)])
 def test_a_job_with_every_key_means_the_same(name: str, left_open: list[str]) -> None:
     job = jobs.load(WRITTEN / f"{name}.toml")
     assert job == jobs.load(WRITTEN / f"{name}.complete.toml", left_open)  # as written out then, defaults included

@@ -43,7 +43,7 @@ def policy(job: Job) -> compress.Policy:
 
 def gradient_codec(job: Job) -> Codec | None:
     """The codec that the job names for the gradients between stages, if any."""
-    return _named(job, "gradients")
+    return None if job.compress.selects_gradients else _named(job, "gradients")
 
 
 def _named(job: Job, key: str) -> Codec | None:

@@ -103,5 +103,5 @@ def test_gradients_have_a_codec_of_their_own(job_file: Path) -> None:
 def test_codecs_that_do_not_exist_are_refused(job_file: Path) -> None:
     with pytest.raises(UserError, match=r"compress\.gradients"):
         link_codecs.gradient_codec(load(job_file, (*BASE, 'compress.gradients="int5"')))
-    with pytest.raises(UserError, match="only for the elements that were sent"):
+    with pytest.raises(UserError, match="under top-k, gradients have the ratio and the encoding of their link"):
         load(job_file, (*BASE, 'compress={name="top-k", gradients="int4"}'))

@@ -269,6 +269,29 @@ def test_bytes_are_those_of_the_codec(job_file: Path) -> None:
     assert sent["worker-2"][0] == 2 * (sum(8 * n // 4 * 8 for n in (2, 2, 1)) + 2 * 8 + 8)
 
 
+@pytest.mark.parametrize("table", ['name="top-k", ratio=0.25', 'policy="adaptive"'])
+def test_gradients_can_have_a_top_k_of_their_own(job_file: Path, table: str) -> None:
+    settings = (*BASE, *PERCEPTRON, "batch={size=5, micro=2}", f"compress={{{table}}}")
+    masked = load(job_file, settings)
+    job = load(job_file, (*settings, 'compress.gradients="top-k"'))
+    plan = chain(job)
+    assert plan.codecs == chain(masked).codecs
+    sent = steps(job, plan, {})
+    assert sent == steps(job, plan, {}, numeric=False)
+    assert sent["worker-1"][0] > steps(masked, plan, {})["worker-1"][0]  # by their positions
+
+
+def test_a_gradient_s_own_top_k_is_of_its_largest_elements() -> None:
+    x = torch.randn(2, 60, generator=drawn(1))
+    g = torch.randn(2, 60, generator=drawn(2))
+    codecs = {"b": parse("top-k/0.1")}
+    line = in_a_world(lambda world: Wire(world, codecs, codecs, masks=False))
+    _, mask = line.pack(x, "b", edge(), partial(drawn, 0))
+    back = line.pack_gradient(g, "b", edge(), mask, partial(drawn, 0))
+    actual, _ = line.unpack(message(back, "gradient"), (2, 60), edge(), mask)
+    assert torch.equal(actual, torch.where(g.abs() >= g.abs().flatten().topk(12).values[-1], g, torch.zeros(())))
+
+
 def test_lossless_codecs_change_no_bit_and_lossy_ones_change_little(job_file: Path) -> None:
     base = (*BASE, *PERCEPTRON, "batch={size=5, micro=2}")
 

@@ -73,8 +73,8 @@ class Planning(StrategyTable):
         default=0.045,
         ge=0,
         lt=1,
-        description="The share of a compiled module's time that planning expects to save. The default was measured on"
-        " a CPU; GPUs usually gain more.",
+        description="The share of a compiled module's time that planning expects to save. `shoal plan --measure`"
+        " measures it and `fuse_time` for plan.profile. The default is that of a small GPT on a CPU.",
     )
     fuse_time: Seconds = Field(
         default=60.0, ge=0, description="The time that planning allows for compiling one kind of module."
@@ -118,7 +118,8 @@ class Compression(StrategyTable):
         default=None,
         min_length=1,
         examples=["int4/64/random"],
-        description="A separate codec for gradients, with its options after slashes (default: the activations' codec).",
+        description="A separate codec for gradients, with its options after slashes (default: the activations' codec)."
+        ' Under top-k, gradients return at the elements that were sent; "top-k" selects their own largest instead.',
     )
     tensor_parallel: str | None = Field(
         default=None,
@@ -133,9 +134,10 @@ class Compression(StrategyTable):
         ' for model.pretrained, "rotated". With top-k, `values = "int8"` loses far less for the same number of bytes.',
     )
     factor: float = Field(
-        default=100.0,
+        default=4.0,
         ge=1,
-        description='For policy = "adaptive": compression ratio on the slowest link. Lower it if the loss suffers.',
+        description='For policy = "adaptive": compression ratio on the slowest link. At 4, top-k keeps 22 % of the'
+        ' elements, or 86 % with `values = "int8"`. At 100, the setting of FusionLLM, a model barely learns.',
     )
     every: int = Field(
         default=0,
@@ -150,6 +152,11 @@ class Compression(StrategyTable):
         adaptive = isinstance(data, dict) and data.get("policy") == "adaptive"
         return {"name": "top-k", **data} if adaptive else data
 
+    @property
+    def selects_gradients(self) -> bool:
+        """Whether gradients get a top-k of their own, with the codec of their link's activations."""
+        return self.name == self.gradients == "top-k"
+
     @model_validator(mode="after")
     def _policy_fits(self) -> Compression:
         if self.policy == "adaptive" and self.name not in ("top-k", "rotated"):
@@ -161,10 +168,11 @@ class Compression(StrategyTable):
                 raise WrongValueError("the policy chooses it", "write factor instead", key=key)
         for key in self.extra if self.name == AUTO else ():
             raise WrongValueError('"auto" takes no options', "name the codec in compress.name", key=key)
-        if self.gradients is not None and self.name == "top-k":
-            problem = "top-k returns gradients only for the elements that were sent"
-            raise WrongValueError(problem, "leave it out, or name another codec", key="gradients")
-        if self.gradients is not None and self.policy == "adaptive":
+        other_codec = self.gradients is not None and not self.selects_gradients
+        if other_codec and self.name == "top-k":
+            problem = "under top-k, gradients have the ratio and the encoding of their link's activations"
+            raise WrongValueError(problem, 'leave it out, or write "top-k"', key="gradients")
+        if other_codec and self.policy == "adaptive":
             raise WrongValueError("the policy chooses it", "leave it out", key="gradients")
         if self.every and self.policy != "adaptive":
             raise WrongValueError("nothing to adapt", 'write policy = "adaptive"', key="every")

@@ -106,7 +106,7 @@ class Pipeline:
         devices = self.paths.partners if plan.shared else self.route.devices
         outgoing = {to: codec for to in devices if (codec := plan.codec(world.me, to)) is not None}
         incoming = {source: codec for source in devices if (codec := plan.codec(source, world.me)) is not None}
-        self.wire = Wire(world, outgoing, incoming)
+        self.wire = Wire(world, outgoing, incoming, masks=not job.compress.selects_gradients)
         uniform = not (plan.shared or _compresses_within_teams(plan, self.route))
         self.collectives = TeamCollectives(self.route, captured.graph if captured is not None and uniform else None)
         self._schedule = registry.strategy("schedule", plan.schedule or "1f1b")

@@ -4,8 +4,8 @@ The sender chooses the codec and names it in the message, so it may change at an
 masks) and per-step tensors (parameters) are never compressed.
 
 A sparsified activation has a gradient only at the elements that were sent, since the receiver saw zeros elsewhere. Its
-gradient therefore returns at those elements, without indices (`MASKED`). A separate top-k of the gradient would
-propagate derivatives of values that were never used; small models do not learn that way.
+gradient therefore returns at those elements, without indices (`MASKED`). A separate top-k of the gradient
+propagates derivatives of values that were never used, so it is only an option.
 """
 
 from __future__ import annotations
@@ -54,9 +54,13 @@ class Wire:
     Args:
         codecs: peer → codec of outgoing messages.
         incoming: peer → planned codec of incoming messages, for timing mode.
+        masks: the gradient of a sparse activation returns at its elements; otherwise it is encoded like any tensor.
     """
 
-    def __init__(self, world: World, codecs: Mapping[Peer, Codec], incoming: Mapping[Peer, Codec]) -> None:
+    def __init__(
+        self, world: World, codecs: Mapping[Peer, Codec], incoming: Mapping[Peer, Codec], *, masks: bool = True
+    ) -> None:
+        self._masks = masks
         self._world = world
         self.codecs = dict(codecs)
         self._incoming = dict(incoming)
@@ -97,7 +101,7 @@ class Wire:
         self, gradient: Tensor, to: Peer, edge: Edge, mask: Mask | None, generator: Callable[[], Generator]
     ) -> Payload:
         """Encode the gradient of an activation from `to`, at the elements of `mask` if given. In a computation."""
-        if mask is None:
+        if mask is None or not self._masks:
             return self.pack(gradient, to, edge, generator)[0]
         body = encoded.encode(
             mask.values, gradient.reshape(-1).index_select(0, mask.index).to(getattr(torch, edge.dtype))
@@ -110,7 +114,7 @@ class Wire:
         numel = edge.numel(samples)
         item = ITEM_BYTES[edge.dtype]
         k = codec.sent(numel, getattr(torch, edge.dtype)) if isinstance(codec, TopK) else numel
-        if edge.per_step or not isinstance(codec, TopK) or k == numel:
+        if edge.per_step or not self._masks or not isinstance(codec, TopK) or k == numel:
             return self.size(to, edge, samples)
         return only_bytes(codec.values.nbytes(k, item))
 
