@@ -31,6 +31,14 @@ class Outer:
     nesterov: bool
 
 
+@dataclass(frozen=True, slots=True)
+class HeavyBall:
+    """Momentum in the parameters, of which the share `shared` is averaged with the neighbours."""
+
+    momentum: float
+    shared: float
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traits:
     """What an algorithm requires and supports; an incompatible job is refused before the run, with the reason."""
@@ -42,12 +50,14 @@ class Traits:
     constant_weights: bool = False  # W must be the same at every step
     push_sum: bool = False  # only the columns of W(t) must sum to 1
     plain_sgd: bool = False  # has its own momentum, so the local optimizer must be SGD without momentum
+    assumes_sgd: bool = False  # accepts any optimizer, but needs far more steps with an adaptive one
     rests: bool = False  # lets a worker skip steps, which a pipeline stage cannot do
     islands: bool = False  # the nodes of its topology are islands, each named after its first peer
     servers: bool = False  # the first `options.servers` peers get no samples
     directed_ok: bool = False  # W(t) may be asymmetric (it must then still be doubly stochastic)
     replicas_equal: bool = False  # all workers hold the same parameters after every step
     shards: bool = False  # only one owner of each bucket keeps its optimizer state
+    gathers: bool = False  # can also shard the parameters, which `settle` then fetches; see `Gathering`
     factors: bool = False  # can sum a bucket's gradients by sending their factors (`BlockSpec.rows`)
     seeks_factors: bool = False  # data-parallel plans give it factors wherever they are fewer bytes
     windows: bool = False  # a step's updates may end during the next forward pass; see `Windowed`
@@ -58,6 +68,7 @@ class Traits:
     asynchronous: bool = False  # workers may be steps apart; a loop starts a step as soon as the last one is done
     alone: bool = False  # no worker waits for another within a step, and exchanges in flight may be abandoned
     outer: Outer | None = None  # its outer optimizer, which may be unstable on a topology
+    heavy_ball: HeavyBall | None = None  # its own momentum, which may be unstable on a topology
     hides: bool = False  # only reads parameters after the local step, so the loop's next pass need not wait for it
     reforms: bool = False  # can be rebuilt among the survivors after a failure in mid-step
     forgets: bool = False  # its `Block.mixing_state` is reset at every membership change of an elastic run
@@ -168,6 +179,22 @@ class Windowed(Mixing, Protocol):
 
     def defer(self, updates: Mapping[Key, Task[None]]) -> None:
         """The step ends without waiting for these calls of `update`; `settle` must."""
+        ...
+
+
+class Gathering(Mixing, Protocol):
+    """An algorithm with the `gathers` trait."""
+
+    def shard_parameters(self) -> None:
+        """Called before the first step if every pass is preceded by `hold`."""
+        ...
+
+    async def hold(self, t: int, needed: Sequence[Block], upcoming: Sequence[Block]) -> None:
+        """Wait for the parameters of `needed`, begin to fetch those of `upcoming`, and free all others."""
+        ...
+
+    async def allocate_gradients(self, blocks: Sequence[Block]) -> None:
+        """Called before a backward pass."""
         ...
 
 

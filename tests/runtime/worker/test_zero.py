@@ -1,25 +1,33 @@
-"""Optimizer state that is shared out: each vector is at one worker, and training is that of all-reduce."""
+"""Sharded optimizer state and parameters: each vector is at one worker, and training is that of all-reduce."""
 
 from __future__ import annotations
 
+from collections import Counter
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 import torch
 
 from runtime.worker.exact import check_exact
-from runtime.worker.pipelines import BASE
+from runtime.worker.pipelines import BASE, Steps
 from runtime.worker.test_other_plan import SETS, copied, joined, losses, states
+from runtime.worlds.processes import Crowd
 from shoal import cluster as clusters
+from shoal.core.state import Block
+from shoal.core.world import World
 from shoal.errors import UserError
 from shoal.job import load
 from shoal.planners import planning
+from shoal.runtime.worker.worker import assemble
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Leave
 
 pytestmark = pytest.mark.system
 
 ZERO, DIRECT = "mixing.name=zero", "mixing.name=direct-all-reduce"
+SHARDED = 'mixing={name="zero", shard_parameters=true, bucket="2 KiB"}'
+DEEP = "model.args={layers=6, width=16, heads=2}"
 
 
 def moments(folder: Path, step: int) -> list[int]:
@@ -67,3 +75,63 @@ def test_training_stops_without_the_optimizer_state_of_a_departed_worker(job_fil
     cluster = clusters.local(3)
     with pytest.raises(UserError, match="optimizer state that no other has"):
         rehearse(job, cluster, planning.plan(job, cluster), faults=[Leave("worker-1", 1)]).or_raise()
+
+
+def ministages(count: int) -> str:
+    return f'plan={{name="zorse", groups=2, ministages={count}, schedule="ministages"}}'
+
+
+@pytest.mark.parametrize(("workers", "recompute"), [(4, "false"), (5, "true")])
+def test_sharded_parameters_train_like_one_process(job_file: Path, workers: int, recompute: str) -> None:
+    settings = (*BASE, DEEP, SHARDED, ministages(3), f"plan.recompute={recompute}")
+    plan = check_exact(load(job_file, settings), clusters.local(workers, islands=2), steps=3)
+    assert len(plan.routes[0].segments) == 6 and len(plan.routes) > 1
+
+
+def allocated(block: Block) -> int:
+    return block.x.untyped_storage().nbytes() + block.wire.untyped_storage().nbytes()
+
+
+@dataclass(frozen=True, slots=True)
+class Borrowing(Steps):
+    """Returns the bytes that other workers' buckets take after each step, and when they are whole."""
+
+    async def __call__(self, world: World) -> tuple[list[int], int]:
+        parts = assemble(world, self.loaded(), self.plan())
+        lent = {
+            block for stage in parts.trainer.pipeline.stages.values() if stage.lends for block in stage.watch.blocks
+        }
+        borrowed = [block for block in parts.blocks if not block.stepped_here and block not in lent]
+        after_steps = []
+        for t in range(self.steps):
+            await parts.trainer.step(t)
+            after_steps.append(sum(map(allocated, borrowed)))
+            await parts.mixing.settle()
+            for block in parts.blocks:
+                block.x.numpy()  # as a checkpoint does
+        await parts.mixing.leave()
+        return after_steps, sum(map(allocated, borrowed))
+
+
+def test_real_processes_free_the_buckets_of_others(crowd: Crowd, job_file: Path) -> None:
+    program = Borrowing(job_file, (*BASE, DEEP, SHARDED, ministages(3)), 4)
+    endings = crowd.run(program, program.plan().peers)
+    assert [ending.trace for ending in endings.values() if ending.error] == []
+    assert all(ending.value[0] == [0, 0, 0] and ending.value[1] > 0 for ending in endings.values())
+
+
+@pytest.mark.parametrize("size", [8, 32])
+def test_a_ministage_is_fetched_at_most_twice_per_step(job_file: Path, size: int) -> None:
+    job = load(job_file, (*BASE, DEEP, SHARDED, ministages(4), f"batch.size={size}", "run.steps=1"))
+    cluster = clusters.local(4, islands=2)
+    done = rehearse(job, cluster, planning.plan(job, cluster), timing=True).or_raise()
+    parts = [span.args.get("part", ()) for trace in done.traces.values() for span in trace.spans if span.lane == "send"]
+    assert max(Counter(str(part) for part in parts if "reply" in part).values()) == 2
+
+
+def test_a_run_with_sharded_parameters_evaluates_and_resumes(job_file: Path, tmp_path: Path) -> None:
+    sets = (*BASE, *SETS, DEEP, ministages(3), "run.eval_every=2")
+    whole = copied(job_file, tmp_path / "whole", (*sets, ZERO, "run.steps=5"), 4, resume=False)
+    copied(job_file, tmp_path / "run", (*sets, SHARDED), 4, resume=False)
+    resumed = copied(job_file, tmp_path / "run", (*sets, SHARDED, "run.steps=5"), 4, resume=True)
+    assert losses(resumed) == pytest.approx(losses(whole)[-2:], abs=1e-9)

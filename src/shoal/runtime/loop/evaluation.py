@@ -158,10 +158,10 @@ class Evaluator:
     async def refreshed_mean(self, done: int) -> MeanModel:
         """The mean of the workers' models after `done` steps. All workers call it."""
         assert self.parts.loaded is not None
-        if self.parts.mixing.traits.windows or self.parts.mixing.traits.lags:
+        traits = self.parts.mixing.traits
+        if traits.windows or traits.lags or traits.gathers:
             await self.parts.mixing.settle()
         if self.mean is None:
-            traits = self.parts.mixing.traits
             offload = self.parts.offload
             averages = traits.agrees and self._global_model is None
             self.mean = MeanModel(

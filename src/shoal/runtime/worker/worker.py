@@ -30,6 +30,7 @@ from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
 from shoal.runtime.hooks.codec_check import CodecCheck, lossy_activation_codecs
 from shoal.runtime.hooks.drop_compute import DropCompute
 from shoal.runtime.hooks.federation import BatchLimit, Federation, refuse_unfederated_plan
+from shoal.runtime.hooks.gathering import GatheringExecutor
 from shoal.runtime.hooks.ledger import LedgerFiles
 from shoal.runtime.hooks.lora_phases import AlternatingFactors, phases_of
 from shoal.runtime.hooks.omnilearn import AdaptiveShares
@@ -138,12 +139,15 @@ def select_executor(
 ) -> Executor:
     """The executor of `plan`, with the job's step hooks. `pace` and `float16` are those of a member that holds the
     whole model."""
+    traits = [traits_of(registry.split(sync.mixing)[0], mixing_options(job, sync)) for sync in plan.sync]
     if plan.flows:
         kind = FlowExecutor
     elif plan.experts is not None:
         kind = ExpertExecutor
-    elif any(traits_of(registry.split(sync.mixing)[0], mixing_options(job, sync)).windows for sync in plan.sync):
+    elif any(each.windows for each in traits):
         kind = WindowedExecutor
+    elif any(each.gathers for each in traits):
+        kind = GatheringExecutor
     elif float16 is not None and own_float16.suits(world, job, plan):
         kind = partial(own_float16.Float16Executor, state=float16)
     else:
