@@ -118,7 +118,7 @@ class Race(ShoalError):
 
 
 class Diverged(ShoalError):
-    """Gradients or parameters were NaN or infinite for several consecutive steps."""
+    """Gradients or parameters were NaN or infinite, or the loss was far above its start, for many steps."""
 
     code = "diverged"
     exit_status = 4

@@ -9,7 +9,7 @@ from pydantic import Field, field_validator, model_validator
 
 from shoal.job.tables.base import Table
 from shoal.utils import limits, registry
-from shoal.utils.units import Seconds, Share
+from shoal.utils.units import Seconds, Share, WrongValueError
 
 
 class Run(Table):
@@ -132,6 +132,19 @@ class Run(Table):
         ge=1,
         description="Consecutive steps with NaN or infinite gradients before the run fails. Such steps are skipped.",
     )
+    divergence_limit: float = Field(
+        default=3.0,
+        ge=0,
+        description="The run fails if the loss is above this multiple of its starting value in 20 of 30 steps. For"
+        " a starting value below 1, the allowed rise is that for 1. Write 0 for a loss that is meant to rise.",
+    )
+
+    @field_validator("divergence_limit")
+    @classmethod
+    def _limit_is_above_the_start(cls, factor: float) -> float:
+        if 0 < factor <= 1:
+            raise WrongValueError("the loss would have to fall at once", "write more than 1, or 0 for no limit")
+        return factor
 
     @model_validator(mode="before")
     @classmethod

@@ -16,6 +16,7 @@ from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.chat import Mailbox
+from shoal.runtime.loop.divergence import DivergenceCheck
 from shoal.runtime.loop.early_stopping import is_last_step
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.log_exchange import SharedLogs
@@ -98,6 +99,7 @@ class History:
     exhausted: bool = False
     finished: bool = False
     attendance: Attendance = field(default_factory=Attendance)
+    divergence: DivergenceCheck = field(default_factory=DivergenceCheck)
     thawed: set[str] = field(default_factory=set[str])
     named: set[str] = field(default_factory=set[str])
 

@@ -157,8 +157,8 @@ class Training:
         await self._after_step(t + 1)
 
     async def finish_updates(self) -> None:
-        """Wait for updates that outlast their step, before anything but a forward pass reads the parameters."""
-        if self.parts.mixing.traits.windows:
+        """Complete the parameters, before anything but a step reads them."""
+        if self.parts.mixing.traits.windows or self.parts.mixing.traits.gathers:
             await self.parts.mixing.settle()
 
     async def pause(self, *, save: bool = False) -> None:
@@ -264,6 +264,7 @@ class Training:
         self._show_activity(Activity("training", t))
         tally = await self.parts.trainer.step(t)
         self.world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
+        self.history.divergence.observe(tally, t, self.world.me, self.job, self.plan)
         since = self.history.since
         since.add(tally.loss, tally.weight)
         since.flops += tally.flops
