@@ -11,16 +11,26 @@ import pytest
 
 import miniature
 from cli.conftest import Ran
+from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.errors import Notice
 from shoal.job import load, recipes
+from shoal.planners import planning
 from task_jobs import write_images
 
 pytestmark = pytest.mark.shares_graphs
 
 Shoal = Callable[..., Ran]
 OWN_MODEL = ["feddtl", "learning-at-home", "mapl", "protocol-models"]
-DIVERGES = {"zero-one-adam": pytest.mark.xfail(strict=True, reason="signs are divided by a variance near zero")}
+DEEP = ("operator-times", "ppll", "mapl")
+STEPS = 24
+LONGER = {
+    **dict.fromkeys(("decoupled-diloco", "drop-compute", "hitopkcomm", "muon", "noloco"), 64),
+    **dict.fromkeys(("cg-fedllm", "gradient-flow", "one-bit-adam", "streaming-diloco", "zero-one-adam"), 120),
+    "sparse-loco": 300,
+    "diloco": 510,
+}
+"""Recipes that learn slowly, or whose method begins only after a warm-up or a round."""
 SIZES = "model.args={layers=4, width=32, heads=4}"
 JOB = """
 cluster = "cluster.toml"
@@ -45,18 +55,19 @@ def pretrained(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return miniature.write_job(tmp_path_factory.mktemp("pretrained"))
 
 
-def arguments(shoal: Shoal, job: Path, name: str) -> tuple[object, ...]:
+def arguments(shoal: Shoal, job: Path, name: str, layers: int = 4) -> tuple[object, ...]:
     if name == "operator-times" and not (job.parent / "profile.json").exists():
         ran = shoal("plan", job, "--measure", "--set", SIZES, "--out", job.parent / "profile.json")
         assert ran.status == 0, ran.err
     images = ("--set", 'data={source="images", files=["pictures"], held_out=0.2}') if name == "feddtl" else ()
-    return job, "--recipe", name, "--set", SIZES, *images
+    sizes = SIZES if name in DEEP else SIZES.replace("layers=4", f"layers={layers}")
+    return job, "--recipe", name, "--set", sizes, *images
 
 
 @pytest.mark.parametrize("name", recipes.names())
 @pytest.mark.system
 def test_every_recipe_is_planned(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
-    assert (Path(__file__).parents[2] / recipes.load(name).benchmark).is_file()
+    assert (Path(__file__).parents[2] / recipes.load(name).benchmark.split()[0]).is_file()
     ran = shoal("plan", *arguments(shoal, job, name), "--estimate", "--out", tmp_path / "plan.json")
     assert ran.status == 0, ran.err
     plan = Plan.from_json((tmp_path / "plan.json").read_text())
@@ -64,15 +75,28 @@ def test_every_recipe_is_planned(shoal: Shoal, job: Path, tmp_path: Path, name: 
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("name", [pytest.param(name, marks=DIVERGES.get(name, ())) for name in recipes.names()])
-def test_every_recipe_trains_two_steps(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
-    ran = shoal("simulate", *arguments(shoal, job, name), "--runs", tmp_path, "--json")
+@pytest.mark.parametrize("name", recipes.names())
+def test_every_recipe_learns(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
+    steps = LONGER.get(name, STEPS)
+    ran = shoal("simulate", *arguments(shoal, job, name, layers=2), "--steps", steps, "--runs", tmp_path, "--json")
     assert ran.status == 0, ran.err
     reports = [json.loads(line) for line in ran.out.splitlines()]
     losses = {kind: [r["loss"] for r in reports if r["kind"] == kind] for kind in ("step", "eval")}
-    assert (len(losses["step"]), len(losses["eval"])) == (2, 1)
-    classes = 2 if name == "feddtl" else 256
-    assert all(abs(loss - math.log(classes)) < 1 for loss in [*losses["step"], *losses["eval"]])
+    assert len(losses["eval"]) == 1
+    untrained = math.log(2 if name == "feddtl" else 256)
+    assert abs(losses["step"][0] - untrained) < 1
+    assert max(losses["step"]) < untrained + 1
+    assert losses["eval"][0] < 0.9 * untrained
+
+
+@pytest.mark.system
+def test_oldsgd_warns_of_other_optimizers_than_sgd(job: Path) -> None:
+    def notes(*more: str) -> str:
+        loaded = load(job, [SIZES, *recipes.load("oldsgd").overrides, *more])
+        return "".join(planning.fit(loaded, clusters.local(2)).notes)
+
+    assert "oldsgd is designed for SGD; with adamw" in notes()
+    assert "SGD" not in notes('optimizer={name="sgd", lr=0.1}')
 
 
 def test_no_recipe_changes_the_batch_size(job: Path) -> None:

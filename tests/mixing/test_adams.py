@@ -32,7 +32,7 @@ def one_bit(codec: str, **changes: Any) -> Setting:
     return Setting(mixing=one_bit_adam.OneBitAdam, topology=None, options=options, optimizer=adamw, **changes)
 
 
-def zero_one(codec: str, chosen: dict[str, int] | None = None, **changes: Any) -> Setting:
+def zero_one(codec: str, chosen: dict[str, Any] | None = None, **changes: Any) -> Setting:
     chosen = chosen or {"freeze": 6, "kappa": 2, "double_every": 3, "longest": 4}
     options = zero_one_adam.Options(codec=codec, **chosen)
     return Setting(mixing=zero_one_adam.ZeroOneAdam, topology=None, options=options, optimizer=adamw, **changes)
@@ -86,7 +86,8 @@ def test_one_bit_adam_is_its_definition(n: int, codec: str) -> None:
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [2, 5])
 @pytest.mark.parametrize("codec", ["sign", "top-k/0.5", "none"])
-def test_zero_one_adam_is_its_definition(n: int, codec: str) -> None:
+@pytest.mark.parametrize("before_freeze", ["gradients", "updates"])
+def test_zero_one_adam_is_its_definition(n: int, codec: str, before_freeze: str) -> None:
     problem, steps = Problem(n, seed=n, equal_start=True), 13
     X = problem.starts()
     start, m, u, rates = X.copy(), np.zeros_like(X), np.zeros_like(X), 0.0
@@ -98,6 +99,13 @@ def test_zero_one_adam_is_its_definition(n: int, codec: str) -> None:
         G = grads(problem, t, X)
         if t in variance:
             v = B2 * v + (1 - B2) * G.mean(0) ** 2
+        if t < 6 and before_freeze == "gradients":
+            m = B1 * m + (1 - B1) * (G.mean(0) if t in variance else total(G) / n)
+            start = X = X * (1 - LR * DECAY) - LR * m / (np.sqrt(v) + EPS)
+            if t == 5:
+                total = DoubleSqueeze(codec, n, codec != "none")
+            want.append(X)
+            continue
         m = B1 * m + (1 - B1) * G
         u, rates = u + LR * m, rates + LR
         if t in meetings:
@@ -107,7 +115,8 @@ def test_zero_one_adam_is_its_definition(n: int, codec: str) -> None:
         else:
             X = X * (1 - LR * DECAY) - LR * m / (np.sqrt(v) + EPS)
         want.append(X)
-    run = train(problem, zero_one(codec, steps=steps))
+    chosen = {"freeze": 6, "kappa": 2, "double_every": 3, "longest": 4, "before_freeze": before_freeze}
+    run = train(problem, zero_one(codec, chosen, steps=steps))
     assert_close(run.xs, want, 1e-11)
     for t in meetings:
         assert np.array_equal(run.xs[t + 1], np.broadcast_to(run.xs[t + 1][0], X.shape)), t
@@ -117,9 +126,9 @@ def test_zero_one_adam_is_its_definition(n: int, codec: str) -> None:
 @pytest.mark.parametrize("n", [2, 3, 5])
 def test_zero_one_adam_sends_a_bit_per_element_and_dense_gradients_for_the_variance(n: int) -> None:
     """To the byte, over all workers. At a meeting each of n chunks goes to its owner from n - 1 others, and its sum
-    back to them: a bit per element and a scale of 4 bytes. A variance step is a ring's 2 (n - 1) vectors."""
+    back to them: a bit per element and a scale of 4 bytes. A variance step is a ring's 2 (n - 1) vectors instead."""
     simulation = time_only(zero_one("sign", bucket_bytes=1 << 20), n, steps=40, model=nn.Linear(96, 32, bias=False))
-    meetings = [*range(9), 9, 11, *range(13, 40, 4)]
+    meetings = [3, *range(5, 9), 9, 11, *range(13, 40, 4)]
     variance = [0, 1, 2, 4]
     elements = 96 * 32
     chunk = math.ceil(elements / n / 8) + 4

@@ -16,7 +16,7 @@ from mixing import oracles
 from mixing.harness import Array, Problem, Setting, adamw, owners_of, topology_of, train
 from mixing.test_gossip import TOPOLOGIES, Custom, assert_close, assert_same_bits, doubly_stochastic
 from mixing.test_timing import spans, time_only
-from shoal.mixing import diloco, dmsgd, gossip, local_sgd, oldsgd, stochastic_gradient_push
+from shoal.mixing import diloco, dmsgd, fit, gossip, local_sgd, oldsgd, stochastic_gradient_push
 from shoal.mixing.all_reduce import AllReduce
 from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import matrix
@@ -205,6 +205,25 @@ def test_shared_momentum_on_a_changing_topology_drives_workers_apart() -> None:
         apart[topology] = reference.consensus_error(xs[-1]) / reference.consensus_error(xs[0])
     assert apart["complete"] < 1e-12 and apart["one-peer-exponential"] > 10
     assert dmsgd.DMSGD.traits.constant_weights
+
+
+@pytest.mark.parametrize("shared", [0.0, 0.5, 1.0])
+@pytest.mark.parametrize(
+    "edges",
+    [[(k, (k + 1) % 8) for k in range(8)], [(k, k ^ bit) for k in range(8) for bit in (1, 2, 4) if k < k ^ bit]],
+    ids=["ring", "cube"],
+)
+def test_dmsgd_is_refused_on_exactly_the_graphs_on_which_it_diverges(edges: list, shared: float) -> None:
+    adjacency = np.eye(8)
+    for a, b in edges:
+        adjacency[a, b] = adjacency[b, a] = 1.0
+    w = adjacency / adjacency.sum(1)
+    start = Problem(8).starts()
+    xs = oracles.dmsgd(start, lambda t: w, lambda t, i, x: 0 * x, 300, lr=LR, beta=0.9, omega=shared)
+    diverges = reference.consensus_error(xs[-1]) > reference.consensus_error(start)
+    reasons = fit.unfit("dmsgd", dmsgd.traits(dmsgd.Options(shared=shared)), fit.Setting(weights=lambda t: w))
+    assert [reason.key for reason in reasons] == ["mixing.shared"] * diverges
+    assert diverges == (len(edges) == 12 and shared == 1.0)
 
 
 def test_dmsgd_without_momentum_is_gossip() -> None:

@@ -30,7 +30,7 @@ MIXINGS: dict[str, tuple[dict[str, Any], float]] = {
     "all-reduce": ({"codec": "int4/4"}, -LR),
     "local-sgd": ({"codec": "int4/4", "period": 2}, 1.0),
     "diloco": ({"codec": "int4/4", "period": 2, **ROUNDS}, -1.0),
-    "sparse-loco": ({"codec": "top-signs/2/8", "period": 2, "decay": 1.0, **ROUNDS}, -1.0),
+    "sparse-loco": ({"codec": "top-signs/2/8", "period": 2, "decay": 1.0, "over": "workers", **ROUNDS}, -1.0),
 }
 """Options, and the share of the residual by which the parameters will move."""
 

@@ -49,7 +49,7 @@ def by_its_algorithm(problem: Problem, s: Setting) -> tuple[list[Array], Array]:
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 5])
 @pytest.mark.parametrize(
-    "options", [{}, {"over": "senders"}, {"decay": 0.5, "outer_lr": 0.65}, {"outer_momentum": 0.3, "nesterov": False}]
+    "options", [{}, {"over": "workers"}, {"decay": 0.5, "outer_lr": 0.65}, {"outer_momentum": 0.3, "nesterov": False}]
 )
 def test_it_is_its_algorithm(n: int, options: dict[str, Any]) -> None:
     problem, s = Problem(n, seed=n, equal_start=True), setting(**options)

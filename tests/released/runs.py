@@ -62,8 +62,12 @@ def run(case: Case, takes: Mapping[str, Sequence[Any]] | None = None) -> Facts:
         takes: what each worker took and decided where that depends on time: the ``"takes"`` of an earlier run.
     """
     job = load(HERE / "job.toml", case.overrides)
-    if "execution" in type(job.plan).model_fields:  # as a stored run implies it: modules draw other dropout masks
-        job = load(HERE / "job.toml", (*case.overrides, 'plan.execution="graph"'))
+    implied = []  # by a stored run
+    if "execution" in type(job.plan).model_fields:  # modules draw other dropout masks
+        implied.append('plan.execution="graph"')
+    if "before_freeze" in job.mixing.extra:
+        implied.append('mixing.before_freeze="updates"')
+    job = load(HERE / "job.toml", (*case.overrides, *implied))
     cluster = clusters.load(HERE / f"clusters/{case.cluster}.toml")
     plan = planning.plan(job, cluster)
     tiny.built.clear()

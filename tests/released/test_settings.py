@@ -5,16 +5,22 @@ from __future__ import annotations
 import json
 import warnings
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from released import names, runs
 from released.stored import command
+from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.errors import Notice
 from shoal.job import Job, recipes
+from shoal.job.changed_options import CHANGED_OPTIONS, stated_options
 from shoal.job.stored import KEPT, load_stored, resumed
+from shoal.planners import planning
+from shoal.runtime.step.setup import mixing_options
+from shoal.utils import registry
 
 RELEASES = {file.stem: json.loads(file.read_text()) for file in sorted(runs.HERE.glob("promised/*.json"))}
 CHANGED_RECIPES = [
@@ -45,7 +51,45 @@ def resume(tmp_path: Path) -> Resume:
 def test_a_changed_default_is_kept_by_resumed_runs(release: str) -> None:
     current = dict(names.defaults())
     changed = {key for key, (default,) in RELEASES[release]["defaults"].items() if current.get(key) != default}
-    assert changed <= {*KEPT, *HARMLESS_DEFAULTS}
+    options = {f"mixing {name} {key}" for name, keys in CHANGED_OPTIONS.items() for key in keys}
+    assert changed <= {*KEPT, *options, *HARMLESS_DEFAULTS}
+
+
+@pytest.mark.parametrize(
+    ("table", "name", "key"),
+    [
+        ('name="sparse-loco"', "sparse-loco", "over"),
+        ('name="sparse-loco", period=2', "sparse-loco", "over"),
+        ('name="zero-one-adam"', "zero-one-adam", "before_freeze"),
+        ('name="hierarchical", between="sparse-loco"', "sparse-loco", "over"),
+        ('group=[{parameters="embed.*", name="sparse-loco"}]', "sparse-loco", "over"),
+    ],
+)
+def test_a_changed_option_is_kept_by_resumed_runs(
+    table: str, name: str, key: str, resume: Resume, tmp_path: Path
+) -> None:
+    earlier, current = CHANGED_OPTIONS[name][key]
+    assert getattr(registry.options("mixing", name), key) == current
+    overrides = [f"mixing={{{table}}}"]
+    new = jobs.load(JOB, overrides)
+    assert stated_options(new.mixing.model_dump()) == {name: {key: current}}
+    assert resume(overrides, overrides) == new
+    released = load_stored(JOB, overrides)  # like a release's job file, it does not state the option
+    assert stated_options(released.mixing.model_dump()) == {name: {key: earlier}}
+    assert resumed(new, released).mixing == released.mixing
+
+
+def test_a_released_plan_keeps_the_earlier_value_of_an_option() -> None:
+    job = jobs.load(JOB, ['mixing={name="sparse-loco", period=2}'])
+    (sync,) = planning.plan(job, clusters.local(2)).sync
+    assert mixing_options(job, sync).over == "senders"
+    assert mixing_options(job, replace(sync, mixing={"name": "sparse-loco", "period": 2})).over == "workers"
+
+
+def test_a_resumed_run_keeps_its_compression_factor(resume: Resume) -> None:
+    adaptive = 'compress={policy="adaptive"}'
+    assert resume([adaptive, "compress.factor=100"], [adaptive]).compress.factor == 100
+    assert jobs.load(JOB, [adaptive]).compress.factor == 4
 
 
 @pytest.mark.parametrize(("release", "name"), CHANGED_RECIPES)
@@ -54,6 +98,15 @@ def test_a_changed_recipe_resumes_with_its_released_settings(release: str, name:
     with warnings.catch_warnings(action="ignore", category=Notice):
         job = resume(before, recipes.load(name).overrides)
     assert job.model_dump() == jobs.load(JOB, before).model_dump()
+
+
+def test_only_an_earlier_run_goes_without_a_recipe_s_new_key(resume: Resume) -> None:
+    current = recipes.load("zorse").overrides
+    assert resume(current, current).mixing.extra["shard_parameters"]
+    released = RELEASES["f373017b"]["recipes"]["zorse"]
+    with pytest.warns(Notice, match="mixing.shard_parameters is not used"):
+        resume(released, current)
+    assert resume(released, [*current, "mixing.shard_parameters=true"]).mixing.extra["shard_parameters"]
 
 
 def test_an_ignored_batch_size_is_reported(resume: Resume) -> None:

@@ -1,7 +1,8 @@
 """The job of a stored run keeps its meaning when Shoal's defaults change.
 
 `KEPT` lists the keys whose default may differ between versions or machines. Add a key to it when you change its
-default, or when a new key's default changes what older versions did.
+default, or when a new key's default changes what older versions did. The options of synchronisation algorithms are in
+`shoal.job.changed_options` instead.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import Notice, UserError
+from shoal.job.changed_options import EARLIER, stated_options, with_options
 from shoal.job.job import Job, from_source
 from shoal.job.model import NEXT_TOKEN
 from shoal.job.tables import AUTO, Batch
@@ -35,14 +37,18 @@ KEPT: Mapping[str, Any] = {
     "plan.recompute": None,
     "plan.execution": "graph",
     "compress.name": None,
+    "compress.factor": None,
     "run.precision": None,
     "run.on_failure": None,
     "run.collective": None,
     "run.fast_links": "never",
+    "run.divergence_limit": 0.0,
 }
 """Key → the value implied by a stored job from before the key existed; None if there is no such value."""
 KEPT_OPEN = ("mixing.name", "model.adapt.average")
 """Further keys whose defaults an elastic run chooses."""
+ADDED_KEYS = {"zorse": ("mixing", "shard_parameters")}
+"""The planner of a recipe → a key that the recipe did not set in a release."""
 BATCH_RECIPES = ({"micro": 1, "drop_after": "auto"}, {"micro": 1, "adapt_every": 20})
 """The ``drop-compute`` and ``omnilearn`` recipes. In Shoal 0.1 they replaced the job's whole ``[batch]`` table."""
 
@@ -65,6 +71,8 @@ def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
         path = tuple(key.split("."))
         if isinstance(source.value(path[:-1]), dict) and source.value(path) is None:
             source = _with(source, {path: value})
+    if "mixing" in tables:
+        source = _with(source, {("mixing",): with_options(tables["mixing"], EARLIER)})
     return dict(source.raw)
 
 
@@ -73,7 +81,8 @@ def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
 
     A strategy's name is taken together with its options. A value that conflicts with `job` is skipped.
     """
-    job = _with_replaced_batch(_with_choices(job, stored), stored)
+    for keep in (_with_stored_options, _without_added_keys, _with_choices, _with_replaced_batch):
+        job = keep(job, stored)
     for key in (*KEPT, *(KEPT_OPEN if open else ())):
         path, unset = tuple(key.split(".")), (None, AUTO) if key in KEPT_OPEN else (None,)
         if job.source.value(path) not in unset or stored.source.value(path) is None:
@@ -84,6 +93,25 @@ def resumed(job: Job, stored: Job, *, open: bool = False) -> Job:
         origins = {**job.source.flags, **dict.fromkeys(values, stored.source.file)}  # for error messages
         with suppress(UserError):
             job = from_source(replace(_with(job.source, values), flags=origins))
+    return job
+
+
+def _with_stored_options(job: Job, stored: Job) -> Job:
+    """`job` with the `stored` values of the algorithms' options whose default has changed."""
+    given = job.source.value(("mixing",))
+    mixing = with_options(given, stated_options(stored.source.value(("mixing",))))
+    return job if mixing == given else from_source(_with(job.source, {("mixing",): mixing}))
+
+
+def _without_added_keys(job: Job, stored: Job) -> Job:
+    """`job` without the keys that its recipe has gained since the `stored` job began."""
+    for planner, (table, key) in ADDED_KEYS.items():
+        began_without = stored.plan.name == planner and stored.source.value((table, key)) is None
+        from_recipe = key in job.source.flags.get((table,), "") and (table, key) not in job.source.flags
+        if began_without and from_recipe:
+            warnings.warn(f"{table}.{key} is not used: the run began without it", Notice, stacklevel=2)
+            others = {name: value for name, value in job.source.value((table,)).items() if name != key}
+            job = from_source(_with(job.source, {(table,): others}))
     return job
 
 

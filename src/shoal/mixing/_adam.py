@@ -60,6 +60,11 @@ class BuiltInAdam(Base):
         beta = _options(block)["betas"][1]
         self.moment(block, V).mul_(beta).addcmul_(g, g, value=1 - beta)
 
+    def update_momentum(self, block: Block, g: Tensor) -> Tensor:
+        """``m <- b1 m + (1 - b1) g``; returns m."""
+        beta = _options(block)["betas"][0]
+        return self.moment(block, M).mul_(beta).add_(g, alpha=1 - beta)
+
     def momentum(self, block: Block, scale: float) -> Tensor:
         """``b1 m + (1 - b1) scale g`` as a new tensor; a copy of m if the gradient is skipped."""
         beta, m = _options(block)["betas"][0], self.moment(block, M)

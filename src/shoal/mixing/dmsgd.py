@@ -8,13 +8,15 @@ x + beta omega v while it computes its gradient, so shared momentum costs no tra
 heavy-ball SGD for any omega; with beta = 0 it is `gossip`. The paper's Nesterov variant is not implemented.
 
 Time-varying topologies are refused, because their changes act as momentum and can diverge: on `one-peer-exponential`
-with 8 workers and the default options, distances grow 1.2 times per step without any gradient.
+with 8 workers and the default options, distances grow 1.2 times per step without any gradient. So are fixed ones on
+which they grow: with omega = 1, those whose W has an eigenvalue below -1 / (1 + 2 beta).
 
 Source: Balu et al., "Decentralized Deep Learning using Momentum-Accelerated Consensus", ICASSP 2021.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 from pydantic import Field
@@ -23,7 +25,7 @@ from torch import Tensor
 from shoal.core.state import Block
 from shoal.mixing._averaging import Averaging
 from shoal.mixing._base import chosen
-from shoal.mixing._protocol import Context, Traits
+from shoal.mixing._protocol import Context, HeavyBall, Traits
 from shoal.utils import registry
 
 BEFORE = "dmsgd.before"
@@ -84,6 +86,11 @@ class DMSGD(Averaging):
         base = (block.x - before).mul_(own).add_(mixed) if own else mixed
         before.copy_(block.x)
         return base
+
+
+def traits(options: Options | None) -> Traits:
+    options = options or Options()
+    return replace(DMSGD.traits, heavy_ball=HeavyBall(options.momentum, options.shared))
 
 
 strategy = DMSGD

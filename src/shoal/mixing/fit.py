@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import BaseModel
 
-from shoal.mixing._protocol import Outer, Traits
+from shoal.mixing._protocol import HeavyBall, Outer, Traits
 from shoal.utils import registry
 
 
@@ -28,6 +28,8 @@ def traits_of(name: str, options: BaseModel | None) -> Traits:
 ROUNDS = 128
 """Rounds simulated by `spread`; the first quarter is discarded."""
 TINY = 1e-12
+EXACT = 1e-9
+"""The rounding error of an eigenvalue."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,6 +126,21 @@ def _with_topology(name: str, traits: Traits, to: Setting) -> Iterator[Reason]:
     if traits.outer and to.weights and spread(traits.outer, to.weights, to.period) > 1.0:
         why = "with this much momentum workers would diverge on this topology, even without gradients"
         yield Reason("mixing.outer_momentum", why, "lower it or outer_lr")
+    if traits.heavy_ball and to.weights and (growth := heavy_ball_spread(traits.heavy_ball, to.weights(0))) > 1 + EXACT:
+        why = f"on this topology the workers' distances would grow {growth:.2f} times per step, even without gradients"
+        yield Reason("mixing.shared", why, 'lower it or mixing.momentum, or write mixing.topology = "complete"')
+
+
+def heavy_ball_spread(rule: HeavyBall, w: NDArray[np.float64]) -> float:
+    """The largest growth per step of a mode of the constant `w`, without gradients. That of the mean is 1.
+
+    The mode with the eigenvalue λ grows by the roots of z² - (λ + c) z + c, where c = β (ω λ + 1 - ω).
+    """
+    eigenvalues = np.linalg.eigvals(w).astype(complex)
+    carried = rule.momentum * (rule.shared * eigenvalues + 1 - rule.shared)
+    half = (eigenvalues + carried) / 2
+    root = np.sqrt(half**2 - carried)
+    return float(np.abs([half + root, half - root]).max())
 
 
 def spread(outer: Outer, weights: Callable[[int], NDArray[np.float64]], period: int) -> float:

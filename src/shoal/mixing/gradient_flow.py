@@ -6,8 +6,8 @@ as one vector. This saves latencies and changes no result.
 Coarse-grained sparse communication (`keep` below 1): each worker accumulates its unsent gradients in a history, one
 more vector of memory. In each step the L1 norms of the histories' chunks are summed over workers, at 4 bytes per chunk;
 the largest chunks are all-reduced and then cleared. All other elements keep their value and optimizer state, so any
-elementwise optimizer works. The share is constant, whereas the paper's varies over the run. A timing-only simulation
-chooses chunks round-robin.
+elementwise optimizer works. The paper ranks chunks by their gradients instead, so it may send one in consecutive steps,
+and its share varies over the run. A timing-only simulation chooses chunks round-robin.
 
 Source: Sun et al., "Optimizing Network Performance for Distributed DNN Training on GPU Clusters: ImageNet/AlexNet
 Training in 1.5 Minutes", 2019.

@@ -7,6 +7,9 @@ A worker sends s_i, takes H local steps meanwhile, and then adds its own progres
 points. A round lasts max(H steps, one transfer). The workers' mean follows the mean of their steps exactly. A round's
 last step starts from the mixed parameters, so weight decay acts on those, and H = 1 is `gossip`, bit for bit.
 
+The paper's analysis is for SGD. With AdamW a small GPT needed about twice the steps of `local-sgd`, so planning warns
+of other optimizers.
+
 Source: Zhou and Pu, "Accelerating Decentralized Optimization via Overlapping Local Steps", 2026 (arXiv 2601.01493).
 """
 
@@ -39,7 +42,9 @@ class Options(registry.Options):
 class OLDSGD(Averaging):
     """State per bucket: its parameters at the round's start, which are sent again after a resume."""
 
-    traits = Traits(topology=True, directed_ok=True, lends=True, hides=True, vectors=1, reforms=True, forgets=True)
+    traits = Traits(
+        topology=True, directed_ok=True, assumes_sgd=True, lends=True, hides=True, vectors=1, reforms=True, forgets=True
+    )
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

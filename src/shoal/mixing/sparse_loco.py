@@ -7,7 +7,8 @@ The residual e_i stays local, decays by b, and takes the place of DiLoCo's outer
 eta = 1 this is `local-sgd`. Fragments and overlap work as in `diloco`; there is no topology and no trimmed mean.
 
 A sum of sparse vectors is not sparse, so every worker sends s_i to every other: by default 0.23 bits per parameter and
-peer. In runs with few rounds, ``over = "senders"`` and ``keep = 0.5`` reached a lower loss.
+peer. By default the mean of an element is over the workers that sent it. In runs with few rounds, ``keep = 0.5``
+reached a lower loss.
 
 Source: "Communication Efficient LLM Pre-training with SparseLoCo", 2025.
 """
@@ -58,9 +59,9 @@ class Options(diloco.Options):
     )
 
     over: Literal["workers", "senders"] = Field(
-        default="workers",
-        description='Average each element over all "workers", as in the paper, or over the "senders" that kept it, as'
-        " in its authors' code, which gives larger steps.",
+        default="senders",
+        description='Average each element over the "senders" that kept it, as in the authors\' code, or over all'
+        ' "workers", as in the paper, which gives smaller steps and a higher loss.',
     )
 
     @model_validator(mode="after")

@@ -9,8 +9,11 @@ The interval of T_v doubles after every `kappa` updates, and they end at step `f
 afterwards its interval doubles every `double_every` steps, up to `longest`. Replicas are bit-identical after each T_u.
 Without a codec, and with both at every step, this is data-parallel AdamW without bias correction.
 
-The requirements and limits of `one-bit-adam` apply, and u and x_0 take two more vectors of memory. It can diverge in
-its first steps, where signs are divided by a variance near zero; ``optimizer.eps = 1e-4`` helps.
+That rule diverges without a long warm-up, because the first signs are divided by a variance near zero. Before the
+freeze it therefore follows the authors' code in DeepSpeed instead: m gets gbar on the steps T_v and the compressed mean
+gradient on the others, and the residuals are cleared at the freeze.
+
+The requirements and limits of `one-bit-adam` apply, and u and x_0 take two more vectors of memory.
 
 Source: Lu et al., "Maximizing Communication Efficiency for Large-scale Training via 0/1 Adam",
 ICLR 2023 (algorithm 1).
@@ -20,6 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from typing import Literal
 
 import torch
 from pydantic import Field
@@ -29,6 +33,7 @@ from shoal.core.state import Block
 from shoal.mixing._adam import AdamOptions, BuiltInAdam, M
 from shoal.mixing._base import chosen
 from shoal.mixing._protocol import Context, Traits
+from shoal.mixing._two_hops import SERVER, WORKER
 
 U, START, RATES = "adam.u", "adam.start", "adam.rates"
 
@@ -50,6 +55,10 @@ class Options(AdamOptions):
     )
     longest: int = Field(
         default=16, ge=1, description="Most steps between synchronisations; 1 synchronises at every step."
+    )
+    before_freeze: Literal["gradients", "updates"] = Field(
+        default="gradients",
+        description='What is averaged before the freeze: "gradients", as in DeepSpeed, or "updates", as in the paper.',
     )
 
 
@@ -90,9 +99,33 @@ class ZeroOneAdam(BuiltInAdam):
         options = chosen(context, Options)
         self.variance = Steps(variance_steps(options.kappa, options.freeze))
         self.syncs = Steps(sync_steps(options.freeze, options.double_every, options.longest))
+        self._gradient_steps = options.freeze if options.before_freeze == "gradients" else 0
 
     async def update(self, block: Block, t: int) -> None:
         scale = await self.gate.scale(block, t)
+        await (self._with_gradients if t < self._gradient_steps else self._with_updates)(block, scale, t)
+
+    async def _with_gradients(self, block: Block, scale: float, t: int) -> None:
+        exact = t in self.variance
+        own = partial(_local_gradient, block, scale)
+        total = await self.world.run(own, self.work(block, "gradient", vectors=2), timing=block.g)
+        await (self.sum_exactly(block, total, t) if exact else self.mean_of(block, total, t, kind="momentum"))
+        await self.world.run(partial(self._step, block, total, t, exact=exact), self.work(block))
+
+    def _step(self, block: Block, total: Tensor, t: int, *, exact: bool) -> None:
+        """A step with the sum of all workers' gradients, which updates the variance if it is `exact`."""
+        mean = total.div_(len(block.owners.peers))
+        if exact:
+            self.update_variance(block, mean)
+        m = self.update_momentum(block, mean)
+        block.step(base=self.step_by(block, block.x.to(m.dtype), m, rate=block.lr, decay=block.lr), scale=0.0)
+        state = block.mixing_state
+        state.pop(START, None)  # of a wrapper's checkpoint that was written under the paper's rule
+        if t + 1 == self._gradient_steps:  # from now on the residuals are those of updates
+            for name in {WORKER, SERVER} & state.keys():
+                state[name].zero_()
+
+    async def _with_updates(self, block: Block, scale: float, t: int) -> None:
         if t in self.variance:
             own = partial(_local_gradient, block, scale)
             total = await self.world.run(own, self.work(block, "variance", vectors=2), timing=block.g)

@@ -112,6 +112,7 @@ def fit(
         fitting_plan,
         (
             *policy,
+            *sync.optimizer_notes(job),
             *fusion_notes(fitting_job, fitting_plan),
             *_choice_notes(job, fitting_job),
             *_faster_alone(attempts.posed(fitting_job), fitting_plan),

@@ -15,6 +15,7 @@ from shoal.cluster import Cluster
 from shoal.core.network import underlay_of
 from shoal.core.plan import BlockSpec, Route, Sync
 from shoal.job import AUTO, Job
+from shoal.job.changed_options import CHANGED_OPTIONS
 from shoal.job.model import CLIP, CLIP_LOSS
 from shoal.mixing import Setting, Traits, unfit
 from shoal.planners._collectives import HANDLING_S, DirectAllReduce
@@ -138,6 +139,15 @@ def check_optimizer(job: Job) -> None:
     _refuse_unfit(job, Setting(optimizers=[(job.optimizer.name, job.optimizer.extra)]))
 
 
+def optimizer_notes(job: Job) -> list[str]:
+    """A warning for each algorithm that was designed for SGD and gets another optimizer."""
+    return [
+        f"{part.mixing.name} is designed for SGD; with {job.optimizer.name} it may need twice as many steps"
+        for part in job.by_mixing
+        if traits_of(part).assumes_sgd and job.optimizer.name != "sgd"
+    ]
+
+
 def _refuse_unfit(job: Job, to: Setting, *, shown: bool = True) -> None:
     """Raise `UserError` if the job's synchronisation algorithm is incompatible with `to`."""
     for reason in unfit(job.mixing.name, traits_of(job), to):
@@ -218,6 +228,7 @@ def sync_of(job: Job, cluster: Cluster, blocks: Sequence[BlockSpec]) -> Sync:
     check_optimizer(job)
     options = job.options.get("mixing")
     given = {} if options is None else options.model_dump(mode="json", exclude_defaults=True)
+    given |= {key: getattr(options, key) for key in CHANGED_OPTIONS.get(job.mixing.name, ())}
     if getattr(options, "unit", None) == AUTO and len(cluster.peers) > 1:
         per_byte_s = DirectAllReduce.among(cluster, cluster.peers).sending_s(1.0)
         given |= {"unit": math.ceil(2 * (len(cluster.peers) - 1) * HANDLING_S / per_byte_s)} if per_byte_s else {}

@@ -22,6 +22,7 @@ from shoal.core.state import Block, Gate, make_blocks
 from shoal.core.world import Owners, Peer, World
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.job.changed_options import EARLIER, with_options
 from shoal.memory import unspill
 from shoal.mixing import Context, Groups, Mixing
 from shoal.runtime.step.graph_stage import partition_graph
@@ -273,7 +274,7 @@ def mixing_options(job: Job, sync: Sync) -> BaseModel | None:
     """The options of the algorithm that `sync` names."""
     if sync.mixing == job.mixing.name and not job.mixing.group:
         return job.options.get("mixing")
-    return registry.options("mixing", sync.mixing)
+    return registry.options("mixing", with_options(sync.mixing, EARLIER))
 
 
 def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate, loaded: LoadedJob | None) -> Mixing:
