@@ -1,11 +1,11 @@
-"""Gossip in few bytes: do CHOCO, DCD, ECD and DeepSqueeze learn as gossip in full precision does?
+"""Gossip in few bytes: do CHOCO and DeepSqueeze learn as gossip in full precision does?
 
     python benchmarks/claims/compressed_gossip.py           # about two minutes on two cores
     python benchmarks/claims/compressed_gossip.py --tune    # all rows at several learning rates
 
 A small GPT on a ring of eight workers, as in the papers: both neighbours, weights of a third, 100 Mbit/s and 20 ms
 between them. Shown are ratios to uncompressed gossip in the same run: held-out loss, bytes that a worker sends,
-seconds per step (simulated). ECD refuses coarser codecs.
+seconds per step (simulated).
 """
 
 from __future__ import annotations
@@ -21,11 +21,6 @@ ROWS = {
     "choco, int4": Row(mixing=f'name="choco", codec="int4", {RING}'),
     "choco, top 10 %": Row(mixing=f'name="choco", codec="top-k/0.1", gamma=0.2, {RING}', rate=3e-3),
     "choco, top 1 %": Row(mixing=f'name="choco", codec="top-k/0.01", gamma=0.05, {RING}', rate=3e-3),
-    "dcd, int8": Row(mixing=f'name="dcd", codec="int8", {RING}'),
-    "dcd, int4": Row(mixing=f'name="dcd", codec="int4", {RING}'),
-    "dcd, top 10 %": Row(mixing=f'name="dcd", codec="top-k/0.1", {RING}'),
-    "dcd, top 1 %": Row(mixing=f'name="dcd", codec="top-k/0.01", {RING}'),
-    "ecd, int8, rounded at random": Row(mixing=f'name="ecd", codec="int8/256/random", {RING}'),
     "deep-squeeze, int4": Row(mixing=f'name="deep-squeeze", codec="int4", eta=0.5, {RING}'),
     "the same without its memory": Row(mixing=f'name="gossip", codec="int4", order="adapt-then-combine", {RING}'),
 }

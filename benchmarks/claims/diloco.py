@@ -29,7 +29,7 @@ MIXINGS = {
     "diloco": f'name="diloco", period={PERIOD}',
     "noloco": f'name="diloco", period={PERIOD}, {PARTNERS}',
     "sparseloco": f'name="sparse-loco", period={PERIOD}',
-    "sparseloco, senders, keep": f'name="sparse-loco", period={PERIOD}, over="senders", keep=0.5',
+    "sparseloco, keep": f'name="sparse-loco", period={PERIOD}, keep=0.5',
     "streaming diloco, int4": f'name="diloco", period={PERIOD}, fragments=4, overlap=5, bucket="64 KiB", codec="int4"',
 }
 

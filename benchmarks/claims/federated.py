@@ -1,4 +1,4 @@
-"""FedAvg, FedProx and FedAdam on clients whose data differ, and what secure aggregation and noise change.
+"""FedAvg and FedAdam on clients whose data differ, and what secure aggregation and noise change.
 
     python benchmarks/claims/federated.py    # half a minute of CPU time; needs scikit-learn
 
@@ -39,7 +39,6 @@ SETTINGS = (
 ROWS = {
     "FedSGD": ("fedavg", 0.3, ("mixing.period=1", "batch.size=1000"), 40),
     "FedAvg": ("fedavg", 0.3, (), ROUNDS),
-    "FedProx": ("fedprox", 0.3, (), ROUNDS),
     "FedAdam": ("fedavg", 0.3, ("mixing.server=adam",), ROUNDS),
     "DP-FedAvg, secure": (
         "fedavg",

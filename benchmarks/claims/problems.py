@@ -9,6 +9,7 @@ from random import Random
 
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
+from shoal.core.coflows import Graph, Node
 from shoal.core.graph.opgraph import LinearMap, OpGraph
 from shoal.planners import Problem
 
@@ -72,3 +73,20 @@ def _cluster(random: Random, flops: float, memory: float) -> Cluster:
         text += f'[[device]]\nname = "d{n}"\nhost = "h{n}"\ncount = {count}\nkind = "cuda"\n'
         text += f'speed = "{speed * spread ** random.random():f} GFLOP/s"\nmemory = "{memory / 1e6:.0f} MB"\n'
     return clusters.parse(text)
+
+
+def coflow_graph(seed: int, coflows: int) -> Graph:
+    """Shuffles between random groups of 3 to 6 machines, with heavy-tailed sizes; some are followed by computations."""
+    rng, nodes, ends = Random(seed), list[Node](), list[int]()
+    machines, compute = range(rng.randint(3, 6)), rng.uniform(0.0, 4.0)
+    for _ in range(coflows):
+        after = rng.sample(ends, min(len(ends), rng.choice([0, 1, 1, 2])))
+        size, loads = rng.lognormvariate(0.0, 0.8), []
+        for way in ("up", "down"):
+            group = rng.sample(machines, rng.randint(1, 3))
+            loads += [((machine, way), size / len(group)) for machine in group]
+        nodes.append(Node(tuple(after), tuple(loads), rng.uniform(0.0, 0.1)))
+        if rng.random() < 0.5:
+            nodes.append(Node((len(nodes) - 1,), (), compute * rng.random()))
+        ends.append(len(nodes) - 1)
+    return Graph(tuple(nodes))

@@ -1,7 +1,7 @@
 """What the claims about learning share: small models on equal workers in virtual time, a run per core at once.
 
-A run is the worker's own code with true numbers; only times are simulated. Rates are tuned beforehand and written
-into the scripts: `tune` runs every row at all `rates`, for half the steps and on another seed.
+A run is the worker's own code with true numbers; only times are simulated. The experiments of run.py tune their
+learning rates with comparisons.py. The other scripts state theirs, which `tune` has found on another seed.
 """
 
 from __future__ import annotations
@@ -16,15 +16,23 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from multiprocessing import get_context
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
+
+from safetensors.torch import load_file
+from torch import Tensor
 
 from shoal import cluster as clusters
 from shoal import job as jobs
+from shoal.analysis.predict import settle
 from shoal.errors import ShoalError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.export.export import export, newest
+from shoal.runtime.launch.preparation.defaults import open_defaults
 from shoal.runtime.worker import Report, RunFolder
-from shoal.simulation.jobs import Rehearsal, rehearse
+from shoal.simulation.jobs import rehearse
+from shoal.simulation.virtual.faults import Freeze
+from shoal.utils.trace import Event
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 JOB = EXAMPLES / "first-light" / "job.toml"
@@ -33,6 +41,7 @@ T = TypeVar("T")
 SEED, TUNING_SEED, TUNING_STEPS = 0, 1, 100
 ADAMW = 'name="adamw", weight_decay=0.1, betas=[0.9, 0.95], clip=1.0'
 MOMENTUM, SGD = 'name="sgd", momentum=0.9', 'name="sgd"'
+WARM_STEPS = 3
 WINDOW = 200
 """Steps of single workers whose training losses are averaged: 25 of all eight."""
 GPT = (
@@ -79,7 +88,10 @@ class Row:
     Without a `job` it trains the small GPT.
 
     `near` and `far` are the links within and between islands, among which the workers are divided.
+    `cluster`: the text of a cluster file, instead of those.
     `after`: the folder of a run that it goes on from. `timing`: nothing is computed, so there are no losses.
+    `elastic`: it has the defaults of `shoal host`. `faults` are simulated.
+    `accuracy`: computes it from the exported weights, instead of the run's last evaluation.
     """
 
     mixing: str
@@ -94,21 +106,34 @@ class Row:
     memory: str = "2 GiB"
     settings: tuple[str, ...] = ()
     job: Path = JOB
+    cluster: str = ""
     after: Path | None = None
     timing: bool = False
+    elastic: bool = False
+    faults: tuple[Freeze, ...] = ()
+    accuracy: Callable[[Mapping[str, Tensor]], float] | None = None
+
+    def having(self, *settings: str) -> Row:
+        return replace(self, settings=(*self.settings, *settings))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Result:
     """`step_s` and `step_bytes` are means over workers and steps; `losses` are (step, held-out loss).
 
-    `passes` are (worker, when its step ended, its training loss in it), in the order of time.
+    `passes` are (worker, when its step ended, its training loss in it), in the order of time. `accuracy` is that of the
+    last evaluation, if the task has one.
     """
 
     step_s: float
     step_bytes: float
     losses: tuple[tuple[int, float], ...]
     passes: tuple[tuple[str, float, float], ...]
+    accuracy: float
+    steady_s: float
+    """Seconds per step after the first `WARM_STEPS`."""
+    samples_per_s: float
+    """Targets per second in the last half of the run."""
 
     @property
     def loss(self) -> float:
@@ -146,6 +171,8 @@ def digits(mixing: str, *, rate: float, optimizer: str = MOMENTUM) -> Row:
 
 def cluster_of(row: Row) -> str:
     """Its cluster file."""
+    if row.cluster:
+        return row.cluster
     counts = [len(range(k, row.workers, row.islands)) for k in range(row.islands)]
     islands = [
         ISLAND.format(name=name, island=name * (1 + (count == 1)), count=count, speed=row.speed, memory=row.memory)
@@ -154,47 +181,76 @@ def cluster_of(row: Row) -> str:
     return CLUSTER.format(near=row.near, far=row.far) + "".join(islands)
 
 
-def job_of(row: Row, *, seed: int = SEED) -> Job:
-    settings = (
+def settings_of(row: Row, seed: int) -> tuple[str, ...]:
+    return (
         *SETTINGS,
         *(GPT if row.job == JOB else ()),
         f"run.steps={row.steps}",
         f"run.seed={seed}",
-        f"mixing={{{row.mixing}}}",
+        *([f"mixing={{{row.mixing}}}"] if row.mixing else []),
         f"optimizer={{{row.optimizer}, lr={row.rate}}}",
         *row.settings,
     )
-    return jobs.load(row.job, settings)
+
+
+def job_of(row: Row, *, seed: int = SEED) -> Job:
+    return jobs.load(row.job, settings_of(row, seed))
 
 
 def run(row: Row, *, seed: int = SEED, folder: Path | None = None) -> Result:
     """Train `row`. `folder` keeps what it ends with, for others to go on from."""
     job, said = job_of(row, seed=seed), list[Report]()
     with tempfile.TemporaryDirectory() as scratch:
-        if row.after is not None:
+        if row.after is not None or row.accuracy is not None:
             folder = Path(scratch) / "run"
-            shutil.copytree(row.after, folder)
+        if row.after is not None:
+            shutil.copytree(row.after, Path(scratch) / "run")
         file = Path(scratch) / "cluster.toml"
         file.write_text(cluster_of(row), encoding="utf-8")
         cluster = clusters.load(file)
         kept = None if folder is None else RunFolder(folder).make()
+        job = open_defaults(job) if row.elastic else settle(job, cluster)
         plan = planning.plan(job, cluster)
         done = rehearse(
-            job, cluster, plan, timing=row.timing, folder=kept, resume=bool(row.after), tell=said.append
+            job,
+            cluster,
+            plan,
+            timing=row.timing,
+            folder=kept,
+            resume=bool(row.after),
+            tell=said.append,
+            open=row.elastic,
+            faults=row.faults,
         ).or_raise()
-    return _result(done, said)
+        scored = {}
+        if row.accuracy is not None:
+            exported = export(job, newest(Path(scratch) / "run" / "checkpoints", None), Path(scratch) / "model")
+            scored["accuracy"] = row.accuracy(load_file(exported.path))
+    events = [event for trace in done.traces.values() for event in trace.events]
+    evaluations = [{**report.fields, **scored} for report in said if report.kind == "eval"]
+    sent_bytes = sum(outcome.sent_bytes for outcome in done.outcomes.values())
+    return result_of(events, evaluations, sent_bytes)
 
 
-def _result(done: Rehearsal, said: Sequence[Report]) -> Result:
-    steps = [event for trace in done.traces.values() for event in trace.events if event.kind == "step"]
-    passes = sorted((event.at, event.peer, _mean(event.fields)) for event in steps)
+def result_of(events: Sequence[Event], evaluations: Sequence[Mapping[str, Any]], sent_bytes: float) -> Result:
+    """From the events of all workers, and the fields of the run's evaluations."""
+    steps = sorted((event for event in events if event.kind == "step"), key=lambda event: event.at)
     first = min(event.fields["step"] for event in steps)
     count = max(event.fields["step"] for event in steps) + 1 - first
+    end = steps[-1].at
+    warm_steps = min(WARM_STEPS, count - 1)
+    warm = max((event.at for event in steps if event.fields["step"] < first + warm_steps), default=0.0)
+    half = max((event.at for event in steps if event.fields["step"] < first + count // 2), default=0.0)
+    passes = ((event.peer, event.at, _mean(event.fields)) for event in steps)
+    late_targets = sum(event.fields["weight"] for event in steps if event.fields["step"] >= first + count // 2)
     return Result(
-        step_s=max(at for at, _, _ in passes) / count,
-        step_bytes=sum(outcome.sent_bytes for outcome in done.outcomes.values()) / len(done.outcomes) / count,
-        losses=tuple((report.fields["step"], report.fields["loss"]) for report in said if report.kind == "eval"),
-        passes=tuple((peer, at, loss) for at, peer, loss in passes if not math.isnan(loss)),
+        step_s=end / count,
+        step_bytes=sent_bytes / len({event.peer for event in events}) / count,
+        losses=tuple((fields["step"], fields["loss"]) for fields in evaluations),
+        passes=tuple(each for each in passes if not math.isnan(each[2])),
+        accuracy=evaluations[-1].get("accuracy", math.nan) if evaluations else math.nan,
+        steady_s=(end - warm) / (count - warm_steps),
+        samples_per_s=late_targets / (end - half) if end > half else math.nan,
     )
 
 
@@ -206,7 +262,9 @@ def _mean(fields: Mapping[str, object]) -> float:
 
 def at_once(function: Callable[[S], T], items: Iterable[S]) -> Iterator[T]:
     """`function` of all items in their order, as many at a time as there are cores."""
-    with ProcessPoolExecutor(len(os.sched_getaffinity(0)), get_context("spawn")) as pool:
+    context = get_context("forkserver")
+    context.set_forkserver_preload(["torch._dynamo", "rows"])
+    with ProcessPoolExecutor(len(os.sched_getaffinity(0)), context) as pool:
         yield from pool.map(function, items)
 
 

@@ -1,60 +1,125 @@
-"""Gossip and all-reduce on slow links: D-PSGD, SGP, From Promise to Practice, and means that come a step late.
+"""Time to a target loss against link speed, for the main families of methods on a published model.
 
-    python benchmarks/claims/slow_links.py           # about a minute on two cores
-    python benchmarks/claims/slow_links.py --tune    # all rows at several learning rates
+    python benchmarks/claims/slow_links.py docs/slow-links.svg    # about fifteen minutes; needs matplotlib
 
-A small GPT, 200 steps, on eight workers in four islands of two; inside an island 1 ms and 1 Gbit/s. Shown are the
-held-out loss at the end, and seconds per step ÷ those of all-reduce for several links between islands (simulated;
-computing takes 0.05 s a step). The server of the last row is a ninth machine.
+Four simulated machines of 50 GFLOP/s, 20 ms apart, train LoRA on distilgpt2 with 256 tokens per step, one seed and one
+learning rate. The target is one machine's held-out loss after `TARGET_STEP` steps. Losses are really computed, and read
+from their `trend`. Times are simulated, and exclude evaluations.
 """
 
 from __future__ import annotations
 
-import sys
+import argparse
+import math
 from dataclasses import replace
+from pathlib import Path
+from statistics import linear_regression
 
-from rows import LAN, Row, run_all, tune
+from comparisons import published
+from rows import Result, Row, run_all
 
-LINKS = {
-    "1 Gbit/s, 1 ms": ("1 ms", "1 Gbps"),
-    "100 Mbit/s, 20 ms": ("20 ms", "100 Mbps"),
-    "10 Mbit/s, 20 ms": ("20 ms", "10 Mbps"),
-    "100 Mbit/s, 100 ms": ("100 ms", "100 Mbps"),
+LINKS = (1, 3, 10, 30, 100)
+"""In Mbit/s."""
+SECONDS = (10, 30, 100, 300)
+"""The ticks of the time axis."""
+TARGET_STEP = 20
+STEPS = 32
+LOCAL_STEPS = 80
+"""For the methods whose replicas differ."""
+LOCAL_BELOW = 10
+"""The slowest link at which `adaptive` still sums gradients."""
+ALONE = "one machine"
+ADAPTIVE = "adaptive, the default of shoal host"
+FOUR = published('name="direct-all-reduce"', steps=STEPS, workers=4).having(
+    "batch={size=8, micro=2}", "run.eval_every=4", "run.eval_batches=8", "plan.name=data-parallel"
+)
+PIPELINE = ("plan.name=equal-compute", "batch.micro=1", "run.eval_batches=16", 'compress={name="rotated", bits=8}')
+
+
+def longer(row: Row) -> Row:
+    return replace(row, steps=LOCAL_STEPS).having("run.eval_every=8")
+
+
+METHODS = {
+    ALONE: replace(FOUR, workers=1),
+    "all-reduce": FOUR,
+    "all-reduce, int4": replace(FOUR, mixing='name="all-reduce", codec="int4"'),
+    "gossip, int8": longer(replace(FOUR, mixing='name="gossip", topology="one-peer-exponential", codec="int8"')),
+    "local steps, int4": longer(replace(FOUR, mixing='name="local-sgd", period=4, codec="int4"')),
+    "pipeline, 8 bits": FOUR.having(*PIPELINE),
+    ADAPTIVE: replace(FOUR, mixing="", elastic=True),
 }
-ACCUM = 'name="accum-adamw", weight_decay=0.1, clip=1.0, window=4'
-AER = 'name="gossip", topology="alternating-exponential-ring"'
 
 
-def row(mixing: str, **others: float | str | int) -> Row:
-    return replace(Row(mixing=mixing, islands=4, near=LAN), **others)
+def at(link: int, name: str) -> Row:
+    row = replace(METHODS[name], near=("20 ms", f"{link} Mbps"))
+    return longer(row) if name == ADAPTIVE and link < LOCAL_BELOW else row
 
 
-ROWS = {
-    "all-reduce": row('name="all-reduce"'),
-    "direct all-reduce": row('name="direct-all-reduce"'),
-    "d-psgd, ring": row('name="gossip", topology="ring"'),
-    "sgp, one-peer exponential": row('name="stochastic-gradient-push", topology="one-peer-exponential"'),
-    "alternating exponential ring": row(AER),
-    "the same, accum-adamw": row(AER, optimizer=ACCUM + ", betas=[0.9, 0.999]", rate=3e-3),
-    "the same, betas 0.7, 0.8": row(AER, optimizer=ACCUM + ", betas=[0.7, 0.8]", rate=3e-3),
-    "complete, one step late": row('name="gossip", topology="complete"'),
-    "parameter server (bsp)": row('name="parameter-server"', workers=9),
-}
+def learning(name: str, link: int) -> Row:
+    """The run that has a method's losses. They depend on the link only if the method adapts to it."""
+    if name == ADAPTIVE:
+        return at(link, name)
+    return METHODS[ALONE if name == "all-reduce" else name]
+
+
+def trend(result: Result) -> tuple[float, float]:
+    """The slope and intercept of the held-out loss over the logarithm of the step.
+
+    Single evaluations are so noisy that the first one below a target can be early by half of the run.
+    """
+    steps, losses = zip(*(each for each in result.losses if each[0]), strict=True)
+    return linear_regression([math.log(step) for step in steps], losses)
+
+
+def steps_to(target: float, result: Result) -> float:
+    """Infinite if the trend does not reach `target` within the run."""
+    slope, intercept = trend(result)
+    if slope * math.log(result.losses[-1][0]) + intercept > target:
+        return math.inf
+    return math.exp((target - intercept) / slope)
+
+
+def seconds_to_target() -> dict[str, list[float]]:
+    """Method → its seconds at each of `LINKS`."""
+    cases = [(name, link) for name in METHODS for link in LINKS]
+    timed = run_all({(name, link): replace(at(link, name), timing=True) for name, link in cases})
+    learned = run_all({row: row for row in (learning(*case) for case in cases)})
+    slope, intercept = trend(learned[METHODS[ALONE]])
+    target = slope * math.log(TARGET_STEP) + intercept
+    found: dict[str, list[float]] = {name: [] for name in METHODS}
+    for name, link in cases:
+        found[name].append(steps_to(target, learned[learning(name, link)]) * timed[name, link].step_s)
+    return found
+
+
+def draw(seconds: dict[str, list[float]], out: Path) -> None:
+    from matplotlib import pyplot  # pyright: ignore[reportMissingImports]
+
+    pyplot.rcParams["svg.fonttype"] = "none"
+    figure, axes = pyplot.subplots(figsize=(8, 4.5))
+    styles = {ALONE: {"color": "0.5", "linestyle": "--"}, ADAPTIVE: {"color": "black", "linewidth": 3, "marker": "o"}}
+    for name, own in seconds.items():
+        label = name if min(own) < math.inf else f"{name}: not reached"
+        axes.loglog(LINKS, own, label=label, **styles.get(name, {"marker": "."}))
+    axes.set(xlabel="link speed, Mbit/s", ylabel="simulated seconds to the target loss")
+    axes.set_xticks(LINKS, map(str, LINKS))
+    axes.set_yticks(SECONDS, map(str, SECONDS))
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.legend(frameon=False)
+    figure.tight_layout()
+    figure.savefig(out, metadata={"Date": None})
 
 
 def main() -> None:
-    if "--tune" in sys.argv[1:]:
-        tune(ROWS)
-        return
-    losses = run_all(ROWS)
-    base = losses["all-reduce"].loss
-    timed = {(n, k): replace(r, far=far, steps=20, timing=True) for n, r in ROWS.items() for k, far in LINKS.items()}
-    steps = {each: result.step_s for each, result in run_all(timed).items()}
-    print(f"{'':30}{'held-out':>10}{'÷':>7}" + "".join(f"{link:>20}" for link in LINKS))
-    for name, result in losses.items():
-        times = "".join(f"{steps[name, link] / steps['all-reduce', link]:20.2f}" for link in LINKS)
-        print(f"{name:30}{result.loss:10.4f}{result.loss / base:7.3f}{times}")
-    print("seconds per step of all-reduce: " + ", ".join(f"{steps['all-reduce', link]:.3f}" for link in LINKS))
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("picture", type=Path)
+    out = parser.parse_args().picture
+    seconds = seconds_to_target()
+    print(f"{'Mbit/s':36}" + "".join(f"{link:8}" for link in LINKS))
+    for name, own in seconds.items():
+        print(f"{name:36}" + "".join(f"{each:8.1f}" for each in own))
+    draw(seconds, out)
 
 
 if __name__ == "__main__":

@@ -7,8 +7,10 @@ help text, `Field` description, docstring or recipe that it comes from.
 from __future__ import annotations
 
 import inspect
+import json
 import os
 import re
+import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum
@@ -30,6 +32,7 @@ from shoal.utils import registry, schema
 from shoal.utils.units import Quantity
 
 FOLDER = Path(__file__).parent
+CLAIMS = FOLDER.parents[1] / "benchmarks" / "claims"
 MARKER = "<!-- The rest of this page is generated from the code by `make docs`. -->\n"
 TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}
 CODECS = (
@@ -218,6 +221,33 @@ def recipe_table() -> Iterator[str]:
     yield table(["recipe", "method", "the paper's claim"], map(row, recipes.names()))
 
 
+def verdicts() -> Iterator[str]:
+    claims = tomllib.loads((CLAIMS / "claims.toml").read_text(encoding="utf-8"))
+    results = json.loads((CLAIMS / "results.json").read_text(encoding="utf-8"))
+
+    def figures(name: str, kind: str) -> str:
+        values = results[name]["figures"]
+        signs = str.maketrans({">": "≥", "<": "≤", "=": ""})
+        cells = (
+            f"{key}: **{values[key]:.3g}**" + (f" ({threshold.translate(signs)})" if threshold else "")
+            for key, threshold in claims[name].get(kind, {}).items()
+        )
+        return "; ".join(cells)
+
+    def row(name: str) -> Row:
+        claim = claims[name]
+        stated = claim["claim"] + (f" Shown on: {claim['conditions']}." if "conditions" in claim else "")
+        experiment = f"{claim['experiment']} Baseline: {claim['baseline']}." if "experiment" in claim else ""
+        verdict = f"**{results[name]['verdict']}**. {claim.get('inspired') or claim.get('cause', '')}"
+        system = f"{claim['system']} (`{name}`)"
+        return system, stated, experiment, figures(name, "measured"), figures(name, "simulated"), verdict
+
+    counts = Counter(result["verdict"] for result in results.values())
+    yield ", ".join(f"{count} *{verdict}*" for verdict, count in counts.most_common()) + "."
+    header = ["system", "the paper's claim", "experiment", "measured", "simulated", "verdict"]
+    yield table(header, (row(name) for name in claims if name in results))
+
+
 def codecs() -> Iterator[str]:
     def row(name: str) -> list[str]:
         codec = compress.parse(name)
@@ -299,6 +329,7 @@ SECTIONS: dict[str, Callable[[], Iterator[str]]] = {
     "job": partial(file_keys, Job),
     "cluster": partial(file_keys, ClusterFile),
     "recipes": recipe_table,
+    "../systems": verdicts,
     **{kind: partial(strategies, kind) for kind in registry.SEAMS},
     "compress": codecs,
     "schedule": schedules,

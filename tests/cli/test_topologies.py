@@ -53,7 +53,7 @@ def test_bytes_of_groups_are_those_of_a_ring_all_reduce(shoal: Shoal) -> None:
 
 
 def test_a_cluster_gives_the_time_of_a_round(shoal: Shoal, tmp_path: Path) -> None:
-    cluster = Path(__file__).parents[2] / "benchmarks" / "claims" / "three-regions.toml"
+    cluster = Path(__file__).with_name("three-regions.toml")
     found = shown(shoal, "complete", "--cluster", str(cluster), "--bytes", "10 MB")
     half = shown(shoal, "complete", "--cluster", str(cluster), "--bytes", "5 MB")
     assert found["round_s"] == pytest.approx(2 * half["round_s"]) and found["steps"][0]["fullest"]

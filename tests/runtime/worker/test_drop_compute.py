@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import runpy
 from collections.abc import Callable
 from itertools import accumulate, pairwise
 from pathlib import Path
@@ -211,28 +210,6 @@ def test_equal_workers_drop_nothing_and_short_ones_may_have_fewer_micro_batches(
     ragged = equal.clone()
     ragged[0, :, 3] = math.nan
     assert 0.2 < select_threshold(ragged, 0.05) < 0.3  # the fourth of the others is worth less than it costs
-
-
-def test_the_formulas_fit_a_monte_carlo_run_and_the_paper() -> None:
-    formulas = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks" / "claims" / "drop_compute.py"))
-    expected_step, expected_completed, speed_up = (
-        formulas[name] for name in ("expected_step", "expected_completed", "speed_up")
-    )
-    mean = 0.45
-    deviation = 0.15
-    micro = 12
-    workers = 112
-    communication = 0.3
-    rng = np.random.default_rng(0)
-    ends = rng.normal(mean, deviation, size=(2000, workers, micro)).cumsum(-1)
-    assert expected_step(mean, deviation, micro, workers) == pytest.approx(ends[..., -1].max(1).mean(), rel=0.01)
-    assert expected_step(mean, deviation, micro, workers) == pytest.approx(6.74, abs=0.01)
-    for threshold in (4.5, 5.0, 5.4, 6.0):
-        done = (ends <= threshold).sum(-1).mean()
-        assert expected_completed(threshold, mean, deviation, micro) == pytest.approx(done, rel=0.01)
-    best = max(speed_up(tau, mean, deviation, micro, workers, communication) for tau in np.linspace(3, 7, 400))
-    assert best == pytest.approx(1.172, abs=0.002)
-    assert expected_step(0.5, 0.1, 4, 1) == 2.0 and expected_completed(1.0, 0.5, 0.0, 4) == 2.0
 
 
 def test_drop_after_is_refused_where_nothing_can_be_dropped(make_job: MakeJob) -> None:

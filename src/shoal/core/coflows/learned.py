@@ -2,7 +2,7 @@
 
 The encoder visits the graph from its end. A node's embedding is a GRU step on its features and on an attention-weighted
 mean of its successors' embeddings. The policy then picks one coflow at a time among those whose ancestors it has
-picked. Its size does not depend on the graph's. `benchmarks/claims/coflow.py --learn` trains the weights by policy
+picked. Its size does not depend on the graph's. `benchmarks/claims/learn.py coflow` trains the weights by policy
 gradient.
 
 Source: Wang and Shen, "A Scalable Deep Reinforcement Learning Model for Online Scheduling Coflows of Multi-Stage Jobs

@@ -1,9 +1,6 @@
-"""Go With The Flow: flows beside a greedy router, over ten places of the world whose machines leave in mid-step.
+"""The experiment on routing around failures (GWTF); see claims.toml.
 
-    python benchmarks/claims/gwtf.py            # some minutes on two cores
-    python benchmarks/claims/gwtf.py --seeds 4
-
-Simulated. A GPT of twelve blocks and 1,024 numbers a position, cut into four stages between data nodes, on twenty
+A GPT of twelve blocks and 1,024 numbers a position, cut into four stages between data nodes, on twenty
 machines. One-way delays and rates between places are those that the authors' scheduler has, where it has the pair;
 others follow from the distance, as these do. In each step every relay is lost with the given probability, at a random
 moment of the step; the next step has all of them again.
@@ -15,7 +12,6 @@ when a peer is lost whose gradients are needed, the micro-batch begins anew at i
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import math
 from collections import Counter
@@ -24,6 +20,7 @@ from random import Random
 from statistics import mean
 from typing import Any
 
+from comparisons import Figures
 from rows import EXAMPLES
 
 from shoal import cluster as clusters
@@ -66,7 +63,8 @@ KNOWN = {
 }
 """One-way delay in ms, and GB/s."""
 KM_PER_MS, RATE_TIMES_DELAY = 110.0, 1.2
-CHURN = (0.0, 0.1, 0.2)
+CHURN = 0.2
+STEPS = 8
 SETTINGS = (
     "model.args={layers=12, width=1024, heads=16, sequence=512}",
     "data.sequence=512",
@@ -273,22 +271,15 @@ def lost(plan: Plan, churn: float, seconds: float, seed: int) -> list[Crash]:
     return found
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=int, default=12, help="steps of each kind")
-    seeds = parser.parse_args().seeds
-    job, cluster = jobs.load(EXAMPLES / "first-light" / "job.toml", SETTINGS), world_map()
+def gwtf() -> Figures:
+    job = jobs.load(EXAMPLES / "first-light" / "job.toml", SETTINGS)
+    cluster = world_map()
     plan = planning.plan(job, cluster)
-    print("pools: " + " | ".join(", ".join(pool) for pool in pools(plan)[:-1]))
     flows = found_flows(job, cluster, plan)
     whole = step_with_flows(job, cluster, plan, flows, [])
-    print(f"\n{'lost in a step':>16}{'flows':>10}{'greedy':>10}{'flows ÷ greedy':>16}")
-    for churn in CHURN:
-        storms = [lost(plan, churn, whole, seed) for seed in range(seeds if churn else 1)]
-        ours = mean(step_with_flows(job, cluster, plan, flows, storm) for storm in storms)
-        theirs = mean(greedy_step(job, cluster, plan, storm) for storm in storms)
-        print(f"{churn:16.0%}{ours:8.1f} s{theirs:8.1f} s{ours / theirs:16.2f}", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+    failures = [lost(plan, CHURN, whole, seed) for seed in range(STEPS)]
+    with_flows = mean(step_with_flows(job, cluster, plan, flows, each) for each in failures)
+    return {
+        "time ÷ baseline's": with_flows / mean(greedy_step(job, cluster, plan, each) for each in failures),
+        "the same without failures": whole / greedy_step(job, cluster, plan, []),
+    }
