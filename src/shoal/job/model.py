@@ -179,6 +179,11 @@ class Model(Table):
         description='Operators of a pretrained model. "lean" uses fused ones that need less memory; "plain" uses the'
         ' model\'s own; "legacy" also leaves experts unquantised, as runs stored by earlier versions require.',
     )
+    share_prefixes: bool = Field(
+        default=True,
+        description="Whether DPO and GRPO compute a prompt once for all its answers. It changes only rounding, and is"
+        " switched off for an architecture that cannot do so.",
+    )
     towers: bool = Field(
         default=False,
         description="Whether the image and audio towers of a multimodal language model are trained too. Only a loss"

@@ -29,6 +29,7 @@ KEPT: Mapping[str, Any] = {
     "model.adapt.routers": True,
     "model.kernels": "legacy",
     "model.towers": True,
+    "model.share_prefixes": False,
     "model.task": "custom",
     "data.encoding": None,
     "data.rendering": 1,

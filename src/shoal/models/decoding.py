@@ -3,16 +3,17 @@
 Hugging Face models keep a key-value cache, so each pass computes only the new token. Other modules, and stages whose
 cache is more than keys and values (see `shoal.models.stage_cache`), see the whole context in every pass.
 
-Prompts are answered together where padding cannot change their answers. An answer that has ended leaves its batch.
+Prompts are answered together where padding cannot change their answers. An answer that has ended leaves its batch,
+and answers to one prompt are computed once for as long as they are equal.
 """
 
 from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -21,9 +22,15 @@ from torch.nn import functional as F
 
 from shoal.models.generate import draw, evaluating
 from shoal.models.losses import logits_of
+from shoal.models.prefix_tree import shared_length
 
 BATCH = 16
-"""The most prompts that are answered together."""
+TRAINING_BATCH = 64
+"""The most prompts that are answered together, for a user and for training."""
+LEAST_SAVED_TOKENS = 64
+"""A common prefix of the prompts gets a pass of its own if that saves this many tokens."""
+_LEAST_EXPONENT = -80.0
+"""Below it, probabilities in float32 are subnormal, which is slow."""
 _CACHE_NAMES = ("cache", "past_key_values", "cache_params")
 """What models, and versions of transformers, call the argument and the output."""
 _UNCACHED = ("cpmant", "prophetnet")
@@ -45,6 +52,7 @@ class Prompt:
         stop: tokens that end the answer.
         base: answer with the adapters switched off.
         top_p: for sampling, instead of that of the model's ``generation_config.json``.
+        unfiltered: ignore that file and `top_p`, so that tokens are drawn with the model's own probabilities.
     """
 
     ids: tuple[int, ...]
@@ -55,6 +63,7 @@ class Prompt:
     stop: tuple[int, ...] = ()
     base: bool = False
     top_p: float | None = None
+    unfiltered: bool = False
 
     def __post_init__(self) -> None:
         if not self.ids or min(self.max_tokens, self.context) < 1 or not 0 <= self.temperature < math.inf:
@@ -67,6 +76,14 @@ class Prompt:
         if written and written[-1] in self.stop:
             return "end"
         return "length" if len(written) >= self.max_tokens else ""
+
+
+@dataclass(slots=True)
+class Draws:
+    """For each token of an unfiltered answer: its log-probability, and the entropy of its distribution in nats."""
+
+    log_probabilities: list[float] = field(default_factory=list[float])
+    entropies: list[float] = field(default_factory=list[float])
 
 
 class _Interface:
@@ -94,8 +111,27 @@ class _Interface:
         return has_positions and "attention_mask" in self.arguments and stage_cache(self.config) is not None
 
 
+def cache_elements(model: nn.Module) -> int:
+    """The keys and values that one token adds to the cache; 0 if the model's configuration does not tell."""
+    config = _Interface(model).config
+    text = None if config is None else config.get_text_config()
+
+    def size(name: str) -> int:
+        value = getattr(text, name, 0)
+        return value if isinstance(value, int) else 0
+
+    heads = size("num_attention_heads")
+    width = size("head_dim") or size("hidden_size") // max(1, heads)
+    return 2 * size("num_hidden_layers") * (size("num_key_value_heads") or heads) * width
+
+
 def batches(
-    model: nn.Module, prompts: Sequence[Prompt], most_tokens: int, *, in_float64: bool = False
+    model: nn.Module,
+    prompts: Sequence[Prompt],
+    most_tokens: int,
+    *,
+    in_float64: bool = False,
+    most_prompts: int = BATCH,
 ) -> list[list[int]]:
     """The indices of the prompts, in groups that one `Decoder` can answer.
 
@@ -109,7 +145,7 @@ def batches(
     def fit_together(members: Sequence[Prompt]) -> bool:
         length = max(len(prompt.ids) for prompt in members) + max(prompt.max_tokens for prompt in members)
         longest = min(most_tokens // len(members), interface.rescaled_at or math.inf, *(p.context for p in members))
-        return len(members) <= BATCH and length <= longest and members[0].base == members[-1].base
+        return len(members) <= most_prompts and length <= longest and members[0].base == members[-1].base
 
     groups: list[list[int]] = []
     for index in sorted(range(len(prompts)), key=lambda index: (prompts[index].base, len(prompts[index].ids))):
@@ -127,10 +163,18 @@ class Decoder:
         prompts: by any number that identifies them.
         device: where the model takes its inputs.
         layers: for a pipeline stage, the paths of the modules that it runs; the stage skips the others.
+        shares_prefixes: a whole model computes what all prompts begin with, such as a system prompt, once. The padding
+            then follows it, so the model must be one that takes prefix trees.
     """
 
     def __init__(
-        self, model: nn.Module, prompts: Mapping[int, Prompt], device: torch.device, layers: Sequence[str] | None = None
+        self,
+        model: nn.Module,
+        prompts: Mapping[int, Prompt],
+        device: torch.device,
+        layers: Sequence[str] | None = None,
+        *,
+        shares_prefixes: bool = False,
     ) -> None:
         self._model = model
         self._device = device
@@ -142,42 +186,54 @@ class Decoder:
         self._options: dict[str, Any] = {"logits_to_keep": 1} if "logits_to_keep" in interface.arguments else {}
         start = (_decoder_start(interface.settings, interface.config),) if interface.translates else None
         self._rows = {index: _Row(prompt, start or prompt.ids, interface.settings) for index, prompt in prompts.items()}
+        self.draws = {index: row.draws for index, row in self._rows.items()}
+        self._places: dict[int, int] = {}  # each answer's row in the last pass
         self._cache: Any = None
         self._cached = 0  # the number of positions in it
         self._encoded: Tensor | None = None
         self._width = max(len(prompt.ids) for prompt in prompts.values())
         self._is_padded = any(len(prompt.ids) < self._width for prompt in prompts.values())
+        self._prefix = _common_prefix(prompts.values()) if shares_prefixes and self._caches and not layers else ()
 
     def next_tokens(self, written: Mapping[int, Sequence[int]]) -> dict[int, int]:
-        """The token after each of these answers. It calls the model once.
+        """The token after each of these answers. A stage's model is called once.
 
         Args:
             written: those answers of the last call that go on, each with one more token.
         """
-        self._keep_only(written)
-        sequences = [[*row.start, *written[index]] for index, row in self._rows.items()]
-        logits = self._logits(sequences).cpu()
-        rows = zip(self._rows.items(), sequences, logits, strict=True)
-        return {index: row.draw(ids, scores) for (index, row), ids, scores in rows}
-
-    def _keep_only(self, written: Mapping[int, Sequence[int]]) -> None:
-        if len(written) == len(self._rows):
-            return
-        places = torch.tensor([k for k, index in enumerate(self._rows) if index in written], device=self._device)
         self._rows = {index: row for index, row in self._rows.items() if index in written}
-        if self._cache is not None:
-            self._cache.batch_select_indices(places)
-        if self._encoded is not None:
-            self._encoded = self._encoded[places]
+        sequences = {index: [*row.start, *written[index]] for index, row in self._rows.items()}
+        distinct = self._select_distinct(written)
+        rows = [self._rows[index] for index in distinct]
+        logits = self._logits(rows, [sequences[index] for index in distinct]).cpu()
+        return {index: row.draw(sequences[index], logits[self._places[index]]) for index, row in self._rows.items()}
 
-    def _logits(self, sequences: Sequence[list[int]]) -> Tensor:
+    def _select_distinct(self, written: Mapping[int, Sequence[int]]) -> list[int]:
+        """One of each set of answers that are equal so far, with their prompts. The cache gets one row for each."""
+        before = self._places
+        equal: dict[Hashable, list[int]] = {}
+        for index, row in self._rows.items():
+            equal.setdefault((before[index], written[index][-1]) if before else row.prompt.ids, []).append(index)
+        distinct = [indices[0] for indices in equal.values()]
+        self._places = {index: place for place, indices in enumerate(equal.values()) for index in indices}
+        if before and (kept := [before[index] for index in distinct]) != sorted({*before.values()}):
+            places = torch.tensor(kept, device=self._device)
+            if self._cache is not None:
+                self._cache.batch_select_indices(places)
+            if self._encoded is not None:
+                self._encoded = self._encoded[places]
+        return distinct
+
+    def _logits(self, rows: Sequence[_Row], sequences: Sequence[list[int]]) -> Tensor:
         interface = self._interface
-        padding = [0 if interface.translates else self._width - len(row.start) for row in self._rows.values()]
+        padding = [0 if interface.translates else self._width - len(row.start) for row in rows]
         length = padding[0] + len(sequences[0])
         if self._cache is None or length > self._context or length - 1 == interface.rescaled_at:
-            self._cache = self._empty_cache()
-            self._cached = 0
-        windows = [([0] * pad + ids)[-self._context :] for pad, ids in zip(padding, sequences, strict=True)]
+            self._cache = self._prefix_cache(len(rows)) if self._prefix else self._empty_cache()
+            self._cached = len(self._prefix)
+        shared = len(self._prefix)
+        padded = [[*self._prefix, *[0] * pad, *ids[shared:]] for pad, ids in zip(padding, sequences, strict=True)]
+        windows = [ids[-self._context :] for ids in padded]
         new = torch.tensor([window[self._cached :] for window in windows], device=self._device)
         options = dict(self._options)
         keeps = self._caches and (self._layers is None or self._cache is not None)
@@ -185,11 +241,12 @@ class Decoder:
             options |= {"use_cache": keeps, interface.cache_name: self._cache}
         inputs = new
         if interface.translates:
-            inputs, encoder_options = self._encoder_inputs()
+            inputs, encoder_options = self._encoder_inputs(rows)
             options |= {"decoder_input_ids": new, **encoder_options}
         elif self._is_padded:
-            positions = (torch.arange(length) - torch.tensor(padding)[:, None]).to(self._device)
-            options |= {"attention_mask": (positions >= 0).long(), "position_ids": positions[:, self._cached :].relu()}
+            columns = torch.arange(length)
+            mask = ((columns < shared) | (columns >= shared + torch.tensor(padding)[:, None])).long().to(self._device)
+            options |= {"attention_mask": mask, "position_ids": (mask.cumsum(1) - 1)[:, self._cached :].relu()}
         cache: Any = self._cache
         self._cached = len(windows[0])  # now, since the pass of any stage but the last ends with an exception
         with cache.passing(self._model, self._layers, new.shape[1]) if keeps and self._layers else nullcontext():
@@ -200,9 +257,9 @@ class Decoder:
                 self._encoded = output.encoder_last_hidden_state
         return logits_of(output)[:, -1]
 
-    def _encoder_inputs(self) -> tuple[Tensor, dict[str, Any]]:
+    def _encoder_inputs(self, rows: Sequence[_Row]) -> tuple[Tensor, dict[str, Any]]:
         """The prompts, padded on the right, and the options that go with them."""
-        prompts = [torch.tensor(row.prompt.ids, device=self._device) for row in self._rows.values()]
+        prompts = [torch.tensor(row.prompt.ids, device=self._device) for row in rows]
 
         def padded(rows: Sequence[Tensor]) -> Tensor:
             return torch.stack([F.pad(row, (0, self._width - len(row))) for row in rows])
@@ -211,6 +268,12 @@ class Decoder:
         if self._is_padded:
             options["attention_mask"] = padded([torch.ones_like(ids) for ids in prompts])
         return padded(prompts), options
+
+    def _prefix_cache(self, rows: int) -> Any:
+        output = self._model(torch.tensor([self._prefix], device=self._device), use_cache=True, **self._options)
+        cache = getattr(output, str(self._interface.cache_name))
+        cache.batch_repeat_interleave(rows)
+        return cache
 
     def _empty_cache(self) -> Any:
         """None for a whole model, which makes the kind that it needs, and for a stage that cannot have one."""
@@ -221,16 +284,26 @@ class Decoder:
         return stage_cache(self._interface.config)
 
 
+def _common_prefix(prompts: Iterable[Prompt]) -> tuple[int, ...]:
+    """What they all begin with, without the last token of any; nothing if sharing it would save too little."""
+    distinct = sorted({prompt.ids for prompt in prompts})
+    length = min(shared_length(distinct[0], distinct[-1]), min(map(len, distinct)) - 1)
+    return distinct[0][:length] if length * (len(distinct) - 1) >= LEAST_SAVED_TOKENS else ()
+
+
 class _Row:
     """Draws the tokens of one answer, which follow the ids `start`."""
 
     def __init__(self, prompt: Prompt, start: Sequence[int], settings: Any) -> None:
         self.prompt = prompt
         self.start = start
+        self.draws = Draws()
         self._penalties, self._filters = _processors(settings, prompt) if settings is not None else ([], [])
         self._generator = torch.Generator().manual_seed(prompt.seed)
 
     def draw(self, ids: list[int], logits: Tensor) -> int:
+        if self.prompt.unfiltered:
+            return self._draw_unfiltered(logits)
         scores = logits.double()[None]
         so_far = torch.tensor([ids])
         for penalty in self._penalties:
@@ -241,6 +314,25 @@ class _Row:
         for keep in self._filters:
             scores = keep(so_far, scores)
         return draw(scores[0], 1.0, None, self._generator)
+
+    def _draw_unfiltered(self, logits: Tensor) -> int:
+        """With one random number; `torch.multinomial` draws one for every word of the vocabulary."""
+        temperature = self.prompt.temperature
+        scores = logits.to(torch.promote_types(logits.dtype, torch.float32)) / (temperature or 1.0)
+        log_probabilities = scores.log_softmax(0).clamp_(min=_LEAST_EXPONENT)
+        probabilities = log_probabilities.exp()
+        entropy = -float(probabilities @ log_probabilities)
+        if not math.isfinite(entropy):
+            raise FloatingPointError("its logits are not finite")
+        if temperature:
+            cumulative = probabilities.cumsum(0, dtype=torch.float64)
+            point = torch.rand((), dtype=torch.float64, generator=self._generator) * cumulative[-1]
+            token = int(torch.searchsorted(cumulative, point))
+        else:
+            token = int(scores.argmax())
+        self.draws.log_probabilities.append(float(log_probabilities[token]))
+        self.draws.entropies.append(entropy)
+        return token
 
 
 @contextmanager

@@ -194,6 +194,14 @@ def of_tokens(logits: Tensor | Logits, targets: Tensor) -> tuple[Tensor, Tensor]
     return _cross_entropy(logits.flatten(0, -2), targets.flatten())
 
 
+def token_losses(logits: Tensor | Logits, targets: Tensor) -> Tensor:
+    """The terms of the sum of `of_tokens`, in the shape of `targets`."""
+    if isinstance(logits, Logits) and not logits.is_computed:
+        return logits.token_losses(targets, IGNORE)
+    rows = _at_least_float32(logits.flatten(0, -2))
+    return F.cross_entropy(rows, targets.flatten(), ignore_index=IGNORE, reduction="none").view(targets.shape)
+
+
 def _cross_entropy(logits: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     total = F.cross_entropy(_at_least_float32(logits), targets, ignore_index=IGNORE, reduction="sum")
     return total, (targets != IGNORE).sum()

@@ -13,7 +13,7 @@ from torch.utils.data import Dataset
 from shoal.data import Corpus
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.job.model import NEXT_TOKEN, TASK_KEYS
+from shoal.job.model import NEXT_TOKEN, PRETRAINED, TASK_KEYS
 from shoal.models import heads, losses
 from shoal.models.build import Loss, load_loss
 from shoal.models.decoding import Prompt
@@ -47,12 +47,22 @@ class Defaults:
         small_models_whole: a small model trains all its parameters instead of an adapter.
         truncates_outliers: the sequence need not hold the longest records, because every sample is padded to it.
         sample_tokens: the length of the text that is generated before and after training.
+        rank: of the adapter.
     """
 
     records_per_step: int = 16
     small_models_whole: bool = False
     truncates_outliers: bool = False
     sample_tokens: int = 0
+    rank: int = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Metric:
+    """A mean that progress reports have in the field `name`. One with the `unit` "%" lies between 0 and 1."""
+
+    name: str
+    unit: str = ""
 
 
 class Task:
@@ -72,9 +82,16 @@ class Task:
     """Fused operators and pipeline stages are first tried on a miniature of a Hugging Face model."""
     causal: ClassVar[bool] = False
     """That trial also refuses a model that sees later tokens."""
+    has_common_prefixes: ClassVar[bool] = False
+    """A sample has several sequences that begin alike."""
 
     sample_name: ClassVar[str] = ""
     """What the loss and the throughput count; empty for tokens."""
+    target_name: ClassVar[str] = ""
+    """What they count instead, if that is not the sample."""
+    metrics: ClassVar[tuple[Metric, ...]] = ()
+    objective: ClassVar[str] = ""
+    """The metric that should rise, if the training loss says nothing. The held-out loss is its negative."""
     loss_unit: ClassVar[str] = "nats"
     accuracy_name: ClassVar[str] = "accuracy"
     accuracy_meaning: ClassVar[str] = ""
@@ -101,6 +118,13 @@ class Task:
         return self.head in heads.CLASSIFIERS
 
     @property
+    def shares_prefixes(self) -> bool:
+        """Whether those are computed as a prefix tree. That is tried on a miniature, which needs a known factory."""
+        model = self.job.model
+        is_built_in = model.factory == PRETRAINED and model.loss == NEXT_TOKEN
+        return self.has_common_prefixes and model.share_prefixes and is_built_in
+
+    @property
     def ignored_keys(self) -> list[str]:
         """The keys of ``[model]`` that only other tasks read."""
         return [key for key in TASK_KEYS if key not in self.keys]
@@ -124,6 +148,13 @@ class Task:
         """
         return _corpora.default(self.job)
 
+    def check(self, corpus: Corpus) -> None:
+        """Before a run starts, raise a `UserError` for whatever would make it fail."""
+
+    def cached_tokens(self, corpus: Corpus) -> int:
+        """The tokens in the key-value cache that plans leave room for, if it generates during training."""
+        return 0
+
     def loss(self) -> Loss:
         """The loss that the job names, or else `default_loss`.
 
@@ -146,6 +177,10 @@ class Task:
         ask for the same prompts and return the same batch, so derive random numbers from `step` and `samples`.
         """
         return corpus.train.batch(samples)
+
+    def optimised(self, batch: Batch) -> Batch:
+        """A batch of the corpus in a form for which the loss takes less work. Planners measure the original."""
+        return batch
 
     def factory_arguments(self, corpus: Corpus) -> dict[str, Any]:
         """What the model's factory gets if it has such parameters."""

@@ -48,6 +48,21 @@ class Generator(Task):
         return rate / 10, f"for all weights at a width of {width:,}"
 
 
+class Policy(Generator):
+    """A task that compares several answers to one prompt by their probabilities."""
+
+    continues_text = False
+    causal = True
+    always_chats = True
+    has_common_prefixes = True
+
+    def before_adapting(self, model: nn.Module) -> list[str]:
+        for module in model.modules():
+            if isinstance(module, nn.Dropout):
+                module.p = 0.0  # otherwise two passes would give an answer different probabilities
+        return super().before_adapting(model)
+
+
 class Scorer(Task, ABC):
     """A task whose model answers with its likeliest labels, through a pipeline of transformers."""
 

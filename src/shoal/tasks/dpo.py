@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -23,19 +23,16 @@ from shoal.errors import Notice, UserError
 from shoal.models import accuracy
 from shoal.models.build import Loss
 from shoal.models.decoding import adapter_off
-from shoal.models.lean.head import Logits, deferring
-from shoal.models.losses import ReferenceLoss, logits_of, of_tokens
+from shoal.models.losses import ReferenceLoss
+from shoal.models.prefix_tree import log_probabilities, trees_if_faster
 from shoal.tasks import _corpora
-from shoal.tasks._base import Question
-from shoal.tasks._families import Generator, Questions
+from shoal.tasks._base import Batch, Question
+from shoal.tasks._families import Policy, Questions
 
 
-class Dpo(Generator):
+class Dpo(Policy):
     purpose = "prefer the chosen answer to the rejected one"
     keys = ("dpo_beta",)
-    continues_text = False
-    causal = True
-    always_chats = True
     sample_name = "pair"
     accuracy_name = "reward accuracy"
     accuracy_meaning = "of pairs have the higher reward for the chosen answer"
@@ -65,11 +62,8 @@ class Dpo(Generator):
 
         return Questions(len(dataset), read) if isinstance(dataset, Sequences) else ()
 
-    def before_adapting(self, model: nn.Module) -> list[str]:
-        for module in model.modules():
-            if isinstance(module, nn.Dropout):
-                module.p = 0.0  # otherwise the model would differ from its reference at random
-        return super().before_adapting(model)
+    def optimised(self, batch: Batch) -> Batch:
+        return (*batch, *trees_if_faster(*batch)) if self.shares_prefixes else batch
 
     def learning_rate(self, width: int | None, *, adapter: bool) -> tuple[float, str]:
         rate, reason = super().learning_rate(width, adapter=adapter)
@@ -81,7 +75,7 @@ class PreferenceLoss(ReferenceLoss):
     """The DPO loss, summed over pairs. Its accuracy is the share of pairs whose chosen answer has the higher reward.
 
     A batch holds inputs and targets, both int64 [B, 2, T] and padded on the right: the chosen conversation, then the
-    rejected one.
+    rejected one. Their prefix trees may follow.
     """
 
     beta: float
@@ -102,14 +96,8 @@ class PreferenceLoss(ReferenceLoss):
 
 
 def _log_probabilities(model: nn.Module, batch: tuple[Tensor, ...]) -> Tensor:
-    inputs, targets = (tensor.flatten(0, 1) for tensor in batch)
-    with deferring(model):
-        logits = logits_of(model(inputs))
-    if isinstance(logits, Logits) and not logits.is_computed:
-        rows = [replace(logits, hidden=hidden) for hidden in logits.hidden.unbind()]
-    else:
-        rows = logits.unbind()
-    return -torch.stack([of_tokens(row, wanted)[0] for row, wanted in zip(rows, targets, strict=True)]).view(-1, 2)
+    inputs, targets, *trees = batch
+    return log_probabilities(model, inputs, targets, trees).sum(-1)
 
 
 strategy = Dpo

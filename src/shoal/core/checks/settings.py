@@ -45,6 +45,8 @@ def with_checked_model(job: Job, *, stored: Job | None = None) -> Job:
             action = "each record is padded instead (data.pack = false)" if may_pad else "start a fresh run to pad them"
             _notify(f"this architecture does not keep packed records apart: in a miniature, {cause}; {action}")
             job = job.with_values({"data.pack": False}) if may_pad else job
+        if task.shares_prefixes and verdicts.failure("prefixes"):
+            job = job.with_values({"model.share_prefixes": False})
         return _with_checked_kernels(job, verdicts) if task.checked else job
     except NoMiniature as error:
         return _with_safe_settings(job, str(error), may_pad=may_pad)
@@ -151,6 +153,8 @@ def _with_safe_settings(job: Job, cause: str, *, may_pad: bool) -> Job:
     if _is_packed(job) and may_pad:
         job = job.with_values({"data.pack": False})
         changes.append("data.pack = false")
+    if load_task(job).shares_prefixes:
+        job = job.with_values({"model.share_prefixes": False})
     if _operators(job)["fused"]:
         job = job.with_values({"model.kernels": "plain"})
         changes.append('model.kernels = "plain"')

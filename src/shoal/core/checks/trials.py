@@ -18,7 +18,7 @@ from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.tasks import load_task
 from shoal.errors import UserError
 from shoal.job import Job, published
-from shoal.models import hugging_face, lean, lora, miniature
+from shoal.models import hugging_face, lean, lora, miniature, prefix_tree
 from shoal.models.compact import Kind, compact
 from shoal.models.losses import IGNORE, logits_of, next_token
 from shoal.models.miniature import TOKENS, NoMiniature, describe
@@ -77,6 +77,20 @@ class Trials:
         """Whether records in one window have other logits than alone."""
         packed = partial(self._logits, self._ids, position_ids=_positions())
         return self._difference("packing", lambda: packed().split(LENGTHS, 1), self._alone)
+
+    def prefixes(self) -> str:
+        """Whether sequences have other gradients in a prefix tree than alone."""
+        if not prefix_tree.takes_trees(self._plain.config):
+            return "its attention takes no mask of a tree"
+        ids = self._ids[0]
+        inputs = torch.stack([ids[:12], torch.cat([ids[:4], ids[12:20]]), torch.cat([ids[:8], ids[20:24]])])[None]
+        targets = inputs.roll(-1, -1)
+
+        def run(trees: Sequence[Tensor]) -> Result:
+            torch.default_generator.manual_seed(0)
+            return _result(self._plain, [prefix_tree.log_probabilities(self._plain, inputs, targets, trees).sum()])
+
+        return self._difference("sharing prefixes", partial(run, prefix_tree.trees_of(inputs, targets)), run(()))
 
     def kernels(self, *, fused: bool, narrow: bool, packed: bool) -> str:
         """Whether Shoal's operators change the loss or the gradients.

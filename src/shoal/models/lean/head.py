@@ -95,15 +95,26 @@ class Logits(LazyTensor):
 
     def cross_entropy(self, targets: Tensor, ignore: int) -> Tensor:
         """The sum over all `targets` that are not `ignore`."""
+        return self._labelled_losses(targets, ignore, summed=True)[0]
+
+    def token_losses(self, targets: Tensor, ignore: int) -> Tensor:
+        """The cross entropy of each of the `targets`; 0 where it is `ignore`."""
+        losses, rows = self._labelled_losses(targets, ignore, summed=False)
+        if rows is not None:
+            losses = losses.new_zeros(targets.numel()).scatter(0, rows, losses.flatten())
+        return losses.view(targets.shape)
+
+    def _labelled_losses(self, targets: Tensor, ignore: int, *, summed: bool) -> tuple[Tensor, Tensor | None]:
+        """Their sum or a column of them, and their positions unless those are all."""
         hidden, targets = self.hidden.flatten(0, -2), targets.flatten()
-        counted = None
+        rows = counted = None
         if not is_fake(hidden):  # a planner's pass takes memory for all positions
             rows, counted = _rows_with(targets != ignore)
             hidden = hidden.index_select(0, rows)
             targets = targets[rows] if counted is None else targets[rows] * counted[:, 0]
         curve = _Curve(self.before, self.capped, self.after)
         inputs = (hidden, self.weight, self.bias, targets, curve, torch.is_grad_enabled(), self.labelled, counted)
-        return _CrossEntropy.apply(*inputs)  # type: ignore[return-value]
+        return _CrossEntropy.apply(*inputs, summed), rows  # type: ignore[return-value]
 
     def _then(self, step: Callable[[Tensor], Tensor], **changed: Any) -> Logits | Tensor:
         if self.is_computed:
@@ -218,6 +229,7 @@ class _CrossEntropy(torch.autograd.Function):
         learns: bool,
         labelled: float,
         counted: Tensor | None,
+        summed: bool,
     ) -> Tensor:
         x = hidden.to(compute_dtype(hidden))
         wide = torch.promote_types(x.dtype, torch.float32)
@@ -245,7 +257,8 @@ class _CrossEntropy(torch.autograd.Function):
         else:
             ctx.save_for_backward(x, weight, bias, targets, normalizer)
         losses = normalizer - chosen
-        return (losses if counted is None else losses.mul_(counted)).sum()
+        losses = losses if counted is None else losses.mul_(counted)
+        return losses.sum() if summed else losses
 
     @staticmethod
     @torch.autograd.function.once_differentiable
@@ -253,7 +266,7 @@ class _CrossEntropy(torch.autograd.Function):
         factor = gradients[0] * (ctx.curve.before * ctx.curve.after)
         factor = factor if ctx.counted is None else factor * ctx.counted
         if not ctx.trained:
-            return ctx.saved_tensors[0] * factor, None, None, None, None, None, None, None
+            return ctx.saved_tensors[0] * factor, None, None, None, None, None, None, None, None
         x, weight, bias, targets, normalizer = ctx.saved_tensors
         dx = torch.zeros_like(x, dtype=normalizer.dtype)
         dweight = x.new_zeros(weight.shape, dtype=dx.dtype) if ctx.needs_input_grad[1] else None
@@ -270,7 +283,7 @@ class _CrossEntropy(torch.autograd.Function):
                     _add_product(dweight[words], dz.T, x)
                 if dbias is not None:
                     dbias[words] = dz.sum(0)
-        return dx, dweight, dbias, None, None, None, None, None
+        return dx, dweight, dbias, None, None, None, None, None, None
 
 
 def _places(targets: Tensor, start: int, count: int) -> tuple[Tensor, Tensor]:

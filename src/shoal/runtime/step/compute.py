@@ -55,7 +55,7 @@ def fetch(
     elif tight and (packed := dynamically_packed(source)) is not None:
         batch = packed.joined_batch(samples, row)
     elif tight:
-        batch = getattr(source, "tight_batch", source.batch)(samples)
+        batch = loaded.task.optimised(getattr(source, "tight_batch", source.batch)(samples))
     else:
         batch = source.batch(samples)
     return tuple(t.to(device=device, dtype=dtype if t.is_floating_point() else t.dtype) for t in batch)
