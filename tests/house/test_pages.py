@@ -73,6 +73,10 @@ def test_the_guides_stay_short() -> None:
     assert sum(len(text.split()) for text in texts) <= 15_000
 
 
+def test_the_guide_to_reinforcement_learning_stays_short() -> None:
+    assert len((ROOT / "docs" / "reinforcement.md").read_text(encoding="utf-8").split()) <= 1_000
+
+
 def test_files_named_by_pages_exist() -> None:
     for page in PAGES:
         for name in re.findall(r"\b(?:benchmarks|examples|src|tests)/[\w/.-]*\w", page.read_text(encoding="utf-8")):

@@ -17,7 +17,7 @@ import forks
 
 ROOT = Path(__file__).parent.parent.parent
 GUIDES = "fine-tuning elastic machines large-models slow-links wrapper profiling troubleshooting limits design"
-GUIDES += " federated"
+GUIDES += " federated reinforcement"
 PAGES = {
     name: (ROOT / name).read_text(encoding="utf-8")
     for name in ("README.md", *(f"docs/{guide}.md" for guide in GUIDES.split()))
@@ -36,7 +36,15 @@ LISTEN = "cli/test_doctor.py::test_a_listener_is_tested_and_ends_with_ctrl_c"
 SITES = "cli/test_private_sites.py::test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round"
 ADAPTER = "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
 USED = "cli/test_serve.py::test_a_published_model_improves_and_is_served"
+REWARDED = "cli/test_rewards.py::test_a_model_learns_and_the_run_is_reported_and_exported"
 ELSEWHERE = {
+    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/reinforcement/colours.jsonl --reward pattern"
+    " --steps 16 --set grpo.max_tokens=10": REWARDED,
+    "shoal export runs/colours --out adapter": REWARDED,
+    "shoal finetune MODEL sums.jsonl --reward number --reward scores.py:is_brief=0.2": REWARDED,
+    "shoal join INVITATION --allow scores.py:is_brief": (
+        "cli/test_rewards.py::test_a_friend_who_allows_the_function_finishes_without_the_host"
+    ),
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct a.jsonl --host --private --set data.min_members=3"
     " --set mixing.secure=true": SITES,
     "shoal join INVITATION --data b.jsonl": SITES,

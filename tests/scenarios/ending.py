@@ -61,7 +61,9 @@ def _gather(session: Session) -> list[Member]:
         member.machine.free()
     late = [member for member in members if member.name == session.script.late]
     late = [member for member in late if member.has_trained and not member.running]
-    if sum(member.has_trained for member in members if member not in late) < session.needed:
+    if sum(member.has_trained for member in members if member not in late) < session.needed or (
+        session.script.rewarded and session.host in late
+    ):
         late = []
     away = [member for member in members if member not in late]
     for _ in range(3):  # one may give up because of what it met earlier, or while those it needs are still away
@@ -135,6 +137,8 @@ def _require_equal(adapters: dict[str, materials.Adapter | None]) -> materials.A
 
 def _equals_one_process(session: Session) -> bool:
     """A pool always does. All-reduce does unless members have trained apart, after which their models are averaged."""
+    if session.script.rewarded:  # rounding may change a sampled token
+        return False
     if session.script.kind == "pooled":
         return True
     if "mixing.name=all-reduce" not in session.script.settings:

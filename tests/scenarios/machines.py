@@ -26,7 +26,7 @@ from .pace import Brake
 DISK_MEGABYTES = 24
 DUMP_STACKS = signal.SIGRTMIN + 1
 """Makes a process write its threads' stacks to its standard error."""
-_STEP = re.compile(r"step (\d+)/\d+  (loss \S+  )?.*  (sent .*  received \S+ \w+)")
+_STEP = re.compile(r"step (\d+)/\d+  ((?:loss|reward) \S+  )?.*  (sent .*  received \S+ \w+)")
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,11 @@ RECORD_POSITIONS = 15
 """Of an average record."""
 WORDS = ("cod", "eel", "ray", "bass", "carp", "pike", "sole", "tuna")
 TEMPLATE = "{% for m in messages %}{{ m.content }}{{ ':' if m.role == 'user' else eos_token }}{% endfor %}"
+REWARD = "def first_token(completion_ids):\n    return [ids[0] / 256 for ids in completion_ids]\n"
+REWARD_SETTINGS = (
+    "grpo={rewards=['scores:first_token'], group=2, max_tokens=1}",  # a sampled marker must not become an input
+    "data.fields=['prompt', 'completion', 'completion']",  # the marker becomes a part of the prompt
+)
 Adapter = dict[str, torch.Tensor]
 
 

@@ -50,6 +50,7 @@ class Script:
         start: the command that starts the run, "finetune" or "host".
         settings: its ``--set`` options, beyond those of all scenarios.
         stalls: loading and some steps take longer than the peer deadline.
+        rewarded: the task is GRPO, with a reward function that only the host has.
         late: a member that, if it is away after the last action, returns only when the run has finished.
         reserve: further actions, which are played only while too few have taken effect.
         members: the slowness of each; the first is the host.
@@ -60,6 +61,7 @@ class Script:
     start: str = "finetune"
     settings: list[str] = field(default_factory=list)
     stalls: bool = False
+    rewarded: bool = False
     late: str = ""
     actions: list[Action]
     reserve: list[Action] = field(default_factory=list)
@@ -101,6 +103,7 @@ def draw(seed: int) -> Script:
         actions=actions,
         members={name: generator.choice(SLOWNESS) for name in names},
         reserve=cast.draw(2 * LEAST_ACTIONS),
+        rewarded=kind != "private" and generator.random() < 0.25,
     )
 
 

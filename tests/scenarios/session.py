@@ -135,7 +135,8 @@ class Session:
         (root / "screens").mkdir()
 
     def new_member(self, name: str, slowness: float) -> Member:
-        brake = Brake(self.pace, slowness, self.batch, self.script.stalls, self.script.start == "finetune")
+        joined_rows = self.script.start == "finetune" or self.script.rewarded
+        brake = Brake(self.pace, slowness, self.batch, self.script.stalls, joined_rows)
         return Member(Machine(name, self.root / "homes" / name), brake)
 
     def log(self, text: str) -> None:
@@ -173,6 +174,9 @@ class Session:
             *([f"mixing.period={PERIOD}"] if private else []),
             *script.settings,
         ]
+        if script.rewarded:
+            (machine.work / "scores.py").write_text(materials.REWARD)
+            settings += materials.REWARD_SETTINGS
         return [*words, *self.offer, *(word for setting in settings for word in ("--set", setting))]
 
     @property
@@ -232,8 +236,8 @@ class Session:
         """Whether the manual promises that `members` find each other and train."""
         if len(members) < self.needed:
             return False
-        if self.host not in members and self.script.kind == "pooled":
-            return False  # nobody else need have all of the base model
+        if self.host not in members and (self.script.kind == "pooled" or self.script.rewarded):
+            return False  # nobody else need have all of the base model, or the reward function
         if self.host not in members and not any(member.has_model for member in members):
             return False
         reached = {members[0]}

@@ -30,6 +30,7 @@ def test_seeds_give_different_scripts_that_cover_every_action_in_every_kind_of_r
         of_kind = [script for script in scripts if script.kind == kind]
         assert {action.verb for script in of_kind for action in script.actions} == verbs
         assert len({(script.start, script.stalls) for script in of_kind}) == 4
+        assert any(script.rewarded for script in of_kind) == (kind != "private")
 
 
 def test_a_printed_script_replays_its_seed() -> None:
@@ -62,7 +63,7 @@ def test_the_fixed_scenarios_keep_all_invariants(tmp_path: Path) -> None:
     """In one command, so that they share its imports and wait side by side."""
     scripts = sorted(str(path) for path in (HERE / "fixed").glob("*.toml"))
     results = tmp_path / "results.jsonl"
-    options = ["--jobs", "3", "--out", str(tmp_path), "--results", str(results)]
+    options = ["--jobs", "4", "--out", str(tmp_path), "--results", str(results)]
     argv = [sys.executable, "-m", "tests.scenarios", *scripts, *options]
     ended = subprocess.run(argv, cwd=HERE.parents[1], capture_output=True, text=True, check=False)
     if "cannot create network and mount namespaces" in ended.stderr:
@@ -70,5 +71,6 @@ def test_the_fixed_scenarios_keep_all_invariants(tmp_path: Path) -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
     checks = {result["name"]: set(result["checks"]) for result in map(json.loads, results.read_text().splitlines())}
     assert checks["pool"] >= {"full disk", "one process"}
+    assert "rewards" in checks
     assert checks["private"] >= {"late member"}
     assert checks["replicas"] >= {"full disk", "one process"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
@@ -12,7 +12,7 @@ import typer
 
 from shoal.cli import joining, training
 from shoal.cli.completion import complete_task
-from shoal.cli.options import Overrides, memory_limit
+from shoal.cli.options import Overrides, function_name, memory_limit
 from shoal.cli.waiting import starting, waiting
 from shoal.errors import UserError
 from shoal.utils import limits, toml
@@ -23,6 +23,7 @@ Examples:
   shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct questions.jsonl
   shoal finetune HuggingFaceTB/SmolLM2-360M-Instruct chats.jsonl --host --memory "1 GB"
   shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct notes.jsonl --host --private
+  shoal finetune HuggingFaceTB/SmolLM2-360M-Instruct sums.jsonl --reward number
   shoal finetune distilbert/distilbert-base-uncased reviews.csv --epochs 1
   shoal finetune microsoft/resnet-50 photos --set optimizer.lr=1e-4
 """
@@ -48,6 +49,14 @@ def finetune(
             "--task",
             help="What to learn; see `shoal list tasks` (default: from the model and the data).",
             autocompletion=complete_task,
+        ),
+    ] = None,
+    rewards: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--reward",
+            metavar="NAME[=WEIGHT]",
+            help="Learn from a reward, with GRPO: exact, number, pattern, json or FILE.py:FUNCTION; repeatable.",
         ),
     ] = None,
     system: Annotated[
@@ -90,6 +99,7 @@ def finetune(
 
     given = {"data.validation": validation, "model.task": task, "run.epochs": epochs, "run.steps": steps}
     given["data.system"] = system
+    given |= _reward_settings(rewards or ())
     local = {"memory": memory, "workers": workers, "runs": None if runs == Path("runs") else runs}
     flags = [f"{key}={toml.inline(value)}" for key, value in given.items() if value is not None]
     with ForkServer.started_early(starting(silent=as_json), pretrained_modules()), ExitStack() as stack:
@@ -128,6 +138,19 @@ def finetune(
         else:
             workers = workers or finetuning.default_workers(settings)
             training.train(file, workers=workers, **common)
+
+
+def _reward_settings(rewards: Sequence[str]) -> dict[str, Any]:
+    names = []
+    weights = []
+    for reward in rewards:
+        name, has_weight, weight = reward.partition("=")
+        names.append(function_name(name))
+        try:
+            weights.append(float(weight) if has_weight else 1.0)
+        except ValueError:
+            raise UserError("its weight is no number", key="--reward", value=reward, hint=f"write {name}=0.5") from None
+    return {"grpo.rewards": names or None, "grpo.weights": weights if {*weights} - {1.0} else None}
 
 
 def _words(options: Mapping[str, Any]) -> list[str]:

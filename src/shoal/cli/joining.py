@@ -235,6 +235,7 @@ def join(
     }
     if min_members is not None:
         local["settings"]["data.min_members"] = min_members
+    allowed_names = {*(allow or ()), *map(options.function_name, allow or ())}
     pasted = None if isinstance(found, Path) else found
     folder = RunFolder(found) if isinstance(found, Path) else known_runs.folder_of(found.admits.run, runs)
     if pasted is not None and folder is not None:
@@ -246,13 +247,13 @@ def join(
 
         download: dict[str, Any] = {
             "home": Path.cwd(),
-            "allowed": allow or (),
+            "allowed": allowed_names,
             "progress": progress,
             "data": data or (),
         }
         if folder is not None:
             prepared = prepare_rejoin(folder, label=name, invitation=pasted, **download, **local)
-            prepared = prepared or prepare_alone(folder, label=name, data=data or (), **local)
+            prepared = prepared or prepare_alone(folder, label=name, data=data or (), allowed=allowed_names, **local)
         else:
             assert pasted is not None
             label = name or this_machine()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, TypeVar
@@ -101,3 +102,12 @@ def memory_limit(text: str | None) -> float | None:
     if nbytes is not None and nbytes <= 0:
         raise UserError("a worker needs memory", key="--memory", value=nbytes, hint='write "4 GB"')
     return nbytes
+
+
+def function_name(text: str) -> str:
+    """``folder.file:function`` for ``folder/file.py:function`` below the working folder; any other `text` as it is."""
+    file, _, function = text.rpartition(":")
+    path = Path(os.path.abspath(file))
+    if path.suffix != ".py" or not path.is_relative_to(Path.cwd()):
+        return text
+    return f"{'.'.join(path.relative_to(Path.cwd()).with_suffix('').parts)}:{function}"

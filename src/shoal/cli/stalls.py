@@ -10,6 +10,7 @@ from shoal.utils.text import size
 ACTIVITIES = {
     "load": "loading the model",
     "evaluate": "evaluating",
+    "reward": "waiting for a reward function",
     "mean": "evaluating",
     "sample": "generating text",
     "plan": "planning",

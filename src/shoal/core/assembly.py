@@ -71,7 +71,7 @@ def preview(job: Job, corpus: data.Corpus, *, keep: bool) -> LoadedJob:
     job = task.job
 
     def key() -> str:
-        tables = job.model_dump(mode="json", include={"model": True, "data": True, "run": {"seed"}})
+        tables = job.model_dump(mode="json", include={"model": True, "data": True, "grpo": True, "run": {"seed"}})
         return repr(("skeleton", _base_key(task, corpus), tables, job.run.precision == "float64", may_slice(job)))
 
     def make() -> LoadedJob:

@@ -233,7 +233,14 @@ def _preference(job: Job) -> Preference:
 
 
 def _graph_key(job: Job, loaded: LoadedJob, purpose: str) -> str:
-    tables = {"model": True, "data": True, "folder": True, "run": {"seed", "precision"}, "plan": {"layers"}}
+    tables = {
+        "model": True,
+        "data": True,
+        "grpo": True,
+        "folder": True,
+        "run": {"seed", "precision"},
+        "plan": {"layers"},
+    }
     described = job.model_dump(mode="json", include=tables)
     how = [
         fake_tensors.has_fake_parameters(loaded.model),
@@ -306,11 +313,11 @@ def _is_stateless(corpus: data.Corpus) -> bool:
 
 def _corpus_key(job: Job) -> str:
     """The settings that a corpus may depend on. A branch on the Hub is the same as its commit."""
-    model = job.model.model_dump(exclude={"adapt", "kernels"})
+    model = job.model.model_dump(exclude={"adapt", "kernels", "share_prefixes"})
     if job.model.pretrained is not None:
         with suppress(UserError):  # loading reports it
             model["revision"] = published.model_folder(job).name
-    return repr(("corpus", job.folder, model, job.data.model_dump(), job.run.seed))
+    return repr(("corpus", job.folder, model, job.data.model_dump(), job.grpo, job.run.seed))
 
 
 def _open_corpus(task: Task) -> data.Corpus:

@@ -97,14 +97,12 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
     config |= config.get("text_config") or {}
     saved = generation_settings(job).get("eos_token_id", config.get("eos_token_id"))
     ends = [*_learned_end(template), *tokenizer.end, *(saved if isinstance(saved, list) else [saved])]
-    lengths = [config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len")]
-    unlimited = job.data.sequence if job.model.pretrained is None else 1 << 20  # as for ALiBi or a recurrent model
     return Prompting(
         tokenizer=tokenizer,
         template=template,
         translates=task.translates,
         ends=tuple(dict.fromkeys(end for end in ends if isinstance(end, int) and 0 <= end < tokenizer.vocab)),
-        context=next((length for length in lengths if isinstance(length, int) and length > 0), unlimited),
+        context=published.context_length(job),
         system=system_prompt_of(corpus) or job.data.system,
         slides=job.model.pretrained is None,
     )

@@ -75,6 +75,8 @@ def task_of(job: Job) -> str:
     """
     if job.model.task != "auto":
         return job.model.task
+    if job.grpo.rewards:
+        return "grpo"
     loss = job.model.loss
     source = job.data.source
     if source == "images":

@@ -30,6 +30,7 @@ from shoal.job.tables import (
     Simulate,
     Table,
 )
+from shoal.job.tables.rewards import Grpo
 from shoal.utils import registry, schema, toml
 from shoal.utils.files import Source, check
 from shoal.utils.toml import KeyPath
@@ -58,6 +59,7 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
     )
     model: Model = Field(default_factory=Model)
     data: Data = Field(default_factory=Data)
+    grpo: Grpo = Field(default_factory=Grpo)
     batch: Batch = Field(default_factory=Batch)
     optimizer: Optim = Field(default_factory=Optim)
     schedule: Schedule = Field(default_factory=Schedule)
@@ -116,6 +118,12 @@ class Job(Table):  # noqa: PLW1641 (it holds dicts, so it has no hash)
         if self.mixing.name == AUTO or self.mixing.group:
             problem = "with private data, all parameters are synchronised by one federated algorithm"
             raise WrongValueError(problem, "leave it out", key="mixing.group" if self.mixing.group else "mixing.name")
+        return self
+
+    @model_validator(mode="after")
+    def _rewards_are_used(self) -> Job:
+        if self.grpo.rewards and self.model.task not in (AUTO, "grpo"):
+            raise WrongValueError("this task does not learn from rewards", "leave it out", key="model.task")
         return self
 
     @model_validator(mode="after")

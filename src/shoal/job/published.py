@@ -94,3 +94,12 @@ def pinned(job: Job, *, weights: bool) -> Job:
         if origin(job) is None:
             return job
     return job.with_values({"model.revision": model_folder(job, weights=weights).name})
+
+
+def context_length(job: Job) -> int:
+    """The most tokens that the job's model can see."""
+    config = configuration(job)
+    config |= config.get("text_config") or {}
+    lengths = [config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len")]
+    unlimited = job.data.sequence if job.model.pretrained is None else 1 << 20  # as for ALiBi or a recurrent model
+    return next((length for length in lengths if isinstance(length, int) and length > 0), unlimited)

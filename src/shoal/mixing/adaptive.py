@@ -71,7 +71,9 @@ class Adaptive(Base):
         early = any(sends_head_early(block.spec, nbytes, contributors) for block, nbytes in sizes.items())
         self.traits = replace(self.traits, lags=options.late, early_head=early and not options.late)
         received = sum(sizes.values()) * (contributors if options.hops == 1 else 1)
-        self._spares = Spares(self.world, context.idle, window=window_of(received))
+        self.spare_window = window_of(received)
+        """The steps by which a member without samples may lag."""
+        self._spares = Spares(self.world, context.idle, window=self.spare_window)
         self._sum = (OneHopSum if options.hops == 1 else CodedSum)(
             self.world, codec, feedback=True, spares=self._spares
         )

@@ -190,6 +190,8 @@ class Chain:
     def _kept(self, take: Take, held: _Activations, largest: Bytes, peak: Bytes) -> StageBytes[Bytes]:
         sums = (held.saved_sums, held.fixed_sums, self.sums["deferred_bytes"])
         saved, fixed, deferred, peak = map(self.padded, (*map(take, sums), peak))
+        if cache_bytes := self.problem.overhead.cache_bytes:  # adapters are spread over the blocks as the cache is
+            largest = largest + cache_bytes * take(self.trainable) / self.trainable[-1]
         return StageBytes(self._state(take), largest, saved, fixed, deferred, peak, self.problem.overhead.loading_bytes)
 
     def padded(self, activations: Any) -> Any:

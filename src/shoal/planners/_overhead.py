@@ -54,6 +54,7 @@ class Overhead:
         message_copies: buffers of a trainable tied weight on the device that owns it.
         evaluation_bytes: per trainable element, for the averaged model if replicas differ.
         summing_bytes: per trainable element, for other replicas' gradients, which may all arrive before being added.
+        cache_bytes: the key-value cache of all layers, for a task that generates.
     """
 
     process_bytes: float = 0.0
@@ -65,6 +66,7 @@ class Overhead:
     message_copies: int = 0
     evaluation_bytes: float = 0.0
     summing_bytes: float = 0.0
+    cache_bytes: float = 0.0
 
     @property
     def borrowed_copies(self) -> int:

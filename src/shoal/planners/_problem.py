@@ -8,7 +8,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import nn
 
 from shoal.cluster import Cluster
 from shoal.core import costs, link_codecs, loading
@@ -21,6 +20,7 @@ from shoal.core.streaming import refusal
 from shoal.data.packing import fill_of
 from shoal.data.text import TextCorpus
 from shoal.job import AUTO, Job
+from shoal.models.decoding import cache_elements
 from shoal.models.lean import attention
 from shoal.planners import _profile, sync
 from shoal.planners._blocks import blocks_of
@@ -99,14 +99,18 @@ def pose_cut(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, 
     with _attention_of(cluster):
         captured = loading.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
-    problem = _of_workers(job, pose(job, cluster, captured, loaded), loaded.model)
+    problem = _of_workers(job, pose(job, cluster, captured, loaded), loaded)
     problem = replace(problem, fill=fill_of(loaded.corpus))
     return loaded, problem if job.memory.name in (AUTO, "resident") else replace(problem, memory=job.memory.chosen)
 
 
-def _of_workers(job: Job, problem: Problem, model: nn.Module, mapped_share: float | None = None) -> Problem:
+def _of_workers(job: Job, problem: Problem, loaded: LoadedJob, mapped_share: float | None = None) -> Problem:
     """`problem` with the memory overhead and state sharding of real workers."""
+    model = loaded.model
     overhead = overhead_of(job, problem.cluster, model, mapped_share)
+    if tokens := loaded.task.cached_tokens(loaded.corpus):
+        item = loading.DTYPES[job.run.precision].itemsize
+        overhead = replace(overhead, cache_bytes=tokens * cache_elements(model) * item)
     return replace(
         problem,
         overhead=overhead,
@@ -134,7 +138,7 @@ def pose_whole(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob
     spared = elsewhere(loaded.model, len(cluster.peers)) if has_flag(job, "spreads") else 0
     graph = costs.as_graph(loaded.model, seen, share=share, elsewhere=spared)
     problem = _problem(job, cluster, graph, servers=servers, durations=took, linear=_fewer_bytes(job, loaded))
-    problem = _of_workers(job, problem, loaded.model, seen.mapped_share)
+    problem = _of_workers(job, problem, loaded, seen.mapped_share)
     if job.plan.recompute:
         problem = replace(problem, forgotten_bytes=_forgotten(job, cluster, loaded, seen.pass_bytes))
     if job.memory.name in (AUTO, "resident"):

@@ -28,7 +28,7 @@ class StageBytes(Generic[Bytes]):
 
     Args:
         state: parameters, gradients, optimizer state and buffers.
-        largest: the temporary gradient that is about to be accumulated.
+        largest: the temporary gradient that is about to be accumulated, and any key-value cache.
         fixed: saved per micro-batch, independent of its size.
         saved, deferred, peak: per sample; see `shoal.core.graph.Layer`.
         loading: needed in addition to `state` while weights are loaded.

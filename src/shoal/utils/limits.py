@@ -21,5 +21,9 @@ LAYERS, WIDTH = 4_096, 1 << 17
 """Size of a built-in model."""
 RANK = 16_384
 """Rank of an adapter."""
+GROUP = 1_024
+"""Answers to one prompt in reinforcement learning."""
+ANSWER = 32_768
+"""Tokens of such an answer."""
 STEPS = 10**12
 """Steps of a run."""

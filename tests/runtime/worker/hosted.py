@@ -52,6 +52,7 @@ class Members:
     plan: Plan
     cluster: Cluster
     root: Path
+    own_jobs: Mapping[Peer, Job] = field(default_factory=dict)
 
     def run(
         self,
@@ -70,7 +71,7 @@ class Members:
             try:
                 session.outcomes[me] = await work(
                     world,
-                    self.job,
+                    self.own_jobs.get(me, self.job),
                     self.plan,
                     folder=RunFolder(self.root / me).make(),
                     resume=True,

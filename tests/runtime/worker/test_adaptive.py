@@ -360,14 +360,14 @@ def test_reported_throughput_is_the_sum_over_members(make_job: MakeJob, alone: P
 def test_samples_seen_twice_are_counted(make_job: MakeJob, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Compared with what the members really drew. With local steps each half has work that the other never heard of."""
     drawn = Counter[int]()
-    original = Trainer._samples
+    original = Trainer.samples
 
     def samples(self: Trainer, t: int) -> Sequence[int]:
         result = original(self, t)
         drawn.update(result)
         return result
 
-    monkeypatch.setattr(Trainer, "_samples", samples)
+    monkeypatch.setattr(Trainer, "samples", samples)
     random = Random(seed)
     cut = Partition((("p0000",),), random.uniform(0.3, 1.0), random.uniform(0.6, 1.0))
     played = train(make_job(*RUN, 'mixing={name="decoupled-diloco", period=8}'), homes(2, FAST), cut)

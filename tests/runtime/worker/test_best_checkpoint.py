@@ -47,7 +47,7 @@ def overfit(patch: pytest.MonkeyPatch, after: int = BEST_STEP) -> None:
 
 
 def best_model(members: Members, peer: str) -> dict[str, torch.Tensor]:
-    with pytest.warns(Notice, match=f"using step {BEST_STEP}, which had the lowest"):
+    with pytest.warns(Notice, match=f"using step {BEST_STEP}, which did best"):
         stored = chosen(members.root / peer / "checkpoints", None)
     export(members.job, stored, members.root / peer / "best")
     return load_file(members.root / peer / "best" / FILE)

@@ -195,13 +195,13 @@ def test_no_sample_is_lost(
     """What a lost worker has learnt since the others heard of it is learnt again, and everything else once; also if
     others came in between, so many seconds before."""
     drawn = dict[tuple[Peer, int], list[int]]()
-    original = Trainer._samples
+    original = Trainer.samples
 
     def samples(self: Trainer, t: int) -> Any:
         drawn[self.world.me, t] = result = list(original(self, t))
         return result
 
-    monkeypatch.setattr(Trainer, "_samples", samples)
+    monkeypatch.setattr(Trainer, "samples", samples)
     job = make_job(*RUN, MIXINGS["diloco"])
     arrivals = [Arrive(f"p{3 + k:04d}", at - before) for k, before in enumerate(came)]
     outcomes, reports = train(job, 3 + len(came), *arrivals, Crash("p0001", at), first=3)

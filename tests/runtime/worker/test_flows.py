@@ -84,7 +84,7 @@ def gathered(job_file: Path, faults: Sequence[Crash] = (), seed: int = 0) -> tup
             stage.watch.begin()
         assert isinstance(parts.trainer, FlowTrainer)
         parts.trainer._steps = 1  # the plain ways will do
-        micros = micro_batches(parts.trainer._samples(0), 2)
+        micros = micro_batches(parts.trainer.samples(0), 2)
         step = parts.trainer._begin(0, micros, lambda key: None)
         await step.compute()
         await step.seal()
@@ -139,7 +139,7 @@ def test_a_peer_that_computes_nothing_keeps_its_time_per_micro_batch(job_file: P
         trainer = assemble(world, job, plan).trainer
         assert isinstance(trainer, FlowTrainer)
         trainer._steps = 1  # no search
-        trainer._samples = lambda t: range(2)
+        trainer.samples = lambda t: range(2)
         before = trainer._finder(0, 1)._seconds
         await trainer.step(0)
         return before, trainer._finder(1, 1)._seconds

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import math
 import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from decimal import Decimal
 from statistics import NormalDist, fmean
 
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.utils.answers import final_number, is_json
+
 CONFIDENCE = 0.95
 RESAMPLES = 1000
-_NUMBER = re.compile(r"(?:(?<![\w)])-)?(?:[0-9]{1,3}(?:,[0-9]{3})+(?![0-9])|[0-9]+|(?<![\w.])(?=\.[0-9]))(?:\.[0-9]+)?")
 _UNSPACED = "\u0e00-\u0e7f\u3040-\u30ff\u3400-\u9fff"
 """Thai, kana and Chinese characters, which have no spaces between words."""
 _WORD = re.compile(rf"[{_UNSPACED}]|[^\W{_UNSPACED}]+")
@@ -42,24 +41,6 @@ def _wilson(share: float, count: int) -> Score:
     centre = (share + z**2 / (2 * count)) / (1 + z**2 / count)
     radius = z * math.sqrt(share * (1 - share) / count + z**2 / (4 * count**2)) / (1 + z**2 / count)
     return Score(value=share, low=max(0.0, centre - radius), high=min(1.0, centre + radius), count=count)
-
-
-def final_number(text: str) -> Decimal | None:
-    """The last number in `text`, in which commas may separate thousands."""
-    numbers = _NUMBER.findall(text.replace("\N{MINUS SIGN}", "-"))
-    return Decimal(numbers[-1].replace(",", "")) if numbers else None
-
-
-def is_json(text: str) -> bool:
-    """Whether all of `text` is a JSON object or array."""
-
-    def refuse(constant: str) -> None:
-        raise ValueError(constant)
-
-    try:
-        return isinstance(json.loads(text, parse_constant=refuse), dict | list)
-    except (ValueError, RecursionError):
-        return False
 
 
 def token_f1(answer: str, reference: str) -> float:

@@ -98,6 +98,8 @@ class Reported:
     """By all workers so far."""
     evaluators: dict[int, frozenset[str]] = field(default_factory=dict)
     """With private data, the members whose losses make up the held-out loss."""
+    fields: dict[str, dict[int, dict[str, Any]]] = field(default_factory=lambda: {"step": {}, "eval": {}})
+    """The whole reports, by kind and step."""
 
     def comparable_held_out(self, also: int | None = None) -> dict[int, float]:
         """The held-out losses on the same data as the last one, and that of the step `also`."""
@@ -118,6 +120,7 @@ def reported(folder: RunFolder) -> Reported:
                 for name, values in series[line["kind"]].items():
                     if line.get(name) is not None:
                         values[int(line["step"])] = float(line[name])
+                found.fields[line["kind"]][int(line["step"])] = line
                 if line["kind"] == "eval" and "members" in line:
                     found.evaluators[int(line["step"])] = frozenset(line["members"])
                 if line["kind"] == "step":

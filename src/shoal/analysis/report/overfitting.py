@@ -36,14 +36,16 @@ def earlier_lowest(losses: Mapping[int, float], kept: int | None) -> Lowest | No
     if step is None or step == last:
         return None
     rise = losses[last] - losses[step]
-    overfitted = rise > max(LEAST_RISE, TOLERANCE * losses[step])
+    overfitted = rise > max(LEAST_RISE, TOLERANCE * abs(losses[step]))
     return Lowest(step=step, loss=losses[step], overfitted=overfitted, keeps_best=kept is not None)
 
 
-def overfitting_lines(lowest: Lowest, best_checkpoint: str | None) -> list[str]:
-    """The finding, and what to do about it."""
+def overfitting_lines(lowest: Lowest, best_checkpoint: str | None, objective: str = "") -> list[str]:
+    """The finding, and what to do about it. The loss is the negative of an `objective`, if there is one."""
     when = f"at step {lowest.step:,}" if lowest.step else "before training"
     lines = [f"the held-out loss was lowest {when} ({lowest.loss:.4f})"]
+    if objective:
+        lines = [f"the held-out {objective} was highest {when} ({0.0 - lowest.loss:.3g})"]
     if best_checkpoint is not None:
         lines.append(f"chat, evaluate, serve and export use {best_checkpoint}")
     if lowest.overfitted:

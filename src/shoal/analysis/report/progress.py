@@ -21,6 +21,7 @@ from rich.text import Text
 
 from shoal.analysis.report.contributions import Contributions, shares_text, speed_up_text
 from shoal.analysis.report.members import Results, result_lines
+from shoal.analysis.report.task_metrics import example_lines, metrics_in, metrics_text
 from shoal.core.tasks import described_task
 from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
@@ -59,6 +60,9 @@ class Progress:
     loss: float | None = None
     accuracy: float | None = None
     held_out_accuracy: float | None = None
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    held_out_metrics: Mapping[str, float] = field(default_factory=dict)
+    """The task's own, from the latest reports."""
     held_out: float | None = None
     held_out_step: int | None = None
     held_out_members: Results = field(default_factory=dict)
@@ -120,6 +124,7 @@ class Progress:
                 self.step, self.loss, self.tokens_per_s = fields["step"], fields["loss"], fields["tokens_per_s"]
                 self.sent_bytes, self.received_bytes = fields["sent_bytes"], fields["received_bytes"]
                 self.seconds, self.accuracy = fields["seconds"], fields.get("accuracy")
+                self.metrics = metrics_in(fields, self.task)
                 self.recent = Contributions()
                 self.recent.add(fields)
                 self.overall.add(fields)
@@ -129,6 +134,7 @@ class Progress:
                 if fields.get("members", {}).keys() != self.held_out_members.keys():
                     self.held_out_before = None  # it was measured on other data
                 self.held_out_accuracy, self.held_out_members = fields.get("accuracy"), fields.get("members", {})
+                self.held_out_metrics = metrics_in(fields, self.task)
                 if not fields["step"]:
                     self.held_out_before, self.pretrained = fields["loss"], True
                 self.baselines = fields.get("baselines") or self.baselines
@@ -295,7 +301,12 @@ class Live(Plain):
             Text(f"{clock(p.clock() - p.started)} elapsed", style="dim"),
         )
         figures = Table.grid(padding=(0, 2))
-        figures.add_row("loss", Text(nats(p.loss), style="bold"), "held-out", nats(p.held_out), p.reference)
+        metrics = Table.grid(padding=(0, 2))
+        if described_task(p.task).objective:
+            metrics.add_row("training", Text(metrics_text(p.metrics, p.task), style="bold"))
+            metrics.add_row("held-out", metrics_text(p.held_out_metrics, p.task))
+        else:
+            figures.add_row("loss", Text(nats(p.loss), style="bold"), "held-out", nats(p.held_out), p.reference)
         if p.accuracy is not None or p.held_out_accuracy is not None:
             shares = ["–" if share is None else f"{share:.1%}" for share in (p.accuracy, p.held_out_accuracy)]
             figures.add_row(described_task(p.task).accuracy_name, Text(shares[0], style="bold"), "held-out", shares[1])
@@ -307,7 +318,7 @@ class Live(Plain):
             lines.append(Text(p.activity, style="bold"))
         elif p.doing is not None and p.doing.phase != "training":
             lines.append(Text(f"{p.activity} …", style="dim"))
-        return Group(head, figures, *lines)
+        return Group(head, metrics, figures, *lines)
 
 
 def display(progress: Progress, *, as_json: bool = False, console: Console | None = None) -> Display:
@@ -343,7 +354,8 @@ def _accuracy(share: float | None, task: str) -> str:
 def _speed(p: Progress) -> str:
     """The throughput, or the step time where no tokens are counted (timing mode)."""
     if p.tokens_per_s:
-        return f"{count(p.tokens_per_s)} {described_task(p.task).sample_name or 'labelled token'}s/s"
+        task = described_task(p.task)
+        return f"{count(p.tokens_per_s)} {task.target_name or task.sample_name or 'labelled token'}s/s"
     return f"{show_seconds(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
 
 
@@ -370,6 +382,8 @@ def _line(report: Report, p: Progress) -> str:
             left = f"  {clock(p.time_left)} left" if p.time_left is not None else ""
             moved = f"sent {size(p.sent_bytes)}  received {size(p.received_bytes)}"
             loss = f"loss {nats(p.loss)}{_accuracy(p.accuracy, p.task)}  " if p.loss is not None else ""
+            if described_task(p.task).objective:
+                loss = f"{metrics_text(fields, p.task)}  "
             moved += f"  {epsilon_text(p.privacy)}" if p.privacy else ""
             work = f"  ({_work(p)})" if p.recent.shares else ""
             return f"step {p.step}/{p.steps}  {loss}{_speed(p)}  {moved}{left}{work}"
@@ -380,6 +394,9 @@ def _line(report: Report, p: Progress) -> str:
                 if p.privacy_shown
                 else f"privacy budget: {epsilon_text(fields)} spent at δ {fields['delta']:g}; {allowed}"
             )
+        case "eval" if described_task(p.task).objective:
+            results = f"step {fields['step']}/{p.steps}  held-out {metrics_text(fields, p.task)}"
+            return "\n".join([results, *example_lines(fields)])
         case "eval":
             more = f"  ({p.reference})" if p.reference else ""
             more += _accuracy(p.held_out_accuracy, p.task)

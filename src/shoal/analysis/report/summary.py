@@ -16,6 +16,7 @@ from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, export
 from shoal.analysis.report.overfitting import Lowest, earlier_lowest, overfitting_lines
 from shoal.analysis.report.progress import Progress, epsilon_text
+from shoal.analysis.report.task_metrics import metrics_in, metrics_text
 from shoal.core.state import checkpoint as checkpoints
 from shoal.core.tasks import described_task
 from shoal.data.accounting import Accounting
@@ -53,6 +54,7 @@ class Summary:
         speed_up: of their steps over this worker alone, estimated from its own speed in them.
         lowest: the lowest held-out loss, unless the last evaluation had it.
         best_checkpoint: of that step, if it was kept.
+        task_metrics: the task's own, "before" training and "after" it on held-out data, and in "training".
         task: says what a loss is counted per, and what the accuracies (from 0 to 1) mean.
     """
 
@@ -100,6 +102,7 @@ class Summary:
     speed_up: float | None = None
     lowest: Lowest | None = None
     best_checkpoint: str | None = None
+    task_metrics: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -146,6 +149,8 @@ class Summary:
             after = "" if self.held_out_loss is None else f", {self.held_out_loss:.4f} after"
             texts.append(f"held-out {self.held_out_before:.4f} before training{after}")
         rows = [("" if n else "loss", text) for n, text in enumerate(filter(None, [*texts, self.verdict]))]
+        if task.objective:
+            rows = self._task_metrics()
         shares = [("held-out", self.held_out_accuracy), ("training", self.train_accuracy)]
         if text := ", ".join(f"{name} {share:.1%}" for name, share in shares if share is not None):
             rows.append(("accuracy", f"{text} {task.accuracy_meaning}".rstrip()))
@@ -166,12 +171,20 @@ class Summary:
                 rows.append(("", f"ε {self.privacy['member_epsilon']:.3g} towards a member, which knows its own noise"))
         return rows
 
+    def _task_metrics(self) -> list[tuple[str, str]]:
+        return [
+            (label, f"{'' if label == 'training' else 'held-out '}{metrics_text(values, self.task)}")
+            for label, values in self.task_metrics.items()
+        ]
+
     def _overfitting(self) -> list[tuple[str, str]]:
         if self.lowest is None or not (self.lowest.overfitted or self.best_checkpoint):
             return []
+        objective = described_task(self.task).objective
         label = "overfitted" if self.lowest.overfitted else "best"
         return [
-            ("" if n else label, line) for n, line in enumerate(overfitting_lines(self.lowest, self.best_checkpoint))
+            ("" if n else label, line)
+            for n, line in enumerate(overfitting_lines(self.lowest, self.best_checkpoint, objective))
         ]
 
     def _missing(self) -> list[tuple[str, str]]:
@@ -281,6 +294,11 @@ def summarize(
     if status == "stopped" and world not in ("open", "joined") and lowest is not None and lowest.overfitted:
         is_over = True  # resuming it would not help
     prompt, sample_before = _sample_before(progress, folder)
+    task_metrics = {
+        "before": metrics_in(metrics.fields["eval"].get(0, {}), progress.task),
+        "after": progress.held_out_metrics if progress.held_out_step else {},
+        "training": progress.metrics,
+    }
     return Summary(
         name=name,
         folder=str(folder.root),
@@ -322,6 +340,7 @@ def summarize(
         missing=next((list(e.missing) for e in ends), []),
         work_shares=progress.overall.shares,
         lowest=lowest,
+        task_metrics={label: values for label, values in task_metrics.items() if values},
         best_checkpoint=best_checkpoint,
         speed_up=progress.overall.speed_up,
         again=max([progress.again, *(e.again for e in ends)]),

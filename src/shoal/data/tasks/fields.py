@@ -1,4 +1,4 @@
-"""Recognises the fields of labelled records, of preference pairs and of source-target pairs by their names."""
+"""Recognises the fields of labelled records, of prompts, of preference pairs and of source-target pairs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,16 @@ from typing import Any
 from shoal.data.content import plain
 from shoal.data.records import open_records
 from shoal.data.records.forms import check_given
-from shoal.data.records.names import CONVERSATIONS, PROMPTS, REJECTED, is_preference, preference_pair, side_of
+from shoal.data.records.names import (
+    ANSWERS,
+    CONVERSATIONS,
+    PROMPTS,
+    REJECTED,
+    TEXTS,
+    is_preference,
+    preference_pair,
+    side_of,
+)
 from shoal.data.splits import Splits, find_splits
 from shoal.errors import UserError
 
@@ -114,6 +123,22 @@ def preference_fields(records: Records, file: str, given: Sequence[str] | None) 
         )
     answers = sorted(given[-2:], key=lambda name: side_of(name) == REJECTED)
     return [(*given[:-2], answer) for answer in answers]
+
+
+def prompt_fields(records: Records, file: str, given: Sequence[str] | None) -> tuple[tuple[str, ...], str | None]:
+    """The fields of a prompt, and that of its right answer if there is one.
+
+    Raises:
+        UserError: they are not clear.
+    """
+    names = _names(records)
+    check_given(given, [*names.values()], file)
+    if given is not None and len(given) > 1:
+        return tuple(given[:-1]), given[-1]
+    prompt = given or _first_form([(name,) for name in (*PROMPTS, *CONVERSATIONS, *TEXTS)], names)
+    if not prompt:
+        raise _unclear(file, names, "the prompt", 'write fields = ["prompt"], or ["prompt", "answer"]')
+    return tuple(prompt), next((names[name] for name in ("answer", "ground_truth", *ANSWERS) if name in names), None)
 
 
 def source_and_target(records: Records) -> tuple[str, ...] | None:

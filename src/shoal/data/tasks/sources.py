@@ -15,7 +15,7 @@ from shoal.data.chat import load_template
 from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.splits import Splits, find_splits
-from shoal.data.tasks import labelled, masked, preferences, seq2seq, store
+from shoal.data.tasks import labelled, masked, preferences, prompts, seq2seq, store
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, SequenceCorpus
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
@@ -26,6 +26,7 @@ FORMAT = 4
 TEXT_TASKS: Mapping[str, tuple[Callable[[Request], Iterator[Entry]], type[Layout]]] = {
     "classification": (labelled.entries, labelled.Labelled),
     "dpo": (preferences.entries, preferences.Preferred),
+    "grpo": (prompts.entries, prompts.Prompted),
     "masked-lm": (masked.entries, masked.Masked),
     "seq2seq": (seq2seq.entries, seq2seq.Answered),
 }
@@ -73,6 +74,8 @@ def load_sequences(
     else:
         splits = find_splits(files, validation, base, held_out=held_out, records=records)
     settings = {"task": task, "vocab": words.vocab, "pad": 0}
+    if layout.has_bytes:
+        settings["separator"] = 256  # at least
     if layout.has_template:
         renderer = FormattingOnce(load_template(template, words, base))
         limit = sequence

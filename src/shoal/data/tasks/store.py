@@ -67,6 +67,8 @@ class Layout(ABC):
     has_prompts: ClassVar[bool] = False
     """Whether its samples are conversations, which may have a system prompt."""
     needs_records: ClassVar[bool] = True
+    has_bytes: ClassVar[bool] = False
+    """Whether a row holds bytes instead of tokens."""
 
     def __init__(self, settings: Mapping[str, Any]) -> None:
         self.settings = settings
@@ -146,8 +148,8 @@ class SequenceCorpus(Corpus):
         name_of: Callable[[str], str] = str,
     ) -> None:
         self.rows, self._load_tokenizer, settings = found, tokenizer, found.about["settings"]
-        self._layout = layout(settings)
-        splits = [Sequences(ids, int(settings["separator"]), self._layout) for ids in (found.train, found.held_out)]
+        self.layout = layout(settings)
+        splits = [Sequences(ids, int(settings["separator"]), self.layout) for ids in (found.train, found.held_out)]
         widths = [max(both) for both in zip(*(split.widths for split in splits), strict=True)]
         for split in splits:
             split.widths = widths
@@ -183,7 +185,7 @@ class SequenceCorpus(Corpus):
         return [
             Example(
                 title=str(places[index]) if index < len(places) else f"sample {index + 1}",
-                texts=self._layout.texts(split[index], self.tokenizer),
+                texts=self.layout.texts(split[index], self.tokenizer),
             )
             for index in range(min(count, len(split)))
         ]
@@ -230,7 +232,7 @@ def write(
         raise UserError("no record is left for training", key="data.files", hint=hint)
     classes = classes_of(spool.first_of_class, saved_labels, accounting, labels) if spool.first_of_class else {}
     orders = split(spool.digests, spool.training, held_out, spool.places, accounting, spool.lengths)
-    separator = max(settings["vocab"], len(classes))
+    separator = max(settings["vocab"], len(classes), settings.get("separator", 0))
     accounting.rename(alias)
     places = ([spool.places[k] for k in order[:NAMED] for _ in range(spool.counts[k])][:NAMED] for order in orders)
     about = {

@@ -259,7 +259,7 @@ class Pool(Membership):
             history.best = latest(status.best for status in reports.values())
             if state is not None and state.saved and is_last_step(self._job, state.step, history.best):
                 reports = await self._hand_over(reports, state)
-            order = await self._planner.order(reports, state, self._placement, self._names)
+            order = await self._order(reports, state)
             entered = await self._reshard(reports, state, order) if order.plan else order.why
             if isinstance(entered, Epoch):
                 return entered
@@ -278,6 +278,14 @@ class Pool(Membership):
             if await self._stand_by():
                 return None
         return None
+
+    async def _order(self, reports: Mapping[Peer, Status], state: State | None) -> Order:
+        staying = [peer for peer, status in reports.items() if not status.leaving]
+        self._history.code_owners = tuple(peer for peer in staying if reports[peer].runs_shared_code)
+        has_steps_left = state is None or not is_last_step(self._job, state.step, self._history.best)
+        if self._missing_code and staying and has_steps_left:
+            return Order(why=self._missing_code)
+        return await self._planner.order(reports, state, self._placement, self._names)
 
     async def _hand_over(self, reports: Mapping[Peer, Status], state: State) -> dict[Peer, Status]:
         """Copy the checkpoint of a finished run to the members that lack it. Returns the `reports`, in which those
@@ -314,6 +322,7 @@ class Pool(Membership):
             move_s=self._move_s,
             leaving=self._leaving,
             serves=self._run_options.serve,
+            runs_shared_code=self._run_options.runs_shared_code,
             speeds=self._planner.speeds.known,
             has_baseline=self._history.has_baseline,
             baseline_batches=self._history.baseline.batches,

@@ -300,7 +300,9 @@ class Group:
     def _apply_choice(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
         """Apply `choice`."""
         self.plan = planned(self.plan, choice, adaptive=self._adaptive)
-        self._pace.begin(tuner, choice, learns=parts.trainer.pipeline.costs is not None)
+        pipeline = parts.trainer.pipeline
+        provisional = pipeline.generates and not self._pace.speed
+        self._pace.begin(tuner, choice, learns=pipeline.costs is not None or provisional, provisional=provisional)
         if self._adaptive:
             freeze_a(self._job, parts, rests=choice.options is None)
         chosen = choice.shares, choice.options

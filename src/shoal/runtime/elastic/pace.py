@@ -54,6 +54,7 @@ class SpeedMonitor(StepHook):
         self._epoch: tuple[Tuner, Choice] | None = None
         self._began = self._probe_at = self._change_s = 0.0
         self._alarmed = False
+        self._is_provisional = False
         self._caution = 1.0
         """Doubles with each false alarm."""
 
@@ -77,6 +78,8 @@ class SpeedMonitor(StepHook):
 
     async def measure_alone(self, trainer: Trainer) -> None:
         """The first measurement, if no other member waits for it."""
+        if trainer.pipeline.generates:
+            return
         micro = trainer.pipeline.micro
         size = self._quick_size(trainer, micro)
         await self.measure(trainer, [micro] * MEASURED if size == micro else [1, max(1, size)])
@@ -85,6 +88,8 @@ class SpeedMonitor(StepHook):
         """The first measurement, while the others wait. It is left to the first step if it would take long, and that
         step can be divided by cost."""
         pipeline = trainer.pipeline
+        if pipeline.generates:
+            return
         half_share = -(-pipeline.job.batch.size // (2 * len(self._world.members.peers)))
         size = min(pipeline.micro, half_share)
         quick_size = self._quick_size(trainer, size)
@@ -101,9 +106,10 @@ class SpeedMonitor(StepHook):
         if samples and seconds > 0:
             self._recent.append(seconds / samples)
 
-    def begin(self, tuner: Tuner, choice: Choice, *, learns: bool = False) -> None:
+    def begin(self, tuner: Tuner, choice: Choice, *, learns: bool = False, provisional: bool = False) -> None:
         """An epoch begins, for which `tuner` has made `choice`. With `learns`, this member's speed may be unknown until
-        its first step or probe."""
+        its first step or probe. A `provisional` choice is made again once that speed is known."""
+        self._is_provisional = provisional
         if self._recent and self._slowed:
             self._recent = deque([self._recent[-1]], maxlen=RECENT)
         elif self._alarmed:
@@ -159,6 +165,9 @@ class SpeedMonitor(StepHook):
 
     async def after_step(self, t: int, clock: Sequence[float]) -> None:
         """Ask for a new epoch if this worker's speed has changed enough."""
+        if self._epoch is not None and self._is_provisional and self._recent:
+            self._epoch = None
+            self._world.renew()
         if self._epoch is None or t % 3 or self._world.now() - self._began < PATIENCE * self._change_s:
             return
         (tuner, choice) = self._epoch

@@ -53,6 +53,7 @@ class Status:
     has_baseline: bool = False
     baseline_batches: int = 0
     best: Best | None = None
+    runs_shared_code: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

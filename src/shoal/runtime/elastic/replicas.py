@@ -61,6 +61,7 @@ class RollCall:
     serves: bool
     idle: bool
     best: Best | None = None
+    runs_shared_code: bool = True
 
     def has_final_model(self, calls: Sequence[RollCall]) -> bool:
         """A restored model gives way to one that is served."""
@@ -165,7 +166,7 @@ class Replicas(Membership):
         return members_needed(self._job, done, min_members=self._min_members, assembled=self._assembled)
 
     def lacks_members(self) -> bool:
-        return not self._history.finished and len(self._world.peers) < self._needed()
+        return not self._history.finished and (len(self._world.peers) < self._needed() or bool(self._missing_code))
 
     def stepping(self, t: int) -> None:
         self._group.doing = t
@@ -184,7 +185,8 @@ class Replicas(Membership):
         def stopped() -> bool:
             if world.now() > deadline:
                 hint = "continue with --resume when the others are ready"
-                raise UserError(f"waited {MEMBERS_WAIT_S / 3600:g} hours for {self._needed()} members", hint=hint)
+                wanted = f"members: {self._missing_code}" if self._missing_code else f"{self._needed()} members"
+                raise UserError(f"waited {MEMBERS_WAIT_S / 3600:g} hours for {wanted}", hint=hint)
             self._depart_if_asked()
             return self._stops_all()
 
@@ -193,6 +195,8 @@ class Replicas(Membership):
         return changed
 
     def _waiting_text(self) -> str:
+        if self._missing_code:
+            return f"waiting for members: {self._missing_code}"
         world = self._world
         folder = self._run_options.folder
         text = f"waiting for members: {len(world.peers)} of {self._needed()} are in the run"
@@ -238,6 +242,7 @@ class Replicas(Membership):
         by_member = await self._roll_call()
         calls = list(by_member.values())
         history.best = latest(call.best for call in calls)
+        history.code_owners = tuple(peer for peer, call in by_member.items() if call.runs_shared_code)
         finished = any(call.finished for call in calls)
         if finished and not all(call.has_final_model(calls) for call in calls):
             history.finished = by_member[self._world.me].has_final_model(calls)
@@ -274,7 +279,8 @@ class Replicas(Membership):
         """Every member's `RollCall`; none where it could not matter."""
         world = self._world
         history = self._history
-        if self._run_options.local_workers is None and not has_sites(self._job) and not self._job.run.keep_best:
+        matters = has_sites(self._job) or self._job.run.keep_best or self._run_options.shared_code
+        if self._run_options.local_workers is None and not matters:
             return {}
         history.attendance.add_members(world.peers)
         own = RollCall(
@@ -286,6 +292,7 @@ class Replicas(Membership):
             serves=self._run_options.serve,
             idle={*world.peers} <= {*self._finished_with},
             best=history.best,
+            runs_shared_code=self._run_options.runs_shared_code,
         )
         tag = Tag(ROLL_CALL, part=(world.members.epoch,))
         calls = await all_gather(self._group.world, tag, own)

@@ -81,10 +81,10 @@ def chosen(folder: Path, step: int | None) -> Found:
     if step is not None or (preferred := best.preferred_step(best.in_meta(saved.meta), saved.step)) == saved.step:
         return saved
     if preferred not in checkpoint.committed(folder):
-        text = f"step {preferred:,} had the lowest held-out loss, but this machine has no checkpoint of it"
+        text = f"step {preferred:,} did best on held-out data, but this machine has no checkpoint of it"
         warnings.warn(f"{text}; using step {saved.step:,}", Notice, stacklevel=2)
         return saved
-    text = f"using step {preferred:,}, which had the lowest held-out loss"
+    text = f"using step {preferred:,}, which did best on held-out data"
     warnings.warn(f"{text}; --step {saved.step} takes the newest", Notice, stacklevel=2)
     return checkpoint.find(folder, preferred)
 

@@ -83,9 +83,10 @@ class ModelCard:
             "length": f"{plural(self.step, 'step')} of {plural(job.batch.size, 'sample')}",
             "optimizer": f"{job.optimizer.name}, with a peak learning rate of {job.optimizer.lr:g}",
         }
-        for label, step in (("held-out loss before training", 0), ("held-out loss", self.step)):
-            if step in self.held_out_losses:
-                rows[label] = f"{self.held_out_losses[step]:.4f}"
+        name = f"held-out {self.task.objective or 'loss'}"
+        for label, step in ((f"{name} before training", 0), (name, self.step)):
+            if (loss := self.held_out_losses.get(step)) is not None:
+                rows[label] = f"{0.0 - loss if self.task.objective else loss:.4f}"
         return "\n".join(["| | |", "|---|---|", *(f"| {label} | {text} |" for label, text in rows.items())])
 
 

@@ -90,7 +90,7 @@ class FlowTrainer(Trainer):
             self._step_log = begun if begun is not None and begun.t == t else StepLog(t, unfinished, self._micros(t))
 
     def _micros(self, t: int) -> list[Sequence[int]]:
-        return micro_batches(self._samples(t), self.pipeline.micro)
+        return micro_batches(self.samples(t), self.pipeline.micro)
 
     def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> FlowStep:
         options = {"rooms": self.rooms(len(micros)), "records": self._records}
@@ -160,7 +160,7 @@ class FlowTrainer(Trainer):
             for k in self.pipeline.stages
         }
 
-    def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
+    def samples(self, t: int, route: str | None = None) -> Sequence[int]:
         """The global batch of step `t`."""
         loaded = self.pipeline.loaded
         job = self.pipeline.job

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from pathlib import Path
@@ -28,7 +29,13 @@ from shoal.runtime.step.setup import Executor, Parts
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunOptions:
-    """The arguments of the entry point `work`, and `executor`, which it selects for each epoch's plan."""
+    """The arguments of the entry point `work`, and `executor`, which it selects for each epoch's plan.
+
+    Args:
+        background: entered for each attempt, for tasks that answer other members.
+        shared_code: names of the user's code that one member can run for all. Without such a member they wait.
+        runs_shared_code: this member can.
+    """
 
     executor: Callable[[World, Job, Plan], Executor]
     folder: RunFolder | None
@@ -47,6 +54,9 @@ class RunOptions:
     serve: bool
     local_workers: Collection[Peer] | None
     byte_s: float
+    background: Callable[[], AbstractContextManager[object]] = nullcontext
+    shared_code: tuple[str, ...] = ()
+    runs_shared_code: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +87,7 @@ class History:
         budget: its privacy budget, in a run with differential privacy.
         exhausted: too few members have any budget left, so the run is over.
         finished: this member holds the final model of a run whose members have separate folders.
+        code_owners: the present members that run `RunOptions.shared_code`.
         thawed, named: parameters and peers that have been warned about.
     """
 
@@ -98,6 +109,7 @@ class History:
     budget: Budget | None = None
     exhausted: bool = False
     finished: bool = False
+    code_owners: tuple[Peer, ...] = ()
     attendance: Attendance = field(default_factory=Attendance)
     divergence: DivergenceCheck = field(default_factory=DivergenceCheck)
     thawed: set[str] = field(default_factory=set[str])

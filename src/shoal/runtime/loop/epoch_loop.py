@@ -25,7 +25,6 @@ from shoal.runtime.loop.reporting import Activity, Report
 from shoal.runtime.loop.samples import Sampler
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.meter import Meter, Tally
-from shoal.runtime.step.predictions import accuracy_field
 from shoal.runtime.step.setup import Parts
 from shoal.utils.tensors import is_base_weight
 
@@ -264,7 +263,8 @@ class Training:
         self._show_activity(Activity("training", t))
         tally = await self.parts.trainer.step(t)
         self.world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
-        self.history.divergence.observe(tally, t, self.world.me, self.job, self.plan)
+        if self.parts.loaded is not None and not self.parts.loaded.task.objective:
+            self.history.divergence.observe(tally, t, self.world.me, self.job, self.plan)
         since = self.history.since
         since.add(tally.loss, tally.weight)
         since.flops += tally.flops
@@ -350,7 +350,8 @@ class Training:
             values.append(since.weight / since.seconds if since.seconds > 0 else 0.0)
             values += contribution(since)
         peers = world.peers
-        predictions = self.parts.trainer.pipeline.trained.take()
+        counter = self.parts.trainer.pipeline.trained
+        predictions = counter.take()
         self.history.train_loss = since.mean()
         self.history.since = Tally()
         self.history.reporting = since
@@ -364,7 +365,7 @@ class Training:
             fields = {
                 "step": done,
                 "loss": loss / weight if weight else None,
-                **accuracy_field(sums[len(values) :]),
+                **counter.fields(sums[len(values) :]),
                 "tokens_per_s": rate[0] if rate else mean_rate,
                 "sent_bytes": int(sent),
                 "received_bytes": int(received),

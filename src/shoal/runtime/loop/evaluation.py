@@ -22,7 +22,6 @@ from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.reporting import Activity, Report
 from shoal.runtime.step.evaluate import OnBatch, batch_count
 from shoal.runtime.step.meter import Meter
-from shoal.runtime.step.predictions import accuracy_field
 from shoal.runtime.step.trainer import Trainer
 
 BEST = "best"
@@ -84,6 +83,8 @@ class Evaluator:
         self._history.evaluated = done
         self._history.baseline = Evaluated()
         loss, weight, *predictions = evaluated.sums
+        counter = self.parts.trainer.pipeline.evaluated
+        examples = counter.take_examples()
         apart = self._distance
         unlike = mean.unlike
         agrees = agrees and self._global_model is None  # distances from the global model are private
@@ -100,14 +101,15 @@ class Evaluator:
             fields = {
                 "step": done,
                 "loss": self._history.eval_loss,
-                **accuracy_field([sum(column) for column in predictions]),
+                **counter.fields([sum(column) for column in predictions]),
+                **examples,
                 "consensus": consensus_distance(distances, len(self._epoch.plan.routes)) if agrees else None,
                 "drift": drift(distances, norms) if agrees else None,
                 "baselines": dict(loaded.corpus.baselines()),
             }
             if private:
                 fields["members"] = {
-                    peer: {"loss": row[0] / row[1], "weight": row[1], **accuracy_field(row[4:])}
+                    peer: {"loss": row[0] / row[1], "weight": row[1], **counter.fields(row[4:])}
                     for peer, row in zip(peers, rows, strict=True)
                     if row[1]
                 }

@@ -152,6 +152,15 @@ class Membership(ABC):
         """Whether there is no other member, not even a spare."""
         return len(self._world.peers) == 1
 
+    @property
+    def _missing_code(self) -> str:
+        """Why the members of an elastic run cannot train for lack of `RunOptions.shared_code`; empty if they can."""
+        names = self._run_options.shared_code
+        if not names or self._history.code_owners:
+            return ""
+        flags = " ".join(f"--allow {name}" for name in names)
+        return f"none of those present runs {', '.join(names)}; if you have that code, join again with {flags}"
+
     def _admits_before_first_step(self) -> bool:
         """Whether members have asked to join while this one, alone, was evaluating the initial model. `World.regroup`
         admits them with its next number, so a clock must advance for them to take part in the first step."""

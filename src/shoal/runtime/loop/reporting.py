@@ -41,10 +41,11 @@ class Report:
                   notes (warnings about the checkpoint that is resumed), if there are any
     step          step, loss (mean over all workers' tokens since the last report), tokens_per_s,
                   sent_bytes, received_bytes (all workers, so far), seconds (world time); if the task reports it,
-                  accuracy (0 to 1); for a task that judges whole samples, loss and tokens_per_s count those
+                  accuracy (0 to 1) and its own metrics; if it judges whole samples, loss and tokens_per_s count those
     eval          step, loss (held-out, nats per token), baselines, consensus (workers' distance from their mean),
                   drift (the same, as a share of the mean's norm); accuracy as for step; with private data members
-                  {peer: {loss, weight, accuracy}}, of those that hold data out
+                  {peer: {loss, weight, accuracy}}, of those that hold data out; the task's own metrics, and perhaps
+                  examples [{prompt, answer, score}]
     compression   step, exact, compressed (loss of one micro-batch without and with lossy activations), codecs,
                   harmful, text
     drifting      step, drift, text (workers are further apart than the job's `drift_alarm`)

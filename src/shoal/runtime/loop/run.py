@@ -127,7 +127,8 @@ class Run:
 
     async def _run_epochs(self) -> Outcome:
         """Train until the run ends or is stopped, or this worker leaves."""
-        with nullcontext() if self._chat is None else self._chat.listening(), self._membership.watching():
+        listening = nullcontext() if self._chat is None else self._chat.listening()
+        with listening, self._membership.watching(), self._run_options.background():
             while (epoch := await self._enter()) is not None:
                 if await self._run_epoch(epoch):
                     break

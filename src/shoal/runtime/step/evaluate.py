@@ -27,25 +27,17 @@ OnBatch = Callable[[int, int], None]
 
 
 async def held_out_loss(
-    pipeline: Pipeline,
-    t: int,
-    mean: nn.Module,
-    *,
-    own: bool,
-    part: range | None = None,
-    on_batch: OnBatch | None = None,
+    pipeline: Pipeline, t: int, mean: nn.Module, own_batches: Sequence[Sequence[int]], on_batch: OnBatch | None
 ) -> tuple[float, float]:
     """This worker's part of the held-out evaluation: (sum of losses, weight); zeros except at the last stage.
 
     Args:
         mean: the local part of the model to evaluate.
-        own: replicas are not meant to agree, so each evaluates its own model on all batches.
-        part: the numbers of the batches to evaluate; by default all of them.
     """
     results: list[tuple[Number, Number]] = []
     send = Sending(pipeline.world, None)
     lent = None if pipeline.job.plan.execution == "graph" else dict[str, Tensor]()  # older runs keep their traffic
-    for k, samples in enumerate(announced(batches(pipeline, own=own, part=part), on_batch)):
+    for k, samples in enumerate(announced(own_batches, on_batch)):
         result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, lent=lent)
         if result is not None:
             results.append(result)
@@ -97,12 +89,14 @@ async def forward(
     samples: int,
     lent: dict[str, Tensor] | None = None,
     lossy: bool = False,
+    amount: float = 0.0,
 ) -> dict[str, Tensor] | None:
     """This worker's part of a pass without gradients: the result of `compute` at the last stage, otherwise None.
 
     Args:
         samples: the micro-batch size.
         lent: a cache of the tied parameters that earlier passes exchanged; new ones are added.
+        amount: if the pass is part of a training step, the samples that cost as much.
     """
     world = pipeline.world
     devices = pipeline.devices
@@ -115,9 +109,10 @@ async def forward(
             if edge.value not in values:
                 message = await world.recv(replace(tag, part=(*tag.part, edge.value)), source=devices[edge.source])
                 values[edge.value] = pipeline.unpacked(message, edge, samples)[0]
-        flops, touched = stage.cost("F", samples)
-        work = Work("evaluate", flops=flops, touched_bytes=touched, slow=True)  # generation has no modelled cost
-        outputs = await world.run(partial(compute, stage, values), work)
+        flops, touched = stage.cost("F", amount or samples)
+        work = Work("generate" if amount else "evaluate", flops=flops, touched_bytes=touched, slow=True)
+        with pipeline.timed() if amount else nullcontext():
+            outputs = await world.run(partial(compute, stage, values), work)
         result = outputs if stage.last else result
         lends = [edge for edge in stage.lends if edge.value not in lent]
         values |= outputs | {edge.value: parameters[edge.value] for edge in lends}
@@ -150,7 +145,12 @@ def batch_count(pipeline: Pipeline) -> int:
 
 
 def batches(pipeline: Pipeline, *, own: bool, part: range | None = None) -> list[Sequence[int]]:
-    """The held-out batches that this pipeline replica evaluates. Arguments as for `held_out_loss`."""
+    """The held-out batches that this pipeline replica evaluates.
+
+    Args:
+        own: replicas are not meant to agree, so each evaluates its own model on all batches.
+        part: the numbers of the batches to evaluate; by default all of them.
+    """
     assert pipeline.loaded is not None
     held_out = pipeline.loaded.corpus.held_out
     micro = pipeline.job.batch.micro

@@ -21,15 +21,13 @@ from shoal.data import Corpus
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models.decoding import Decoder, Prompt, adapter_off, answering, batches
+from shoal.models.decoding import BATCH, TRAINING_BATCH, Decoder, Draws, Prompt, adapter_off, answering, batches
 from shoal.models.generate import evaluating
 from shoal.models.losses import IGNORE
-from shoal.runtime.step.compute import MadeBatch
 from shoal.runtime.step.evaluate import forward
 from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Inputs, Stage
-from shoal.utils.imports import explained
 from shoal.utils.text import printable
 
 SAMPLE = "sample"
@@ -44,10 +42,11 @@ _OPENING_TOKENS = 12
 
 @dataclass(slots=True)
 class Completion:
-    """The tokens so far, and why this worker's stage could not compute the next one."""
+    """The tokens so far, and why this worker's stage could not compute the next one. The last has the `draws`."""
 
     tokens: list[int] = field(default_factory=list[int])
     problem: str = ""
+    draws: Draws = field(default_factory=Draws)
 
 
 Drawn = Callable[[Mapping[int, Sequence[int]]], Awaitable[bool]]
@@ -69,40 +68,18 @@ def can_generate(route: Route) -> bool:
     return route.segments[0].span is not None or not route.segments[0].ops
 
 
-async def with_batches(pipeline: Pipeline, step: int, micros: list[Sequence[int]]) -> list[Sequence[int]]:
-    """The micro-batches `micros` with the tensors that the task makes for them, unless it only reads its corpus.
-
-    All stages of the pipeline replica call it before the step's passes.
+async def roll_out(pipeline: Pipeline, model: nn.Module, prompts: Sequence[Prompt], tag: Tag) -> list[Completion]:
+    """Answer `prompts` for the task. All stages of the pipeline replica call it.
 
     Raises:
-        UserError: the task's code fails or returns no batch, or the model cannot generate.
+        UserError: the model cannot generate.
     """
-    loaded = pipeline.loaded
-    if loaded is None or not loaded.task.makes_batches:
-        return micros
-    task = loaded.task
-    numbers = itertools.count()
-
-    async def complete(prompts: Sequence[Prompt]) -> list[list[int]]:
-        tag = Tag(ROLLOUT, step, (next(numbers),))
-        route = pipeline.route
-        answers = await generate(pipeline, loaded.model, prompts, tag, route=route, peers=route.devices)
-        if not all(prompt.ending(answer.tokens) for prompt, answer in zip(prompts, answers, strict=True)):
-            problem = await _first_problem(pipeline, Tag(_PROBLEM, step), problem_of(answers))
-            raise UserError(f"the model cannot generate: {problem}", key="model.task", value=task.name)
-        return [answer.tokens for answer in answers]
-
-    made: list[Sequence[int]] = []
-    for samples in micros:
-        if not samples:
-            made.append(samples)
-            continue
-        with explained(task.name, key="model.task"):
-            tensors: object = await task.make_batch(loaded.corpus, step, samples, complete)
-        if not isinstance(tensors, tuple) or not all(isinstance(tensor, Tensor) for tensor in tensors):
-            raise UserError("make_batch must return a tuple of tensors", key="model.task", value=task.name)
-        made.append(MadeBatch(samples, tensors))
-    return made
+    route = pipeline.route
+    answers = await generate(pipeline, model, prompts, tag, route=route, peers=route.devices, for_training=True)
+    if not all(prompt.ending(answer.tokens) for prompt, answer in zip(prompts, answers, strict=True)):
+        problem = await _first_problem(pipeline, Tag(_PROBLEM, tag.step), problem_of(answers))
+        raise UserError(f"the model cannot generate: {problem}", key="model.task", value=pipeline.job.model.task)
+    return answers
 
 
 async def _first_problem(pipeline: Pipeline, tag: Tag, own: str) -> str:
@@ -131,6 +108,7 @@ async def generate(
     route: Route,
     peers: Sequence[Peer],
     drawn: Drawn | None = None,
+    for_training: bool = False,
 ) -> list[Completion]:
     """Answer `prompts` on the stages of `route`. An error in the model ends the answers, not the run.
 
@@ -138,9 +116,12 @@ async def generate(
         model: holds this worker's stages.
         peers: all of them call this: the devices of `route`, and any others that wait for them.
         drawn: is called by the last stage.
+        for_training: use the cache that was planned for the task, and count the passes as work.
     """
     with evaluating(model):
-        return await _answer(pipeline, model, prompts, tag, route=route, peers=peers, drawn=drawn)
+        return await _answer(
+            pipeline, model, prompts, tag, route=route, peers=peers, drawn=drawn, for_training=for_training
+        )
 
 
 async def generate_together(pipeline: Pipeline, model: nn.Module, prompts: Mapping[Tag, Prompt]) -> list[Completion]:
@@ -160,6 +141,7 @@ async def _answer(
     route: Route,
     peers: Sequence[Peer],
     drawn: Drawn | None,
+    for_training: bool = False,
 ) -> list[Completion]:
     world = pipeline.world
     last = route.segments[-1].device
@@ -168,14 +150,14 @@ async def _answer(
     lent: dict[str, Tensor] = {}
     passes = itertools.count()
     is_wanted = True
-    job = pipeline.job
-    for group in batches(model, prompts, longest_context(job), in_float64=job.run.precision == "float64"):
+    for group in _groups(pipeline, model, prompts, for_training=for_training):
         batch = _Batch(pipeline, model, {index: prompts[index] for index in group}, answers)
         while is_wanted and (written := batch.unfinished()):
             here = Tag(tag.kind, tag.step, (*tag.part, next(passes)))
             outputs = None
             if world.me in route.devices:
-                outputs = await forward(pipeline, here, model, send, batch.compute, samples=0, lent=lent)
+                amount = batch.amount() if for_training else 0.0
+                outputs = await forward(pipeline, here, model, send, batch.compute, samples=0, lent=lent, amount=amount)
             if outputs:
                 tokens = outputs[SAMPLE].tolist()
                 longer = {index: [*written[index], token] for index, token in zip(written, tokens, strict=True)}
@@ -190,6 +172,19 @@ async def _answer(
                     answers[index].tokens.append(token)
     await send.done()
     return answers
+
+
+def _groups(pipeline: Pipeline, model: nn.Module, prompts: Sequence[Prompt], *, for_training: bool) -> list[list[int]]:
+    job = pipeline.job
+    loaded = pipeline.loaded
+    planned = loaded.task.cached_tokens(loaded.corpus) if for_training and loaded is not None else 0
+    return batches(
+        model,
+        prompts,
+        planned or longest_context(job),
+        in_float64=job.run.precision == "float64",
+        most_prompts=TRAINING_BATCH if planned else BATCH,
+    )
 
 
 class _Batch:
@@ -212,6 +207,14 @@ class _Batch:
         """The tokens so far of the answers that go on."""
         written = {index: self._answers[index].tokens for index in self._prompts}
         return {index: tokens for index, tokens in written.items() if not self._prompts[index].ending(tokens)}
+
+    def amount(self) -> float:
+        """The training samples that have as many tokens as the next pass."""
+        assert self._pipeline.loaded is not None
+        tokens = len(self.unfinished())
+        if not self._decoders:
+            tokens = sum(map(len, {prompt.ids for prompt in self._prompts.values()}))
+        return tokens / self._pipeline.loaded.corpus.tokens_per_sample
 
     def compute(self, stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """The stage's activations for the next tokens, or these tokens at the last stage."""
@@ -237,7 +240,11 @@ class _Batch:
         span = stage.segment.span
         if stage.place not in self._decoders:
             layers = span.own if span is not None and len(pipeline.devices) > 1 else None
-            self._decoders[stage.place] = Decoder(model, self._prompts, pipeline.world.device, layers)
+            shares_prefixes = pipeline.loaded is not None and pipeline.loaded.task.shares_prefixes
+            decoder = Decoder(model, self._prompts, pipeline.world.device, layers, shares_prefixes=shares_prefixes)
+            self._decoders[stage.place] = decoder
+            for index, draws in decoder.draws.items():
+                self._answers[index].draws = draws
 
         def tokens() -> dict[str, Tensor]:
             return {SAMPLE: torch.tensor([*self._decoders[stage.place].next_tokens(written).values()])}

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache, partial
 
 import torch
@@ -94,6 +94,8 @@ class Pipeline:
         """The constant that every loss is divided by."""
         self.loss_scale = 1.0
         """What the losses of the current step are multiplied by for the backward pass."""
+        self.skipped_targets = 0
+        """This replica's targets in the current step that need no pass, because their loss and gradient are zero."""
         self._seed_key = plan.seed_key(world.me)
         self.micro = plan.micro or job.batch.micro
         self.paths = Paths(plan, world.me, self.micro)
@@ -137,10 +139,15 @@ class Pipeline:
         loaded = self.loaded
         train = None if loaded is None else dynamically_packed(loaded.corpus.train)
         pads = any(segment.ops and segment.span is None for route in plan.routes for segment in route.segments)
-        if loaded is None or train is None or pads or loaded.task.makes_batches:
+        if loaded is None or train is None or pads or self.generates:
             return None
         largest_share = self.job.batch.size if self.world.open else max(plan.shares.values())
         return SampleCosts(loaded, train, min(self.micro, largest_share))
+
+    @property
+    def generates(self) -> bool:
+        """Whether the task makes its batches with the model, so that only a real step shows what a sample costs."""
+        return self.loaded is not None and self.loaded.task.makes_batches
 
     def amount(self, samples: Sequence[int], *, train: bool = True) -> float:
         """The number of average samples that cost as much as `samples`."""
@@ -189,6 +196,13 @@ class Pipeline:
         """The other devices that need the activation; with `m` None, those of this replica, for evaluation."""
         at = self.devices.__getitem__ if m is None else partial(self.paths.at, m=m)
         return sorted({at(k) for k in edge.targets} - {self.world.me})
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        """Count the time as `computed`."""
+        began = self.world.now()
+        yield
+        self.computed.computing_s += self.world.now() - began
 
     def precision(self, *, graph: bool = False) -> AbstractContextManager[object]:
         """The context for this device's forward passes; see `shoal.runtime.step.compute.precision`."""

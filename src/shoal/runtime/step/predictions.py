@@ -1,9 +1,11 @@
-"""A worker's running count of correct predictions, for losses that report an accuracy."""
+"""A worker's running sums of what is reported beside the loss: correct predictions, and the task's metrics."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 from shoal.core.loading import LoadedJob
 from shoal.models import accuracy
@@ -12,11 +14,21 @@ from shoal.utils.gpu import Number, total
 
 
 class Predictions:
-    """Counts nothing unless the job's loss reports an accuracy, which is the same for all workers."""
+    """Counts no predictions unless the job's loss reports an accuracy, which is the same for all workers."""
 
     def __init__(self, loaded: LoadedJob | None) -> None:
         self._wanted = loaded is not None and getattr(loaded.loss, "reports_accuracy", False)
         self._counts: list[tuple[Number, Number]] = []
+        self._names = [] if loaded is None else [metric.name for metric in loaded.task.metrics]
+        self._sums: dict[str, tuple[float, int]] = dict.fromkeys(self._names, (0.0, 0))
+        self.examples: list[Mapping[str, Any]] = []
+        """Some of this replica's answers, each with its ``prompt``, ``answer`` and ``score``."""
+
+    def add(self, metrics: Mapping[str, Sequence[float]]) -> None:
+        """Count values of the task's metrics, at one stage of a replica."""
+        for name, values in metrics.items():
+            earlier, count = self._sums[name]
+            self._sums[name] = (earlier + math.fsum(values), count + len(values))
 
     @contextmanager
     def counting(self, stage: Stage) -> Iterator[None]:
@@ -38,14 +50,21 @@ class Predictions:
         del self._counts[count:]
 
     def take(self) -> list[float]:
-        """[correct, all] since the last call, to be summed over workers; empty without an accuracy."""
-        if not self._wanted:
-            return []
-        counts = self._counts
+        """The sum and the count of each of the `fields` since the last call, to be summed over workers."""
+        sums = [number for pair in self._sums.values() for number in pair]
+        if self._wanted:
+            sums += [total(correct for correct, _ in self._counts), total(count for _, count in self._counts)]
         self._counts = []
-        return [total(correct for correct, _ in counts), total(count for _, count in counts)]
+        self._sums = dict.fromkeys(self._names, (0.0, 0))
+        return sums
 
+    def fields(self, sums: Sequence[float]) -> dict[str, float]:
+        """The fields of a report for the summed results of `take`, where anything was counted."""
+        named = zip([*self._names, "accuracy"], sums[::2], sums[1::2], strict=False)
+        return {name: value / count for name, value, count in named if count}
 
-def accuracy_field(sums: Sequence[float]) -> dict[str, float]:
-    """The field of a report for the summed results of `Predictions.take`, if anything was counted."""
-    return {"accuracy": sums[0] / sums[1]} if sums and sums[1] else {}
+    def take_examples(self) -> dict[str, Any]:
+        """The field of a report for the examples since the last call, if there are any."""
+        examples = self.examples
+        self.examples = []
+        return {"examples": examples} if examples else {}

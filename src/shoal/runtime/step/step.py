@@ -10,8 +10,8 @@ once, so its communication overlaps with the rest of the pass.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Protocol, TypeVar
@@ -108,9 +108,13 @@ class Step:
 
     @property
     def weight(self) -> float:
-        return total(self.weights)
+        is_last = any(stage.last for stage in self.pipeline.stages.values())
+        return total(self.weights) + (self.pipeline.skipped_targets if is_last else 0)
 
     async def go(self) -> None:
+        if not any(self.micros) and len(self.pipeline.devices) > 1 and not self.pipeline.paths.turns:
+            await self._seal_without_passes()
+            return
         await self.variables.share()
         last = {action.stage: n for n, action in enumerate(self.order)}
         for n, action in enumerate(self.order):
@@ -137,6 +141,13 @@ class Step:
                 await self._compute(stage, partial(self.variables.add, stage, messages), work, None, ends=True)
         await self.send.done()
 
+    async def _seal_without_passes(self) -> None:
+        """All stages know that the replica has nothing to compute, so they exchange nothing."""
+        for stage in self.pipeline.stages.values():
+            self.remote_targets[self.pipeline.paths.lot(stage.place)] = 0.0
+            await self._compute(stage, lambda: None, Work("backward"), None, ends=True)
+        self.clock.append(self.world.now())
+
     def _work(self, stage: Stage, kind: str, m: int) -> Work:
         """The cost of an action that is about to be computed."""
         amount = self.pipeline.amount(self.micros[m])
@@ -146,12 +157,6 @@ class Step:
         if kind in "BI":
             computed.extra_flops += stage.recomputed_share(m) * stage.nominal_flops("F", amount)
         return self.pipeline.work(stage, kind, amount, self.t, m)
-
-    @contextmanager
-    def _timed(self) -> Iterator[None]:
-        began = self.world.now()
-        yield
-        self.pipeline.computed.computing_s += self.world.now() - began
 
     def _drop_if_late(self, m: int) -> None:
         """Drop micro-batch `m` and later ones if that is wanted. They count as zero gradients."""
@@ -170,7 +175,7 @@ class Step:
             from_hooks: every parameter gets exactly one gradient in it, so buckets can be sealed from gradient hooks.
         """
         if not ends:
-            with self._timed():
+            with self.pipeline.timed():
                 return await self.world.run(compute, work, timing=timing)
         await self._receive_weight(stage)
         result = timing
@@ -196,7 +201,7 @@ class Step:
         marks = (work.marks or stage.marks) if from_hooks else dict.fromkeys(stage.marks, 1.0)
         if tied is not None and tied.spec.head is not None:
             marks = {head_key(tied.key): tied.spec.head.ready, **marks}
-        with self._timed():
+        with self.pipeline.timed():
             async for key in self.world.reach(run, replace(work, marks=marks)):
                 self.ready(key)
         return result
@@ -212,7 +217,7 @@ class Step:
     async def _forward(self, stage: Stage, m: int) -> None:
         await self.pipeline.queues.wait(self.t, m, stage.gives)
         values = {e.value: await self._value(e, m) for e in stage.takes}
-        with self._timed():
+        with self.pipeline.timed():
             outputs, bodies = await self.world.run(
                 partial(self._compute_forward, stage, m, values),
                 self._work(stage, "F", m),
@@ -391,6 +396,7 @@ class Step:
     def _share(self, stage: Stage) -> float:
         """The weight of the samples that `stage` computed here, relative to an equal part of the step."""
         own = total([number for m, number in self.targets.items() if self._at(stage.place, m) == self.me])
+        own += self.pipeline.skipped_targets
         return (own + self.remote_targets[self.pipeline.paths.lot(stage.place)]) / self.pipeline.norm * self.left_out
 
     def _rng(self, *key: object) -> Generator:

@@ -22,8 +22,7 @@ from shoal.mixing._protocol import EarlyHead
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
-from shoal.runtime.step.evaluate import OnBatch, held_out_loss
-from shoal.runtime.step.generation import with_batches
+from shoal.runtime.step.evaluate import OnBatch, batches, held_out_loss
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.step import Computation, Ready, Step
@@ -46,8 +45,12 @@ class StepHook:
         return samples
 
     def computing(self, samples: float) -> AbstractContextManager[object]:
-        """A context around the forward and backward passes of this many samples."""
+        """A context around all the computing for this many samples."""
         return nullcontext()
+
+    async def batches(self, t: int, micros: list[Sequence[int]]) -> list[Sequence[int]]:
+        """The micro-batches that are computed instead of `micros`: any number of `MadeBatch`, equal at all stages."""
+        return micros
 
     def drops(self, began: float) -> bool:
         """Whether to drop the remaining micro-batches of the step that started at `began`."""
@@ -64,6 +67,12 @@ class StepHook:
 
     async def left_out(self, t: int) -> None:
         """Called instead of all the above for a step that the others run before this worker is ready."""
+
+    async def held_out(
+        self, t: int, mean: nn.Module, batches: Sequence[Sequence[int]], on_batch: OnBatch | None
+    ) -> tuple[float, float] | None:
+        """The result of `held_out_loss`, if this replica's `batches` are evaluated by something else than the loss."""
+        return None
 
     def learned(self) -> dict[str, Any]:
         """What checkpoints store of this hook, as JSON-serialisable data under keys of its own."""
@@ -136,26 +145,36 @@ class Trainer:
                 return
             updates[key] = self.world.spawn(self.mixing.update(self._blocks[key], t), "update")  # type: ignore[index]
 
-        micros = await with_batches(self.pipeline, t, self._micros(t))
+        micros = self._micros(t)
         count = sum(map(self.pipeline.amount, micros))
-        step = self._begin(t, micros or [()], ready)  # without samples, blocks are still sealed and updated
         with self.world.undisturbed() if self.mixing.traits.alone else nullcontext():
             with ExitStack() as contexts:
                 for hook in self.hooks:
                     contexts.enter_context(hook.computing(count))
+                micros, making_s = await self._batches(t, micros)
+                step = self._begin(t, micros, ready)
                 await step.go()
+            clock = [step.clock[0] - making_s, *step.clock[1:]]
             for hook in self.hooks:
-                await hook.after_passes(t, count, step.clock)
+                await hook.after_passes(t, count, clock)
             if not self._blocks:
                 await self._gate.attend(t)
             await self._await_updates(updates)
             await self.mixing.end(t)
-        self._record_time(t, count, step.clock[-1] - step.clock[0])
+        self._record_time(t, count, clock[-1] - clock[0])
         for hook in self.hooks:
-            await hook.after_step(t, step.clock)
+            await hook.after_step(t, clock)
         if self.shares != self.drawn.shares[-1][1]:
             self.drawn = replace(self.drawn, shares=(*self.drawn.shares, (t + 1, dict(self.shares))))
         return replace(tally, loss=step.loss, weight=step.weight)
+
+    async def _batches(self, t: int, micros: list[Sequence[int]]) -> tuple[list[Sequence[int]], float]:
+        """What the hooks make of `micros`, and the seconds that this took."""
+        began = self.world.now()
+        self.pipeline.skipped_targets = 0
+        for hook in self.hooks:
+            micros = await hook.batches(t, micros)
+        return micros or [()], self.world.now() - began  # without samples, blocks are still sealed and updated
 
     def _prepare_step(self, t: int) -> None:
         """Prepare the stages for a step, and set the learning rates of step `t`."""
@@ -174,18 +193,18 @@ class Trainer:
         """The micro-batches of step `t`. Empty ones belong to other devices, in plans whose replicas share devices."""
         pipeline = self.pipeline
         if not pipeline.paths.turns:
-            samples = self._samples(t)
+            samples = self.samples(t)
             for hook in self.hooks:
                 samples = hook.select(samples)
             return [*pipeline.micro_batches(samples)]
         by_route = {
-            n: micro_batches(self._samples(t, route.name), pipeline.micro)
+            n: micro_batches(self.samples(t, route.name), pipeline.micro)
             for n, route in enumerate(self.plan.routes)
             if self.world.me in route.devices
         }
         return [by_route[n][k] if n in by_route else () for n, k in pipeline.paths.turns]
 
-    def _samples(self, t: int, route: str | None = None) -> Sequence[int]:
+    def samples(self, t: int, route: str | None = None) -> Sequence[int]:
         """The part of the global batch of step `t` for the named pipeline replica; by default this worker's."""
         name = route or self.pipeline.route.name
         share = self.shares[name]
@@ -258,27 +277,38 @@ class Trainer:
         return self.pipeline.micro_batches([k % count for k in range(size)])[-1]
 
     async def probe(self, sizes: Sequence[int]) -> float:
-        """Compute micro-batches of these sizes and discard the gradients. Returns the seconds that the last took."""
+        """Compute micro-batches of these sizes and discard the gradients. Returns the seconds that the last took.
+
+        A pipeline that `generates` takes one size.
+        """
         loaded = self.pipeline.loaded
         buffers = [] if loaded is None else [(b, b.detach().clone()) for b in loaded.model.buffers()]
         if self.world.numeric:
             self._prepare_step(0)
         micros = [self.probe_samples(size) for size in sizes]
+        self._computed = self.pipeline.amount(micros[-1])
+        micros, making_s = await self._batches(0, micros)
         step = Step(self.pipeline, 0, micros, lambda key: None, drops=self._drops, on_sent=self._sent)
         await step.go()
         for block in self._blocks.values():
             block.drop()
         for buffer, before in buffers:
             fill(buffer, before)
-        self._computed = self.pipeline.amount(micros[-1])
         self._seconds = step.clock[-1] - step.clock[-2]
+        if self.pipeline.generates:
+            self.pipeline.trained.take()
+            self._seconds = making_s + step.clock[-1] - step.clock[0]
         return self._seconds
 
     async def held_out(
         self, t: int, mean: nn.Module, *, own: bool, part: range | None = None, on_batch: OnBatch | None = None
     ) -> tuple[float, float]:
-        """This worker's part of an evaluation; see `held_out_loss`."""
-        return await held_out_loss(self.pipeline, t, mean, own=own, part=part, on_batch=on_batch)
+        """This worker's part of an evaluation; see `held_out_loss` and `batches`."""
+        own_batches = batches(self.pipeline, own=own, part=part)
+        for hook in self.hooks:
+            if (result := await hook.held_out(t, mean, own_batches, on_batch)) is not None:
+                return result
+        return await held_out_loss(self.pipeline, t, mean, own_batches, on_batch)
 
     # ------------------------------------------------------------------------------------- the state, for checkpoints
 

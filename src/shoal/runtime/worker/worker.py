@@ -34,6 +34,7 @@ from shoal.runtime.hooks.gathering import GatheringExecutor
 from shoal.runtime.hooks.ledger import LedgerFiles
 from shoal.runtime.hooks.lora_phases import AlternatingFactors, phases_of
 from shoal.runtime.hooks.omnilearn import AdaptiveShares
+from shoal.runtime.hooks.task_batches import TaskBatches
 from shoal.runtime.hooks.transfer_order import with_transfer_order
 from shoal.runtime.hooks.windows import WindowedExecutor
 from shoal.runtime.loop.chat import Mailbox
@@ -45,6 +46,9 @@ from shoal.runtime.loop.membership import Fixed, Membership
 from shoal.runtime.loop.reporting import Activity, Outcome, Report
 from shoal.runtime.loop.run import Run
 from shoal.runtime.loop.weights import LocalWeights, Weights
+from shoal.runtime.rollouts.groups import Rollouts
+from shoal.runtime.rollouts.scoring import Scoring
+from shoal.runtime.rollouts.supervision import Supervision
 from shoal.runtime.step.setup import Executor, Parts, mixing_options
 from shoal.runtime.step.trainer import StepHook, Trainer
 from shoal.utils import registry
@@ -93,8 +97,11 @@ async def work(
     pooled = world.open and is_pooled(job)
     refuse_unfederated_plan(job, plan, pooled=pooled)
     pace = SpeedMonitor(world, job.run.steps) if world.open and not pooled else None
+    history = History(reported_at=world.now())
+    float16 = None if pooled else own_float16.Float16State(tell)
+    scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
     run_options = RunOptions(
-        executor=partial(select_executor, pace=pace, float16=None if pooled else own_float16.Float16State(tell)),
+        executor=partial(select_executor, pace=pace, float16=float16, scoring=scoring),
         folder=folder,
         resume=resume,
         tell=tell,
@@ -112,9 +119,17 @@ async def work(
         local_workers=local_workers,
         byte_s=byte_s,
     )
-    history = History(reported_at=world.now())
+    if scoring is None:
+        return await _run(world, job, plan, run_options, history, pace)
+    supervision = Supervision(job, scoring, run_options)
+    return await supervision.outcome_of(_run(world, job, plan, supervision.run_options, history, pace))
+
+
+async def _run(
+    world: World, job: Job, plan: Plan, run_options: RunOptions, history: History, pace: SpeedMonitor | None
+) -> Outcome:
     membership: Membership
-    if pooled:
+    if world.open and is_pooled(job):
         membership = Pool(world, job, plan, run_options, history)
     elif pace is not None:
         group = Group if plan.experts is None else ExpertGroup
@@ -136,6 +151,7 @@ def select_executor(
     *,
     pace: SpeedMonitor | None = None,
     float16: own_float16.Float16State | None = None,
+    scoring: Scoring | None = None,
 ) -> Executor:
     """The executor of `plan`, with the job's step hooks. `pace` and `float16` are those of a member that holds the
     whole model."""
@@ -152,14 +168,18 @@ def select_executor(
         kind = partial(own_float16.Float16Executor, state=float16)
     else:
         kind = Executor
-    return kind(world, job, plan, partial(_step_hooks, pace=pace), with_transfer_order)
+    return kind(world, job, plan, partial(_step_hooks, pace=pace, scoring=scoring), with_transfer_order)
 
 
-def _step_hooks(trainer: Trainer, *, pace: SpeedMonitor | None) -> list[StepHook]:
+def _step_hooks(trainer: Trainer, *, pace: SpeedMonitor | None, scoring: Scoring | None) -> list[StepHook]:
     job = trainer.pipeline.job
     hooks: list[StepHook] = []
     if pace is not None:
         hooks.append(pace)
+    if trainer.pipeline.generates and job.grpo.rewards:
+        hooks.append(Rollouts(trainer, scoring or Scoring(trainer.world, job)))
+    elif trainer.pipeline.generates:
+        hooks.append(TaskBatches(trainer.pipeline))
     if trainer.world.open and rebalances(trainer):
         hooks.append(Rebalancing(trainer))
     if isinstance(trainer.mixing, Federated):

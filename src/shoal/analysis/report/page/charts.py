@@ -10,7 +10,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shoal.analysis.report.page.content import Told
+from shoal.analysis.report.task_metrics import metrics_in
 from shoal.core.tasks import described_task
+from shoal.tasks._base import Metric
 
 MOST_MARKS = 100
 Points = Mapping[int, float]
@@ -36,6 +38,18 @@ def accuracy_chart(content: Told) -> dict[str, Any] | None:
     percentages = {name: {done: 100 * share for done, share in each.items()} for name, each in shares.items()}
     chart = _chart(content, percentages, "%")
     return chart and chart | {"range": [0, 100]}
+
+
+def metric_chart(content: Told, metric: Metric) -> dict[str, Any] | None:
+    """One of the task's own metrics."""
+    task = content.prepared.job.model.task
+    scale = 100 if metric.unit == "%" else 1
+    curves = {}
+    for name, kind in (("training", "step"), ("held-out", "eval")):
+        reports = {done: metrics_in(fields, task) for done, fields in content.reported.fields[kind].items()}
+        curves[name] = {done: scale * values[metric.name] for done, values in reports.items() if metric.name in values}
+    chart = _chart(content, curves, metric.unit or metric.name)
+    return chart | {"range": [0, 100]} if chart and metric.unit == "%" else chart
 
 
 def step_chart(content: Told) -> dict[str, Any] | None:

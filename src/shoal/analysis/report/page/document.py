@@ -17,7 +17,7 @@ from xml.etree.ElementTree import Element
 
 from shoal.analysis.evaluation import results
 from shoal.analysis.report.page import sections
-from shoal.analysis.report.page.charts import accuracy_chart, loss_chart, step_chart
+from shoal.analysis.report.page.charts import accuracy_chart, loss_chart, metric_chart, step_chart
 from shoal.analysis.report.page.content import Told, gather
 from shoal.analysis.report.page.element import data, html, note, table, tag
 from shoal.analysis.report.page.evaluations import evaluation_section
@@ -28,6 +28,7 @@ from shoal.analysis.report.placement import plan_headline, plan_table, replica_t
 from shoal.analysis.report.planning import codec_lines
 from shoal.analysis.report.summary import data_rows
 from shoal.analysis.report.tables import cause_table
+from shoal.analysis.report.task_metrics import examples_in, label_of
 from shoal.core.tasks import described_task
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import write_whole
@@ -81,7 +82,8 @@ def page(title: str, parts: Mapping[str, str], charts: Charts, *, version: str |
 
 def charts(told: Told) -> Charts:
     """The data of each chart, by name."""
-    return {"loss": loss_chart(told), "accuracy": accuracy_chart(told), "step": step_chart(told)}
+    own = {each.name: metric_chart(told, each) for each in described_task(told.prepared.job.model.task).metrics}
+    return {"loss": loss_chart(told), "accuracy": accuracy_chart(told), "step": step_chart(told), **own}
 
 
 def parts(told: Told, names: Iterable[str] | None = None) -> dict[str, str]:
@@ -123,6 +125,9 @@ def _plan(told: Told) -> Element | None:
 
 
 def _loss(told: Told) -> Element:
+    task = described_task(told.prepared.job.model.task)
+    if task.objective:
+        return tag("div", *(_part(label_of(each).capitalize(), _chart(each.name)) for each in task.metrics))
     known = told.steps.with_loss or told.reported.training or told.held_out
     return _part("Loss", _chart("loss") if known else note("This run has logged no losses."))
 
@@ -132,6 +137,19 @@ def _accuracy(told: Told) -> Element | None:
         return None
     task = described_task(told.prepared.job.model.task, told.prepared.job.base)
     return _part(task.accuracy_name.capitalize(), _chart("accuracy"))
+
+
+def _examples(told: Told) -> Element | None:
+    """Those of the first and the last evaluation."""
+    reports = told.reported.fields["eval"]
+    steps = sorted(step for step, fields in reports.items() if "examples" in fields)
+    rows = [
+        (prompt, f"{step:,}", *result)
+        for step in dict.fromkeys([*steps[:1], *steps[-1:]])
+        for prompt, result in examples_in(reports[step]).items()
+    ]
+    answers = table(Table(("prompt", "step", "answer", "score"), sorted(rows, key=lambda row: row[0])))
+    return _part("Held-out examples", tag("div", answers, class_="answers")) if rows else None
 
 
 def _evaluations(told: Told) -> Element | None:
@@ -206,6 +224,7 @@ PARTS: Mapping[str, Callable[[Told], Element | None]] = {
     "head": sections.head,
     "loss": _loss,
     "accuracy": _accuracy,
+    "examples": _examples,
     "evaluations": _evaluations,
     "data": _data,
     "layers": _plan,

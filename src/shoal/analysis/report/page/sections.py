@@ -13,6 +13,7 @@ from shoal.analysis.report.page.element import note, table, tag
 from shoal.analysis.report.page.islands import between_islands
 from shoal.analysis.report.page.membership import some_of
 from shoal.analysis.report.tables import share_bar
+from shoal.core.tasks import described_task
 from shoal.runtime.launch.log_reader import UNKNOWN as UNKNOWN_WORLD
 from shoal.utils.text import Bar, Table, clock, nats, plural, size
 
@@ -53,6 +54,9 @@ def _tile(name: str, figure: str, remark: str = "") -> Element:
 def _learning_tiles(told: Told) -> Iterator[Element]:
     """The latest figures that the terminal showed, or before its first report the last step's loss."""
     reported, steps = told.reported, told.steps
+    if objective := described_task(told.prepared.job.model.task).objective:
+        yield _held_out_tile(objective, told.held_out, lambda loss: f"{0.0 - loss:.3g}")
+        return
     if reported.training:
         *earlier, last = sorted(reported.training)
         first = max(earlier, default=0) + 1

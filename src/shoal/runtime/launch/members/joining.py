@@ -165,7 +165,7 @@ def prepare_rejoin(
     network = NetworkFolder(folder.root)
     charter = network.charter
     refuse_twice(charter.run)
-    stored = _stored_run(folder, absolute(data, home), settings)
+    stored = _stored_run(folder, absolute(data, home), settings, allowed)
     own_files = absolute(stored.job.data.files, stored.job.base) if stored.job.data.private else ()
     names = names_here(charter, label, private_data.workers_of(stored.job, workers), folder)
     own_keys = {key_part(name) for name in names}
@@ -231,6 +231,7 @@ def prepare_alone(
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
     data: Sequence[str] = (),
     settings: Mapping[str, Any] | None = None,
+    allowed: Collection[str] = (),
 ) -> Prepared:
     """Prepare to continue from the newest checkpoint in `folder`. The workers keep looking for known members.
 
@@ -241,7 +242,7 @@ def prepare_alone(
     """
     network = NetworkFolder(folder.root)
     charter = network.charter
-    stored = _stored_run(folder, absolute(data, Path.cwd()), settings)
+    stored = _stored_run(folder, absolute(data, Path.cwd()), settings, allowed)
     names = names_here(charter, label, private_data.workers_of(stored.job, workers), folder)
     hint = f"type `shoal export {quoted(str(folder.root))}`, or add --serve to give the model to late members"
     refuse_to_resume(folder.checkpoints, stored.job, if_finished=hint)
@@ -257,11 +258,14 @@ def _with_settings(job: Job, settings: Mapping[str, Any] | None) -> Job:
     return job.with_values(settings or {})
 
 
-def _stored_run(folder: RunFolder, files: Sequence[str], settings: Mapping[str, Any] | None) -> Prepared:
+def _stored_run(
+    folder: RunFolder, files: Sequence[str], settings: Mapping[str, Any] | None, allowed: Collection[str]
+) -> Prepared:
     """The run in `folder`, with `files` as this member's private data if there are any. That data is checked."""
     stored = read(folder)
     job = stored.job
     relocation.check_base_model(job, folder)
+    job = consent.with_allowed_rewards(job, {*allowed, *consent.callables_in(job)}, job.base)
     is_new = bool(files) and not (job.data.private and list(files) == absolute(job.data.files, job.base))
     if is_new:
         job = private_data.with_files(job, files)

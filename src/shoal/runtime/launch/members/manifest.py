@@ -129,6 +129,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
         held |= adapter
         changes["model.adapt.initial"] = published_files.ADAPTER
     changes |= {"folder": ".", "cluster": None, "run.threads": None, "run.serve": False, "plan.profile": None}
+    changes["grpo.run_functions"] = True  # each member decides that for itself
     write_whole(held["job"], jobs.dump(job.with_values(changes)))
     write_whole(held["plan"], prepared.plan.to_json())
     manifest = RunManifest(
@@ -340,7 +341,7 @@ async def take(
 
     text = (await get("job")).read_text(encoding="utf-8")
     job = _validated(host, lambda: Source.parse(text, file="the run's job").validate(Job))
-    job = job.model_copy(update={"folder": str(home)})
+    job = consent.with_allowed_rewards(job.model_copy(update={"folder": str(home)}), allowed, home)
     public = job.with_values({"data.files": [], "data.validation": None}) if job.data.private else job
     consent.check(public, allowed, home)
     job = private_data.with_files(job, data)

@@ -2,6 +2,7 @@
 
 A job names callables, and some Python callables delete files. Shoal's own and torch's optimizers are harmless; any
 other runs only if the joining user has allowed that exact name. Code is never downloaded: it must already be here.
+Reward functions need not be allowed, since another member can run them.
 """
 
 from __future__ import annotations
@@ -56,15 +57,38 @@ def check(job: Job, allowed: Collection[str], folder: Path) -> None:
     Raises:
         UserError: a name is not allowed, or is allowed but not on this machine.
     """
-    named = dict(_names(job.model_dump(mode="json", exclude={"folder", "cluster"})))
+    named = dict(_local_names(job))
     named |= dict.fromkeys(job.data.files if job.data.source in ("files", "records") else (), "data.files")
     named |= dict.fromkeys(job.data.validation or (), "data.validation")
     _refuse(named, allowed, folder)
 
 
+def with_allowed_rewards(job: Job, allowed: Collection[str], folder: Path) -> Job:
+    """`job`, whose reward functions run on this machine only if its user has `allowed` them.
+
+    Raises:
+        UserError: only some are allowed, or they are not on this machine.
+    """
+    functions = job.grpo.functions
+    if not functions:
+        return job
+    is_allowed = any(name in allowed for name in functions)
+    if is_allowed:
+        _refuse(dict.fromkeys(functions, "grpo.rewards"), allowed, folder)
+    return job.with_values({"grpo.run_functions": is_allowed})
+
+
+def _local_names(job: Job) -> Iterator[tuple[str, str]]:
+    """As `_names`, of what this machine would use."""
+    tables = job.model_dump(mode="json", exclude={"folder", "cluster"})
+    if not job.grpo.run_functions:
+        del tables["grpo"]["rewards"]
+    return _names(tables)
+
+
 def named_in(job: Job) -> set[str]:
     """The callables and paths outside Shoal that `job` names."""
-    return {name for name, _ in _names(job.model_dump(mode="json", exclude={"folder", "cluster"}))}
+    return {name for name, _ in _local_names(job)}
 
 
 def callables_in(job: Job) -> set[str]:

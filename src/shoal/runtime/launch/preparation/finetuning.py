@@ -170,6 +170,8 @@ def choose(
     _choose_evaluations(draft, corpus, stored)
     if task.defaults.sample_tokens:
         draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
+    if task.makes_batches:
+        draft.default("run.stop_grace", "10 min", "Ctrl-C waits for the step, which takes long if it generates")
     if resumed is None:
         _choose_trained_tokens(draft, corpus)
     draft.job()  # checks the chosen values against the given ones
@@ -318,7 +320,7 @@ def _choose_adapter(
             draft.default("model.adapt.name", "none", f"all {amount} are trained")
         draft.default("model.adapt.name", "lora", f"the {amount} stay frozen")
         if draft.job().model.adapt.name == "lora":
-            draft.default("model.adapt.rank", 16, "raise it if the model underfits")
+            draft.default("model.adapt.rank", task.defaults.rank, "raise it if the model underfits")
             draft.default("model.adapt.alpha", 32.0, "the same learning rate suits any rank")
     job = draft.job()
     here = Slot.here()
@@ -393,7 +395,9 @@ def _choose_evaluations(draft: _Draft, corpus: Corpus, resumed: Job | None) -> N
         draft.default("run.eval_every", resumed.run.eval_every, "as in the run that is resumed")
     else:
         draft.default("run.eval_every", _evaluation_period(job, samples), "steps between evaluations")
-        draft.default("run.keep_best", True, "the checkpoint with the lowest held-out loss is kept and used")
+        objective = load_task(job).objective
+        best = f"highest held-out {objective}" if objective else "lowest held-out loss"
+        draft.default("run.keep_best", True, f"the checkpoint with the {best} is kept and used")
     draft.default("run.eval_batches", samples, "at most this many micro-batches of held-out data")
 
 

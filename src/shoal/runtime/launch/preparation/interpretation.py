@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from shoal.core.tasks import saved_task, suggested_task
+from shoal.core.tasks import saved_task, suggested_task, task_of
 from shoal.data import formats
 from shoal.data.accounting import is_empty
 from shoal.data.content import plain
@@ -109,7 +109,9 @@ def interpret(job: Job, invocation: Invocation, *, source: str | None) -> Choice
     files = _record_files(job) if source == "records" and is_built_in else []
     if not files:
         return choices
-    task = job.model.task
+    if job.grpo.rewards and saved != "causal-lm":
+        raise UserError("only a causal language model can learn from rewards", key=model_kinds.KEY, hint="name one")
+    task = task_of(job) if job.grpo.rewards else job.model.task
     if task == "auto":
         task = _task(job, invocation, saved, files)
     if job.data.fields is None and task in ("causal-lm", "seq2seq", "masked-lm"):

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
-from shoal.core import resolution
+from shoal.core import loading, resolution
 from shoal.core.checks import (
     check_recomputation,
     with_checked_execution,
@@ -30,6 +30,7 @@ from shoal.job import Job, published
 from shoal.job.paths import without_local_keys
 from shoal.job.stored import load_stored
 from shoal.planners import planning, sync
+from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.launch import heap
 from shoal.runtime.launch.credentials import NetworkFolder
@@ -54,6 +55,7 @@ from shoal.runtime.loop.resume_checks import refuse_to_resume
 from shoal.runtime.step.generation import can_generate
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worlds.fast_links import priced
+from shoal.tasks import Task
 from shoal.utils import limits, registry
 from shoal.utils.files import write_whole
 
@@ -158,6 +160,7 @@ def prepare(
 
     written = located(written, partial(published.pinned, written, weights=weights))
     written = located(written, partial(with_task, written))
+    located(written, partial(_check_task, written))
     job = _with_checked_model(written, wanted, world, progress)
     job, cluster = _adapted_to_devices(job, cluster, taken, resources, world)
 
@@ -332,6 +335,12 @@ def request(
         raise cannot_write(error, runs) from error
 
 
+def _check_task(job: Job) -> None:
+    task = load_task(job)
+    if type(task).check is not Task.check:  # otherwise the data need not be read yet
+        task.check(loading.load_corpus(job))
+
+
 def _check_generation(job: Job, plan: Plan) -> None:
     """Refuse a plan whose workers could not generate for a task that makes its batches from the model."""
     if not load_task(job).makes_batches:
@@ -339,6 +348,9 @@ def _check_generation(job: Job, plan: Plan) -> None:
     problem = "the task makes its batches with the model, and the stages of this plan cannot generate"
     if plan.flows or plan.shared or plan.experts:
         raise job.error("plan.name", problem, hint='write "data-parallel" or "op-fence"')
+    if any(traits_of(part).windows or traits_of(part).gathers for part in job.by_mixing):
+        problem = "the task generates between steps, when this algorithm leaves the parameters incomplete"
+        raise job.error("mixing.name", problem, hint='write "all-reduce"')
     if not all(can_generate(route) for route in plan.routes):
         key = "plan.execution" if job.plan.layers is None else "plan.layers"
         raise job.error(key, problem, hint="leave it out")

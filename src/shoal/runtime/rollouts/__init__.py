@@ -1,0 +1,1 @@
+"""Generates and scores the answers from which a `shoal.tasks._rewarded.RewardTask` learns."""

@@ -1,0 +1,178 @@
+"""Gets the rewards of answers: on this machine, or from a member whose owner has named the reward functions.
+
+Only sample numbers and tokens go there, and only numbers come back.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass
+from functools import cached_property, partial
+from typing import Any
+
+from pydantic import FiniteFloat, NonNegativeInt
+
+from shoal.core import loading
+from shoal.core.decisions import LONG_WAIT_S, read, to_payload, validated
+from shoal.core.prompts import Prompting, prompting
+from shoal.core.world import Message, Peer, Tag, Work, World, patiently
+from shoal.data.tasks.prompts import record_of
+from shoal.errors import BadMessage, PeerLost, UserError
+from shoal.job import Job
+from shoal.rewards.functions import RewardFailed, RewardFunctions
+from shoal.rewards.process import Call
+from shoal.utils.text import printable
+
+REQUEST = "answers"
+REPLY = "rewards"
+SCORING = Work("reward", lane="serve", slow=True)
+Rewards = list[list[float | None]]
+"""For each prompt and answer."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Answers:
+    """For each of these samples of the training or the held-out set, its number and the tokens of its answers."""
+
+    step: int
+    train: bool
+    groups: list[tuple[NonNegativeInt, list[list[NonNegativeInt]]]]
+
+
+@dataclass(frozen=True, slots=True)
+class Scores:
+    """None if a reward function has failed."""
+
+    rewards: list[list[FiniteFloat | None]] | None
+
+
+def rewards_in(message: Message, answers: Answers) -> Rewards | None:
+    """Read `Scores`. Raises `BadMessage` unless they fit the `answers`."""
+    rewards = validated(message.source, message.tag, Scores, read(message, {})).rewards
+    if rewards is not None and [*map(len, rewards)] != [len(group) for _, group in answers.groups]:
+        raise BadMessage(message.source, answers.step, f"{message.tag.kind}: not one for each answer")
+    return rewards
+
+
+class Scoring:
+    """One worker's access to the rewards, over all its epochs.
+
+    Args:
+        owners: gives the present members that run the reward functions.
+    """
+
+    def __init__(self, world: World, job: Job, owners: Callable[[], Sequence[Peer]] = tuple) -> None:
+        if job.grpo.remote_functions and not world.open:
+            hint = f"write true if you trust {', '.join(job.grpo.functions)}"
+            raise UserError("no other machine could compute the rewards", key="grpo.run_functions", hint=hint)
+        self._world = world
+        self._job = job
+        self._owners = owners
+        self._functions = RewardFunctions(job.base, job.grpo.deadline)
+        self._numbers = itertools.count()
+        self.failure = ""
+        """What a reward function has done wrong on this machine. None is called after that."""
+
+    @cached_property
+    def _corpus(self) -> Any:
+        return loading.load_corpus(self._job)
+
+    @cached_property
+    def prompting(self) -> Prompting:
+        """The first use loads the tokenizer, so it belongs into a computation."""
+        return prompting(self._job, self._corpus)
+
+    def text_of(self, tokens: Sequence[int]) -> str:
+        """An answer without special tokens."""
+        tokenizer = self.prompting.tokenizer
+        words = [token for token in tokens if token < tokenizer.vocab and token not in self.prompting.ends]
+        library = getattr(tokenizer, "transformers", None)
+        return tokenizer.decode(words) if library is None else library.decode(words, skip_special_tokens=True)
+
+    async def rewards(self, answers: Answers) -> Rewards | None:
+        """None if no member can compute them."""
+        world = self._world
+        if not self._job.grpo.remote_functions:
+            return await world.run(partial(self._compute, answers), SCORING)
+        for owner in sorted(self._owners(), key=lambda peer: world.link(peer).latency_s):
+            part = (next(self._numbers),)
+            await world.send(owner, Tag(REQUEST, answers.step, part), to_payload(asdict(answers)))
+            reply = await world.recv(Tag(REPLY, answers.step, part), source=owner, within=LONG_WAIT_S)
+            if (rewards := rewards_in(reply, answers)) is not None:
+                return rewards
+        return None
+
+    @contextmanager
+    def serving(self) -> Iterator[None]:
+        """Score the answers of other members while entered."""
+        settings = self._job.grpo
+        is_owner = self._world.open and settings.functions and settings.run_functions
+        task = self._world.spawn(self._serve(), "scoring") if is_owner else None
+        try:
+            yield
+        finally:
+            if task is not None:
+                task.cancel()
+
+    def close(self) -> None:
+        self._functions.close()
+
+    async def _serve(self) -> None:
+        world = self._world
+        while True:
+            request = await patiently(partial(world.recv_any, REQUEST))
+            rewards = await world.run(partial(self._compute_requested, request), SCORING)
+            tag = Tag(REPLY, request.tag.step, request.tag.part)
+            with suppress(PeerLost):
+                await world.send(request.source, tag, to_payload({"rewards": rewards}), priority=1)
+
+    def _compute_requested(self, request: Message) -> Rewards | None:
+        answers = validated(request.source, request.tag, Answers, read(request, {}))
+        if not all(sample < len(self._dataset(answers)) and all(group) for sample, group in answers.groups):
+            raise BadMessage(request.source, answers.step, f"{REQUEST}: not of this data")
+        return self._compute(answers)
+
+    def _dataset(self, answers: Answers) -> Any:
+        return self._corpus.train if answers.train else self._corpus.held_out
+
+    def _compute(self, answers: Answers) -> Rewards | None:
+        if self.failure:
+            return None
+        try:
+            return [self._weighted_sums(self._call(answers, *group)) for group in answers.groups]
+        except RewardFailed as failure:
+            self.failure = printable(" ".join(str(failure).split()))
+            return None
+
+    def _call(self, answers: Answers, sample: int, group: list[list[int]]) -> Call:
+        job = self._job
+        epoch = answers.step * job.batch.size / len(self._corpus.train)
+        return Call(
+            record=record_of(self._dataset(answers)[sample]),
+            texts=[self.text_of(tokens) for tokens in group],
+            tokens=group,
+            truncated=[tokens[-1] not in self.prompting.ends for tokens in group],
+            state={"global_step": answers.step, "max_steps": job.run.steps, "epoch": epoch},
+        )
+
+    def _weighted_sums(self, call: Call) -> list[float | None]:
+        settings = self._job.grpo
+        sums: list[float | None] = [None] * len(call.texts)
+        for name, weight in zip(settings.rewards or (), settings.weights or itertools.repeat(1.0), strict=False):
+            try:
+                rewards = self._functions.rewards(name, call)
+            except RewardFailed as failure:
+                prompt = question_of(call.record)[:60]
+                raise RewardFailed(f"on record {call.record['number']} ({prompt!r}), {name} {failure}") from None
+            for k, reward in enumerate(rewards):
+                if reward is not None:
+                    sums[k] = (sums[k] or 0.0) + weight * reward
+        return sums
+
+
+def question_of(record: dict[str, Any]) -> str:
+    """The prompt's text, or that of its last message."""
+    prompt = record["prompt"]
+    return prompt if isinstance(prompt, str) else prompt[-1]["content"]

@@ -1,0 +1,119 @@
+"""The interface of a task that learns from rewards of the model's own answers.
+
+`shoal.runtime.rollouts` generates and scores the answers, and the task turns them into micro-batches.
+"""
+
+from __future__ import annotations
+
+import warnings
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any
+
+from shoal.data import Corpus
+from shoal.data.tasks.prompts import record_of
+from shoal.errors import Notice, UserError
+from shoal.rewards.functions import RewardFailed, RewardFunctions
+from shoal.tasks._base import Batch, Defaults, Metric
+from shoal.tasks._families import Policy
+from shoal.utils.answers import CHECKS, problem_with, reference_for
+from shoal.utils.text import plural
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rollout:
+    """One answer.
+
+    Args:
+        tokens: as they were drawn, with the end token unless it is `truncated`.
+        reward: None if no reward applies to it.
+        entropies: of each token's distribution. Only a pipeline's last stage has them.
+        stale: if earlier weights have drawn the tokens, their log-probabilities then.
+    """
+
+    tokens: Sequence[int]
+    reward: float | None
+    truncated: bool = False
+    entropies: Sequence[float] = ()
+    stale: Sequence[float] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """The answers to one prompt."""
+
+    prompt: Sequence[int]
+    rollouts: Sequence[Rollout]
+
+    @property
+    def rewards(self) -> list[float]:
+        return [rollout.reward for rollout in self.rollouts if rollout.reward is not None]
+
+    @property
+    def is_constant(self) -> bool:
+        return len({*self.rewards}) < 2
+
+
+@dataclass(frozen=True, slots=True)
+class MicroBatch:
+    """The loss's `tensors`, for which the model computes this many `positions`."""
+
+    tensors: Batch
+    positions: int
+
+
+class RewardTask(Policy, ABC):
+    """Its corpus has the layout `shoal.data.tasks.prompts.Prompted`, and its settings are in ``[grpo]``."""
+
+    defaults = Defaults(records_per_step=8, rank=4)  # a reward carries a few bits, and a small adapter travels faster
+    sample_name = "prompt"
+    target_name = "generated token"
+    objective = "reward"
+    metrics = (
+        Metric("reward"),
+        Metric("length", "tokens"),
+        Metric("entropy", "nats"),
+        Metric("truncated", "%"),
+        Metric("constant_groups", "%"),
+    )
+
+    @property
+    def makes_batches(self) -> bool:
+        return True
+
+    @abstractmethod
+    def micro_batches(self, groups: Sequence[Group], most_positions: int) -> tuple[list[MicroBatch], int]:
+        """What a replica trains on, and the number of further targets that count although they need no pass."""
+
+    def check(self, corpus: Corpus) -> None:
+        settings = self.job.grpo
+        for name in sorted(CHECKS.keys() & {*(settings.rewards or ())}):
+            _check_references(name, corpus)
+        if not settings.run_functions:
+            return
+        with closing(RewardFunctions(self.job.base, settings.deadline)) as functions:
+            for name in settings.functions:
+                try:
+                    functions.load(name)
+                except RewardFailed as failure:
+                    raise self.job.error("grpo.rewards", f"{name} {failure}", shown=False) from None
+
+
+def _check_references(name: str, corpus: Any) -> None:
+    """Refuse data for which the built-in reward `name` could never be earned."""
+    missing = []
+    for dataset in (corpus.train, corpus.held_out):
+        for record in map(record_of, dataset):
+            if (reference := reference_for(name, record)) is None:
+                missing.append(record["number"])
+            elif problem := problem_with(name, reference):
+                problem = f'for the reward "{name}", record {record["number"]} {problem}'
+                raise UserError(problem, key="data.files", value=reference[:60], hint="correct the record")
+    field = "pattern" if name == "pattern" else "answer"
+    if len(missing) == len(corpus.train) + len(corpus.held_out):
+        raise UserError(f"no record has its {field}", key="grpo.rewards", value=name, hint=f'add a field "{field}"')
+    if missing:
+        records = f"{plural(len(missing), 'record')} with no {field} (first: record {min(missing)})"
+        warnings.warn(f'the reward "{name}" does not apply to {records}', Notice, stacklevel=2)
