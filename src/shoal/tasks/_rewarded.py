@@ -15,10 +15,10 @@ from typing import Any
 from shoal.data import Corpus
 from shoal.data.tasks.prompts import record_of
 from shoal.errors import Notice, UserError
-from shoal.rewards.functions import RewardFailed, RewardFunctions
 from shoal.tasks._base import Batch, Defaults, Metric
 from shoal.tasks._families import Policy
 from shoal.utils.answers import CHECKS, problem_with, reference_for
+from shoal.utils.rewards.functions import RewardFailed, RewardFunctions
 from shoal.utils.text import plural
 
 
@@ -68,7 +68,6 @@ class RewardTask(Policy, ABC):
     """Its corpus has the layout `shoal.data.tasks.prompts.Prompted`, and its settings are in ``[grpo]``."""
 
     defaults = Defaults(records_per_step=8, rank=4)  # a reward carries a few bits, and a small adapter travels faster
-    sample_name = "prompt"
     target_name = "generated token"
     objective = "reward"
     metrics = (

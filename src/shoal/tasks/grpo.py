@@ -47,6 +47,7 @@ CACHED_TOKENS = 8192
 
 class Grpo(RewardTask):
     purpose = "make the answers with higher rewards more likely"
+    sample_name = "prompt"
 
     def corpus(self) -> Corpus:
         self._refuse_settings()

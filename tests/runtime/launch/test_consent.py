@@ -53,6 +53,7 @@ def test_every_built_in_callable_is_listed_as_harmless() -> None:
         "frozen",
         "vocabulary",
         "logits_of",
+        "token_losses",
         "class_logits",
         "ends",
         "attach",

@@ -21,8 +21,8 @@ from shoal.core.world import Message, Peer, Tag, Work, World, patiently
 from shoal.data.tasks.prompts import record_of
 from shoal.errors import BadMessage, PeerLost, UserError
 from shoal.job import Job
-from shoal.rewards.functions import RewardFailed, RewardFunctions
-from shoal.rewards.process import Call
+from shoal.utils.rewards.functions import RewardFailed, RewardFunctions
+from shoal.utils.rewards.process import Call
 from shoal.utils.text import printable
 
 REQUEST = "answers"

@@ -1,6 +1,6 @@
 """The process in which reward functions run, on its main thread. It answers each line of JSON with another.
 
-    python -m shoal.rewards.process FOLDER
+    python -m shoal.utils.rewards.process FOLDER
 
 A request has the ``name`` of a reward, a ``deadline_s``, and the fields of a `Call` unless the function is only to be
 imported. The reply has ``rewards`` or a ``problem``.

@@ -7,8 +7,8 @@ from contextlib import closing
 import psutil
 import pytest
 
-from shoal.rewards.functions import RewardFailed, RewardFunctions
-from shoal.rewards.process import Call
+from shoal.utils.rewards.functions import RewardFailed, RewardFunctions
+from shoal.utils.rewards.process import Call
 
 FUNCTIONS = """
 import os, re, signal

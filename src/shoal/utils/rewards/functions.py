@@ -1,4 +1,4 @@
-"""Calls reward functions in `shoal.rewards.process`, each with a deadline."""
+"""Calls reward functions in `shoal.utils.rewards.process`, each with a deadline."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from shoal.rewards import process as child
 from shoal.utils import system
+from shoal.utils.rewards import process as child
 
 IMPORT_S = 300.0
 """A module may load a model of its own."""
