@@ -41,7 +41,7 @@ from shoal import cluster as clusters
 from shoal.simulation import lab as labs
 
 CLUSTER = """
-defaults.within_island = {{ latency = "20 ms", bandwidth = "{link}" }}
+defaults.within_island = {{ latency = "{latency}", bandwidth = "{link}" }}
 device = [{{ name = "pc", count = 2, speed = "40 GFLOP/s", memory = "8 GB" }}]
 """
 ROWS = ("alone", "limit", "friend", "slower", "stages", "pool")
@@ -160,7 +160,7 @@ def main() -> None:
     from huggingface_hub import snapshot_download
 
     snapshot_download(options.model, allow_patterns=["*.json", "*.txt", "model.safetensors"])
-    cluster = clusters.parse(CLUSTER.format(link=options.link))
+    cluster = clusters.parse(CLUSTER.format(link=options.link, latency="20 ms"))
     settings = labs.Settings(routers=((list(cluster.hosts)[1], "home"),))
     results: dict[str, Result] = {}
     with tempfile.TemporaryDirectory() as scratch, labs.up(cluster, settings) as lab:

@@ -30,6 +30,7 @@ REWARD = "def first_token(completion_ids):\n    return [ids[0] / 256 for ids in 
 REWARD_SETTINGS = (
     "grpo={rewards=['scores:first_token'], group=2, max_tokens=1}",  # a sampled marker must not become an input
     "data.fields=['prompt', 'completion', 'completion']",  # the marker becomes a part of the prompt
+    "run.keep_best=false",  # the reward soon stops rising, and the last step must be exported
 )
 Adapter = dict[str, torch.Tensor]
 

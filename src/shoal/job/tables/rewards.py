@@ -62,6 +62,6 @@ class Grpo(Table):
 
     @model_validator(mode="after")
     def _each_reward_has_a_weight(self) -> Grpo:
-        if self.weights is not None and len(self.weights) != len(self.rewards or ()):
+        if self.rewards and self.weights is not None and len(self.weights) != len(self.rewards):
             raise WrongValueError("they do not match grpo.rewards", "write one number for each reward", key="weights")
         return self
