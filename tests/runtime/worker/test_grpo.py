@@ -184,6 +184,16 @@ def test_a_member_without_the_function_sends_its_answers_and_waits_for_the_owner
     torch.testing.assert_close(members.exported(FRIEND), alone.exported(HOST), atol=1e-6, rtol=0)
 
 
+def test_similar_members_keep_equal_shares_and_claim_no_speed_up(tmp_path):
+    job = jobs.load(reward_jobs.write(tmp_path, "brief", run__steps=5, batch__size=8, mixing__name="adaptive"))
+    cluster = homes(4, 3)
+    events = rehearse(job, cluster, planning.plan(job, homes(1, 1)), open=True).or_raise().traces[HOST].events
+    last_choice = [event.fields for event in events if event.kind == "synchronisation"][-1]
+    assert last_choice["speeds"][HOST] > 1.2 * last_choice["speeds"][FRIEND] > 0
+    assert last_choice["shares"] == {HOST: 4, FRIEND: 4}
+    assert {event.fields["alone_s"] for event in events if event.kind == "contributions"} == {None}
+
+
 def test_shares_follow_speed_and_a_spare_only_generates(tmp_path, seen):
     keys = {"run__steps": 12, "batch__size": 8, "mixing__name": "adaptive", "mixing__late": False}
     job = jobs.load(reward_jobs.write(tmp_path, "brief", **keys))

@@ -57,6 +57,8 @@ RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
 LAST_RESORT_LINK = (1e9, 1.0)
 """(latency in s, bandwidth in B/s) that makes a link the last resort."""
+GENERATING_DEAD_BAND = 0.35
+"""The time for a prompt depends on its answers, and on how many are decoded together, so such speeds are rough."""
 MAX_ANCESTORS = 64
 """The number of ancestor lineages that a state records."""
 _MEMBER_STATES = TypeAdapter(MemberState)
@@ -181,7 +183,7 @@ class Group:
         reports = await self._gather_states(parts, done, fields)
         earliest -= max(report.ahead for report in reports.values())
         self.since = since = max(earliest, *(report.done for report in reports.values()))
-        tuner = self._tuner(reports)
+        tuner = self._tuner(parts, reports)
         choice = tuner.choose()
         local = self._adaptive and choice.options is None
         continues = local and uses_local_steps(reports)
@@ -284,7 +286,7 @@ class Group:
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: not of this model")
         return reports
 
-    def _tuner(self, reports: Mapping[Peer, MemberState]) -> Tuner:
+    def _tuner(self, parts: Parts, reports: Mapping[Peer, MemberState]) -> Tuner:
         """A tuner with the reported speeds and links."""
         tuner = Tuner(
             plan=self._first_plan,
@@ -295,6 +297,8 @@ class Group:
             everyone=self._job.data.private,
             byte_s={peer: report.byte_s for peer, report in reports.items()},
         )
+        if parts.trainer.pipeline.generates:
+            tuner = replace(tuner, dead_band=GENERATING_DEAD_BAND)
         return tuner.after_local_steps(self._job.run.steps - self.since) if uses_local_steps(reports) else tuner
 
     def _apply_choice(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:

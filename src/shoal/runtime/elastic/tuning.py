@@ -72,6 +72,7 @@ class Tuner:
         leaving_s: what it costs, per remaining step, to change from local steps to gradients.
         everyone: each member has its own data, so it gets a sample even if the batch has to grow.
         byte_s: member → the computing time that it loses for each byte that it sends or receives.
+        dead_band: members that are slower than the fastest by at most this fraction get equal shares.
     """
 
     plan: Plan
@@ -82,6 +83,7 @@ class Tuner:
     leaving_s: float = 0.0
     everyone: bool = False
     byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
+    dead_band: float = DEAD_BAND
     _sizes: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
 
     def choose(self) -> Choice:
@@ -186,7 +188,7 @@ class Tuner:
     def _shares(self, peers: Sequence[Peer]) -> dict[Peer, int]:
         """At least one sample for each of `peers`, and the rest so that the last one finishes soonest."""
         speeds = {peer: self._speed(peer) for peer in peers[: self._batch]}
-        if min(speeds.values()) >= (1 - DEAD_BAND) * max(speeds.values()):
+        if min(speeds.values()) >= (1 - self.dead_band) * max(speeds.values()):
             speeds = dict.fromkeys(speeds, 1.0)
         total = sum(speeds.values())
         rest = self._batch - len(speeds)

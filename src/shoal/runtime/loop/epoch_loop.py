@@ -374,6 +374,8 @@ class Training:
             if world.open:
                 contributions = {peer: row[5 : len(values)] for peer, row in zip(peers, rows, strict=True)}
                 shares = contribution_fields(contributions, world.me, since.extra_flops)
+                if shares and self.parts.trainer.pipeline.generates:
+                    shares["alone_s"] = None  # a larger batch decodes faster per token, by an unknown factor
                 world.event("contributions", step=done, own_flops=since.flops, **shares)
                 fields |= shares
             self.tell(Report(kind="step", fields=fields))
