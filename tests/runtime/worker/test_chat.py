@@ -139,7 +139,12 @@ def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
     job = lively(job_file, tmp_path, kind, LORA)
     folder = RunFolder(tmp_path / "run").make()
     decoders = []
-    monkeypatch.setattr(generation, "Decoder", lambda *args: decoders.append(Decoder(*args)) or decoders[-1])
+
+    def recorded_decoder(*args: Any, **options: Any) -> Decoder:
+        decoders.append(Decoder(*args, **options))
+        return decoders[-1]
+
+    monkeypatch.setattr(generation, "Decoder", recorded_decoder)
     simulation = serve(job, folder, 3, user := User([PROMPT, replace(PROMPT, base=True)]))
     model = exported(job, folder)
     trained = generated(model)
