@@ -8,11 +8,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 
 from miniatures import BATCH, VOCAB, adapted, loss_and_gradients, miniature, saved_by
 from shoal import job as jobs
@@ -25,7 +27,7 @@ from shoal.core.graph.operators.capture import capture
 from shoal.data.tokenizer import save_bytes
 from shoal.models import lean, stored
 from shoal.models.compact import compact
-from shoal.models.lean import attention, causal, head
+from shoal.models.lean import adapter, attention, causal, head
 from shoal.models.losses import IGNORE, next_token
 from shoal.planners.planning import problem_of
 
@@ -82,6 +84,28 @@ def test_with_compact_weights_dropout_and_recomputation(kind: Any, dropout: floa
     assert_equal_training(model, plain)
     with recomputing(model):
         assert_equal_training(model, plain)
+
+
+@pytest.mark.smoke
+def test_recomputation_skips_the_last_product_of_each_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    model = leaner(adapted("llama"))
+    output = Mock(wraps=adapter._output)
+    monkeypatch.setattr(adapter, "_output", output)
+    expected = loss_and_gradients(model, PACKED)
+    layers = output.call_count
+    output.reset_mock()
+    with recomputing(model):
+        torch.testing.assert_close(loss_and_gradients(model, PACKED), expected, rtol=0, atol=0)
+    assert output.call_count == 2 * layers - model.config.num_hidden_layers
+
+
+def test_reentrant_checkpointing_gives_the_same_gradients() -> None:
+    plain = adapted("llama")
+    model = leaner(plain)
+    for name, module in model.named_modules():
+        if name.endswith(".mlp"):
+            module.forward = partial(checkpoint, module.forward, use_reentrant=True)
+    assert_equal_training(model, plain)
 
 
 @pytest.mark.smoke

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -11,6 +13,7 @@ from shoal.models.lean._common import is_observed, is_plain_linear, weight_of
 from shoal.models.lean._derived import Derivation, derivation_of
 from shoal.models.stored import Stored, accumulate, compute_dtype, multiply
 from shoal.models.swapping import swap
+from shoal.utils.torch_private import current_backward_id
 
 
 def install(module: Any) -> None:
@@ -36,7 +39,16 @@ class _Fused(nn.Module):
         read = derivation_of(dropped)
         if branch is None and read.cast is not None and read.cast.dtype == compute_dtype(x):
             x = read.cast
-        return _Adapted.apply(x, branch, a, b, weight_of(base), base.bias, self.scaling[name], read)  # type: ignore[return-value]
+        inputs = (x, branch, a, b, weight_of(base), base.bias, self.scaling[name], read)
+        if not _is_recomputing():
+            return _Adapted.apply(*inputs, None)  # type: ignore[return-value]
+        deferred: list[Callable[[], Tensor]] = []
+        placeholder = _Adapted.apply(*inputs, deferred)
+        return _DeferredOutput.apply(placeholder, deferred.pop())  # type: ignore[return-value]
+
+
+def _is_recomputing() -> bool:
+    return not torch.compiler.is_compiling() and current_backward_id() != -1
 
 
 def _only_adapter(layer: Any) -> str | None:
@@ -53,7 +65,8 @@ def _only_adapter(layer: Any) -> str | None:
 class _Adapted(torch.autograd.Function):
     """x·Wᵀ + bias + scaling · branch·Aᵀ·Bᵀ, where `branch` is x after dropout, or None for x itself.
 
-    `read` derives that operand again for the gradient of A.
+    `read` derives that operand again for the gradient of A. Given a list as `deferred`, it returns a placeholder and
+    appends the function that computes the output; see `_DeferredOutput`.
     """
 
     shoal_exact = True
@@ -69,12 +82,11 @@ class _Adapted(torch.autograd.Function):
         bias: Tensor | None,
         scaling: float,
         read: Derivation,
+        deferred: list[Callable[[], Tensor]] | None,
     ) -> Tensor:
         dtype = compute_dtype(x)
         cast = x.to(dtype)
         low = (cast if branch is None else branch.to(dtype)).reshape(-1, x.shape[-1]) @ a.to(dtype).T
-        y = multiply(cast, weight.T)
-        accumulate(y.view(-1, y.shape[-1]), low, b.to(dtype).T, scaling)
         ctx.layout = {"size": weight.size, "flipped": weight.flipped}
         ctx.scaling = scaling
         ctx.dropped = branch is not None
@@ -82,7 +94,10 @@ class _Adapted(torch.autograd.Function):
         ctx.make = read.make
         operand = (read.columns, *read.sources) if ctx.needs_input_grad[2] else (None,)
         ctx.save_for_backward(a, b, low, weight.data, weight.scale, weight.levels, *operand)
-        return y if bias is None else y.add_(bias.to(dtype))
+        if deferred is None:
+            return _output(cast, weight, bias, low, b, scaling)
+        deferred.append(partial(_output, cast, weight, bias, low, b, scaling))
+        return cast.new_empty(()).expand(*x.shape[:-1], len(b))
 
     @staticmethod
     @torch.autograd.function.once_differentiable
@@ -104,4 +119,26 @@ class _Adapted(torch.autograd.Function):
         if needs[0]:
             dx = multiply(dy, Stored(data, scale, levels, **ctx.layout))
             dx = (dx if ctx.dropped else accumulate(dx, dlow, a.to(dtype))).view(ctx.shape)
-        return dx, dbranch, da, db, None, None, None, None
+        return dx, dbranch, da, db, None, None, None, None, None
+
+
+def _output(x: Tensor, weight: Stored, bias: Tensor | None, low: Tensor, b: Tensor, scaling: float) -> Tensor:
+    y = multiply(x, weight.T)
+    accumulate(y.view(-1, y.shape[-1]), low, b.to(x.dtype).T, scaling)
+    return y if bias is None else y.add_(bias.to(x.dtype))
+
+
+class _DeferredOutput(torch.autograd.Function):
+    """Computes the values of a placeholder.
+
+    Activation checkpointing stops a recomputation once its last tensor is saved, and a custom function saves only when
+    it returns. With the output in a second function, a block's last product is not repeated.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, placeholder: Tensor, output: Callable[[], Tensor]) -> Tensor:
+        return output()
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        return gradients[0], None
