@@ -119,6 +119,12 @@ def test_the_base_models_sample_is_generated_at_the_end(
     assert kinds.index("sample") > kinds.index("step")
 
 
+def test_the_passes_of_a_sample_are_labelled_as_such(records: MakeJob) -> None:
+    played = train(records(*ADAPTIVE, "run.steps=1", "run.sample=3"), homes(1))
+    labels = [span.name for span in played.simulation.traces[A].spans if span.lane == "compute"]
+    assert labels[-7:] == ["evaluate", *["sample"] * 6]
+
+
 def test_stages_generate_both_samples_in_the_round_trips_of_one(records: MakeJob) -> None:
     tokens = 8
     latency_s = 0.05

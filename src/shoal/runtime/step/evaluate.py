@@ -90,6 +90,7 @@ async def forward(
     lent: dict[str, Tensor] | None = None,
     lossy: bool = False,
     amount: float = 0.0,
+    label: str = "evaluate",
 ) -> dict[str, Tensor] | None:
     """This worker's part of a pass without gradients: the result of `compute` at the last stage, otherwise None.
 
@@ -97,6 +98,7 @@ async def forward(
         samples: the micro-batch size.
         lent: a cache of the tied parameters that earlier passes exchanged; new ones are added.
         amount: if the pass is part of a training step, the samples that cost as much.
+        label: names the pass in timelines and progress lines.
     """
     world = pipeline.world
     devices = pipeline.devices
@@ -110,7 +112,7 @@ async def forward(
                 message = await world.recv(replace(tag, part=(*tag.part, edge.value)), source=devices[edge.source])
                 values[edge.value] = pipeline.unpacked(message, edge, samples)[0]
         flops, touched = stage.cost("F", amount or samples)
-        work = Work("generate" if amount else "evaluate", flops=flops, touched_bytes=touched, slow=True)
+        work = Work(label, flops=flops, touched_bytes=touched, slow=True)
         with pipeline.timed() if amount else nullcontext():
             outputs = await world.run(partial(compute, stage, values), work)
         result = outputs if stage.last else result
@@ -123,7 +125,7 @@ async def forward(
                 if lossy:
                     rng = partial(world.rng, tag.kind, edge.value, to)
                     pack = partial(pipeline.wire.pack, value, to, edge, rng, with_shape=True)
-                    body, _ = await world.run(pack, Work("evaluate"))
+                    body, _ = await world.run(pack, Work(label))
                 else:
                     body = dense(value.contiguous())
                 send(to, replace(tag, part=(*tag.part, edge.value)), body)

@@ -157,7 +157,10 @@ async def _answer(
             outputs = None
             if world.me in route.devices:
                 amount = batch.amount() if for_training else 0.0
-                outputs = await forward(pipeline, here, model, send, batch.compute, samples=0, lent=lent, amount=amount)
+                label = "generate" if for_training else SAMPLE
+                outputs = await forward(
+                    pipeline, here, model, send, batch.compute, samples=0, lent=lent, amount=amount, label=label
+                )
             if outputs:
                 tokens = outputs[SAMPLE].tolist()
                 longer = {index: [*written[index], token] for index, token in zip(written, tokens, strict=True)}
