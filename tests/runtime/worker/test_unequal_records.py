@@ -449,3 +449,13 @@ def test_the_speed_up_of_a_pipeline_counts_neither_recomputation_nor_further_pas
     expected = alone_s(1)
     assert alone_s(2, "plan.recompute=true") == pytest.approx(expected, rel=0.05)
     assert with_fixed_cost < 0.9 * expected
+
+
+@pytest.mark.parametrize("settings", [ADAPTIVE, POOLED], ids=["whole", "pooled"])
+def test_evaluations_do_not_lower_the_reported_speed(records: MakeJob, settings: tuple[str, ...]) -> None:
+    def last_report(eval_every: int) -> tuple[float, float]:
+        job = records(*settings, "run.steps=3", "run.log_every=1", f"run.eval_every={eval_every}", "run.keep_best=true")
+        fields = train(job, homes(2)).reports("step")[-1]
+        return fields["alone_s"] / fields["together_s"], fields["tokens_per_s"]
+
+    assert last_report(eval_every=2) == pytest.approx(last_report(eval_every=3), rel=0.05)

@@ -175,9 +175,8 @@ class Replicas(Membership):
     async def await_members(self) -> bool:
         world = self._world
         history = self._history
-        began = self._world.now()
         if self._waiting_since is None:
-            self._waiting_since = began
+            self._waiting_since = world.now()
         deadline = self._waiting_since + MEMBERS_WAIT_S
         fields = {"step": history.done, "steps": self._job.run.steps, "text": self._waiting_text()}
         self._run_options.tell(Report(kind="waiting", fields=fields))
@@ -190,9 +189,8 @@ class Replicas(Membership):
             self._depart_if_asked()
             return self._stops_all()
 
-        changed = await self._await_change(stopped)
-        history.reported_at += world.now() - began
-        return changed
+        with history.untimed(world):
+            return await self._await_change(stopped)
 
     def _waiting_text(self) -> str:
         if self._missing_code:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from pathlib import Path
@@ -123,6 +123,15 @@ class History:
     def is_at_end(self, job: Job) -> bool:
         """Whether no step is left to do."""
         return is_last_step(job, self.done, self.best)
+
+    @contextmanager
+    def untimed(self, world: World) -> Iterator[None]:
+        """Exclude the time in this context from the throughput and the speed-up of the next report."""
+        began = world.now()
+        try:
+            yield
+        finally:
+            self.reported_at += world.now() - began
 
     def record_checkpoint(self, step: int, result: Path | str, tell: Callable[[Report], None]) -> None:
         """Report a checkpoint's folder, or why there is none. Consecutive failures are reported once."""

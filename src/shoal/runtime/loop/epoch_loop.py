@@ -287,7 +287,8 @@ class Training:
     async def _evaluate_and_save(self, done: int) -> None:
         run = self.job.run
         if run.evaluation_period and done % run.evaluation_period == 0:
-            await self._evaluator.evaluate(done)
+            with self.history.untimed(self.world):
+                await self._evaluator.evaluate(done)
             if self.history.best is not None and self.history.best.step == done:
                 await self._save(done, model=self._evaluated_model())
         saved_by_end = self.history.is_at_end(self.job) and self._keeps_own_result

@@ -193,7 +193,7 @@ class Run:
             if not await training.stopping.may_begin(history.done):
                 break
             if self._chat is not None and training.stopping.pauses_before(history.done):
-                with interlude(self._world, "chat"):
+                with interlude(self._world, "chat"), history.untimed(self._world):
                     await training.finish_updates()
                     await self._chat.answer_all(training.parts.trainer.pipeline, history.done)
             await training.advance()
