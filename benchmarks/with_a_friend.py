@@ -47,6 +47,8 @@ device = [{{ name = "pc", count = 2, speed = "40 GFLOP/s", memory = "8 GB" }}]
 ROWS = ("alone", "limit", "friend", "slower", "stages", "pool")
 HELD_OUT = 16
 LIMIT_STEPS = 6
+LIMIT_SETTINGS = ("run.sample=0", "run.eval_batches=1", f"run.eval_every={LIMIT_STEPS}", "run.log_every=3")
+"""No evaluation falls among the timed steps."""
 DEADLINE_S = 3600.0
 PIPELINE = ("--set", "plan.name=op-fence", "--set", "plan.replicas=1")
 
@@ -120,8 +122,8 @@ def measure(row: str, lab: labs.Lab, root: Path, job: Sequence[str], memory: str
         if row == "alone":
             return start(0, *job, "--epochs", "1").result()
         if row == "limit":
-            brief = ("--steps", str(LIMIT_STEPS), "--set", "run.sample=0", "--set", "run.eval_batches=1")
-            runs = [start(number, *job, *brief, "--set", "run.log_every=3") for number in (0, 1)]
+            settings = [word for setting in LIMIT_SETTINGS for word in ("--set", setting)]
+            runs = [start(number, *job, "--steps", str(LIMIT_STEPS), *settings) for number in (0, 1)]
             return max((run.result() for run in runs), key=lambda result: result.step_s)
         if row == "slower":
             program = _cores.pinned([1], sys.executable, "-c", "while True: pass")
