@@ -213,6 +213,17 @@ def test_sums_interrupt_the_passes_of_workers_that_take_all_cores(
     assert retime.without_overlap(job, overlapped, [*here.devices[:1]]) == overlapped
 
 
+def test_waiting_for_a_slower_replica_does_not_interrupt_the_passes(load: Load) -> None:
+    job = load(LORA, "plan.name=data-parallel", "mixing.bucket=1 kB")
+    equal = pair(speed="0.1 GFLOP/s")
+    first, second = equal.devices
+    unequal = replace(equal, devices=(first, replace(second, flops=0.95 * second.flops)))
+    plan = planning.plan(job, equal)
+    transfers_s = max(step_time(job, equal, plan, "rehearsal").hidden_s.values())
+    hidden_s = max(step_time(job, unequal, plan, "rehearsal").hidden_s.values())
+    assert transfers_s / 2 < hidden_s <= transfers_s  # the faster replica's part is already under way
+
+
 def test_timing_keeps_the_cores_of_other_workers_busy(load: Load, monkeypatch: pytest.MonkeyPatch) -> None:
     lanes = []
     keep_busy = blocks._keep_busy

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import replace
 
 from shoal.cluster import Cluster
@@ -11,7 +12,7 @@ from shoal.job import Job
 from shoal.simulation.jobs.simulate import rehearse
 from shoal.simulation.jobs.steady_state import measured_steps
 from shoal.utils.intervals import common, length, union
-from shoal.utils.trace import Span
+from shoal.utils.trace import Span, Trace
 
 FOREVER_S = 1e9
 """A deadline longer than any transfer of interest. The simulation still detects deadlocks."""
@@ -40,6 +41,7 @@ def rehearsed(job: Job, cluster: Cluster, plan: Plan, counts: tuple[int, int] | 
     rehearsal = rehearse(short, cluster, plan, timing=True).or_raise()
     loads, seconds, ways, computed = {}, [], Counter[tuple[str, str]](), list[Span]()
     hidden_s: dict[str, float] = {}
+    starts = _collective_starts(rehearsal.traces.values())
     for peer, trace in rehearsal.traces.items():
         ends = [event.at for event in trace.events if event.kind == "step"]
         seconds.append((ends[-1] - ends[warmup - 1]) / steps)
@@ -55,7 +57,7 @@ def rehearsed(job: Job, cluster: Cluster, plan: Plan, counts: tuple[int, int] | 
             sent_bytes=sum(s.args["bytes"] for s in sent) / steps,
             memory_bytes=estimated.memory_bytes if estimated else plan.costs.memory_of(peer),
         )
-        background = union((s.start, s.stop) for s in spans if s.lane in BACKGROUND_LANES)
+        background = union(_active(span, starts) for span in spans if span.lane in BACKGROUND_LANES)
         hidden_s[peer] = length(common(union((s.start, s.stop) for s in computing), background)) / steps
         if plan.pipelined:
             computed += [span for span in computing if span.start >= ends[-2]]
@@ -68,3 +70,23 @@ def rehearsed(job: Job, cluster: Cluster, plan: Plan, counts: tuple[int, int] | 
         spans=tuple(computed),
         hidden_s=hidden_s,
     )
+
+
+def _collective_of(span: Span) -> Hashable:
+    """What the spans of one collective have in common; None for any other span."""
+    return (span.name, span.args["step"], *span.args.get("part", ())) if "ring" in span.args else None
+
+
+def _collective_starts(traces: Iterable[Trace]) -> dict[Hashable, float]:
+    """When the last peer has joined each collective."""
+    starts: dict[Hashable, float] = {}
+    for trace in traces:
+        for span in trace.spans:
+            if (collective := _collective_of(span)) is not None:
+                starts[collective] = max(span.start, starts.get(collective, 0.0))
+    return starts
+
+
+def _active(span: Span, starts: Mapping[Hashable, float]) -> tuple[float, float]:
+    """The interval of `span`, without its wait for the other peers of a collective."""
+    return min(span.stop, starts.get(_collective_of(span), span.start)), span.stop
