@@ -5,7 +5,8 @@ import sys
 from shoal.runtime.launch import heap
 from shoal.utils import system
 
-TRAINING_COMMANDS = ("finetune", "host", "join", "train")
+TRAINING_COMMANDS = ("finetune", "host", "join", "plan", "train")
+"""They run training passes. ``plan`` times a few, which need the same allocator as a worker's."""
 
 
 def run() -> None:

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from shoal import __main__ as entry_point
 from shoal.runtime.launch import heap, session
 
 PROGRAM = """
@@ -150,3 +151,14 @@ def test_reservations_shrink_only_under_a_data_limit(limit: int, settings: dict[
     command = [sys.executable, "-c", LIMITED, str(limit)]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=120)
     assert done.stdout.strip() == expected
+
+
+@pytest.mark.parametrize(("command", "restarts"), [("train", 1), ("plan", 1), ("peers", 0)])
+def test_passes_are_timed_with_the_workers_allocator(command, restarts, monkeypatch) -> None:
+    calls = []
+    monkeypatch.setattr(sys, "argv", ["shoal", command])
+    monkeypatch.setattr(entry_point.system, "prepare_process", lambda: None)
+    monkeypatch.setattr("shoal.cli.main.main", lambda: None)
+    monkeypatch.setattr(heap, "restart_without_thread_caches", lambda: calls.append(command))
+    entry_point.run()
+    assert len(calls) == restarts
