@@ -10,6 +10,7 @@ import pytest
 
 from runtime.worlds.clusters import flat
 from shoal.analysis.explain import Graph, Piece
+from shoal.analysis.explain.graph import REAL_S
 from shoal.core.world import Tag, Work, World, only_bytes
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils.trace import Span
@@ -61,6 +62,20 @@ def test_a_message_that_was_there_in_time_held_nobody_up() -> None:
             await _compute(world, "use", 1.0)
 
     assert said(path(program)) == [("long", "p0001", 3.0), ("use", "p0001", 1.0)]
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "first"), [(2e-5, ("long", "b", 3.0)), (1e-3, ("value", "a>b", 3.0))], ids=["lookup", "short wait"]
+)
+def test_taking_an_early_message_on_a_real_clock_is_no_wait(wait_s: float, first: tuple[str, str, float]) -> None:
+    sender = [Span("a", "send", "value", 0.0, 0.01, {"to": "b", "bytes": 8, "step": 0})]
+    receiver = [
+        Span("b", "compute", "long", 0.0, 3.0 - wait_s, {}),
+        Span("b", "wait", "value", 3.0 - wait_s, 3.0, {"from": "a", "step": 0}),
+        Span("b", "compute", "use", 3.0, 4.0, {}),
+    ]
+    graph = Graph.of({"a": sender, "b": receiver}, slack_s=REAL_S)
+    assert said(graph.critical_path(0.0, 4.0, "b")) == [first, ("use", "b", 1.0)]
 
 
 def test_what_a_computation_has_reached_is_sent_while_it_goes_on() -> None:

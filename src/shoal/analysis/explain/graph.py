@@ -28,6 +28,10 @@ EXACT_S = 1e-9
 REAL_S = 2e-3
 """The same in real processes, where the event loop needs time to notice that something has ended."""
 
+LOOKUP_SHARE = 0.05
+"""A real clock advances while a message that has already arrived is taken from the inbox. A wait that is shorter than
+this share of the tolerance is such a lookup, and does not tell when the message arrived."""
+
 Kind = Literal["computing", "transfer", "idle"]
 TransferTime = Callable[[Peer, Peer, int], float]
 """(source, target, bytes) → seconds."""
@@ -162,7 +166,8 @@ class Graph:
             mine.sort(key=lambda c: (c.start, c.stop))
         for lane in messages.values():
             lane.sort(key=lambda s: (s.start, s.stop))
-        transfers = _transfers([s for s in messages["send"] if "ring" not in s.args], messages["wait"])
+        sent = [s for s in messages["send"] if "ring" not in s.args]
+        transfers = _transfers(sent, messages["wait"], LOOKUP_SHARE * slack_s)
         collectives = _collectives([s for s in messages["send"] if "ring" in s.args], seconds)
         return cls(computations, list(transfers), list(collectives), slack_s=slack_s)
 
@@ -242,7 +247,7 @@ def plain(part: Any) -> Any:
     return tuple(map(plain, part)) if isinstance(part, (list, tuple)) else part
 
 
-def _transfers(sent: Sequence[Span], waits: Sequence[Span]) -> Iterator[Transfer]:
+def _transfers(sent: Sequence[Span], waits: Sequence[Span], lookup_s: float) -> Iterator[Transfer]:
     """Messages, ordered by start. Those with the same tag arrive in the order in which they were sent."""
     waiting: dict[Any, deque[Span]] = defaultdict(deque)
     for wait in waits:
@@ -257,7 +262,8 @@ def _transfers(sent: Sequence[Span], waits: Sequence[Span]) -> Iterator[Transfer
         mine, arrived = waiting.get(key), None
         # A message that arrived early has no wait span, so the next wait belongs to a later message.
         if mine and not (following[key] and following[key][0] < mine[0].start):
-            arrived = mine.popleft().stop
+            wait = mine.popleft()
+            arrived = wait.stop if wait.stop - wait.start > lookup_s else None
         yield Transfer(
             source=s.peer,
             target=str(s.args.get("to")),
