@@ -11,6 +11,7 @@ from itertools import permutations
 
 import pytest
 
+from shoal.core.world import Members
 from shoal.runtime.worlds.membership.ballot import first_members
 from shoal.runtime.worlds.membership.roster import Roster
 from shoal.simulation.virtual.clock import VirtualLoop
@@ -85,14 +86,17 @@ def test_a_member_that_has_given_up_an_attempt_gets_a_new_one(missed: str) -> No
     asyncio.run(test())
 
 
+@pytest.mark.parametrize("step_s", [0.2, 2.0])
 @pytest.mark.parametrize("founder", "abcd")
-def test_newcomers_are_admitted_at_any_time_without_aborting_a_step(founder: str) -> None:
+def test_newcomers_are_admitted_at_any_time_without_aborting_a_step(founder: str, step_s: float) -> None:
     """One that is ready just after another's admission asks a member that is no longer the coordinator, and a
-    repeated request may cross the decision."""
+    repeated request may cross the decision. During a long step, a newcomer that waits for its first step admits the
+    next one; all must still begin each step with the same members."""
 
     async def test(loop: VirtualLoop, draws: random.Random) -> None:
         latency = {me: draws.uniform(0.001, 0.05) for me in "abcd"}
         rosters = dict[str, Roster]()
+        memberships = dict[int, Members]()
 
         def send(source: str, to: str, text: str) -> None:
             loop.call_later(latency[source] + latency[to], rosters[to].take, source, text)
@@ -100,10 +104,14 @@ def test_newcomers_are_admitted_at_any_time_without_aborting_a_step(founder: str
         async def train(me: str, loading_s: float) -> None:
             await asyncio.sleep(loading_s)
             members = await rosters[me].stop(0)
+            assert memberships.setdefault(members.since, members) == members
             for step in range(members.since + 1, 100):
-                await asyncio.sleep(0.2)
-                assert await rosters[me].begin(step) is not None
+                await asyncio.sleep(founder_began + step * step_s - loop.time())
+                members = await rosters[me].begin(step)
+                assert members is not None
+                assert memberships.setdefault(step, members) == members
 
+        founder_began = loop.time()
         for me in "abcd":
             first = first_members([me]) if me == founder else None
             rosters[me] = Roster(

@@ -170,7 +170,8 @@ class Roster:
         while self._coming and self._coming[0].since <= t:
             self._current = self._coming.pop(0)
         assert self._current is not None
-        self._begun = max(self._begun, t + 1)
+        begins_with = max(t, self._current.since)  # a newcomer skips the steps before its membership
+        self._begun = max(self._begun, begins_with + 1)
         return self._current
 
     def depart(self) -> None:
