@@ -14,7 +14,7 @@ from shoal.compress._policy import adaptive_rotated
 from shoal.compress.none import is_dense
 from shoal.core.graph import OpGraph
 from shoal.core.graph.opgraph import ITEM_BYTES, Value
-from shoal.core.plan import Route
+from shoal.core.plan import Plan, Route
 from shoal.job import AUTO, Job
 from shoal.utils import registry
 
@@ -169,3 +169,10 @@ def activation_links(routes: Sequence[Route]) -> set[Link]:
     """The links that carry activations."""
     ways = ((route.segments, edge) for route in routes for edge in route.edges if edge.coded)
     return {(segments[edge.source].device, segments[k].device) for segments, edge in ways for k in edge.targets}
+
+
+def lossy_activation_codecs(plan: Plan) -> list[str]:
+    """The sorted names of the plan's lossy activation codecs."""
+    links = {">".join(link) for link in activation_links(plan.routes)} if plan.codecs else set()
+    names = {name for link, name in plan.codecs.items() if link in links}
+    return sorted(name for name in names if not compress.parse(name).lossless)

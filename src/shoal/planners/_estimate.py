@@ -173,11 +173,12 @@ class Estimator:
     ) -> list[Part]:
         """`parts` without the recomputation that the memory left over by `memory` makes unnecessary."""
         problem = self.problem
+        rounded = problem.codecs is not None
         found = []
         for at, (stage, part) in enumerate(zip(stages, parts, strict=True)):
             unused_bytes = self.memory.room(stage.device) - memory[stage.device]
             samples = micro * in_flight(problem.schedule, at, traffic.returning, math.ceil(count))
-            spared = spared_share(part.kept, unused_bytes, samples=samples, fill=problem.fill)
+            spared = spared_share(part.kept, unused_bytes, samples=samples, fill=problem.fill, rounded=rounded)
             found.append(replace(part, backward_s=part.backward_s - spared * part.again_s))
         return found
 

@@ -50,6 +50,8 @@ ALL_AT_A_TIME = ("gpipe", "ministages")
 EAGER = "eager-1f1b"
 KEPT_SHARE = 0.8
 """The share of a device's unused memory that holds activations which would otherwise be recomputed."""
+ROUNDED_SHARE = 0.55
+"""What remains of a block's activations if the large ones are kept in bfloat16, as they are beside lossy links."""
 JOINED = 1.5
 """Short samples are joined into micro-batches of about this many times the planned number."""
 
@@ -147,11 +149,12 @@ def most(
     return reduce(np.maximum, [always + reduce(np.maximum, found), kept.state + kept.loading])
 
 
-def spared_share(kept: StageBytes[float], unused_bytes: float, *, samples: int, fill: float) -> float:
+def spared_share(kept: StageBytes[float], unused_bytes: float, *, samples: int, fill: float, rounded: bool) -> float:
     """The share of a stage's blocks that selective checkpointing does not recompute, with `samples` in flight."""
     if kept.by_block is None:
         return 0.0
-    needed_bytes = samples * min(1.0, JOINED * fill) * (kept.saved - kept.by_block.saved)
+    saved = kept.saved * (ROUNDED_SHARE if rounded else 1.0)
+    needed_bytes = samples * min(1.0, JOINED * fill) * (saved - kept.by_block.saved)
     return min(1.0, KEPT_SHARE * max(0.0, unused_bytes) / needed_bytes) if needed_bytes > 0.0 else 0.0
 
 

@@ -11,11 +11,11 @@ from runtime.worker.exact import check_exact, plan_of
 from runtime.worker.pipelines import BASE, Steps, largest_difference, trained, virtual
 from runtime.worker.test_tensor_parallel import FOUR_HEADS, stages
 from shoal import cluster as clusters
+from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.world import Payload, Tag, World
 from shoal.errors import UserError
 from shoal.job import load, recipes
 from shoal.planners import Draft
-from shoal.runtime.hooks.codec_check import lossy_activation_codecs
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld

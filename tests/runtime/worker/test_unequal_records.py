@@ -14,12 +14,14 @@ from typing import Any
 import pytest
 import torch
 
+from runtime.worker.pipelines import trained
 from runtime.worker.test_adaptive import Played
 from runtime.worker.test_module_stages import held_out_loss, plan_of
 from runtime.worker.test_published_stages import LORA, apart, published
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.graph.modules import eager, recomputing
+from shoal.core.graph.modules.keeping import KeptActivations
 from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer, World
 from shoal.job import Job
@@ -322,10 +324,46 @@ def test_only_the_blocks_that_lack_memory_are_recomputed(records: MakeJob, monke
 def test_saved_activations_are_measured_in_their_precision_and_without_parameters() -> None:
     part = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Tanh())
     for dtype in (torch.float32, torch.bfloat16):
-        with recomputing.saved_storages([part.to(dtype)]) as sizes:
+        activations = KeptActivations([part.to(dtype)])
+        with activations.recording():
             output = part(torch.ones(5, 8, dtype=dtype, requires_grad=True))
-        assert sum(sizes.values()) == 2 * output.nbytes  # the input and the output
+        assert activations.saved_bytes == 2 * output.nbytes  # the input and the output
+        assert activations.input_bytes == output.nbytes
     assert "forward" not in vars(part)
+
+
+def test_rounded_activations_take_half_the_memory_and_leave_the_output_exact() -> None:
+    """The ReLU and the layer after it save the same tensor, and the narrow output of the tanh stays exact."""
+    torch.manual_seed(0)
+    layers = (torch.nn.Linear(8, 32), torch.nn.ReLU(), torch.nn.Linear(32, 2), torch.nn.Tanh())
+    block = torch.nn.Sequential(*layers)
+    hidden = torch.randn(5, 8)
+    exact = block(hidden)
+    activations = KeptActivations([block], rounded=True)
+    with activations.recording():
+        output = block(hidden)
+    assert torch.equal(output, exact)
+    assert activations.saved_bytes == 5 * (2 * 8 + 2 * 32 + 4 * 2)
+    expected = torch.autograd.grad(exact.sum(), layers[0].weight)[0]
+    actual = torch.autograd.grad(output.sum(), layers[0].weight)[0]
+    assert 0 < (actual - expected).norm() < 0.01 * expected.norm()
+
+
+def test_stages_beside_lossy_links_recompute_less(records: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = Counter[str]()
+    checkpointed = recomputing._checkpointed
+    for codec in ("none", "rotated"):
+
+        def counted(*args: Any, codec: str = codec, **named: Any) -> Any:
+            calls[codec] += any(parameter.requires_grad for parameter in args[0].parameters())
+            return checkpointed(*args, **named)
+
+        job = records("plan.recompute=true", "batch.micro=1", f'compress.name="{codec}"')
+        plan = with_kept_bytes(plan_of(job, 2), 0.5)
+        monkeypatch.setattr(recomputing, "_checkpointed", counted)
+        trained(job, plan, 2, 2)
+        monkeypatch.setattr(recomputing, "_checkpointed", checkpointed)
+    assert calls["rotated"] < 0.7 * calls["none"]
 
 
 def test_a_pool_gives_its_unused_memory_to_activations(records: MakeJob) -> None:

@@ -10,9 +10,7 @@ from collections.abc import Sequence
 
 from torch import nn
 
-from shoal.compress import parse
-from shoal.core import link_codecs
-from shoal.core.plan import Plan
+from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.world import Tag
 from shoal.job import Job
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
@@ -24,12 +22,6 @@ CHECK = "codec-check"
 HARMFUL_SHARE = 0.01
 HARMFUL_LOSS = 0.01
 """Compression is harmful if it raises the loss by more than both the fraction `HARMFUL_SHARE` and this amount."""
-
-
-def lossy_activation_codecs(plan: Plan) -> list[str]:
-    """The sorted names of the plan's lossy activation codecs."""
-    links = {">".join(link) for link in link_codecs.activation_links(plan.routes)} if plan.codecs else set()
-    return sorted({name for link, name in plan.codecs.items() if link in links and not parse(name).lossless})
 
 
 class CodecCheck(LoopHook):

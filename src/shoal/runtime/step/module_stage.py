@@ -14,8 +14,10 @@ from shoal.core.graph.deferred import Deferring
 from shoal.core.graph.layers import repeated
 from shoal.core.graph.loss import total_and_weight
 from shoal.core.graph.modules import eager
-from shoal.core.graph.modules.recomputing import own_statistics, recomputing, saved_storages
+from shoal.core.graph.modules.keeping import KeptActivations
+from shoal.core.graph.modules.recomputing import own_statistics, recomputing
 from shoal.core.graph.operators.export import weight_tensor
+from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block
@@ -60,8 +62,10 @@ class ModuleStage(Stage):
         self._blocks = own_blocks if self.segment.kept_bytes else []
         work = self.segment.work
         self._block_bytes = work.saved_bytes / len(self._blocks) if self._blocks and work is not None else 0.0
-        """What a block saves for a planned sample: as planned, and then as measured in this device's precision."""
+        """The memory that keeping a block adds for a planned sample: as planned, and then as measured."""
         self._measured_samples = 0.0
+        self._rounds = bool(self._blocks and lossy_activation_codecs(plan))
+        """Whether blocks save their activations in bfloat16, which loses less than the links do."""
         self._joined_tokens = loaded.corpus.tokens_per_sample if dynamically_packed(loaded.corpus.train) else 0
         """Positions of a planned sample, if batches join samples; otherwise 0."""
 
@@ -104,11 +108,13 @@ class ModuleStage(Stage):
         free_bytes = self.segment.kept_bytes - sum(other.block_bytes for other in self._kept.values())
         count = int(free_bytes / (samples * self._block_bytes)) if self._block_bytes else 0
         blocks = self._blocks[-count:] if count > 0 else []
-        measured = blocks if samples > self._measured_samples else []
-        with recomputing(self._own, blocks), saved_storages(measured) as sizes:
+        is_largest = samples > self._measured_samples
+        activations = KeptActivations(blocks if is_largest or self._rounds else [], rounded=self._rounds)
+        with recomputing(self._own, blocks), activations.recording():
             yield
-        if sizes:
-            self._block_bytes = sum(sizes.values()) / (samples * len(blocks))
+        if activations.saved_bytes and is_largest:
+            added_bytes = max(1, activations.saved_bytes - activations.input_bytes)  # the plan has room for the inputs
+            self._block_bytes = added_bytes / (samples * len(blocks))
             self._measured_samples = samples
         kept.block_bytes = len(blocks) * samples * self._block_bytes
         kept.block_share = len(blocks) / max(1, len(self._blocks))

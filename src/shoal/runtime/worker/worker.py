@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from shoal.cluster import Cluster
+from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.plan import Plan
 from shoal.core.privacy.noise import Ledger
 from shoal.core.world import Peer, World
@@ -27,7 +28,7 @@ from shoal.runtime.experts.expert_trainer import ExpertExecutor
 from shoal.runtime.flows.flow_trainer import FlowExecutor
 from shoal.runtime.hooks import own_float16
 from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
-from shoal.runtime.hooks.codec_check import CodecCheck, lossy_activation_codecs
+from shoal.runtime.hooks.codec_check import CodecCheck
 from shoal.runtime.hooks.drop_compute import DropCompute
 from shoal.runtime.hooks.federation import BatchLimit, Federation, refuse_unfederated_plan
 from shoal.runtime.hooks.gathering import GatheringExecutor

@@ -10,11 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from itertools import chain
 from typing import Any
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from shoal.core.graph.layers import repeated
@@ -30,33 +28,6 @@ def recomputing(model: nn.Module, kept: Collection[nn.Module] = ()) -> Iterator[
         part.forward = partial(_checkpointed, part, part.forward)
     try:
         yield
-    finally:
-        for part in parts:
-            del part.forward
-
-
-@contextmanager
-def saved_storages(parts: Collection[nn.Module]) -> Iterator[dict[int, int]]:
-    """Address → bytes of the activations that `parts` save in a forward pass in this context."""
-    lasting = chain.from_iterable(chain(part.parameters(), part.buffers()) for part in parts)
-    excluded = {tensor.untyped_storage().data_ptr() for tensor in lasting}
-    sizes: dict[int, int] = {}
-
-    def pack(tensor: Tensor) -> Tensor:
-        storage = tensor.untyped_storage()
-        if storage.data_ptr() not in excluded:
-            sizes[storage.data_ptr()] = storage.nbytes()
-        return tensor.detach()
-
-    def counted(forward: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
-            return forward(*args, **named)
-
-    parts = [part for part in parts if "forward" not in vars(part)]
-    for part in parts:
-        part.forward = partial(counted, part.forward)
-    try:
-        yield sizes
     finally:
         for part in parts:
             del part.forward
