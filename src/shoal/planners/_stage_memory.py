@@ -51,7 +51,7 @@ EAGER = "eager-1f1b"
 KEPT_SHARE = 0.8
 """The share of a device's unused memory that holds activations which would otherwise be recomputed."""
 ROUNDED_SHARE = 0.55
-"""What remains of a block's activations if the large ones are kept in bfloat16, as they are beside lossy links."""
+"""What remains of a block's activations if the large ones are kept in bfloat16, as they are with lossy links."""
 JOINED = 1.5
 """Short samples are joined into micro-batches of about this many times the planned number."""
 
