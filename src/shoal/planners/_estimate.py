@@ -173,7 +173,7 @@ class Estimator:
     ) -> list[Part]:
         """`parts` without the recomputation that the memory left over by `memory` makes unnecessary."""
         problem = self.problem
-        rounded = problem.codecs is not None
+        rounded = traffic.compressed
         found = []
         for at, (stage, part) in enumerate(zip(stages, parts, strict=True)):
             unused_bytes = self.memory.room(stage.device) - memory[stage.device]

@@ -15,6 +15,8 @@ from shoal.planners._protocol import Coded, Link, Stage
 from shoal.schedule._stages import After
 
 Sizes = dict[tuple[int, int], float]
+LOSSY_SHARE = 0.99
+"""Exact codecs keep more than this share of the bytes, whatever the rounding of sizes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +43,7 @@ class Traffic:
         borders: stage → input and output bytes per micro-batch that it holds in addition to what autograd saves.
         copies: stage → bytes of borrowed parameters, with their gradients and message buffers.
         local: the model has local losses, so a stage waits only for consumers that return a gradient.
+        compressed: a codec makes some activations smaller.
     """
 
     forward: tuple[Hop, ...]
@@ -52,6 +55,7 @@ class Traffic:
     borders: tuple[float, ...]
     copies: tuple[float, ...]
     local: bool = False
+    compressed: bool = False
 
     @cached_property
     def readers(self) -> After:
@@ -103,7 +107,11 @@ def traffic_of(
     """The traffic of `stages`. A tensor is sent to each device once; its gradient returns from each stage."""
     dense = _Sorter(wires, stages, micro, None)
     traffic = dense.sort(chain)
-    return traffic if codecs is None else _Sorter(wires, stages, micro, codecs(dense.coded)).sort(chain)
+    if codecs is None:
+        return traffic
+    coded = _Sorter(wires, stages, micro, codecs(dense.coded))
+    traffic = coded.sort(chain)
+    return replace(traffic, compressed=sum(coded.forward.values()) < LOSSY_SHARE * sum(dense.forward.values()))
 
 
 class _Sorter:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -26,7 +27,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer, World
 from shoal.job import Job
 from shoal.models.stored import Stored
-from shoal.planners import planning
+from shoal.planners import _estimate, planning
 from shoal.runtime.elastic import group, pace, placement, pool_plans, stage_speeds
 from shoal.runtime.elastic.placement import Chooser, Machine, Placement
 from shoal.runtime.elastic.pool_plans import planned
@@ -418,6 +419,19 @@ def test_a_stage_with_memory_for_its_activations_is_not_planned_to_recompute(rec
     selective = planning.recut(job.with_values({"plan.recompute": True}), homes(2), plain, selective=True)
     assert selective.prediction.step_s == pytest.approx(plain.prediction.step_s)
     assert selective.prediction.step_s < 0.8 * checkpointing.prediction.step_s
+
+
+@pytest.mark.parametrize(("codec", "rounded"), [("auto", False), ("int8", True)])
+def test_the_planner_expects_rounded_activations_only_beside_a_compressed_link(
+    records: MakeJob, monkeypatch: pytest.MonkeyPatch, codec: str, rounded: bool
+) -> None:
+    job = records(*POOLED, "batch.micro=1", "plan.recompute=true", f'compress.name="{codec}"')
+    cluster = flat(2, latency=1e-4, bandwidth=1e7, flops=4e6, memory_bandwidth=1e12)
+    before = planned(job, cluster)
+    spy = Mock(wraps=_estimate.spared_share)
+    monkeypatch.setattr(_estimate, "spared_share", spy)
+    assert bool(planning.recut(job, cluster, before, selective=True).codecs) == rounded
+    assert {call.kwargs["rounded"] for call in spy.call_args_list} == {rounded}
 
 
 def test_measured_speeds_move_the_cut_and_keep_the_order_of_the_members(
