@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import argparse
 import math
+from collections.abc import Callable
 from random import Random
 from statistics import fmean
 
 import numpy as np
 import torch
-from problems import coflow_graph, problem
+from problems import CoflowJobs, problem, single_job
 from rows import at_once
 from safetensors.torch import save_file
 from scipy.special import softmax
 
-from shoal.core.coflows import learned, timeline
+from shoal.core.coflows import learned
 from shoal.planners import _tag_prior
 from shoal.planners._tag_prior import SearchGraph
 from shoal.planners.tag import Options, Tree
@@ -32,7 +33,6 @@ TEMPERATURE = 0.05
 """An action that is slower by this share is e times less likely."""
 UPDATES = 1200
 ORDERS = 12
-COFLOWS = 16
 Lesson = tuple[SearchGraph, np.ndarray]
 
 
@@ -82,25 +82,31 @@ def tag() -> None:
             save_file({name: weight.detach().float() for name, weight in weights.items()}, _tag_prior.WEIGHTS)
 
 
-def coflow() -> None:
-    """REINFORCE on the makespan. The baseline is the mean over the orders that were drawn for the same graph."""
+def coflow_policy(draw: Callable[[int], CoflowJobs]) -> learned.Policy:
+    """REINFORCE on the completion time. The baseline is the mean over the orders that were drawn for the same graph."""
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
     policy = learned.Policy()
     generator = torch.Generator().manual_seed(0)
     optimizer = torch.optim.Adam(policy.parameters(), lr=5e-3)
     schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.05, UPDATES)
     ratios = []
     for update in range(UPDATES):
-        graph = coflow_graph(update, COFLOWS)
-        orders, log_probability = policy(graph, ORDERS, generator)
-        cost = torch.tensor([timeline(graph, order).makespan_s for order in orders]) / graph.lower_bound_s
+        case = draw(update)
+        orders, log_probability = policy(case.graph, ORDERS, generator)
+        cost = torch.tensor([case.completion_s(order) for order in orders]) / case.graph.lower_bound_s
         optimizer.zero_grad()
         ((cost - cost.mean()) * log_probability).mean().backward()
         optimizer.step()
         schedule.step()
         ratios.append(float(cost.mean()))
         if (update + 1) % 200 == 0:
-            print(f"update {update + 1}: {fmean(ratios[-200:]):.3f} × the lower bound", flush=True)
-    save_file(policy.state_dict(), learned.WEIGHTS)
+            print(f"update {update + 1}: {fmean(ratios[-200:]):.3f} × the makespan's lower bound", flush=True)
+    return policy
+
+
+def coflow() -> None:
+    save_file(coflow_policy(single_job).state_dict(), learned.WEIGHTS)
 
 
 if __name__ == "__main__":

@@ -4,23 +4,21 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from random import Random
+from functools import partial
 from statistics import fmean
 
 from comparisons import Figures
-from problems import coflow_graph
+from learn import coflow_policy
+from problems import arriving_jobs, single_job
 from rows import Row, cluster_of, job_of
 
 from shoal import cluster as clusters
-from shoal.core.coflows import POLICIES, Graph, Node, timeline
+from shoal.core.coflows import POLICIES
 from shoal.planners import planning
 from shoal.simulation.jobs import rehearse
 
-UNSEEN_GRAPHS = 10**6
-"""The learned policy was trained on lower seeds."""
-JOBS = 4
-ARRIVAL_S = 4.0
-"""The mean time between the arrivals of two jobs."""
+UNSEEN_SEEDS = range(10**6, 10**6 + 100)
+"""Policies are trained on lower seeds."""
 
 
 def hygra() -> Figures:
@@ -44,36 +42,20 @@ def hygra() -> Figures:
     return {"least speed-up of simulating": min(speed_ups), "largest error, %": 100 * max(errors)}
 
 
-def _arriving_jobs(seed: int) -> tuple[Graph, list[tuple[float, range]]]:
-    """Several jobs on the same machines as one graph, and each one's arrival and nodes."""
-    random = Random(seed)
-    nodes: list[Node] = []
-    jobs = []
-    arrival_s = 0.0
-    for number in range(JOBS):
-        arrival = len(nodes)
-        nodes.append(Node(delay_s=arrival_s))
-        own = coflow_graph(UNSEEN_GRAPHS + JOBS * seed + number, 8).nodes
-        nodes += [replace(node, after=tuple(arrival + 1 + k for k in node.after) or (arrival,)) for node in own]
-        jobs.append((arrival_s, range(arrival, len(nodes))))
-        arrival_s += random.expovariate(1 / ARRIVAL_S)
-    return Graph(tuple(nodes)), jobs
-
-
 def coflow() -> Figures:
-    def completion_s(policy: str, seed: int) -> float:
-        graph, jobs = _arriving_jobs(seed)
-        ends = timeline(graph, POLICIES[policy](graph)).ends_s
-        return fmean(max(ends[k] for k in nodes) - arrival_s for arrival_s, nodes in jobs)
-
-    def step_s(policy: str, seed: int) -> float:
-        graph = coflow_graph(UNSEEN_GRAPHS + seed, 32)
-        return timeline(graph, POLICIES[policy](graph)).makespan_s
-
+    specialised = coflow_policy(arriving_jobs).requires_grad_(False)
+    workloads = {
+        "one job": (partial(single_job, coflows=32), POLICIES["learned"]),
+        "arriving jobs": (arriving_jobs, lambda graph: specialised(graph)[0][0]),
+    }
     figures = {}
-    for name, seconds in (("one job", step_s), ("arriving jobs", completion_s)):
-        means = {policy: fmean(seconds(policy, seed) for seed in range(100)) for policy in POLICIES}
+    for name, (draw, learned) in workloads.items():
+        cases = [draw(seed) for seed in UNSEEN_SEEDS]
+        policies = {**POLICIES, "learned": learned}
+        means = {
+            key: fmean(case.completion_s(policy(case.graph)) for case in cases) for key, policy in policies.items()
+        }
         print(f"  {name}: {means}")
-        learned = means.pop("learned")
-        figures[f"{name}: time ÷ best heuristic's"] = learned / min(means.values())
+        learned_s = means.pop("learned")
+        figures[f"{name}: time ÷ best heuristic's"] = learned_s / min(means.values())
     return figures

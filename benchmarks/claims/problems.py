@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import replace
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
+from statistics import fmean
 
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
-from shoal.core.coflows import Graph, Node
+from shoal.core.coflows import Graph, Node, timeline
 from shoal.core.graph.opgraph import LinearMap, OpGraph
 from shoal.planners import Problem
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "tests"))
 from planners.graphs import chain, random_chain, transformer, with_regions  # pyright: ignore[reportMissingImports]
+
+JOBS = 4
+ARRIVAL_S = 4.0
+"""The mean time between the arrivals of two jobs."""
 
 
 def problem(seed: int) -> Problem:
@@ -90,3 +96,36 @@ def coflow_graph(seed: int, coflows: int) -> Graph:
             nodes.append(Node((len(nodes) - 1,), (), compute * rng.random()))
         ends.append(len(nodes) - 1)
     return Graph(tuple(nodes))
+
+
+@dataclass(frozen=True)
+class CoflowJobs:
+    """Jobs on the same machines as one graph. `jobs` has each one's arrival and nodes."""
+
+    graph: Graph
+    jobs: Sequence[tuple[float, range]]
+
+    def completion_s(self, order: Sequence[int]) -> float:
+        """The mean time from a job's arrival to its end."""
+        ends = timeline(self.graph, order).ends_s
+        return fmean(max(ends[k] for k in nodes) - arrival_s for arrival_s, nodes in self.jobs)
+
+
+def single_job(seed: int, coflows: int = 16) -> CoflowJobs:
+    graph = coflow_graph(seed, coflows)
+    return CoflowJobs(graph, [(0.0, range(len(graph.nodes)))])
+
+
+def arriving_jobs(seed: int) -> CoflowJobs:
+    random = Random(seed)
+    nodes: list[Node] = []
+    jobs = []
+    arrival_s = 0.0
+    for number in range(JOBS):
+        arrival = len(nodes)
+        nodes.append(Node(delay_s=arrival_s))
+        own = coflow_graph(JOBS * seed + number, 8).nodes
+        nodes += [replace(node, after=tuple(arrival + 1 + k for k in node.after) or (arrival,)) for node in own]
+        jobs.append((arrival_s, range(arrival, len(nodes))))
+        arrival_s += random.expovariate(1 / ARRIVAL_S)
+    return CoflowJobs(Graph(tuple(nodes)), jobs)
