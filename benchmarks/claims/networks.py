@@ -17,8 +17,9 @@ from shoal.core.coflows import POLICIES
 from shoal.planners import planning
 from shoal.simulation.jobs import rehearse
 
-UNSEEN_SEEDS = range(10**6, 10**6 + 100)
-"""Policies are trained on lower seeds."""
+CASES = 100
+UNSEEN_GRAPHS = 10**6
+"""Policies are trained on graphs with lower seeds."""
 
 
 def hygra() -> Figures:
@@ -43,14 +44,14 @@ def hygra() -> Figures:
 
 
 def coflow() -> Figures:
-    specialised = coflow_policy(arriving_jobs).requires_grad_(False)
+    specialised = coflow_policy(lambda update: arriving_jobs(CASES + update)).requires_grad_(False)
     workloads = {
-        "one job": (partial(single_job, coflows=32), POLICIES["learned"]),
-        "arriving jobs": (arriving_jobs, lambda graph: specialised(graph)[0][0]),
+        "one job": (lambda seed: single_job(UNSEEN_GRAPHS + seed, 32), POLICIES["learned"]),
+        "arriving jobs": (partial(arriving_jobs, first_graph=UNSEEN_GRAPHS), lambda graph: specialised(graph)[0][0]),
     }
     figures = {}
     for name, (draw, learned) in workloads.items():
-        cases = [draw(seed) for seed in UNSEEN_SEEDS]
+        cases = [draw(seed) for seed in range(CASES)]
         policies = {**POLICIES, "learned": learned}
         means = {
             key: fmean(case.completion_s(policy(case.graph)) for case in cases) for key, policy in policies.items()
