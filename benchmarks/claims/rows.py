@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
+from functools import cache
 from itertools import accumulate
 from multiprocessing import get_context
 from pathlib import Path
@@ -260,12 +261,16 @@ def _mean(fields: Mapping[str, object]) -> float:
     return float.fromhex(str(fields["loss"])) / weight if weight else math.nan
 
 
-def at_once(function: Callable[[S], T], items: Iterable[S]) -> Iterator[T]:
-    """`function` of all items in their order, as many at a time as there are cores."""
+@cache
+def _pool() -> ProcessPoolExecutor:
     context = get_context("forkserver")
     context.set_forkserver_preload(["torch._dynamo", "rows"])
-    with ProcessPoolExecutor(len(os.sched_getaffinity(0)), context) as pool:
-        yield from pool.map(function, items)
+    return ProcessPoolExecutor(len(os.sched_getaffinity(0)), context)
+
+
+def at_once(function: Callable[[S], T], items: Iterable[S]) -> Iterator[T]:
+    """`function` of all items in their order, as many at a time as there are cores."""
+    return _pool().map(function, items)
 
 
 def run_all(rows: Mapping[S, Row]) -> dict[S, Result]:

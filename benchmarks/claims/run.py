@@ -74,7 +74,6 @@ def commit() -> str:
 
 
 def result_of(name: str, claim: Claim) -> dict[str, Any]:
-    began = time.monotonic()
     at = commit()
     figures = experiment(name)() if thresholds(claim) else {}
     return {
@@ -82,7 +81,6 @@ def result_of(name: str, claim: Claim) -> dict[str, Any]:
         "figures": {key: float(f"{figures[key]:.4g}") for key in thresholds(claim)},
         "thresholds": thresholds(claim),
         "commit": at,
-        "seconds": round(time.monotonic() - began),
     }
 
 
@@ -96,10 +94,11 @@ def main() -> None:
     for name in names:
         claim = claims[name]
         print(f"{claim['system']}: {claim['claim']}", flush=True)
+        began = time.monotonic()
         result = result_of(name, claim)
         for key, value in result["figures"].items():
             print(f"  {key}: {value:g}  {result['thresholds'][key]}")
-        print(f"  {result['verdict']} {claim.get('inspired', '')} ({result['seconds']} s)", flush=True)
+        print(f"  {result['verdict']} {claim.get('inspired', '')} ({time.monotonic() - began:.0f} s)", flush=True)
         results = json.loads(RESULTS.read_text(encoding="utf-8")) | {name: result}
         RESULTS.write_text(json.dumps(dict(sorted(results.items())), indent=1) + "\n", encoding="utf-8")
     print("Run `make docs` to update docs/systems.md.", file=sys.stderr)

@@ -14,6 +14,8 @@ from shoal import compress
 from shoal.mixing.homomorphic import Options, SharedScale
 
 ALL_REDUCE = 'name="all-reduce"'
+DENSE = fashion(ALL_REDUCE, workers=1)
+"""All-reduce is exact, so one worker has the losses of eight."""
 SGD_RATES = (0.03, 0.1, 0.3)
 OFTEN = "run.eval_every=20"
 DISTANT = ("50 ms", "100 Mbps")
@@ -83,7 +85,7 @@ def dcd() -> Figures:
 
 def hitopkcomm() -> Figures:
     sparse = 'name="hi-top-k-comm", codec="ms-top-k/0.01"'
-    found = seeded(tuned({"dense": fashion(ALL_REDUCE), "sparse": replace(fashion(sparse), islands=2)}))
+    found = seeded(tuned({"dense": DENSE, "sparse": replace(fashion(sparse), islands=2)}))
     four = replace(fashion(sparse, steps=13, workers=4), islands=2, near=LAN, far=("1 ms", "50 Mbps")).having(WIDE)
     dense = {name: replace(four, mixing=f'name="{name}"') for name in ("all-reduce", "direct-all-reduce")}
     timed = measured({**dense, "sparse": four})
@@ -95,7 +97,7 @@ def hitopkcomm() -> Figures:
 
 def gradient_flow() -> Figures:
     sparse = 'name="gradient-flow", keep="10 %", chunk=1024'
-    found = seeded(tuned({"dense": fashion(ALL_REDUCE), "sparse": fashion(f"{sparse}, dense=40")}))
+    found = seeded(tuned({"dense": DENSE, "sparse": fashion(f"{sparse}, dense=40")}))
     pair = replace(fashion(ALL_REDUCE, steps=23, workers=2), near=("1 ms", "100 Mbps")).having(WIDE)
     return {
         "speed-up of steps": speed_up(replace(pair, mixing=sparse), pair),
