@@ -59,6 +59,14 @@ def test_work_is_copied_and_parameters_stay_in_one_place(name: str) -> None:
     assert [len(held[layer]) for layer in range(4)] == [4, 4, 1, 1]
 
 
+def test_stages_are_replicated_if_devices_outnumber_the_layers() -> None:
+    """A plain pipeline would leave half of the devices idle, and eight replicas would wait for their sums."""
+    graph = chain([1e9] * 4, out=[1e3, 1e3, 1e3, 1], parameters=10**6)
+    made = Problem(graph=graph, cluster=cluster([1e10] * 8, inside=4e6), batch=64, micro=1)
+    held = holders(planned("asa", made))
+    assert [len(held[layer]) for layer in range(4)] == [2, 2, 2, 2]
+
+
 @pytest.mark.parametrize("name", ["asa", "tag", "zorse"])
 def test_what_fits_only_in_parts_is_cut(name: str) -> None:
     where = cluster([1e10, 1e9, 1e9], memory=[40e6, 75e6, 40e6], inside=1e9)

@@ -36,6 +36,8 @@ adapts = True
 
 MOST = 32
 """The maximum number of single-device placements; beyond it, neighbouring devices are merged."""
+DEPTHS = (2, 4, 8)
+"""Numbers of replicated stages to try. The dynamic program adds up times, so it does not see that stages overlap."""
 PRICES = (0.0, 0.3, 3.0, 30.0)
 """Memory prices to try: filling all devices costs this multiple of a step's compute time."""
 FILLED = (1.0, 0.8, 0.6)
@@ -92,7 +94,8 @@ def asa(problem: Problem, options: NoOptions, score: Callable[[Draft], Score]) -
     unit = problem.batch * estimator.chain.flops[-1] / pooling.search.flops(everybody) / room.sum()
     found = [[places[n] for n in table.cheapest(part * room, price * unit)] for part in FILLED for price in PRICES]
     found += [[place] * layers for place in places]
-    found += [cut(row[:layers]) for row in (singles, hosts) for cut in (pooling.balanced, pooling.roomy)]
+    pipelines = [singles, hosts, *(machines(estimator, depth, apart=True) for depth in DEPTHS if depth < len(singles))]
+    found += [cut(row[:layers]) for row in pipelines for cut in (pooling.balanced, pooling.roomy)]
     return best_plan(pooling, [Pooled.of(each) for each in found if each], score)
 
 
