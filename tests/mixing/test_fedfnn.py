@@ -98,6 +98,16 @@ def test_absent_users_get_the_update_that_their_embedding_predicts() -> None:
     assert (applied - true).square().sum() < 0.01 * true.square().sum()
 
 
+def test_predictions_move_a_user_who_stays_absent_by_only_a_few_updates() -> None:
+    embeddings = torch.randn(300, 4, generator=torch.Generator().manual_seed(0))
+    true = 0.05 * embeddings
+    present = torch.arange(300)[:, None] < 200
+    predictor = EmbeddingPredictor(0.9, torch.Generator().manual_seed(0))
+    moved = sum(predictor.update(embeddings, [true * present]) for _ in range(10))
+    assert predictor.trusted
+    assert 2 < moved[200:].norm() / true[200:].norm() < 4
+
+
 def test_absent_users_stay_if_their_updates_cannot_be_predicted() -> None:
     _, applied = after_two_rounds(lambda x: torch.randn(x.shape, generator=torch.Generator().manual_seed(1)))
     assert not applied[200:].any()

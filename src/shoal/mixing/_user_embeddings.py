@@ -15,6 +15,8 @@ HIDDEN = 32
 FIT_STEPS = 50
 FIT_LR = 3e-3
 FIT_BATCH = 128
+DECAY = 0.7
+"""Each use of predictions weakens the next by this factor. Their errors add up in rows that are seldom trained."""
 
 
 class EmbeddingPredictor:
@@ -27,6 +29,7 @@ class EmbeddingPredictor:
         self._max_error = max_error
         self._generator = generator
         self._network: Perceptron | None = None
+        self._strength = 1.0
         self.error = math.inf
         """In the last test, relative to predicting no change."""
 
@@ -47,7 +50,9 @@ class EmbeddingPredictor:
         if not self.trusted or not predicted.isfinite().all():
             return mean
         longest = float(known.norm(dim=1).max())  # an extrapolation must not amplify itself
-        return torch.where(present[:, None], mean, predicted.renorm(2, 0, longest).to(mean))
+        predicted = self._strength * predicted.renorm(2, 0, longest)
+        self._strength *= DECAY
+        return torch.where(present[:, None], mean, predicted.to(mean))
 
     def _learn(self, features: Tensor, present: Tensor, targets: Tensor) -> Tensor:
         """Test the last network, train a new one, and return its predictions for all users."""

@@ -5,8 +5,8 @@ With `users`, it follows the paper, which trains recommenders. The named paramet
     present user    its row takes the update of the member that has its data, undiluted by the others
     absent user     its row takes net(the row), where the network is trained on the round's present users
 
-The other parameters are averaged. A row counts as present if it has changed, so use no weight decay or momentum. Where
-the paper lets predictions decay, here they are used while their error in the next round is below `max_error` times that
+The other parameters are averaged. A row counts as present if it has changed, so use no weight decay or momentum.
+Predictions decay with each use. They are used only while their error in the next round is below `max_error` times that
 of predicting no change.
 
 Without `users`, it predicts whole updates of any model instead:
