@@ -15,8 +15,9 @@ from shoal.errors import BadMessage
 from shoal.mixing._encoding import Coded
 from shoal.mixing._guard import Guard
 
-NUMBERS = torch.zeros(2, dtype=torch.float64)
-"""Template of the (steps, tokens) that are sent after a delta."""
+NUMBERS = torch.frombuffer(bytearray(16), dtype=torch.float64)
+"""Template of the (steps, tokens) that are sent after a delta. An import must not use torch's allocator, whose
+first call decides on huge pages for all forked workers."""
 
 
 class Merge:

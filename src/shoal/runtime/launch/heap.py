@@ -40,6 +40,7 @@ NO_THREAD_CACHES = "glibc.malloc.tcache_count=0:glibc.malloc.mxfast=0"
 MERGING_GLIBC = (2, 39)
 """From this version on, the remainders of an aligned block bypass the caches."""
 _STATM = Path("/proc/self/statm")
+_HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage")
 _ARENA_MAX = -8
 _MMAP_MAX = -4
 _MMAP_THRESHOLD = -3
@@ -169,6 +170,16 @@ def keep_few_kernels() -> None:
     product, and keeps 1,024 of them. Texts bring new shapes with every batch, and all layers share the same few."""
     for variable in ("ONEDNN_PRIMITIVE_CACHE_CAPACITY", "LRU_CACHE_CAPACITY"):
         os.environ.setdefault(variable, str(KEPT_KERNELS))
+
+
+def use_huge_pages() -> None:
+    """Have torch put large tensors into huge pages, on Linux. Call it before the first tensor is allocated.
+
+    A worker that offloads to disk maps every large tensor anew, and would spend much of its step on page faults. torch
+    then aligns small tensors to pages too, and under ``ulimit -d`` the gaps would count.
+    """
+    if _HUGE_PAGES.exists() and usable_bytes() == math.inf:
+        os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
 
 def reserve_less() -> None:

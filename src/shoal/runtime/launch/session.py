@@ -101,6 +101,8 @@ def run_session(
 
     if job.model.pretrained is not None and job.data.source != "images":
         heap.keep_few_kernels()
+    if device.type == "cpu" and peer in plan.peers and any(s.memory != "resident" for s in plan.segments_of(peer)):
+        heap.use_huge_pages()
     pooled = (member is not None or job.run.on_failure == "continue") and is_pooled(job)
     own_float16 = job.run.precision == AUTO and not pooled and prefers_float16(device)
     if fallback := secure(device, "float16" if own_float16 else precision_on(device, job.run.precision), job):
