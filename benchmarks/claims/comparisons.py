@@ -59,23 +59,24 @@ def _simulated(asked: Sequence[tuple[Row, int]]) -> list[Result | None]:
     return [_known[each] for each in asked]
 
 
+def tuning_cost(row: Row) -> float:
+    """The final loss on the tuning seed, or the negated `Row.accuracy`."""
+    (result,) = _simulated([(row, TUNING_SEED)])
+    if result is None or math.isnan(result.loss):
+        return math.inf
+    return result.loss if row.accuracy is None else -result.accuracy
+
+
 def tuned(
     sides: Mapping[str, Row], rates: Sequence[float] = RATES, extensions: int = MOST_EXTENSIONS
 ) -> dict[str, Row]:
-    """Each side with the learning rate that has the lowest final loss in simulation, or the best `Row.accuracy`."""
+    """Each side with the learning rate that has the lowest `tuning_cost`."""
     tried = {name: list(rates) for name in sides}
     best: dict[str, float] = {}
-
-    def cost_at(name: str, rate: float) -> float:
-        result = _known[replace(sides[name], rate=rate), TUNING_SEED]
-        if result is None or math.isnan(result.loss):
-            return math.inf
-        return result.loss if sides[name].accuracy is None else -result.accuracy
-
     for _ in range(1 + extensions):
         _simulated([(replace(sides[name], rate=rate), TUNING_SEED) for name in sides for rate in tried[name]])
         for name, own in tried.items():
-            best[name] = min(own, key=lambda rate, name=name: cost_at(name, rate))
+            best[name] = min(own, key=lambda rate, name=name: tuning_cost(replace(sides[name], rate=rate)))
             if best[name] == own[0]:
                 own.insert(0, round(own[0] / 3, 6))
             elif best[name] == own[-1]:
@@ -140,7 +141,7 @@ def step_s(results: Sequence[Result]) -> float:
     return median(each.steady_s for each in results)
 
 
-def speed_up(row: Row, baseline: Row) -> float:
+def speed_up(row: Row, baseline: Row, rounds: int = len(SEEDS)) -> float:
     """Of steps, in the lab."""
-    found = measured({"baseline": baseline, "method": row})
+    found = measured({"baseline": baseline, "method": row}, rounds)
     return step_s(found["baseline"]) / step_s(found["method"])

@@ -62,9 +62,9 @@ def simulated_step_s(row: Row) -> float:
     return prediction.step_s
 
 
-def _planned(row: Row, planners: Sequence[str]) -> dict[str, float]:
+def _planned(row: Row, planners: Sequence[str], *settings: str) -> dict[str, float]:
     """Planner → the simulated step of its plan."""
-    rows = [row.having(f'plan={{name="{name}"}}') for name in planners]
+    rows = [row.having(f'plan={{name="{name}"}}', *settings) for name in planners]
     found = dict(zip(planners, at_once(simulated_step_s, rows), strict=True))
     print(f"  steps: {found}", flush=True)
     return found
@@ -100,8 +100,9 @@ def mzhybrid() -> Figures:
 
 def fpdeep() -> Figures:
     row = VGG.having("batch={size=256, micro=1}")
-    few = _planned(replace(row, cluster=CHAIN.format(count=4)), ["fpdeep"])
-    many = _planned(replace(row, cluster=CHAIN.format(count=32)), ["fpdeep", "equal-compute"])
+    schedule = 'plan.schedule="zero-bubble"'
+    few = _planned(replace(row, cluster=CHAIN.format(count=4)), ["fpdeep"], schedule)
+    many = _planned(replace(row, cluster=CHAIN.format(count=32)), ["fpdeep", "equal-compute"], schedule)
     return {
         "efficiency of 32 devices ÷ 4": few["fpdeep"] * 4 / (many["fpdeep"] * 32),
         "speed-up over whole layers": many["equal-compute"] / many["fpdeep"],
@@ -123,7 +124,10 @@ def _gain_of_prior(seed: int) -> float:
 
 def tag() -> Figures:
     found = _planned(replace(VGG, cluster=MIXED).having("batch={size=64, micro=4}"), ["data-parallel", "tag"])
+    pair = replace(VGG, steps=6, rate=1e-4, workers=2, near=LAN, speed="50 GFLOP/s", memory="8 GiB")
+    pair = pair.having("batch={size=16, micro=4}", "run.eval_batches=1")
     return {
+        "speed-up on two workers": speed_up(*(pair.having(f'plan={{name="{n}"}}') for n in ("tag", "data-parallel"))),
         "speed-up over data parallelism": found["data-parallel"] / found["tag"],
         "gain from the learned prior": geometric_mean(at_once(_gain_of_prior, UNSEEN_PROBLEMS)),
     }

@@ -103,7 +103,7 @@ def learning_at_home() -> Figures:
         'run.peer_deadline="2 h"',
         'run.wait_deadline="2 h"',
     )
-    patience = {"skips": 'least=1, grace="1 s", expiry="5 s"', "waits": 'least=2, grace="1 h", expiry="1 h"'}
+    patience = {"skips": 'least=1, grace="0.5 s", expiry="1.5 s"', "waits": 'least=2, grace="1 h", expiry="1 h"'}
     sides = {name: row.having(f'plan={{name="experts", {each}}}') for name, each in patience.items()}
     found = seeded(tuned(sides, (3e-3, 9e-3), extensions=0))
     return {

@@ -7,7 +7,19 @@ from dataclasses import replace
 from statistics import median
 
 import torch
-from comparisons import Figures, fashion, measured, points_lost, ring, seeded, sooner, speed_up, step_s, tuned
+from comparisons import (
+    Figures,
+    fashion,
+    measured,
+    points_lost,
+    ring,
+    seeded,
+    sooner,
+    speed_up,
+    step_s,
+    tuned,
+    tuning_cost,
+)
 from rows import LAN, SGD, Row
 
 from shoal import compress
@@ -45,12 +57,12 @@ def caramel() -> Figures:
         mixing=f'{ALL_REDUCE}, bucket="auto"',
         optimizer='name="adamw"',
         rate=1e-3,
-        steps=13,
+        steps=10,
         workers=2,
-        near=("1 ms", "300 Mbps"),
+        near=("1 ms", "100 Mbps"),
         speed="50 GFLOP/s",
     )
-    sizes = ("model.args={layers=4, width=256, heads=4}", "data.sequence=128", "batch={size=12, micro=6}")
+    sizes = ("model.args={layers=4, width=256, heads=4}", "data.sequence=128", "batch={size=36, micro=18}")
     pair = pair.having(*sizes, "run.eval_batches=1")
     return {"speed-up of steps": speed_up(replace(pair, mixing='name="caramel", bucket="auto"'), pair)}
 
@@ -85,7 +97,10 @@ def dcd() -> Figures:
 
 def hitopkcomm() -> Figures:
     sparse = 'name="hi-top-k-comm", codec="ms-top-k/0.01"'
-    found = seeded(tuned({"dense": DENSE, "sparse": replace(fashion(sparse), islands=2)}))
+    sides = {"dense": DENSE, "sparse": replace(fashion(sparse), islands=2)}
+    with_momentum = tuned(sides)
+    plain = tuned({name: replace(row, optimizer=SGD) for name, row in sides.items()}, (0.1, 0.3, 1.0))
+    found = seeded({name: min(with_momentum[name], plain[name], key=tuning_cost) for name in sides})
     four = replace(fashion(sparse, steps=13, workers=4), islands=2, near=LAN, far=("1 ms", "50 Mbps")).having(WIDE)
     dense = {name: replace(four, mixing=f'name="{name}"') for name in ("all-reduce", "direct-all-reduce")}
     timed = measured({**dense, "sparse": four})
@@ -109,8 +124,11 @@ def dmsgd() -> Figures:
     mixings = {"plain": 'name="gossip"', "local": 'name="dmsgd", shared=0.0', "shared": 'name="dmsgd", shared=0.5'}
     sides = {name: fashion(f"{mixing}, {ring(8)}", optimizer=SGD).having(OFTEN) for name, mixing in mixings.items()}
     found = seeded(tuned(sides, SGD_RATES))
+    timed = (replace(sides[name], steps=33, near=LAN).having("run.eval_every=0") for name in ("shared", "plain"))
+    in_steps = sooner(found["shared"], found["plain"])
     return {
-        "sooner than plain gossip": sooner(found["shared"], found["plain"]),
+        "sooner in seconds": in_steps * speed_up(*timed),
+        "sooner than plain gossip": in_steps,
         "sooner than local momentum": sooner(found["shared"], found["local"]),
     }
 
@@ -121,15 +139,16 @@ def fmmd() -> Figures:
     cluster = links + "".join(SITE.format(number=number) for number in range(5))
     topologies = {  # gossip would replace a complete graph by all-reduce, so neither side names or designs one
         "clique": f'topology={{name="matrices", steps=[{[[0.1] * 10] * 10}]}}',
-        "fmmd": 'topology={name="fmmd", relay=true, links=20}',
+        "fmmd": 'topology={name="fmmd", relay=true, links=10}',
     }
     sides = {
         name: replace(fashion(f'name="gossip", {topology}', steps=200), cluster=cluster).having("batch.size=250")
         for name, topology in topologies.items()
     }
     found = seeded(tuned({name: row.having(OFTEN) for name, row in sides.items()}))
+    faster = speed_up(replace(sides["fmmd"], steps=13), replace(sides["clique"], steps=13), rounds=1)
     return {
-        "time to a loss ÷ clique's": 1 / sooner(found["fmmd"], found["clique"], lambda result: result.steady_s),
+        "time to a loss ÷ clique's": 1 / (faster * sooner(found["fmmd"], found["clique"])),
         "points lost": points_lost(found["fmmd"], found["clique"]),
     }
 

@@ -239,6 +239,8 @@ def verdicts() -> Iterator[str]:
         stated = claim["claim"] + (f" Shown on: {claim['conditions']}." if "conditions" in claim else "")
         experiment = f"{claim['experiment']} Baseline: {claim['baseline']}." if "experiment" in claim else ""
         verdict = f"**{results[name]['verdict']}**. {claim.get('inspired') or claim.get('cause', '')}"
+        if "caveat" in claim:
+            verdict = f"{verdict.rstrip()} *Caveat:* {claim['caveat']}"
         system = f"{claim['system']} (`{name}`)"
         return system, stated, experiment, figures(name, "measured"), figures(name, "simulated"), verdict
 

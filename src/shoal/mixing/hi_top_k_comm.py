@@ -9,6 +9,8 @@ sums within its island. With m islands of n devices, each sends (m - 1)/n compre
 The gradient norm, which every worker would otherwise compute in full, is split in the same way (the paper's parallel
 tensor operator, PTO): a shard's norm travels with its sum. To split the optimizer step instead, use `zero`.
 
+With SGD, lower the momentum: it amplifies the elements that error feedback sends late.
+
 If the cluster has only one island, as under `shoal host`, each worker counts as an island.
 
 Source: Shi et al., "Towards Scalable Distributed Training of Deep Learning on Public Cloud Clusters", MLSys 2021.

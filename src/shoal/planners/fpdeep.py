@@ -3,6 +3,8 @@
 It suits models with a few large layers, on fast links. Cuts inside a layer fall between whole heads, columns or
 channels. A device with too little memory for its share gets less. Links affect only the order of the devices.
 
+A long chain idles while each step fills and drains it. ``plan.schedule = "zero-bubble"`` recovers most of that time.
+
 Source: Wang et al., "FPDeep: Scalable Acceleration of CNN Training on Deeply-Pipelined FPGA Clusters", IEEE
 Transactions on Computers 2020.
 """
