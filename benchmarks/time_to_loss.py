@@ -101,7 +101,7 @@ def slow(counts: Sequence[int] = (2, 4), steps: int = 500) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("case", choices=["small", "lora", "slow"])
+    parser.add_argument("case", nargs="?", default="small", choices=["small", "lora", "slow"])
     parser.add_argument("records", type=Path, nargs="?", help='records with a field "answer", for lora')
     chosen = parser.parse_args()
     if chosen.case == "slow":

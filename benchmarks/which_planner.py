@@ -158,7 +158,7 @@ def _step_s(name: str, problem: Problem) -> float:
 def main() -> None:
     known: dict[str, Callable[[int], Iterator[str]]] = {"quality": quality, "clusters": table, "time": planning_time}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=known)
+    parser.add_argument("what", nargs="?", default="clusters", choices=known)
     parser.add_argument("--count", type=int, default=100)
     given = parser.parse_args()
     for line in known[given.what](given.count):
