@@ -135,6 +135,10 @@ class Result:
     """Seconds per step after the first `WARM_STEPS`."""
     samples_per_s: float
     """Targets per second in the last half of the run."""
+    seconds: float = math.nan
+    """Of a whole simulated run."""
+    curve: tuple[tuple[float, float], ...] = ()
+    """(simulated seconds, held-out loss), for the evaluated steps that were also logged."""
 
     @property
     def loss(self) -> float:
@@ -230,7 +234,9 @@ def run(row: Row, *, seed: int = SEED, folder: Path | None = None) -> Result:
     events = [event for trace in done.traces.values() for event in trace.events]
     evaluations = [{**report.fields, **scored} for report in said if report.kind == "eval"]
     sent_bytes = sum(outcome.sent_bytes for outcome in done.outcomes.values())
-    return result_of(events, evaluations, sent_bytes)
+    logged = {report.fields["step"]: report.fields["seconds"] for report in said if report.kind == "step"}
+    curve = tuple((logged[each["step"]], each["loss"]) for each in evaluations if each["step"] in logged)
+    return replace(result_of(events, evaluations, sent_bytes), seconds=done.seconds, curve=curve)
 
 
 def result_of(events: Sequence[Event], evaluations: Sequence[Mapping[str, Any]], sent_bytes: float) -> Result:
