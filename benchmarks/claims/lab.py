@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -27,8 +28,11 @@ DEADLINE_S = 1200.0
 
 
 def shoal(*arguments: str) -> str:
-    """The output of a command."""
-    done = subprocess.run([*SHOAL, *arguments], capture_output=True, text=True, check=False, timeout=DEADLINE_S)
+    """The output of a command. It can import `workloads`, whichever folder its job is in."""
+    folders = filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parent)])
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(folders)}
+    command = [*SHOAL, *arguments]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
     if done.returncode:
         raise RuntimeError(f"shoal {arguments[0]} has ended with status {done.returncode}: {done.stderr[-2000:]}")
     return done.stdout
