@@ -59,7 +59,7 @@ def caramel() -> Figures:
         rate=1e-3,
         steps=10,
         workers=2,
-        near=("1 ms", "100 Mbps"),
+        near=("1 ms", "50 Mbps"),
         speed="50 GFLOP/s",
     )
     sizes = ("model.args={layers=4, width=256, heads=4}", "data.sequence=128", "batch={size=36, micro=18}")
