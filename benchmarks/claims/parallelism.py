@@ -124,10 +124,11 @@ def _gain_of_prior(seed: int) -> float:
 
 def tag() -> Figures:
     found = _planned(replace(VGG, cluster=MIXED).having("batch={size=64, micro=4}"), ["data-parallel", "tag"])
-    pair = replace(VGG, steps=6, rate=1e-4, workers=2, near=LAN, speed="50 GFLOP/s", memory="8 GiB")
+    pair = replace(VGG, steps=6, rate=1e-4, workers=2, near=("1 ms", "250 Mbps"), speed="50 GFLOP/s", memory="8 GiB")
     pair = pair.having("batch={size=16, micro=4}", "run.eval_batches=1")
+    sides = (pair.having(f'plan={{name="{name}"}}') for name in ("tag", "data-parallel"))
     return {
-        "speed-up on two workers": speed_up(*(pair.having(f'plan={{name="{n}"}}') for n in ("tag", "data-parallel"))),
+        "speed-up on two workers": speed_up(*sides, rounds=1),
         "speed-up over data parallelism": found["data-parallel"] / found["tag"],
         "gain from the learned prior": geometric_mean(at_once(_gain_of_prior, UNSEEN_PROBLEMS)),
     }
