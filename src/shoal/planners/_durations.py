@@ -28,8 +28,6 @@ Durations = Mapping[tuple[str, str], Took]
 
 WORTH_SAYING = 0.02
 """Warn if more than this fraction of the compute time falls back to the roofline."""
-PROBE_NOISE = 1.5
-"""Two short probes of one device can find speeds that differ by this factor."""
 
 
 def durations(job: Job, cluster: Cluster, captured: Graph) -> Durations:
@@ -52,19 +50,11 @@ def durations(job: Job, cluster: Cluster, captured: Graph) -> Durations:
     for kind in sorted(kinds):
         of_kind = {curve.operator: curve for curve in curves if curve.kind == kind}
         layers = _layers(job, captured, of_kind, [t for t in profile.entries if t.kind == kind], str(path))
-        curve = next(iter(of_kind.values()))
         for device in cluster.devices:
             if device.kind == kind:
-                same = _is_profiled_device(cluster, device, curve)
                 for layer in captured.graph.layers:
-                    each = layers[layer.name]
-                    took[layer.name, device.name] = each if same else _on(device, curve, layer, each)
+                    took[layer.name, device.name] = _on(device, next(iter(of_kind.values())), layer, layers[layer.name])
     return took
-
-
-def _is_profiled_device(cluster: Cluster, device: Device, curve: Curve) -> bool:
-    """On the measured machine, a very different speed means another GPU or another number of threads."""
-    return measured_on(cluster, device, curve.host) and 1 / PROBE_NOISE < device.flops / curve.flops_per_s < PROBE_NOISE
 
 
 def of_modules(job: Job, cluster: Cluster, modules: Graph, operators: Callable[[], Captured]) -> Durations:

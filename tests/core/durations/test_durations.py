@@ -17,7 +17,6 @@ from shoal.core.durations import KNOWN, Curve, Point, Side, Sizes, fit, seconds_
 from shoal.core.durations.sizes import spread
 from shoal.errors import Notice, UserError
 from shoal.planners import planning
-from shoal.planners._durations import durations
 from shoal.planners._profile import Profile, read
 from shoal.simulation.jobs import judge
 
@@ -152,18 +151,6 @@ def test_estimate_rehearsal_and_formula_all_go_by_it(folder: Path, settings: lis
         assert made.prediction.loads["d00"].compute_s == pytest.approx(seconds, rel=1e-3)
     slower = judge(job, device(0.25), planning.plan(job, device(0.25))).prediction
     assert slower is not None and slower.loads["d00"].compute_s == pytest.approx(4.0 * seconds, rel=1e-3)
-
-
-@pytest.mark.parametrize(("here", "speed", "factor"), [(True, 0.8, 1.0), (False, 0.8, 1.25), (True, 2.0, 0.5)])
-def test_times_are_scaled_only_for_another_device(folder: Path, here: bool, speed: float, factor: float) -> None:
-    host = device(1.0).devices[0].host if here else "elsewhere"
-    curves = [plain(operator).model_copy(update={"host": host}) for operator in KNOWN]
-    path = folder / f"{host}.json"
-    path.write_text(Profile.of(operators=curves).as_text())
-    job = jobs.load(folder / "job.toml", [f"plan.profile={path.name}"])
-    captured = loading.capture(job, loading.load(job))
-    measured, predicted = (durations(job, device(each), captured)["norm", "d00"] for each in (1.0, speed))
-    assert predicted.forward_s == pytest.approx(factor * measured.forward_s)
 
 
 def test_what_is_guessed_is_said(folder: Path) -> None:

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from shoal.analysis.probe.device import measure_device
 from shoal.analysis.probe.figures import Settings
-from shoal.analysis.probe.host_facts import about_me, host_name
+from shoal.analysis.probe.host_facts import about_me
 from shoal.analysis.probe.protocol import Progress, Tell
 from shoal.core.durations import KNOWN, Curve, Example, Point, Sizes, fit
 from shoal.core.durations.curve import expected_s
@@ -79,7 +79,7 @@ def profile_operators(
         points=points,
         operators=operators,
     )
-    curves = run_process(
+    return run_process(
         lambda world: time_operators(world, asked, tell),
         me="profile",
         peers=["profile"],
@@ -87,7 +87,6 @@ def profile_operators(
         seed=0,
         threads=threads,
     )
-    return tuple(curve.model_copy(update={"host": host_name()}) for curve in curves)
 
 
 async def time_operators(world: World, asked: Asked, tell: Tell) -> tuple[Curve, ...]:

@@ -57,7 +57,6 @@ class Curve(_Table):
         start_s: the duration of the shortest call.
         sizes: logarithms of the measured sizes.
         backward: None for an operator without a gradient.
-        host: the measured machine's name as in `shoal probe`, if recorded.
     """
 
     operator: str
@@ -69,7 +68,6 @@ class Curve(_Table):
     sizes: tuple[tuple[float, float, float], ...] = Field(min_length=1)
     forward: Side
     backward: Side | None = None
-    host: str | None = None
 
     @property
     def key(self) -> tuple[str, str, str]:
