@@ -141,7 +141,7 @@ def step_s(results: Sequence[Result]) -> float:
     return median(each.steady_s for each in results)
 
 
-def speed_up(row: Row, baseline: Row, rounds: int = len(SEEDS)) -> float:
+def speed_up(row: Row, baseline: Row, *, rounds: int = len(SEEDS)) -> float:
     """Of steps, in the lab."""
     found = measured({"baseline": baseline, "method": row}, rounds)
     return step_s(found["baseline"]) / step_s(found["method"])
