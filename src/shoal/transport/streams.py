@@ -118,9 +118,9 @@ class _Connection:
     def _let_ahead(self, unsent: int) -> None:
         """Limit the kernel's unsent data to about `unsent` bytes, where the platform supports it."""
         unsent = min(max(unsent, _LEAST_AHEAD), _MOST_AHEAD)
-        if not self._unsent / 2 < unsent < self._unsent * 2 and hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        if not self._unsent / 2 < unsent < self._unsent * 2:
             self._unsent = unsent
-            self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, unsent)
+            system.limit_unsent(self._sock, unsent)
 
     async def _writable(self) -> None:
         ready = self._loop.create_future()

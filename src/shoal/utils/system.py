@@ -316,3 +316,11 @@ def allow_rebinding(sock: socket.socket) -> None:
 def send_parts(sock: socket.socket, parts: Sequence[memoryview]) -> int:
     """Send a prefix of the concatenated `parts` without copying them, and return its length."""
     return sock.send(parts[0]) if sys.platform == "win32" else sock.sendmsg(parts)
+
+
+def limit_unsent(connection: socket.socket, unsent_bytes: int) -> None:
+    """Have the kernel queue only about `unsent_bytes` ahead of the link. A no-op on Windows."""
+    on_linux = 25 if sys.platform == "linux" else None  # conda's Python is built with headers that lack the name
+    if (option := getattr(socket, "TCP_NOTSENT_LOWAT", on_linux)) is not None:
+        with suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, option, unsent_bytes)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import socket
 import sys
 from collections.abc import Awaitable
 from typing import Any, TypeVar
+
+from shoal.utils import system
 
 PROTOCOL = "shoal-doctor/1"
 LINE_LIMIT = 4096
@@ -36,9 +36,8 @@ def tune(writer: asyncio.StreamWriter) -> None:
     """Keep send buffers small, so that measuring a slow path does not have to wait for them to drain."""
     writer.transport.set_write_buffer_limits(high=_UNSENT)
     sock = writer.get_extra_info("socket")
-    if sock is not None and hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT)
+    if sock is not None:
+        system.limit_unsent(sock, _UNSENT)
 
 
 async def send_line(writer: asyncio.StreamWriter, within: float, /, **told: Any) -> None:
