@@ -20,14 +20,16 @@ WINDOWS := $(VENV)/windows/.ready
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help train finetune adapt test test-system test-windows test-all slowest versions gpu quick all lint style types format docs bench setup clean
+.PHONY: help train finetune adapt test test-system test-windows test-all slowest versions gpu quick all lint style types format docs bench setup setup-apart clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
 
-$(READY): pyproject.toml constraints.txt
+$(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit("Shoal needs Python 3.11 or newer; say which with: make PYTHON=python3.11" if sys.version_info < (3, 11) else 0)'
-	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -m venv $(VENV)
+
+$(READY): pyproject.toml constraints.txt | $(BIN)/python
 	@echo "Installing Shoal into $(VENV) (about a minute the first time)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt \
 		--editable '.[dev,hf,lightning,tensorboard,open,parquet,excel,exact,privacy,zstd,serve]'
@@ -44,13 +46,13 @@ $(MANAGERS): $(READY)
 		--editable '.[spark,ray]'
 	@touch $@
 
-$(TRACKERS): | $(READY)
+$(TRACKERS): | $(BIN)/python
 	@echo "Installing Weights & Biases, Trackio and MLflow into $(@D)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-warn-conflicts --upgrade \
 		--target $(@D) wandb trackio mlflow
 	@touch $@
 
-$(BITSANDBYTES): | $(READY)
+$(BITSANDBYTES): | $(BIN)/python
 	@echo "Installing bitsandbytes into $(@D)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --upgrade --target $(@D) bitsandbytes
 	@touch $@
@@ -60,11 +62,14 @@ $(WINDOWS): $(READY) tests/windows/install.py
 	@$(BIN)/python tests/windows/install.py $(@D)
 	@touch $@
 
-$(VENV)/java/lib/jvm/bin/java: | $(READY)
+$(VENV)/java/lib/jvm/bin/java: | $(BIN)/python
 	@echo "Installing Java from conda-forge into $(VENV)/java"
 	@micromamba create --quiet --yes --prefix $(abspath $(VENV)/java) --override-channels --channel conda-forge 'openjdk=17'
 
 setup: $(READY) ## create the virtual environment
+
+# What the system tests need outside the environment's own packages. It can be installed beside `setup`.
+setup-apart: $(TRACKERS) $(BITSANDBYTES) $(LLAMA) $(JAVA)
 
 train: $(READY) ## train a small GPT on four local workers that gossip
 	@$(BIN)/shoal train examples/first-light/job.toml $(ARGS)
@@ -92,13 +97,13 @@ timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
 test: $(READY) ## lint, types, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,220)
 
-test-system: $(READY) $(LLAMA) $(MANAGERS) $(TRACKERS) $(BITSANDBYTES) $(JAVA) ## whole runs, real processes and networks, published models; CI runs it after make test
+test-system: $(MANAGERS) setup-apart ## whole runs, real processes and networks, published models; CI runs it after make test
 	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu and not windows',$(SYSTEM_WORKERS)),2300)
 
 test-windows: $(WINDOWS) ## the commands under Wine, alone and with a Linux host; needs root and micromamba
 	@$(call timed,CI=true $(call tier,windows,windows,2) tests/windows,750)
 
-test-all: $(READY) $(LLAMA) $(MANAGERS) $(TRACKERS) $(BITSANDBYTES) $(JAVA) style ## both tiers and the slow checks
+test-all: $(MANAGERS) setup-apart style ## both tiers and the slow checks
 	@$(MAKE) --no-print-directory -j2 types all
 
 # Offline and with an empty model cache, so that a test which needs a published model fails on every machine.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import select
@@ -23,6 +24,7 @@ Shoal = Callable[..., Any]
 LONG = ("--steps", "100000", "--set", "run.log_every=1", "--set", "run.checkpoint_every=1000", "--json")
 END_SECONDS = 10.0
 NO_NAMESPACE = 77
+SYS_PIDFD_OPEN = 434
 WITH_OWN_SHARED_MEMORY = f"""
 import ctypes, sys
 libc = ctypes.CDLL(None)
@@ -34,6 +36,13 @@ from shoal.cli.main import main
 main()
 """
 """The command line, with its first argument mounted as ``/dev/shm``. Other tests use the machine's."""
+
+
+def pidfd_open(pid: int) -> int:
+    """`os.pidfd_open`, which conda's Python lacks."""
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, 0)
+    assert descriptor >= 0, os.strerror(ctypes.get_errno())
+    return descriptor
 
 
 class Run:
@@ -49,7 +58,7 @@ class Run:
         if not self.lines and self.end()[0] == NO_NAMESPACE:
             unavailable("needs a mount namespace")
         self.workers = {peer: pid for pid, peer in _children(self.launcher.pid)}
-        self._watched = {pid: os.pidfd_open(pid) for pid in self.workers.values()}
+        self._watched = {pid: pidfd_open(pid) for pid in self.workers.values()}
 
     def until(self, kind: str) -> None:
         """Wait for a report of this kind."""

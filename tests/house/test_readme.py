@@ -226,7 +226,7 @@ def test_make_train_and_ci_run_what_the_readme_says() -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     assert "shoal train examples/first-light/job.toml" in makefile
     ci = (ROOT / ".ci" / "run").read_text(encoding="utf-8")
-    assert re.findall(r"^make .*", ci, re.MULTILINE) == ["make test", "make test-system"]
+    assert re.findall(r"^make .*", ci, re.MULTILINE) == ["make -j2 setup setup-apart", "make test", "make test-system"]
     for text in (*PAGES.values(), (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")):
         for target in re.findall(r"(?:`|^    )make ([a-z-]+)", text, re.MULTILINE):
             assert re.search(rf"^{target}:", makefile, re.MULTILINE)
