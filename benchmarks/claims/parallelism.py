@@ -77,7 +77,7 @@ def hexiscale() -> Figures:
 
 
 def megatron() -> Figures:
-    pair = Row(mixing='name="all-reduce"', steps=13, workers=2, near=("0.1 ms", "1 Gbps"), speed="50 GFLOP/s")
+    pair = Row(mixing='name="all-reduce"', steps=53, workers=2, near=("0.1 ms", "1 Gbps"), speed="50 GFLOP/s")
     sizes = ("model.args={layers=4, width=384, heads=4}", "data.sequence=128", "batch={size=4, micro=2}")
     pair = pair.having(*sizes, "run.eval_batches=1")
     plain = 'plan={name="manual", devices=["a-0", "a-1"], cuts=["blocks.2"]}'

@@ -38,7 +38,7 @@ def operator_times() -> Figures:
         profile = Path(scratch) / "profile.json"
         shoal("probe", "--workers", "2", "--seconds", "0.5", "--out", str(cluster))
         shoal("probe", "--operators", "--device", "cpu", "--out", str(profile))
-        pair = replace(GPT, cluster=cluster.read_text(encoding="utf-8")).having(f'plan.profile="{profile}"')
+        pair = replace(GPT, steps=33, cluster=cluster.read_text(encoding="utf-8")).having(f'plan.profile="{profile}"')
         wide = ("model.args={layers=2, width=512, heads=8}", "data.sequence=64", "batch={size=16, micro=4}")
         jobs = {
             "data parallel": pair.having("plan.name=data-parallel"),

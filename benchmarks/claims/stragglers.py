@@ -13,11 +13,11 @@ from rows import LAN, Result, Row
 
 from shoal.simulation.virtual.faults import Freeze
 
-STRAGGLER = 'model.args={straggler="a-3", delay_s=0.04}'
-SIMULATED_STRAGGLER = 'simulate={straggler="a-3", slowdown=4}'
+SLOWDOWN = 4
+SIMULATED_STRAGGLER = f'simulate={{straggler="a-3", slowdown={SLOWDOWN}}}'
 AWAY_S = 5.0
 GOSSIP = f'name="gossip", {ring(4)}'
-PAIR = Row(mixing='name="all-reduce"', steps=16, workers=2, near=LAN, speed="50 GFLOP/s").having(
+PAIR = Row(mixing='name="all-reduce"', steps=53, workers=2, near=LAN, speed="50 GFLOP/s").having(
     f'folder="{FASHION.parent}"',
     'model={factory="workloads:pinned_gpt", args={layers=4, width=128, heads=4}}',
     "data.sequence=128",
@@ -36,10 +36,18 @@ def _sooner(results: list[Result], baseline: list[Result]) -> float:
 
 
 @cache
+def _straggler() -> str:
+    """The setting that makes one worker's step `SLOWDOWN` times as long, on this machine."""
+    row = replace(fashion(GOSSIP, steps=250, workers=4), near=LAN)
+    (results,) = measured({"without a straggler": row}, rounds=1).values()
+    return f'model.args={{straggler="a-3", delay_s={(SLOWDOWN - 1) * step_s(results)}}}'
+
+
+@cache
 def _with_a_straggler(mixing: str) -> list[Result]:
     row = replace(fashion(mixing, steps=250, workers=4), near=LAN)
     (row,) = tuned({mixing: row.having(SIMULATED_STRAGGLER)}).values()
-    return measured({mixing: row.having(STRAGGLER)})[mixing]
+    return measured({mixing: row.having(_straggler())})[mixing]
 
 
 def _against_gossip(mixing: str) -> Figures:
@@ -66,9 +74,9 @@ def ssp() -> Figures:
 
 
 def drop_compute() -> Figures:
-    row = replace(fashion('name="all-reduce"', steps=120), near=LAN)
-    row = row.having("model.args={width=16, jitter_s=0.006}", "batch.micro=4", "run.eval_batches=256")
-    found = measured({"all": row, "dropping": row.having('batch.drop_after="auto"')})
+    row = replace(fashion('name="all-reduce"', steps=240), near=LAN)
+    row = row.having("model.args={width=16, jitter_s=0.03}", "batch.micro=4", "run.eval_batches=256")
+    found = measured({"all": row, "dropping": row.having('batch.drop_after="auto"')}, rounds=1)
     rates = {name: median(each.samples_per_s for each in results) for name, results in found.items()}
     return {"gain in samples per second": rates["dropping"] / rates["all"]}
 

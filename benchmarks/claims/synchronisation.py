@@ -8,6 +8,7 @@ from statistics import median
 
 import torch
 from comparisons import (
+    RATES,
     Figures,
     fashion,
     measured,
@@ -20,7 +21,7 @@ from comparisons import (
     tuned,
     tuning_cost,
 )
-from rows import LAN, SGD, Row
+from rows import LAN, MOMENTUM, SGD, Row
 
 from shoal import compress
 from shoal.mixing.homomorphic import Options, SharedScale
@@ -98,9 +99,11 @@ def dcd() -> Figures:
 def hitopkcomm() -> Figures:
     sparse = 'name="hi-top-k-comm", codec="ms-top-k/0.01"'
     sides = {"dense": DENSE, "sparse": replace(fashion(sparse), islands=2)}
-    with_momentum = tuned(sides)
-    plain = tuned({name: replace(row, optimizer=SGD) for name, row in sides.items()}, (0.1, 0.3, 1.0))
-    found = seeded({name: min(with_momentum[name], plain[name], key=tuning_cost) for name in sides})
+    searches = [
+        tuned({name: replace(row, optimizer=optimizer) for name, row in sides.items()}, rates)
+        for optimizer, rates in ((MOMENTUM, RATES), (f"{SGD}, momentum=0.5", SGD_RATES), (SGD, (0.1, 0.3, 1.0)))
+    ]
+    found = seeded({name: min((best[name] for best in searches), key=tuning_cost) for name in sides})
     four = replace(fashion(sparse, steps=13, workers=4), islands=2, near=LAN, far=("1 ms", "50 Mbps")).having(WIDE)
     dense = {name: replace(four, mixing=f'name="{name}"') for name in ("all-reduce", "direct-all-reduce")}
     timed = measured({**dense, "sparse": four})

@@ -77,7 +77,8 @@ class Perceptron(nn.Module):
 
     Args:
         straggler: the host that sleeps for `delay_s` in each training pass.
-        jitter_s: every host sleeps for a log-normal time with this median.
+        jitter_s: every host sleeps for a log-normal time with this median. The images seed it, so that the sides of a
+            comparison meet the same delays.
     """
 
     def __init__(
@@ -89,11 +90,11 @@ class Perceptron(nn.Module):
         self.layers = nn.Sequential(*hidden, nn.Linear(width, 10))
         self._delay_s = delay_s if straggler == LAB_HOST != "" else 0.0
         self._jitter_s = jitter_s if LAB_HOST else 0.0
-        self._random = random.Random(LAB_HOST)
 
     def forward(self, images: Tensor) -> Tensor:
         if self.training and (self._delay_s or self._jitter_s):
-            time.sleep(self._delay_s + self._jitter_s * self._random.lognormvariate(0.0, 1.0))
+            factor = random.Random(float(images.sum())).lognormvariate(0.0, 1.0)
+            time.sleep(self._delay_s + self._jitter_s * factor)
         return self.layers(images)
 
 
