@@ -5,6 +5,7 @@ Bits hang on the processor's kernels. `steady` is a process that takes those whi
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import json
 import os
@@ -39,7 +40,7 @@ STEADY = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE", "ONEDNN_MA
 def steady() -> Iterator[Executor]:
     """Another process, for `run`, `plan` and `canary`."""
     before = dict(os.environ)
-    with ProcessPoolExecutor(1, mp_context=get_context("spawn")) as process:
+    with ProcessPoolExecutor(1, get_context("spawn"), gc.set_threshold, gc.get_threshold()) as process:
         os.environ.update(STEADY, PYTHONPATH=os.pathsep.join([str(HERE.parent), before.get("PYTHONPATH", "")]))
         process.submit(canary).result()  # it has started, and read them
         os.environ.clear()
