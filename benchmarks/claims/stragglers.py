@@ -37,7 +37,7 @@ def _sooner(results: list[Result], baseline: list[Result]) -> float:
 
 @cache
 def _straggler() -> str:
-    """The setting that makes one worker's step `SLOWDOWN` times as long, on this machine."""
+    """The setting that makes one worker's step about `SLOWDOWN` times as long, on this machine."""
     row = replace(fashion(GOSSIP, steps=250, workers=4), near=LAN)
     (results,) = measured({"without a straggler": row}, rounds=1).values()
     return f'model.args={{straggler="a-3", delay_s={(SLOWDOWN - 1) * step_s(results)}}}'
