@@ -32,10 +32,13 @@ PROMPT = "2 + 2?"
 RECORDS = {
     "pairs.jsonl": [{"prompt": f"{n} + 1?", "chosen": f"It is {n + 1}.", "rejected": "No."} for n in range(20)],
     "labels.jsonl": [{"text": f"{n} + {n % 3}", "label": ("even", "odd")[n % 2]} for n in range(20)],
+    "prompts.jsonl": [{"prompt": f"{n} + 1?"} for n in range(20)],
     "anna.jsonl": [{"question": f"{n} + 10?", "answer": f"It is {n + 10}."} for n in range(20)],
     "bob.jsonl": [{"question": f"{n} * 2?", "answer": f"It is {n * 2}."} for n in range(30)],
+    "other.jsonl": [{"question": f"{n} + 10?", "answer": "QXZ#~^" * 8} for n in range(4)],
 }
 SMALL = ("--set=model.adapt.name=lora", "--set=model.adapt.rank=2", "--set=run.threads=1", "--set=run.keep=1")
+OVERFITTING = ("--set=optimizer.lr=0.01", "--set=schedule.name=constant", "--set=run.eval_every=1")
 HOSTED = (f"--name={HOST}", "--set=run.stop_grace=3 min", "--set=run.peer_deadline=30 s", "--set=run.sample=0")
 
 
@@ -47,12 +50,14 @@ class Run:
         words: the host's command, after ``shoal``.
         files: the host's job and data.
         friend: the arguments of a second member's ``shoal join``, after the invitation; None for a run on one machine.
+        evaluated: ``shoal evaluate`` has followed the training.
     """
 
     release: str
     words: tuple[str, ...]
     files: tuple[str, ...]
     friend: tuple[str, ...] | None = None
+    evaluated: bool = False
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -74,6 +79,17 @@ RUNS = {
     ),
     "dpo": Run("f373017b", ("finetune", "llama", "pairs.jsonl", *SMALL), ("pairs.jsonl",)),
     "classifier": Run("f373017b", ("finetune", "llama", "labels.jsonl", *SMALL), ("labels.jsonl",)),
+    "grpo": Run(
+        "a50665bc",
+        ("finetune", "llama", "prompts.jsonl", "--reward=scores.py:low_ids", "--set=grpo.max_tokens=6", *SMALL),
+        ("prompts.jsonl", "scores.py"),
+    ),
+    "best": Run(
+        "a50665bc",
+        ("finetune", "llama", "anna.jsonl", "--validation=other.jsonl", *OVERFITTING, *SMALL),
+        ("anna.jsonl", "other.jsonl"),
+        evaluated=True,
+    ),
 }
 HOSTED_STEPS = 2000
 """More than the members of a hosted run reach before they are stopped."""
@@ -147,9 +163,11 @@ class Homes:
             self._machines[HOST].run(*self.run.words, f"--steps={FIRST}")
         else:
             self._train_together(self.run.friend)
+        if self.run.evaluated:
+            self._machines[HOST].run("evaluate", self.folder(HOST), "--max-tokens=6")
         kept = HOMES / self._name
         shutil.rmtree(kept, ignore_errors=True)
-        left_out = shutil.ignore_patterns("llama", "config", "timeline.json", "logs", "spans", "peers")
+        left_out = shutil.ignore_patterns("llama", "config", "timeline.json", "logs", "spans", "peers", "__pycache__")
         shutil.copytree(self._root, kept, ignore=left_out)
 
     def _train_together(self, arguments: tuple[str, ...]) -> None:

@@ -1,4 +1,4 @@
-"""Pooled, private, DPO and classifier runs of a release open and resume in their members' homes."""
+"""Runs of each kind that a release has stored open and resume in their members' homes."""
 
 from __future__ import annotations
 
@@ -16,6 +16,9 @@ from released import homes
 from released.homes import FRIEND, HOST, HOSTED_STEPS, Homes
 from released.names import flattened
 from released.stored import losses
+from shoal.analysis.evaluation import results
+from shoal.core.state import checkpoint
+from shoal.runtime.worker import RunFolder
 
 pytestmark = pytest.mark.system
 
@@ -59,7 +62,7 @@ def test_every_member_exports_and_chats_as_the_release_did(name: str, members: H
         assert {key: result["answer"].get(key) for key in recorded["answer"]} == approximately(recorded["answer"])
 
 
-@pytest.mark.parametrize("name", ["pooled", "dpo", "classifier"])
+@pytest.mark.parametrize("name", ["pooled", "dpo", "classifier", "grpo", "best"])
 def test_the_host_resumes_with_the_losses_of_the_release(name: str, members: Homes) -> None:
     before = settings(members.folder(HOST))
     assert members.resumed_alone() == approximately(RECORDED[name]["losses"])
@@ -92,3 +95,13 @@ def test_both_members_resume_together(name: str, members: Homes) -> None:
     assert [members.folder(member) for member in (HOST, FRIEND)] == folders
     for settings_before, folder in zip(before, folders, strict=True):
         assert_settings_kept(settings_before, folder)
+
+
+@pytest.mark.parametrize("name", ["best"])
+def test_the_best_step_and_its_evaluation_are_read(name: str, members: Homes) -> None:
+    folder = RunFolder(members.folder(HOST))
+    assert checkpoint.committed(folder.checkpoints) == [1, 2]
+    assert checkpoint.best_step(folder.checkpoints) == 1
+    (evaluation,) = results.stored(folder)
+    (file,) = folder.evaluations.glob("*/scores.json")
+    assert evaluation.model_dump(mode="json", exclude_unset=True) == json.loads(file.read_text())
