@@ -22,11 +22,9 @@ from hypothesis import settings
 from shoal.compress import _fused
 from shoal.core import loading
 from shoal.runtime.worlds.process_addresses import ask_again_soon
-from shoal.utils.frames import with_frame_space
 
 ask_again_soon()
 gc.set_threshold(50_000)
-with_frame_space(pytest.CallInfo.from_call.__func__)  # it calls every collector, fixture and test
 os.environ["SHOAL_CPU_BFLOAT16"] = "0"  # pretrained models get the same default precision on every CPU
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # in new processes; a spinning thread takes another test's core
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):

@@ -52,7 +52,6 @@ from shoal.errors import Notice, PeerLost, ShoalError, UserError
 from shoal.runtime.launch.external.ranks import place
 from shoal.runtime.launch.heap import reserve_less
 from shoal.runtime.launch.signals import exit_on_second_interrupt
-from shoal.utils.frames import with_frame_space
 from shoal.utils.imports import own_lines
 
 app = typer.Typer(
@@ -100,7 +99,6 @@ def _common(
         context.with_resource(exit_on_second_interrupt())
 
 
-@with_frame_space
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line and exit.
 

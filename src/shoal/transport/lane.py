@@ -9,8 +9,6 @@ from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 
-from shoal.utils.frames import with_frame_space
-
 T = TypeVar("T")
 
 
@@ -87,7 +85,6 @@ class Lane:
         self._thread.join(seconds)
         return not self._thread.is_alive()
 
-    @with_frame_space
     def _work(self) -> None:
         unfit = None
         try:

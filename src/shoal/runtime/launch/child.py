@@ -40,7 +40,6 @@ from typing import NoReturn
 from shoal.runtime.launch import kernel
 from shoal.runtime.launch.messages import Message, encode, failure
 from shoal.runtime.worker import Outcome
-from shoal.utils.frames import with_frame_space
 
 Say = Callable[[Message], None]
 
@@ -74,7 +73,6 @@ def work(root: str, peer: str, options: Sequence[str], send: Say) -> Outcome:
     )
 
 
-@with_frame_space
 def live(peer: str, program: Callable[[Say], Outcome]) -> NoReturn:
     """Run `program`, send its messages and its outcome or failure to the launcher, and exit."""
     pipe = os.fdopen(os.dup(sys.stdout.fileno()), "wb", buffering=0)
