@@ -6,9 +6,7 @@ traceback means a bug in Shoal or in the model's code.
 
 from __future__ import annotations
 
-import atexit
 import errno
-import gc
 import io
 import os
 import signal
@@ -114,7 +112,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with suppress(OSError):  # another program may have set up the stream
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(errors="replace")  # print "?" for characters that the terminal lacks
-    atexit.register(gc.freeze)  # saves a second of garbage collection over torch's objects at exit
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     try:
         with _explaining_a_full_disk():

@@ -8,6 +8,7 @@ fork.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib
 import json
@@ -201,6 +202,7 @@ def _import_without_gc(names: Sequence[str] = (), *, compiler: bool = False) -> 
             import_compiler()
     finally:
         gc.freeze()
+        atexit.register(gc.unfreeze)  # extensions such as Triton would report the frozen objects as leaks
         gc.enable()
 
 
