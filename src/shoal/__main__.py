@@ -1,6 +1,10 @@
 """The program ``shoal``, which ``python -m shoal`` runs too."""
 
+import os
 import sys
+
+if __name__ == "__main__":  # a job's modules may be in the working folder, but must not replace standard ones
+    sys.path[:] = [*(folder for folder in sys.path if folder != os.getcwd()), os.getcwd()]
 
 from shoal.runtime.launch import heap
 from shoal.utils import system

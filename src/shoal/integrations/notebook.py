@@ -25,6 +25,7 @@ from shoal.integrations import in_memory
 from shoal.runtime.launch.preparation import finetuning, job_writing
 from shoal.runtime.launch.preparation.resuming import last_ended
 from shoal.utils import toml
+from shoal.utils.imports import module_command
 from shoal.utils.system import interrupt, kill_group, own_group
 
 PathLike = str | os.PathLike[str]
@@ -175,7 +176,7 @@ def _run(arguments: Sequence[str], on_line: Callable[[str], object]) -> None:
     """Run a command of Shoal in a session of its own, so that an interrupt reaches it exactly once, from here."""
     messages = deque[str](maxlen=1)
     with subprocess.Popen(
-        [sys.executable, "-m", "shoal", *arguments],
+        module_command("shoal", *arguments),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

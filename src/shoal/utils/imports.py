@@ -112,15 +112,21 @@ def _is_own(file: str) -> bool:
     return not file.startswith("<") and not any(Path(file).is_relative_to(place) for place in _INSTALLED)
 
 
+def module_command(module: str, *arguments: str) -> list[str]:
+    """``python -m module argument…``, where no file in the working folder can replace a standard module."""
+    return [sys.executable, "-P", "-m", module, *arguments]
+
+
 def is_module(program: Sequence[str]) -> bool:
-    """Whether `program` is ``python -m module argument…`` for the running interpreter."""
-    return len(program) > 2 and program[0] == sys.executable and program[1] == "-m"
+    """Whether `program` is ``python [-P] -m module argument…`` for the running interpreter."""
+    words = [word for word in program if word != "-P"]
+    return len(words) > 2 and words[:2] == [sys.executable, "-m"]
 
 
 def run_module(program: Sequence[str]) -> None:
     """Run `program`, for which `is_module` holds, in this process, which saves importing everything again."""
-    sys.argv = list(program[2:])
-    runpy.run_module(program[2], run_name="__main__", alter_sys=True)
+    sys.argv = list(program[program.index("-m") + 1 :])
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
 def _module(module_name: str, name: str, key: str, base: Path | None) -> ModuleType:

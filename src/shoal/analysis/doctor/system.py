@@ -142,7 +142,7 @@ def _open_files() -> int | None:
     return int(most) if math.isfinite(most) else None
 
 
-def try_lab(program: Sequence[str] = (sys.executable, "-c", _TRIAL)) -> Lab:
+def try_lab(program: Sequence[str] = (sys.executable, "-P", "-c", _TRIAL)) -> Lab:
     """Create a network namespace and a TUN device in a subprocess; both disappear when it exits.
 
     Args:

@@ -8,7 +8,6 @@ import os
 import platform
 import re
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -30,6 +29,7 @@ from shoal.runtime.launch.preparation.precision import own_precision
 from shoal.runtime.launch.preparation.prepare import read
 from shoal.runtime.worker import RunFolder
 from shoal.utils.devices import CHOICE
+from shoal.utils.imports import module_command
 from shoal.utils.system import own_group
 from shoal.utils.text import size
 
@@ -146,7 +146,7 @@ def _write_inputs(folder: Path) -> None:
 
 def _train(folder: Path, name: str, options: Sequence[str], environment: Mapping[str, str]) -> Trial:
     settings = (f"name={name}", "run.log_every=1", "run.sample=0", "run.eval_every=0", "model.adapt.name=lora")
-    command = [sys.executable, "-m", "shoal", "finetune", "model", "data.jsonl", "--steps", str(STEPS), "--json"]
+    command = module_command("shoal", "finetune", "model", "data.jsonl", "--steps", str(STEPS), "--json")
     command += ["--workers", "1", *options, *(word for setting in settings for word in ("--set", setting))]
     variables = {**os.environ, **environment, "XDG_CACHE_HOME": str(folder / "cache")}
     try:

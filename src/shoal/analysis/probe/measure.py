@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
@@ -17,6 +16,7 @@ from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.processes import Ending, launch
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.deserialize import rebuilt
+from shoal.utils.imports import module_command
 
 STOP_GRACE = 2.0
 """Grace period in seconds after Ctrl-C. Peers exit immediately unless they are stuck in a call."""
@@ -105,7 +105,7 @@ def measure(
         file.write_text(spec.to_json(), encoding="utf-8")
 
         def command(peer: Peer) -> list[str]:
-            child = [sys.executable, "-m", "shoal.analysis.probe.child", str(file), peer]
+            child = module_command("shoal.analysis.probe.child", str(file), peer)
             return [*wrap(peer), *_with(environment(peer)), *child]
 
         ending = launch(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 import queue
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -14,6 +13,7 @@ from typing import IO, Any
 from shoal.errors import UserError
 from shoal.runtime.worker import RunFolder
 from shoal.utils import system
+from shoal.utils.imports import module_command
 from shoal.utils.text import printable, to_json
 
 CLOSE_S = 30.0
@@ -50,7 +50,7 @@ class Tracker:
         self._threads = list[threading.Thread]()
 
     def __enter__(self) -> Tracker:
-        command = [sys.executable, "-P", "-m", "shoal.analysis.trackers.process", self._name, str(self._folder.root)]
+        command = module_command("shoal.analysis.trackers.process", self._name, str(self._folder.root))
         try:
             self._log.parent.mkdir(exist_ok=True)
             with self._log.open("ab") as log:

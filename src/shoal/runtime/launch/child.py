@@ -117,5 +117,6 @@ def _follow_input(launcher: int) -> None:
 
 
 if __name__ == "__main__":
+    sys.path.append(os.getcwd())  # as for a launcher that was started with python -m
     _, folder, name, *chosen = sys.argv
     live(name, lambda send: work(folder, name, chosen, send))

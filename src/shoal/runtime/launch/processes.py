@@ -13,7 +13,6 @@ import os
 import queue
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -29,6 +28,7 @@ from shoal.runtime.launch.signals import FROM_SYSTEM, StopSignals
 from shoal.runtime.worker import Outcome, Report, RunFolder
 from shoal.runtime.worlds.rendezvous import Coordinator, keep_store
 from shoal.utils import system
+from shoal.utils.imports import module_command
 
 FAILURE_GRACE = 5.0
 """Seconds that the others have to stop by themselves after the first failure."""
@@ -152,7 +152,7 @@ def child_command(
     """
     chosen = {"--resume": resume, "--paced": paced, "--played": played, "--open": open_run}
     options = [option for option, on in chosen.items() if on]
-    return [sys.executable, "-m", "shoal.runtime.launch.child", str(folder.root), peer, *options]
+    return module_command("shoal.runtime.launch.child", str(folder.root), peer, *options)
 
 
 def log_path(folder: RunFolder, peer: str) -> Path:

@@ -27,6 +27,7 @@ from shoal.simulation.lab.script import Change
 from shoal.utils import schema
 from shoal.utils.deserialize import rebuilt
 from shoal.utils.files import write_whole
+from shoal.utils.imports import module_command
 
 UP_SECONDS = 60.0
 ORDER_SECONDS = 10.0
@@ -60,7 +61,7 @@ class Lab:
     def command(self, host: str, program: Sequence[str]) -> list[str]:
         """The argument vector that runs `program` on `host`."""
         self._known(host)
-        return [sys.executable, "-m", "shoal.simulation.lab.enter", str(self.folder), host, "--", *program]
+        return module_command("shoal.simulation.lab.enter", str(self.folder), host, "--", *program)
 
     def change(self, change: Change) -> None:
         """Apply `change` now."""
@@ -198,13 +199,7 @@ def _start(
         (folder / "hosts").write_text(f"127.0.0.1 localhost\n::1 localhost\n{names}", encoding="utf-8")
         with (folder / "log").open("wb") as log:
             process = subprocess.Popen(
-                [
-                    sys.executable,
-                    "-m",
-                    "shoal.simulation.lab.switch",
-                    str(folder),
-                    *(["--detached"] if detached else []),
-                ],
+                module_command("shoal.simulation.lab.switch", str(folder), *(["--detached"] if detached else [])),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,

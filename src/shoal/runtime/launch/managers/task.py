@@ -6,7 +6,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Mapping
@@ -16,6 +15,7 @@ from typing import IO
 from shoal.runtime.launch import kernel
 from shoal.runtime.launch.managers.protocol import STARTED_ON, Assignment, Channel
 from shoal.runtime.worlds.slurm import KEEPER
+from shoal.utils.imports import module_command
 
 CONNECT_SECONDS = 30.0
 APPEAR_SECONDS = 10.0
@@ -63,7 +63,7 @@ def _missing(assignment: Assignment) -> str | None:
 
 def _supervise(assignment: Assignment, environment: Mapping[str, str], driver: Channel) -> int:
     process = subprocess.Popen(
-        [sys.executable, "-m", "shoal", *assignment.arguments],
+        module_command("shoal", *assignment.arguments),
         cwd=assignment.folder,
         env=environment,
         stdin=subprocess.DEVNULL,
