@@ -3,7 +3,7 @@
     torchrun --nproc-per-node 2 examples/drop-in/hugging_face.py
     torchrun --nproc-per-node 2 examples/drop-in/hugging_face.py --mixing all-reduce
 
-Needs ``pip install 'shoal[hf]'``; downloads nothing. The two lines that a plain script does not have are marked.
+Needs the extra ``hf``; downloads nothing. The two lines that a plain script does not have are marked.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
     torchrun --nproc-per-node 2 examples/drop-in/lightning_module.py
     torchrun --nproc-per-node 2 examples/drop-in/lightning_module.py --mixing all-reduce
 
-Needs ``pip install 'shoal[lightning]'``. The two lines that a plain script does not have are marked.
+Needs the extra ``lightning``. The two lines that a plain script does not have are marked.
 """
 
 from __future__ import annotations

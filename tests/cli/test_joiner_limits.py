@@ -14,6 +14,7 @@ from forks import Program
 from offline import CLONE_NEWNET
 from shoal.data.tokenizer import save_bytes
 from shoal.runtime.launch.logs import read_events
+from shoal.utils.installation import install_command
 
 pytestmark = pytest.mark.system
 # ruff: noqa: F811 - fixtures
@@ -71,6 +72,6 @@ def test_a_friend_without_a_library_is_told_to_install_it_and_join_again(
         )
     )
     said = refused.communicate()[1]
-    assert "not installed here: tokenizers; pip install 'shoal[hf]', then repeat `shoal join`" in said
+    assert f"not installed here: tokenizers; {install_command('hf')}, then repeat `shoal join`" in said
     assert refused.returncode == 2
     assert [path.suffix for path in (node_b.home / "cache" / "shoal").iterdir()] == [".job"]

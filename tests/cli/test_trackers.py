@@ -123,4 +123,4 @@ def test_a_failing_tracker_does_not_stop_the_run(shoal, tiny_job, tmp_path, monk
 def test_a_missing_library_is_named_before_training(shoal, tiny_job, monkeypatch):
     monkeypatch.setitem(sys.modules, "mlflow", None)
     ran = simulate(shoal, tiny_job, "mlflow")
-    assert ran.status == 2 and "pip install 'shoal[mlflow]'" in ran.err and "step" not in ran.out
+    assert ran.status == 2 and 'pip install "mlflow>=' in ran.err and "step" not in ran.out

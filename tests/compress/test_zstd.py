@@ -59,5 +59,5 @@ def test_frames_of_another_size_are_refused_without_being_expanded() -> None:
 
 def test_a_missing_library_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shoal.compress.zstd.find_spec", lambda _: None)
-    with pytest.raises(ValueError, match=r"pip install 'shoal\[zstd\]'"):
+    with pytest.raises(ValueError, match='pip install "zstandard>='):
         parse("zstd/7")

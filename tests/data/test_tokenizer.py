@@ -83,7 +83,7 @@ def test_different_files_have_different_digests(tokenizer_file: Path) -> None:
 
 def test_a_missing_library_names_the_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tokenizers", None)
-    with pytest.raises(UserError, match=r"data.tokenizer: .*pip install 'shoal\[hf\]'"):
+    with pytest.raises(UserError, match=r"data.tokenizer: .*pip install .*tokenizers>="):
         load_tokenizer("tokenizer.json", tmp_path)
     assert load_tokenizer("bytes", tmp_path).vocab == 256
 

@@ -12,6 +12,7 @@ from shoal.cli.model_source import Stages, model_source
 from shoal.cli.options import AskedPeer, CheckpointStep, RunOrRuns
 from shoal.cli.waiting import waiting
 from shoal.errors import UserError
+from shoal.utils.installation import install_command
 
 EXAMPLES = """\
 \b
@@ -51,7 +52,7 @@ def serve(
     that wait are answered together. Traffic is not encrypted.
     """
     if importlib.util.find_spec("aiohttp") is None:
-        raise UserError("serving needs the aiohttp library", hint="pip install 'shoal[serve]'")
+        raise UserError("serving needs the aiohttp library", hint=install_command("serve"))
     from shoal.runtime.launch.serving import listening
 
     with model_source(run, step=step, peer=peer, stages=stages, silent=as_json) as source:

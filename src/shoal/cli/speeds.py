@@ -62,7 +62,7 @@ def operators(
     """Time operators over a range of sizes on one device of this machine, and fit a model of their durations.
 
     Planning and simulation can then predict the layer times of any model on such a device. Operators and sizes that
-    were not measured fall back to the device's roofline, with a note. Needs scikit-learn: pip install 'shoal[profile]'.
+    were not measured fall back to the device's roofline, with a note. Needs scikit-learn, from the extra `profile`.
     """
     from shoal.analysis.probe.figures import PRECISIONS
     from shoal.analysis.probe.operators import profile_operators

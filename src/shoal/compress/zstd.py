@@ -1,7 +1,7 @@
 """Lossless compression: Zstandard on the byte planes of the elements.
 
 Signs and exponents compress well and mantissas hardly at all, so dense float32 tensors shrink by about a seventh.
-Sparse tensors, and those that were computed in 16 bits, shrink far more. It runs on the CPU and needs `shoal[zstd]`.
+Sparse tensors, and those that were computed in 16 bits, shrink far more. It runs on the CPU and needs the zstd extra.
 
 A packet's size depends on its content, but never exceeds the tensor's. Planning and timing-only simulation assume that
 bound, so they predict no gain; runs and numerical simulations count the bytes that are sent.
@@ -21,6 +21,7 @@ from torch import Generator, Tensor
 
 from shoal.compress._lossy import CodecOptions, decode_dense, encode_dense
 from shoal.compress._protocol import Packet
+from shoal.utils.installation import install_command
 from shoal.utils.units import WrongValueError
 
 
@@ -32,7 +33,7 @@ class Options(CodecOptions):
     @model_validator(mode="after")
     def _is_installed(self) -> Self:
         if find_spec("zstandard") is None:
-            raise WrongValueError("zstd needs the zstandard library: pip install 'shoal[zstd]'")
+            raise WrongValueError(f"zstd needs the zstandard library: {install_command('zstd')}")
         return self
 
 

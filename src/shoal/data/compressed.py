@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from shoal.errors import UserError
+from shoal.utils.installation import install_command
 
 ENDINGS = (".gz", ".bz2", ".xz", ".zst")
 """File name suffixes of compressed files."""
@@ -81,7 +82,7 @@ def _zstd(file: BinaryIO) -> Any:
     try:
         import pyarrow
     except ImportError as error:
-        hint = "pip install 'shoal[parquet]', or unpack it: unzstd FILE"
+        hint = f"{install_command('parquet')}, or unpack it: unzstd FILE"
         raise UserError(f"{file.name} needs the pyarrow library", key="data.files", hint=hint) from error
     return pyarrow.CompressedInputStream(file, "zstd")
 

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from shoal.errors import UserError
 from shoal.utils.hub import PROCESSOR_TEMPLATE, TOKENIZER_FILES, VOCABULARIES
+from shoal.utils.installation import install_command
 
 RENDERING = 2
 """The default of ``data.rendering``. Increase it, and keep the old code, when the same data would give other tokens."""
@@ -320,7 +321,7 @@ def _transformers(path: Path) -> Any:
 
 
 def _needs_extra(problem: str, path: Path) -> UserError:
-    return UserError(problem, key="data.tokenizer", value=str(path), hint="pip install 'shoal[hf]'")
+    return UserError(problem, key="data.tokenizer", value=str(path), hint=install_command("hf"))
 
 
 def _encodable(text: str) -> str:

@@ -23,6 +23,7 @@ from shoal.dropin.wrapper import replica_of
 from shoal.errors import UserError
 from shoal.mixing import traits_of
 from shoal.utils.files import writing
+from shoal.utils.installation import install_command
 
 
 @contextmanager
@@ -32,7 +33,7 @@ def importing(*packages: str, extra: str) -> Iterator[None]:
         yield
     except Exception as error:
         if isinstance(error, ModuleNotFoundError) and error.name in packages:
-            raise UserError(f"{error.name} is not installed", hint=f"pip install 'shoal[{extra}]'") from None
+            raise UserError(f"{error.name} is not installed", hint=install_command(extra)) from None
         cause: BaseException = error
         while cause.__cause__ is not None:  # lazy modules wrap it in an error of their own
             cause = cause.__cause__

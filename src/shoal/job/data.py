@@ -89,7 +89,7 @@ class Data(Table):
         min_length=1,
         examples=["bytes"],
         description='"bytes" (256 tokens), the path of a tokenizer.json or of a tokenizer\'s folder, or a name on the'
-        " Hugging Face Hub (needs shoal[hf]). A folder also provides the special tokens. Default: the tokenizer of"
+        " Hugging Face Hub (needs the hf extra). A folder also provides the special tokens. Default: the tokenizer of"
         " model.pretrained, else bytes.",
     )
     sequence: int = Field(

@@ -33,7 +33,7 @@ class Adapt(Table):
     """Parameter-efficient fine-tuning. The base weights are frozen; only adapters are synchronised and saved."""
 
     name: Literal["none", "lora"] = Field(
-        default="none", description='"lora" trains low-rank adapters with peft (needs shoal[hf]).'
+        default="none", description='"lora" trains low-rank adapters with peft (needs the hf extra).'
     )
     rank: int = Field(default=8, ge=1, le=limits.RANK, description="LoRA rank. Raise it if the model underfits.")
     alpha: float = Field(default=16.0, gt=0, description="LoRA scaling: adapter outputs are scaled by alpha / rank.")
@@ -131,7 +131,7 @@ class Model(Table):
         description="Model to fine-tune: a name on the Hugging Face Hub, or a folder written by save_pretrained,"
         " relative to the job's folder. A local folder takes precedence. A LoRA adapter is trained further, on its base"
         " model. Its tokenizer is used by default, no factory"
-        " is needed, and args override keys of its configuration (needs shoal[hf]).",
+        " is needed, and args override keys of its configuration (needs the hf extra).",
     )
     revision: str | None = Field(
         default=None,

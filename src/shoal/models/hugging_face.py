@@ -30,6 +30,7 @@ from shoal.models import dequantized, heads, multimodal, trained, vocabulary, we
 from shoal.models.deferred import Deferred
 from shoal.models.partial import MANIFEST
 from shoal.utils import hub, placeholders
+from shoal.utils.installation import install_command
 from shoal.utils.torch_private import FakeTensor, own_buffers
 
 MASK_AHEAD = 1
@@ -332,7 +333,7 @@ def _library() -> Any:
     try:
         import transformers as library
     except ImportError as error:
-        hint = "pip install 'shoal[hf]'"
+        hint = install_command("hf")
         raise UserError("Hugging Face models need transformers", key="model.factory", hint=hint) from error
     return library
 

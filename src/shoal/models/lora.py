@@ -23,6 +23,7 @@ from torch import nn
 from shoal.errors import Notice, UserError
 from shoal.models import adapter_files, heads, vocabulary
 from shoal.utils import kernels
+from shoal.utils.installation import install_command
 from shoal.utils.tensors import mark_base_weight
 from shoal.utils.torch_private import is_fake, own_children
 
@@ -68,7 +69,7 @@ def adapt(
     try:
         import peft
     except ImportError as error:
-        hint = "pip install 'shoal[hf]'"
+        hint = install_command("hf")
         raise UserError("adapters need peft", key="model.adapt.name", value="lora", hint=hint) from error
     for parameter in model.parameters():
         mark_base_weight(parameter)

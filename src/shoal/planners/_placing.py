@@ -27,6 +27,7 @@ from shoal.planners._estimate import Estimator
 from shoal.planners._protocol import Stage
 from shoal.planners._stage_memory import ALL_AT_A_TIME
 from shoal.planners._units import Unit
+from shoal.utils.installation import install_command
 
 Pair = tuple[int, int]
 Terms = list[tuple[int, float]]
@@ -333,7 +334,7 @@ class _Program:
         try:
             from scipy import optimize, sparse
         except ImportError as error:
-            hint = "pip install 'shoal[exact]', or take another planner"
+            hint = f"{install_command('exact')}, or take another planner"
             raise UserError("this planner needs scipy", key="plan.name", hint=hint) from error
         entries = [(n, at, factor) for n, row in enumerate(self.rows) for at, factor in row.items()]
         lines, columns, factors = zip(*entries, strict=True)

@@ -4,7 +4,7 @@ The layers are merged into at most 12 units. Branches of the model run in parall
 one to four devices are compared by step time; at a fixed batch size, this is the authors' rule that M devices per
 replica pay once their speed-up exceeds M times the efficiency lost by M times as many replicas.
 
-It needs ``pip install 'shoal[exact]'`` and may take several minutes.
+It needs the extra ``exact`` and may take several minutes.
 
 Source: Pal et al., "Optimizing Multi-GPU Parallelization Strategies for Deep Learning Training", arXiv 1907.13257.
 """

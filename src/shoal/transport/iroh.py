@@ -1,4 +1,4 @@
-"""Encrypted QUIC connections (needs shoal[open]); workers exchange fresh keys at the rendezvous."""
+"""Encrypted QUIC connections (needs the open extra); workers exchange fresh keys at the rendezvous."""
 
 from __future__ import annotations
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
+from shoal.utils.installation import replace_torch_hint
 
 KINDS = ("cpu", "cuda", "mps", "xpu")
 """The torch device types that Shoal knows."""
@@ -125,8 +126,8 @@ def unused_gpu() -> tuple[str, str] | None:
     if listed or hidden or not has_nvidia_driver():
         return None
     if (build := torch_build()) is None or not build.startswith("CUDA"):
-        return "there is an NVIDIA GPU, but this torch is not built for CUDA", "install one (pytorch.org says how)"
-    fix = "update NVIDIA's driver, or install a torch for an older CUDA"
+        return "there is an NVIDIA GPU, but this torch is not built for CUDA", replace_torch_hint("CUDA")
+    fix = f"update NVIDIA's driver, or {replace_torch_hint('an older CUDA')}"
     return f"there is an NVIDIA GPU, but torch cannot use it with {build}", fix
 
 
@@ -262,7 +263,7 @@ def _missing_cuda_kernels(capability: tuple[int, int], built_for: Sequence[str])
     if capability < (5, 0):
         return problem, "no current torch has any; train on the CPU"
     needed = "CUDA 12.6" if capability < min(version for _, version in built) else "the newest CUDA"
-    return problem, f"install torch's build for {needed} (pytorch.org says how)"
+    return problem, replace_torch_hint(needed)
 
 
 def _missing_rocm_kernels(target: str, built_for: Sequence[str]) -> tuple[str, str]:

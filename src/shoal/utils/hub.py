@@ -22,6 +22,7 @@ from typing import Any, Literal, TypeVar
 
 from shoal.errors import Notice, UserError
 from shoal.utils import pieces
+from shoal.utils.installation import install_command
 
 EMBEDDING_FILES = ("sentence_bert_config.json", "config_sentence_transformers.json")
 """They mark a model of the `sentence-transformers` library."""
@@ -348,5 +349,5 @@ def _library() -> Any:
         import huggingface_hub.errors
         import huggingface_hub.utils
     except ImportError as error:
-        raise UserError("names on the Hub need huggingface_hub", hint="pip install 'shoal[hf]'") from error
+        raise UserError("names on the Hub need huggingface_hub", hint=install_command("hf")) from error
     return huggingface_hub

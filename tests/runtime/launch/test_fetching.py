@@ -377,7 +377,7 @@ def test_a_missing_library_is_reported_before_the_download(pool: Pool, missing: 
         host = await pool.host("plan.name=data-parallel")
         pool.patch.setitem(sys.modules, missing, None)
         with pytest.raises(
-            UserError, match=rf"not installed here: {missing}; pip install 'shoal\[hf\]', then .*shoal join"
+            UserError, match=rf"not installed here: {missing}; .*pip install .*{missing}.*, then .*shoal join"
         ):
             await pool.join("joiner", host.catalogue)
         assert [path.suffix for path in (pool.root / "joiner" / "cache" / "shoal").iterdir()] == [".job"]

@@ -86,7 +86,7 @@ def test_a_usage_error_of_all_ranks_is_shown_once(job: jobs.Job, capsys: pytest.
 
 def test_a_missing_library_names_the_extra(job: jobs.Job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(UserError, match=r"pip install 'shoal\[spark\]'"):
+    with pytest.raises(UserError, match=r"pip install .*pyspark>="):
         launch(request_for("spark"), [], job=job, job_file=tmp_path, runs=tmp_path, note=print)
 
 

@@ -211,7 +211,7 @@ def test_another_torch_is_accepted_if_it_computes_alike_and_no_operators_are_cap
     hosted = prepared()
     assert hand_over(hosted, tmp_path, monkeypatch, {"torch": "1.13"}).plan == hosted.plan
     reference = json.loads((hosted.folder.root / "luggage.json").read_text())["reference"]
-    refusal = r"this run uses torch 1\.13, but this machine has 2\.\d+, and {}.* pip install 'torch==1\.13\.\*'"
+    refusal = r"this run uses torch 1\.13, but this machine has 2\.\d+, and {}.* pip install \"torch==1\.13\.\*\""
     for other in ([], [1.01 * value for value in reference]):
         with pytest.raises(UserError, match=refusal.format("a small forward pass has other results")):
             hand_over(hosted, tmp_path, monkeypatch, {"torch": "1.13", "reference": other})
@@ -232,7 +232,7 @@ def test_another_version_with_the_same_protocol_is_accepted(
     [
         (
             {"shoal": "9.9", "protocol": 99, "parcels": "in a form that is yet to come"},
-            rf"shoal 9\.9 \(protocol 99\), and here is {shoal.__version__} \(protocol \d+\); in .* 'shoal==9\.9'",
+            rf"shoal 9\.9 \(protocol 99\), and here is {shoal.__version__} \(protocol \d+\); install version 9\.9",
         ),
     ],
 )

@@ -17,6 +17,7 @@ from shoal.errors import UserError
 from shoal.runtime.launch.self_test import self_test
 from shoal.utils.cgroups import grant, memory_bytes, processors, read_file
 from shoal.utils.devices import GpuInfo, gpus, has_nvidia_driver, listed_gpus, torch_build
+from shoal.utils.installation import pip_command, replace_torch_hint
 from shoal.utils.units import show_bytes
 
 OLDEST_TORCH, NEWEST_TESTED_TORCH = (2, 10), (2, 14)
@@ -109,7 +110,7 @@ def _torch(machine: Machine) -> Finding:
     text = f"torch {machine.torch}, {f'built for {machine.build}' if machine.build else 'CPU build'}"
     oldest, newest = (".".join(map(str, each)) for each in (OLDEST_TORCH, NEWEST_TESTED_TORCH))
     if version < OLDEST_TORCH:
-        return fail("torch", f"{text}: Shoal needs {oldest} or newer", f'pip install "torch>={oldest}"')
+        return fail("torch", f"{text}: Shoal needs {oldest} or newer", pip_command("install", f"torch>={oldest}"))
     if version > NEWEST_TESTED_TORCH:
         return note("torch", f"{text}: newer than {newest}, the newest that Shoal was tested with")
     return ok("torch", text)
@@ -136,7 +137,7 @@ def _unused(machine: Machine) -> Finding:
     """Explain why torch does not use an NVIDIA GPU."""
     text = "there is an NVIDIA GPU, but "
     if machine.build is None:
-        return warn("device", f"{text}this torch is a CPU build", "install torch for CUDA (pytorch.org says how)")
+        return warn("device", f"{text}this torch is a CPU build", replace_torch_hint("CUDA"))
     if not machine.driver:
         hint = "install NVIDIA's driver; in a container, start it with --gpus all"
         return warn("device", f"{text}no driver for it", hint)

@@ -11,6 +11,7 @@ from shoal.errors import UserError
 from shoal.runtime.launch.logs import objects
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.files import LogFile, write_whole
+from shoal.utils.installation import install_command
 from shoal.utils.text import to_json
 
 _KEPT = ("step", "eval", "drifting")
@@ -136,7 +137,7 @@ def _summary_writer() -> Any:
             "TensorBoard is not installed",
             key="run.tensorboard",
             value=True,
-            hint="install shoal[tensorboard], or write false",
+            hint=f"{install_command('tensorboard')}, or write false",
         ) from error
     return SummaryWriter
 

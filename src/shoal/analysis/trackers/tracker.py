@@ -14,6 +14,7 @@ from shoal.errors import UserError
 from shoal.runtime.worker import RunFolder
 from shoal.utils import system
 from shoal.utils.imports import module_command
+from shoal.utils.installation import install_command
 from shoal.utils.text import printable, to_json
 
 CLOSE_S = 30.0
@@ -25,7 +26,7 @@ BACKLOG = 10_000
 def check_installed(name: str) -> None:
     """Raise `UserError` unless the tracker's library is there."""
     if importlib.util.find_spec(name) is None:
-        hint = f"pip install 'shoal[{name}]', or leave it out"
+        hint = f"{install_command(name)}, or leave it out"
         raise UserError("its library is not installed", key="run.tracker", value=name, hint=hint)
 
 

@@ -14,6 +14,7 @@ import numpy as np
 from shoal.core.durations.curve import Curve, Side, expected_s
 from shoal.core.durations.sizes import Sizes
 from shoal.errors import UserError
+from shoal.utils.installation import install_command
 
 LEAST = 8
 """The fewest points that are fitted."""
@@ -22,7 +23,7 @@ LEAST = 8
 def check_installed() -> None:
     """Raise a `UserError` if scikit-learn is missing."""
     if find_spec("sklearn") is None:
-        hint = "pip install 'shoal[profile]'"
+        hint = install_command("profile")
         raise UserError("scikit-learn, which learns how long operators take, is not installed", hint=hint)
 
 

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from shoal.errors import UserError
+from shoal.utils.installation import install_command
 
 _PIECE = 1 << 18
 _TERMS = 4
@@ -54,7 +55,7 @@ def epsilon(releases: Counter[float], delta: float) -> float:
     try:
         from dp_accounting.gaussian_mechanism import get_epsilon_gaussian
     except ImportError as error:
-        hint = "pip install 'shoal[privacy]'"
+        hint = install_command("privacy")
         raise UserError("differential privacy needs dp-accounting", key="mixing.privacy", hint=hint) from error
     precision = sum(count / multiplier**2 for multiplier, count in releases.items())
     return float(get_epsilon_gaussian(precision**-0.5, delta)) if precision else 0.0

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.errors import UserError
+from shoal.utils.installation import install_command
 
 SEED_BYTES = 16
 """The size of every secret: that of one element of the field in which secrets are shared."""
@@ -23,7 +24,7 @@ try:
     from Crypto.Protocol.SecretSharing import Shamir
 except ImportError as error:
     raise UserError(
-        "secure aggregation needs PyCryptodome", key="mixing.secure", hint="pip install 'shoal[privacy]'"
+        "secure aggregation needs PyCryptodome", key="mixing.secure", hint=install_command("privacy")
     ) from error
 
 

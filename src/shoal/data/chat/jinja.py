@@ -18,6 +18,7 @@ from shoal.data.chat.template import CALLS, REASONING, RESULTS, TOOLS, Template,
 from shoal.data.tokenizer import Part, Tokenizer
 from shoal.data.turns import ASSISTANT, SYSTEM, TOOL, USER, Conversation, Turn, is_learned
 from shoal.errors import UserError
+from shoal.utils.installation import install_command
 
 _DATE = {"Y": "2024", "y": "24", "m": "07", "-m": "7", "B": "July", "b": "Jul", "d": "26", "-d": "26", "e": "26"}
 _DATE |= {"A": "Friday", "a": "Fri", "F": "2024-07-26", "H": "00", "I": "12", "M": "00", "S": "00", "p": "AM"}
@@ -214,7 +215,7 @@ def _renderer() -> Any:
     try:
         from transformers.utils.chat_template_utils import render_jinja_template
     except ImportError as error:
-        hint = "pip install 'shoal[hf]', or write template = \"plain\""
+        hint = install_command("hf") + ', or write template = "plain"'
         raise UserError("a chat template needs the transformers library", key="data.template", hint=hint) from error
     return render_jinja_template
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from shoal.data.documents import Document
 from shoal.errors import UserError
+from shoal.utils.installation import install_command
 
 ROWS = 256
 """Records in memory at a time."""
@@ -68,7 +69,7 @@ def _explained(document: Document) -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        hint = "pip install 'shoal[parquet]', or save it as JSON Lines"
+        hint = f"{install_command('parquet')}, or save it as JSON Lines"
         raise UserError(f"{name} needs the pyarrow library", key="data.files", hint=hint) from error
     except (ValueError, OSError) as error:  # ArrowInvalid is a ValueError
         problem = f"{name} cannot be read ({' '.join(str(error).split())[:200]})"

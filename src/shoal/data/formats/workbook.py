@@ -13,6 +13,7 @@ from typing import Any
 from shoal.data.documents import Document
 from shoal.data.formats.separated import distinct
 from shoal.errors import UserError
+from shoal.utils.installation import install_command
 from shoal.utils.text import size
 
 SUFFIXES = (".xlsx", ".xlsm")
@@ -27,7 +28,7 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
     try:
         import openpyxl
     except ImportError as error:
-        hint = "pip install 'shoal[excel]', or save it as CSV"
+        hint = f"{install_command('excel')}, or save it as CSV"
         raise UserError(f"{name} needs the openpyxl library", key="data.files", hint=hint) from error
     try:
         _check_size(document)

@@ -32,6 +32,7 @@ from shoal.data.tasks.labels import classes_of
 from shoal.errors import UserError
 from shoal.utils import progress
 from shoal.utils.files import write_whole
+from shoal.utils.installation import install_command
 
 FORMAT = 2
 """Cache version. Increase it when the same files would give another verdict or another archive."""
@@ -293,7 +294,7 @@ def _processor(folder: Path) -> Any:
         return auto.AutoImageProcessor.from_pretrained(folder, local_files_only=True, trust_remote_code=False, **pillow)
     except (ImportError, OSError, ValueError) as error:
         problem = f"its image processor cannot be used ({' '.join(str(error).split())[:200]})"
-        raise UserError(problem, key="model.pretrained", hint="pip install 'shoal[hf]'") from error
+        raise UserError(problem, key="model.pretrained", hint=install_command("hf")) from error
 
 
 def _pillow() -> Any:
@@ -301,7 +302,5 @@ def _pillow() -> Any:
         import PIL.Image
         import PIL.ImageOps
     except ImportError as error:
-        raise UserError(
-            "images need Pillow", key="data.source", value="images", hint="pip install 'shoal[hf]'"
-        ) from error
+        raise UserError("images need Pillow", key="data.source", value="images", hint=install_command("hf")) from error
     return PIL

@@ -120,7 +120,7 @@ class Run(Table):
         gt=0,
         description="Warn at an evaluation if the workers' parameters differ by more than this fraction of their norm.",
     )
-    tensorboard: bool = Field(default=False, description="Also write TensorBoard logs (needs shoal[tensorboard]).")
+    tensorboard: bool = Field(default=False, description="Also write TensorBoard logs (needs the tensorboard extra).")
     tracker: Literal["wandb", "trackio", "mlflow"] | None = Field(
         default=None,
         examples=["wandb"],

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from shoal.errors import UserError
+from shoal.utils.installation import install_command
 
 MINIATURE = Path(__file__).parent
 """The folder with the miniature's image processor."""
@@ -101,7 +102,7 @@ def classifier(
         import peft
         import transformers
     except ImportError as error:
-        hint = "pip install 'shoal[hf]'"
+        hint = install_command("hf")
         raise UserError("CLIP needs transformers and peft", key="model.factory", hint=hint) from error
     texts = [PROMPT.format(str(label).replace("_", " ")) for label in labels]
     clip, prompts = _published(transformers, folder, texts) if folder else _miniature(texts, layers, width, heads)

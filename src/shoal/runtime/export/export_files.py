@@ -24,6 +24,7 @@ from shoal.job import Job, published
 from shoal.models import multimodal
 from shoal.utils import hub
 from shoal.utils.files import write_whole
+from shoal.utils.installation import install_command
 from shoal.utils.system import command_line
 
 CONFIG = "config.json"
@@ -125,7 +126,7 @@ def write_labels(corpus: Corpus, model: Any, out: Path) -> None:
 def check_gguf() -> None:
     """Raise a `UserError` if `write_gguf` lacks its library."""
     if find_spec("gguf") is None:
-        raise UserError("it needs the gguf library", key="--gguf", hint="pip install 'shoal[hf]'")
+        raise UserError("it needs the gguf library", key="--gguf", hint=install_command("hf"))
 
 
 def write_gguf(job: Job, out: Path, system: str | None = None) -> None:

@@ -17,6 +17,7 @@ import numpy as np
 
 from shoal.errors import UserError
 from shoal.transport.peering.address import Address, split
+from shoal.utils.installation import install_command
 
 PROTOCOL = b"shoal/peers/1"
 """The ALPN identifier; iroh refuses clients that ask for another."""
@@ -34,7 +35,7 @@ def iroh() -> Any:
         import iroh
         from iroh import iroh_ffi
     except ImportError:
-        raise UserError("elastic runs need the iroh library", hint="pip install 'shoal[open]'") from None
+        raise UserError("elastic runs need the iroh library", hint=install_command("open")) from None
     hasten(iroh_ffi)
     return iroh
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from shoal.errors import UserError
 from shoal.utils import system
+from shoal.utils.installation import install_command
 
 if TYPE_CHECKING:
     from shoal.core.world import Peer
@@ -91,7 +92,7 @@ def public_key(secret: bytes) -> bytes:
     try:
         import iroh
     except ImportError as error:
-        raise UserError("elastic runs need the iroh library", hint="pip install 'shoal[open]'") from error
+        raise UserError("elastic runs need the iroh library", hint=install_command("open")) from error
     return iroh.SecretKey.from_bytes(secret).public().to_bytes()
 
 

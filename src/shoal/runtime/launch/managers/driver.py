@@ -27,6 +27,7 @@ from shoal.errors import PeerError, ShoalError, UserError
 from shoal.runtime.launch import kernel
 from shoal.runtime.launch.managers.protocol import START_SECONDS, Assignment, Channel, ManagerRequest
 from shoal.runtime.launch.signals import StopSignals
+from shoal.utils.installation import install_command
 from shoal.utils.text import plural
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ def launch(
     """
     name = request.manager
     if importlib.util.find_spec(LIBRARIES[name]) is None:
-        raise UserError(f"{name} needs the {LIBRARIES[name]} library", key="--on", hint=f"pip install 'shoal[{name}]'")
+        raise UserError(f"{name} needs the {LIBRARIES[name]} library", key="--on", hint=install_command(name))
     with StopSignals() as signals, tempfile.TemporaryDirectory(prefix="shoal-") as scratch, _marker(runs) as marker:
         log = Path(scratch, f"{name}.log")
         try:

@@ -20,6 +20,7 @@ from shoal.runtime.launch import heap
 from shoal.runtime.launch.preparation.memory_settings import reopened
 from shoal.runtime.launch.preparation.precision import fit_here
 from shoal.runtime.launch.preparation.resources import joined_launcher_bytes, less_launcher, within_limit
+from shoal.utils.installation import install_command
 from shoal.utils.text import size
 
 AMPLE = (2.0, 1e9)
@@ -39,15 +40,15 @@ def check_extras(job: Job) -> None:
         "tokenizers": (job.data.source == "tokens" or job.data.private) and job.data.tokenizer != "bytes",
     }
     if job.run.tensorboard and not _is_installed("tensorboard"):
-        hint = "pip install 'shoal[tensorboard]', then repeat `shoal join`"
+        hint = f"{install_command('tensorboard')}, then repeat `shoal join`"
         raise UserError("this run needs what is not installed here: tensorboard", hint=hint)
     mixing = job.mixing.extra
     private = {"Crypto": mixing.get("secure"), "dp_accounting": mixing.get("privacy")}
     if any(needed and not _is_installed(name) for name, needed in private.items()):
-        hint = "pip install 'shoal[privacy]', then repeat `shoal join`"
+        hint = f"{install_command('privacy')}, then repeat `shoal join`"
         raise UserError("this run needs what is not installed here: the privacy extra", hint=hint)
     if lacking := [name for name, needed in needs.items() if needed and not _is_installed(name)]:
-        hint = "pip install 'shoal[hf]', then repeat `shoal join`"
+        hint = f"{install_command('hf')}, then repeat `shoal join`"
         raise UserError(f"this run needs what is not installed here: {', '.join(lacking)}", hint=hint)
 
 

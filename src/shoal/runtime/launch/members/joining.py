@@ -97,6 +97,7 @@ def download_run(
             return await guest.take(home, allowed, progress, fit=fit, data=absolute(data, home), new_data=True)
 
     refuse_twice(invitation.admits.run)
+    warn_of_unusable_gpus()  # before the download
     try:
         with system.runner() as runner:
             return runner.run(go())

@@ -10,6 +10,7 @@ from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.step.handshake import torch_release
+from shoal.utils.installation import pip_command
 
 
 class Versions(BaseModel):
@@ -28,7 +29,7 @@ def check_protocol(remote: Versions) -> None:
             f"this run uses shoal {remote.shoal} (protocol {remote.protocol}),"
             f" and here is {shoal.__version__} (protocol {shoal.PROTOCOL})"
         )
-        hint = f"in the environment of shoal: pip install 'shoal=={remote.shoal}'"
+        hint = f"install version {remote.shoal} from the same clone or wheel as the host"
         if remote.protocol < shoal.PROTOCOL:
             hint = f"ask the host to update Shoal and continue with --resume, or {hint}"
         raise UserError(problem, hint=hint)
@@ -49,4 +50,4 @@ def check_torch(release: str, reference: list[float], job: Job, plan: Plan) -> N
     else:
         return
     problem = f"this run uses torch {release}, but this machine has {torch_release()}, and {reason}"
-    raise UserError(problem, hint=f"in the environment of shoal: pip install 'torch=={release}.*'")
+    raise UserError(problem, hint=pip_command("install", f"torch=={release}.*"))

@@ -29,6 +29,7 @@ from shoal.job.paths import absolute, value_of
 from shoal.models import dequantized, hugging_face
 from shoal.models.untrained_tokens import untrained
 from shoal.runtime.launch.preparation import model_kinds, resuming
+from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
 from shoal.runtime.launch.preparation.job_writing import Setting, job_text
 from shoal.runtime.launch.preparation.slots import Slot
@@ -131,6 +132,7 @@ def choose(
         UserError: the model, the data or an override cannot be used.
     """
     model_kinds.check_path(model)
+    warn_of_unusable_gpus()
     name = "private" if private else _name_of(data[0])  # members see it
     tables = {"name": name, "model": {"pretrained": model}, "data": {"files": list(data)}}
     given = Source.parse(toml.dumps(tables), file="", overrides=overrides)

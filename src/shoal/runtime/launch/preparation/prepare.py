@@ -158,6 +158,8 @@ def prepare(
         if gpus < sum(device.kind != "cpu" for device in cluster.devices):
             cluster = priced(written, cluster, shared_gpus=True)
 
+    if world in ("processes", "open"):
+        warn_of_unusable_gpus()  # before the download
     written = located(written, partial(published.pinned, written, weights=weights))
     written = located(written, partial(with_task, written))
     located(written, partial(_check_task, written))
@@ -232,7 +234,6 @@ def _adapted_to_devices(
         if job.model.pretrained is not None:
             cluster = within_limit(cluster, heap.usable_bytes())
     if world in ("processes", "open"):
-        warn_of_unusable_gpus()
         check_precision(job, cluster, slots)
     return job, cluster
 

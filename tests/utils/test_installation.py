@@ -1,0 +1,59 @@
+"""Installation hints can be pasted into a shell, and change the environment that printed them."""
+
+import shlex
+import sys
+import tomllib
+from importlib import metadata
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from packaging.requirements import Requirement
+
+from shoal.errors import Notice
+from shoal.job import published
+from shoal.runtime.launch.preparation.prepare import prepare
+from shoal.utils import devices, installation, system
+from shoal.utils.installation import install_command, pip_command
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_a_hint_names_the_requirements_of_its_extra(monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    for extra, requirements in extras.items():
+        words = shlex.split(install_command(extra))
+        assert words[:4] == [sys.executable, "-m", "pip", "install"]
+        assert {*map(Requirement, words[4:])} == {*map(Requirement, requirements)}
+
+
+def test_an_activated_environment_needs_no_path(monkeypatch):
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))
+    assert pip_command("install", "a>=1") == 'python -m pip install "a>=1"'
+
+
+def test_an_environment_without_pip_is_changed_with_uv(monkeypatch):
+    monkeypatch.setattr(installation, "find_spec", lambda name: None)
+    assert shlex.split(pip_command("install", "a")) == ["uv", "pip", "install", "--python", sys.executable, "a"]
+
+
+def test_a_command_for_windows_does_not_begin_with_a_quoted_path(monkeypatch):
+    monkeypatch.setattr(system, "IS_WINDOWS", True)
+    monkeypatch.setattr(sys, "executable", r"C:\My Files\python.exe")
+    assert pip_command("install", "a>=1") == r'py -m pip --python "C:\My Files\python.exe" install "a>=1"'
+
+
+def test_a_clone_that_is_not_installed_is_named_by_its_path(monkeypatch):
+    monkeypatch.setattr(metadata, "requires", mock.Mock(side_effect=metadata.PackageNotFoundError))
+    assert install_command("hf").endswith(f'install "{ROOT}[hf]"')
+
+
+def test_a_torch_without_cuda_is_reported_before_the_download(tmp_path, monkeypatch):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(devices, "has_nvidia_driver", lambda: True)
+    monkeypatch.setattr(devices, "torch_build", lambda: None)
+    monkeypatch.setattr(published, "pinned", mock.Mock(side_effect=KeyboardInterrupt))
+    (tmp_path / "job.toml").write_text('model.pretrained = "owner/model"')
+    with pytest.warns(Notice, match='pip uninstall "torch"'), pytest.raises(KeyboardInterrupt):
+        prepare(tmp_path / "job.toml", runs=tmp_path)
