@@ -60,11 +60,12 @@ def test_the_files_of_init_belong_together_and_to_this_machine(
 ) -> None:
     """With its cluster file or without, a job is the same run here."""
     monkeypatch.setattr(slots, "gpus", tuple)
+    monkeypatch.setattr(cgroups, "free_memory_bytes", lambda: 12e9)
     shoal("init", "here")
     assert job.load("here/job.toml").cluster is None
     plain, named = prepare(tiny_job), prepare(tiny_job, cluster_file=Path("here/cluster.toml"))
     assert plain.cluster.devices == named.cluster.devices
-    half = cgroups.memory_bytes() // 2 // 2**20 * 2**20
+    half = cgroups.free_memory_bytes() // 2 // 2**20 * 2**20
     for device, assumed in zip(plain.cluster.devices, cluster.local(2).devices, strict=True):
         assert device.memory_bytes == max(assumed.memory_bytes, half)
         assert replace(device, memory_bytes=assumed.memory_bytes, below_bytes=assumed.below_bytes) == assumed

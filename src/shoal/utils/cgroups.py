@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path, PurePosixPath
 
 from shoal.utils import system
 
+MEMORY_STEPS = 64
 _ROOT = "/sys/fs/cgroup"
 
 Read = Callable[[str], str | None]
@@ -57,6 +60,32 @@ def memory_bytes() -> float:
     with suppress(ValueError, OSError):
         whole = system.main_memory_bytes()
     return min(whole, grant().memory_bytes or whole)
+
+
+@cache
+def free_memory_bytes() -> float:
+    """The main memory that other programs left at the first call. It is rounded down, so that small changes leave a
+    plan as it is."""
+    import psutil
+
+    own = psutil.Process().memory_info()
+    free = float(psutil.virtual_memory().available)
+    if (limit := grant().memory_bytes) is not None:
+        free = min(free, limit - _anonymous_bytes())
+    free += own.rss - getattr(own, "shared", 0)  # a plan counts Python and its libraries
+    step = min(memory_bytes(), psutil.virtual_memory().total) / MEMORY_STEPS
+    return step * max(1, min(MEMORY_STEPS, free // step))
+
+
+def _anonymous_bytes() -> float:
+    """What the processes of this cgroup use, without cached files."""
+    for controllers, folder in _folders(read_file("/proc/self/cgroup") or "0::/"):
+        if not controllers or "memory" in controllers:
+            base = f"{_ROOT}/memory" if controllers else _ROOT
+            statistics = read_file(f"{base}{folder}/memory.stat") or ""
+            if match := re.search(r"^(?:anon|total_rss) (\d+)", statistics, re.MULTILINE):
+                return float(match[1])
+    return 0.0
 
 
 def read_file(path: str) -> str | None:

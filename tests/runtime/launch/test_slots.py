@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from shoal.runtime.launch.preparation import slots as slots_module
 from shoal.runtime.launch.preparation.slots import (
     DEFAULT_WORKERS,
     Slot,
@@ -77,3 +80,14 @@ def test_the_default_is_one_worker_per_gpu_or_two_on_cpus(monkeypatch: pytest.Mo
     assert len(on_this_machine()) == DEFAULT_WORKERS == 2
     monkeypatch.setattr("shoal.runtime.launch.preparation.slots.gpus", lambda: (GpuInfo("a", 1e9),) * 3)
     assert len(on_this_machine()) == 3 and len(on_this_machine(5)) == 5
+
+
+@pytest.mark.parametrize(("limit", "free"), [("max", 3e9), ("2000000000", 1.5e9)])
+def test_cpu_members_offer_only_free_memory(monkeypatch: pytest.MonkeyPatch, limit: str, free: float) -> None:
+    files = {"/sys/fs/cgroup/memory.max": limit, "/sys/fs/cgroup/memory.stat": "anon 500000000\nfile 900000000"}
+    monkeypatch.setattr(cgroups, "read_file", files.get)
+    monkeypatch.setattr(cgroups, "free_memory_bytes", cgroups.free_memory_bytes.__wrapped__)
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(total=8e9, available=3e9))
+    monkeypatch.setattr("psutil.Process.memory_info", lambda process: SimpleNamespace(rss=0))
+    monkeypatch.setattr(slots_module, "gpus", tuple)
+    assert 0.95 * free < sum(device.memory_bytes for device in slots_module.here(["a", "b"]).devices) <= free

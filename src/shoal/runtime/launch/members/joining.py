@@ -35,7 +35,7 @@ from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.preparation.precision import check_precision
 from shoal.runtime.launch.preparation.prepare import Prepared, cannot_write, read, texts, write
 from shoal.runtime.launch.preparation.resources import Resources, offered
-from shoal.runtime.launch.preparation.slots import here, numbered, on_this_machine, with_threads
+from shoal.runtime.launch.preparation.slots import here, numbered, on_this_machine, with_threads, within_free_memory
 from shoal.runtime.loop.resume_checks import refuse_to_resume
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.address import MOST_PLACES, Address
@@ -359,9 +359,10 @@ def _updated(own: Job, downloaded: DownloadedRun) -> Job:
 
 
 def with_earlier_memory(resources: Resources, job: Job, folder: RunFolder) -> Resources:
-    """A machine that returns to a pooled run offers as much memory as last time, unless its user names an amount."""
+    """A machine that returns to a pooled run offers what is free of its last offer, unless its user names an amount."""
     if resources.memory_bytes is None and is_pooled(job) and folder.cluster.is_file():
-        return replace(resources, memory_bytes=clusters.load(folder.cluster).devices[0].memory_bytes)
+        earlier = within_free_memory(clusters.load(folder.cluster))
+        return replace(resources, memory_bytes=earlier.devices[0].memory_bytes)
     return resources
 
 

@@ -22,7 +22,7 @@ def reopened(job: Job, keys: Collection[tuple[str, str]] = KEYS) -> Job:
 
 def fit_resumed(job: Job, stored: Job | None, fit: Callable[[Job], Fitted]) -> Fitted:
     """Plan with the settings that `job` has inherited from the `stored` one if they still fit, and else choose anew. A
-    GPU may have less free memory than when the run began."""
+    device may have less free memory than when the run began."""
     inherited = [key for key in KEYS if stored is not None and job.source.flags.get(key) == stored.source.file]
     if not inherited:
         return fit(job)

@@ -50,6 +50,7 @@ from shoal.runtime.launch.preparation.slots import (
     numbered,
     on_this_machine,
     with_threads,
+    within_free_memory,
 )
 from shoal.runtime.loop.resume_checks import refuse_to_resume
 from shoal.runtime.step.generation import can_generate
@@ -151,6 +152,8 @@ def prepare(
         described = described if described is not None and described.is_file() else None
         cluster_file = described or wanted.folder.cluster
     written, cluster = _with_cluster(wanted.job, cluster_file, workers, slots, names)
+    if world == "processes" and not (described or cluster_file or slots):
+        cluster = within_free_memory(cluster)
     taken = _slots_for(cluster, slots, world)
     gpus = 0
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
@@ -166,12 +169,13 @@ def prepare(
     job = _with_checked_model(written, wanted, world, progress)
     job, cluster = _adapted_to_devices(job, cluster, taken, resources, world)
 
-    has_gpus = world in ("processes", "open") and any(device.kind != "cpu" for device in cluster.devices)
+    has_gpus = any(device.kind != "cpu" for device in cluster.devices)
+    memory_varies = world in ("processes", "open") and (has_gpus or not (described or resources.memory_bytes))
 
     def fit(job: Job) -> planning.Fitted:
         job = open_defaults(job) if elastic else job
         settled = settle(with_members_precision(job) if world == "open" else job, cluster)
-        stored = wanted.stored if has_gpus else None
+        stored = wanted.stored if memory_varies else None
         return fit_checked(settled, cluster, hosted=world == "open", stored=stored, judge=judge, progress=progress)
 
     fitted = whole_or_pooled(job, fit, stored=wanted.stored) if world == "open" else fit(job)

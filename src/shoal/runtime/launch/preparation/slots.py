@@ -4,7 +4,6 @@ and, without a cluster file, its cluster."""
 from __future__ import annotations
 
 import json
-import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
@@ -34,7 +33,7 @@ class Slot:
         processors: its CPU affinity.
         quota: the CPU quota of its control groups, in processors, shared by all their processes; None if unlimited.
         gpus: the visible GPUs, with the memory that is free.
-        memory_bytes: the machine's main memory; 0 if unknown.
+        memory_bytes: the machine's free main memory; 0 if unknown.
         bfloat16: the CPU supports bfloat16 natively.
     """
 
@@ -49,14 +48,13 @@ class Slot:
     @classmethod
     def here(cls, local: int = 0) -> Slot:
         """The slot of this process."""
-        memory = cgroups.memory_bytes()
         return cls(
             machine=machine_name(),
             local=local,
             processors=cgroups.processors(),
             quota=cgroups.grant().processors,
             gpus=tuple(map(with_free_memory, gpus())),
-            memory_bytes=memory if math.isfinite(memory) else 0.0,
+            memory_bytes=cgroups.free_memory_bytes(),
             bfloat16=cpu_has_bfloat16(),
         )
 
@@ -105,6 +103,16 @@ def cluster_for(slots: Sequence[Slot]) -> Cluster:
     workers = Counter(slot.machine for slot in slots)
     least = min(slot.memory_bytes / workers[slot.machine] for slot in slots)
     return gathered([machines.index(slot.machine) for slot in slots], shares, main_bytes=least)
+
+
+def within_free_memory(cluster: Cluster) -> Cluster:
+    """A result of `cluster_for` this machine, without the least memory that simulated CPU workers are given."""
+    share = cgroups.free_memory_bytes() // len(cluster.devices)
+    devices = [*cluster.devices]
+    for index, device in enumerate(devices):
+        if device.kind == "cpu":
+            devices[index] = replace(device, memory_bytes=min(device.memory_bytes, share))
+    return replace(cluster, devices=tuple(devices))
 
 
 def sharers(slots: Sequence[Slot]) -> Counter[tuple[str, str]]:
@@ -162,7 +170,7 @@ def gpu_count(cluster: Cluster, slots: Sequence[Slot], *, ours: bool) -> int:
 
 def here(names: Sequence[str]) -> Cluster:
     """A cluster of local workers with these names."""
-    cluster = cluster_for(on_this_machine(len(names)))
+    cluster = within_free_memory(cluster_for(on_this_machine(len(names))))
     return replace(
         cluster, devices=tuple(replace(d, name=name) for d, name in zip(cluster.devices, names, strict=True))
     )
