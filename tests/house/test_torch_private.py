@@ -1,8 +1,9 @@
-"""Private torch APIs are used in one module, and each has a test."""
+"""The private APIs of torch are used in one module, those of transformers and peft in another, and each has a test."""
 
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -13,6 +14,7 @@ from torch import nn
 
 ROOT = Path(__file__).parent.parent.parent
 MODULE = ROOT / "src" / "shoal" / "utils" / "torch_private.py"
+TRANSFORMERS_MODULE = MODULE.with_name("transformers_private.py")
 
 
 def is_private(name: str) -> bool:
@@ -84,9 +86,17 @@ def test_no_other_module_uses_a_private_torch_api() -> None:
     assert not found, "use or extend shoal.utils.torch_private:\n" + "\n".join(found)
 
 
-def test_every_name_of_the_module_is_tested() -> None:
+def test_no_other_module_uses_the_private_names_of_transformers() -> None:
+    names = {*re.findall(r'[."](_[a-z]\w+)', TRANSFORMERS_MODULE.read_text(encoding="utf-8"))}
+    pattern = re.compile(rf'[."]({"|".join(names)})\b')
+    users = [file for file in (ROOT / "src").rglob("*.py") if pattern.search(file.read_text(encoding="utf-8"))]
+    assert users == [TRANSFORMERS_MODULE]
+
+
+@pytest.mark.parametrize("module", [MODULE, TRANSFORMERS_MODULE], ids=lambda module: module.stem)
+def test_every_name_of_the_module_is_tested(module: Path) -> None:
     names = set[str]()
-    for node in ast.parse(MODULE.read_bytes()).body:
+    for node in ast.parse(module.read_bytes()).body:
         match node:
             case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
                 names.add(name)
@@ -94,6 +104,6 @@ def test_every_name_of_the_module_is_tested() -> None:
                 names.add(name)
             case ast.ImportFrom(names=aliases):
                 names |= {alias.name for alias in aliases if alias.asname == alias.name}
-    tests = ast.parse((ROOT / "tests" / "utils" / "test_torch_private.py").read_bytes())
+    tests = ast.parse((ROOT / "tests" / "utils" / f"test_{module.name}").read_bytes())
     tested = {node.attr for node in ast.walk(tests) if isinstance(node, ast.Attribute)}
-    assert len(names) > 40 and sorted(name for name in names - tested if not is_private(name)) == []
+    assert names and sorted(name for name in names - tested if not is_private(name)) == []

@@ -21,6 +21,7 @@ from shoal.dropin.optimizers import optimizers_of
 from shoal.dropin.wrapper import replica_of
 from shoal.errors import UserError
 from shoal.integrations import accelerating, wrapping
+from shoal.utils.transformers_private import INTERNAL_CALL, output_folder
 
 with wrapping.importing("accelerate", "transformers", extra="hf"):
     import accelerate
@@ -146,7 +147,7 @@ class _Decentralized(_Base):
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         """If replicas differ, all processes must call this during training, except where the model holds the mean."""
-        if self.shoal is not None and (kwargs.get("_internal_call") or replica_of(self.shoal).differs):
+        if self.shoal is not None and (kwargs.get(INTERNAL_CALL) or replica_of(self.shoal).differs):
             wrapping.hold_mean(self.shoal)
         super().save_model(*args, **kwargs)
 
@@ -166,7 +167,7 @@ class _Decentralized(_Base):
 
     def shoal_saves(self) -> None:
         if self.shoal is not None:
-            folder = f"{self._get_output_dir(trial=None)}/{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}/"
+            folder = f"{output_folder(self)}/{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}/"
             wrapping.save(folder, None if self.args.save_only_model else self.shoal, scaler=self.accelerator.scaler)
 
     def shoal_ends(self) -> None:

@@ -27,6 +27,7 @@ from shoal.utils import placeholders
 from shoal.utils.kernels import has_bitsandbytes
 from shoal.utils.tensors import is_base_weight, mark_base_weight
 from shoal.utils.torch_private import is_fake, own_children
+from shoal.utils.transformers_private import ParameterAdapter, experts_implementation, set_experts_implementation
 
 Kind = Literal["published", "bfloat16", "int8", "nf4"]
 HALVES = (torch.bfloat16, torch.float16)
@@ -194,8 +195,8 @@ class _Viewing(nn.Module):
             scale, levels = _store(getattr(module, name), kind)
             module.register_parameter(f"{name}_scale", scale)
             module.register_parameter(f"{name}_levels", levels)
-        if getattr(getattr(module, "config", None), "_experts_implementation", None) == "auto":
-            module.config._experts_implementation = "grouped_mm"  # the other choice would upcast whole stacks
+        if experts_implementation(getattr(module, "config", None)) == "auto":
+            set_experts_implementation(module.config, "grouped_mm")  # the other choice would upcast whole stacks
         swap(module, _Viewing)
 
     def stored(self, name: str) -> Stored:
@@ -211,7 +212,7 @@ class _Viewing(nn.Module):
         return self.shoal_original.forward(view, *args, **kwargs)
 
 
-class _Updating(nn.Module):
+class _Updating(ParameterAdapter):
     """Mixin for peft's adapter of a bare parameter: applies the factors to the input instead of adding them to W."""
 
     def get_param(self: Any) -> Any:
@@ -219,13 +220,13 @@ class _Updating(nn.Module):
         return base.stored(name) if name in base.shoal_sizes else getattr(base, name)
 
     @contextmanager
-    def _activate_lora(self: Any, active_adapters: list[str]) -> Iterator[None]:
+    def adapting(self: Any, adapters: list[str]) -> Iterator[None]:
         base, name = self.get_base_layer(), self.parameter_name
         if name not in base.shoal_sizes:
-            with super()._activate_lora(active_adapters):  # type: ignore[misc]
+            with super().adapting(adapters):
                 yield
             return
-        (adapter,) = active_adapters
+        (adapter,) = adapters
         if len(base.shoal_sizes[name]) == 3:
             left, right, scaling = self.get_delta_factors(adapter)
         else:

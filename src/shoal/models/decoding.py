@@ -23,6 +23,7 @@ from torch.nn import functional as F
 from shoal.models.generate import draw, evaluating
 from shoal.models.losses import logits_of
 from shoal.models.prefix_tree import shared_length
+from shoal.utils.transformers_private import adapter_off, attention_implementation
 
 BATCH = 16
 TRAINING_BATCH = 64
@@ -103,7 +104,7 @@ class _Interface:
     def takes_batches(self, *, in_float64: bool) -> bool:
         if self.cache_name is None or self.kind in _UNBATCHED:
             return False
-        if in_float64 and self.config._attn_implementation == "eager":
+        if in_float64 and attention_implementation(self.config) == "eager":
             return False  # its softmax is in float32, where the mask overflows, so the padding would be NaN
         from shoal.models.stage_cache import stage_cache  # it imports transformers
 
@@ -340,19 +341,6 @@ def answering(model: nn.Module, prompt: Prompt) -> Iterator[None]:
     """Put `model` into the state in which it answers `prompt`, and restore it afterwards."""
     with adapter_off(model) if prompt.base else nullcontext(), evaluating(model):
         yield
-
-
-@contextmanager
-def adapter_off(model: nn.Module) -> Iterator[None]:
-    """As peft's ``disable_adapter``, which on exit would also unfreeze the factors that Shoal keeps frozen."""
-    layers: list[Any] = [module for module in model.modules() if vars(module).get("_disable_adapters") is False]
-    for layer in layers:
-        layer._disable_adapters = True
-    try:
-        yield
-    finally:
-        for layer in layers:
-            layer._disable_adapters = False
 
 
 def _decoder_start(*configs: Any) -> int:

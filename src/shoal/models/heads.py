@@ -13,6 +13,7 @@ from torch import nn
 from shoal.errors import UserError
 from shoal.models.swapping import swap
 from shoal.utils import placeholders
+from shoal.utils.transformers_private import model_classes
 
 T = TypeVar("T")
 
@@ -39,7 +40,7 @@ def class_for(library: Any, config: Any, task: str | None) -> Any:
     if task not in _AUTO_CLASSES:
         return None
     try:
-        classes = getattr(library, _AUTO_CLASSES[task])._model_mapping[type(config)]
+        classes = model_classes(getattr(library, _AUTO_CLASSES[task]))[type(config)]
     except KeyError:
         problem = f"transformers has no {config.model_type} model for this task"
         raise UserError(problem, key="model.task", value=task, hint="name another task or another model") from None

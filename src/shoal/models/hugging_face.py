@@ -32,6 +32,7 @@ from shoal.models.partial import MANIFEST
 from shoal.utils import hub, placeholders
 from shoal.utils.installation import install_command
 from shoal.utils.torch_private import FakeTensor, own_buffers
+from shoal.utils.transformers_private import model_classes, model_from_config, reset_implementations
 
 MASK_AHEAD = 1
 """Number of ids that `masked` adds to the vocabulary: the mask token."""
@@ -102,7 +103,7 @@ def pretrained(
         raise UserError(f"its config.json cannot be used: {_first_line(error)}", **where) from error
     _refuse_unknown(known, known.model_type, config)
     quantization = dequantized.take_settings(known, where)
-    known._attn_implementation = known._experts_implementation = None  # the library's own, not one to be downloaded
+    reset_implementations(known)  # the saved ones might be downloaded
     for name, value in {"use_cache": False, **config}.items():
         setattr(known, name, value)
     for _, part in multimodal.nested_configurations(known):
@@ -137,7 +138,7 @@ def pretrained(
 
 def from_config(kind: Any, config: Any) -> nn.Module:
     """A randomly initialised model of the transformers class `kind`, in float32 and with nothing frozen."""
-    model = kind._from_config(config, dtype=torch.float32)
+    model = model_from_config(kind, config)
     for parameter in model.parameters():
         parameter.requires_grad_(parameter.is_floating_point())
     return model
@@ -249,7 +250,7 @@ def _from_config_alone(made: Any, config: Any, folder: Path) -> Any:
         return new
 
     with torch.device("meta"):
-        model = made._from_config(config, dtype=torch.float32)
+        model = model_from_config(made, config)
     placeholders.replace(model, placeholder)
     for module in model.modules():
         buffers = own_buffers(module)
@@ -277,12 +278,12 @@ def _class_of(library: Any, config: Any) -> Any:
     own = named and saved.config_class is type(config)
     if own and saved.__name__.endswith("ForCausalLM"):
         return saved
-    if own and type(config) in library.AutoModel._model_mapping:
-        headless = library.AutoModel._model_mapping[type(config)]
+    if own and type(config) in model_classes(library.AutoModel):
+        headless = model_classes(library.AutoModel)[type(config)]
         if saved not in (headless if isinstance(headless, tuple) else (headless,)):
             return saved
     try:
-        return library.AutoModelForCausalLM._model_mapping[type(config)]
+        return model_classes(library.AutoModelForCausalLM)[type(config)]
     except KeyError:
         hint = "write a factory that returns the model"
         raise UserError(f"{config.model_type} has no language model", key="model.pretrained", hint=hint) from None

@@ -16,6 +16,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from shoal.models.lean.head import Logits, deferring
 from shoal.models.losses import IGNORE, logits_of, token_losses
+from shoal.utils.transformers_private import attention_implementation
 
 LONGEST = 2048
 """The most nodes in a tree. Its mask is dense, so attention costs their square."""
@@ -93,7 +94,8 @@ def takes_trees(config: Any) -> bool:
     from shoal.models.stage_cache import stage_cache  # it imports transformers
 
     cache = stage_cache(config)
-    return cache is not None and not any(cache.is_sliding) and config.get_text_config()._attn_implementation == "sdpa"
+    uses_sdpa = attention_implementation(config.get_text_config()) == "sdpa"
+    return cache is not None and not any(cache.is_sliding) and uses_sdpa
 
 
 def log_probabilities(

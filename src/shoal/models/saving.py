@@ -20,6 +20,7 @@ from shoal.models import adapter_files, lora, vocabulary, weight_files
 from shoal.models.deferred import Deferred
 from shoal.models.weight_files import Source
 from shoal.utils import hub, placeholders
+from shoal.utils.transformers_private import unsaved_keys
 
 EMBEDDINGS = ("embed_tokens", "lm_head")
 """An adapter on one of these is saved with their weights, as `peft` does."""
@@ -91,7 +92,7 @@ def save_transformers(
     for target, source in model.get_expanded_tied_weights_keys(all_submodels=True).items():
         if target in state and state[target] is state.get(source):
             del state[target]
-    for name in model._keys_to_ignore_on_save or ():
+    for name in unsaved_keys(model):
         state.pop(name, None)
     keep_last = _keeping_last()
     lazy = {name: Deferred.of(keep_last(t) if t.ndim > 2 else t) for name, t in state.items()}

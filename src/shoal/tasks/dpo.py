@@ -22,12 +22,12 @@ from shoal.data.tasks.store import Sequences
 from shoal.errors import Notice, UserError
 from shoal.models import accuracy
 from shoal.models.build import Loss
-from shoal.models.decoding import adapter_off
 from shoal.models.losses import ReferenceLoss
 from shoal.models.prefix_tree import log_probabilities, trees_if_faster
 from shoal.tasks import _corpora
 from shoal.tasks._base import Batch, Question
 from shoal.tasks._families import Policy, Questions
+from shoal.utils.transformers_private import adapter_off
 
 
 class Dpo(Policy):

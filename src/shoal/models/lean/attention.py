@@ -26,6 +26,7 @@ from shoal.utils import kernels
 from shoal.utils.devices import stores_attention_scores
 from shoal.utils.tensors import mark_derived
 from shoal.utils.torch_private import is_fake
+from shoal.utils.transformers_private import attention_implementation
 
 _LEAST_MEAN_LENGTH = 16
 """Minimum mean length of a window's samples. Below it, the extra calls cost more than the masked scores."""
@@ -52,7 +53,7 @@ def as_on(kinds: Collection[str]) -> Iterator[None]:
 
 def install(model: nn.Module, *, by_segments: bool) -> None:
     for module in model.modules():
-        if "Attention" in type(module).__name__ and hasattr(getattr(module, "config", None), "_attn_implementation"):
+        if "Attention" in type(module).__name__ and attention_implementation(getattr(module, "config", None)):
             module.shoal_segments = by_segments  # type: ignore[assignment]
             _register()
 

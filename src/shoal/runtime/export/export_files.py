@@ -26,6 +26,7 @@ from shoal.utils import hub
 from shoal.utils.files import write_whole
 from shoal.utils.installation import install_command
 from shoal.utils.system import command_line
+from shoal.utils.transformers_private import FROM_MODEL_CONFIG
 
 CONFIG = "config.json"
 TEMPLATE = "chat_template.jinja"
@@ -112,7 +113,7 @@ def write_files(job: Job, corpus: Corpus, model: nn.Module, out: Path) -> None:
     inner = _transformers_model(model)
     if inner is not None and inner.can_generate() and prompting.ends:
         settings = prompts.generation_settings(job) or inner.generation_config.to_diff_dict()
-        settings.pop("_from_model_config", None)  # transformers would take the end token from config.json again
+        settings.pop(FROM_MODEL_CONFIG, None)  # transformers would take the end token from config.json again
         ends = prompting.ends[0] if len(prompting.ends) == 1 else list(prompting.ends)
         _edit(out / GENERATION, lambda _: settings | {"eos_token_id": ends})
 

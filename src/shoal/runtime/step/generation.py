@@ -21,7 +21,7 @@ from shoal.data import Corpus
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models.decoding import BATCH, TRAINING_BATCH, Decoder, Draws, Prompt, adapter_off, answering, batches
+from shoal.models.decoding import BATCH, TRAINING_BATCH, Decoder, Draws, Prompt, answering, batches
 from shoal.models.generate import evaluating
 from shoal.models.losses import IGNORE
 from shoal.runtime.step.evaluate import forward
@@ -29,6 +29,7 @@ from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Inputs, Stage
 from shoal.utils.text import printable
+from shoal.utils.transformers_private import adapter_off
 
 SAMPLE = "sample"
 ROLLOUT = "rollout"

@@ -35,6 +35,7 @@ from shoal.utils.torch_private import (
     view_base,
     without_dispatch_modes,
 )
+from shoal.utils.transformers_private import experts_implementation, set_experts_implementation
 
 _KEPT_SHAPES = 1024
 _CONFIRMATIONS = 3
@@ -290,9 +291,9 @@ def _compute_experts_by(copy: nn.Module, implementation: str) -> bool:
     """Change how the experts of a Hugging Face layer compute; False if it has none. By default they use torch's grouped
     product, which takes neither fake float32 weights nor stand-ins."""
     configs: list[Any] = [getattr(module, "config", None) for module in copy.modules()]
-    grouped = [config for config in configs if getattr(config, "_experts_implementation", None) not in (None, "eager")]
+    grouped = [config for config in configs if experts_implementation(config) not in (None, "eager")]
     for config in grouped:
-        config._experts_implementation = implementation
+        set_experts_implementation(config, implementation)
     return bool(grouped)
 
 
