@@ -89,7 +89,7 @@ def test_fake_tensors() -> None:
         fake = torch.empty(2**20, 2**20)
         with private.unset_fake_temporarily():
             real = torch.ones(1)
-    assert isinstance(fake, private.FakeTensor) and private.is_fake(fake)
+    assert isinstance(private.maybe_get_fake_mode(fake), private.FakeTensorMode) and private.is_fake(fake)
     assert not private.is_fake(real) and real.item() == 1
 
 

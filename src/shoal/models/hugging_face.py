@@ -31,7 +31,7 @@ from shoal.models.deferred import Deferred
 from shoal.models.partial import MANIFEST
 from shoal.utils import hub, placeholders
 from shoal.utils.installation import install_command
-from shoal.utils.torch_private import FakeTensor, own_buffers
+from shoal.utils.torch_private import is_fake, own_buffers
 from shoal.utils.transformers_private import model_classes, model_from_config, reset_implementations
 
 MASK_AHEAD = 1
@@ -113,7 +113,7 @@ def pretrained(
     keeps_head = labels is None or heads.set_labels(known, labels, pad)
     with _no_kernel_downloads(library):
         made = heads.class_for(library, known, task) or _class_of(library, known)
-        if isinstance(empty := torch.empty(0), FakeTensor) or empty.is_meta:  # the caller needs only shapes
+        if is_fake(empty := torch.empty(0)) or empty.is_meta:  # the caller needs only shapes
             return _with_vocabulary(from_config(made, known), vocab)
         indexed = hub.has_weights(folder) or (folder / MANIFEST).is_file()
         if (indexed or not skeleton) and (sources := sources_in(folder)):

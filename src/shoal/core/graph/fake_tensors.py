@@ -17,7 +17,13 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
 from shoal.utils import placeholders
-from shoal.utils.torch_private import FakeTensor, FakeTensorMode, converting_in_place, own_buffers
+from shoal.utils.torch_private import (
+    FakeTensorMode,
+    converting_in_place,
+    is_fake,
+    maybe_get_fake_mode,
+    own_buffers,
+)
 
 LARGE_BYTES = 64 * 2**20
 """Bytes of parameters above which a model is large."""
@@ -71,18 +77,18 @@ def mode() -> Iterator[None]:
 
 def mode_of(model: nn.Module) -> AbstractContextManager[Any]:
     """The fake mode in which `model` was built, and in which it must be run."""
-    return next((p.fake_mode for p in model.parameters() if isinstance(p, FakeTensor)), nullcontext())
+    return next((mode for mode in map(maybe_get_fake_mode, model.parameters()) if mode is not None), nullcontext())
 
 
 def has_fake_parameters(model: nn.Module) -> bool:
     """Whether it has fake parameters: it was built in `mode`, or has placeholders."""
-    return any(isinstance(p, FakeTensor) for p in model.parameters())
+    return any(is_fake(p) for p in model.parameters())
 
 
 def strip(model: nn.Module) -> None:
     """Drop the values that a model with placeholders does have, such as adapters, so that it can be run in its mode."""
     fake = placeholders.mode().from_tensor
-    placeholders.replace(model, lambda p: p if isinstance(p, FakeTensor) else fake(p, static_shapes=True))  # type: ignore[arg-type, return-value]
+    placeholders.replace(model, lambda p: p if is_fake(p) else fake(p, static_shapes=True))  # type: ignore[arg-type, return-value]
     for module in model.modules():
         own_buffers(module).update(
             {n: fake(b, static_shapes=True) for n, b in own_buffers(module).items() if b is not None}
