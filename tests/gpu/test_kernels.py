@@ -123,3 +123,16 @@ def test_packed_records_leave_a_model_cuttable_at_every_block(tmp_path: Path, ki
     cluster = replace(cluster, devices=tuple(replace(device, kind=kind) for device in cluster.devices))
     segments = planning.plan(job, cluster).routes[0].segments
     assert sum(".layers." in layer for segment in segments for layer in segment.layers) == 4
+
+
+def test_transformers_has_its_own_attention_again_after_each_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    from transformers.integrations.sdpa_attention import sdpa_attention_forward
+    from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+    lean.apply(model := adapted("llama"))
+    loss_and_gradients(model)
+    assert ALL_ATTENTION_FUNCTIONS["sdpa"] is sdpa_attention_forward
+    monkeypatch.setattr(attention, "_by_segments", lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        loss_and_gradients(model)
+    assert ALL_ATTENTION_FUNCTIONS["sdpa"] is sdpa_attention_forward

@@ -263,7 +263,9 @@ def _no_kernel_downloads(library: Any) -> Iterator[None]:
     """Importing some architectures, such as GPT-Neo, downloads and runs attention kernels to see whether they exist,
     even where ``USE_HUB_KERNELS`` forbids it."""
     checks, name = library.utils.import_utils, "is_flash_attn_kernel_fallback_available"
-    usual = getattr(checks, name, None)
+    if (usual := getattr(checks, name, None)) is None:
+        yield
+        return
     setattr(checks, name, lambda *args, **kwargs: False)
     try:
         yield

@@ -91,12 +91,14 @@ def import_bitsandbytes() -> bool:
     downloader = sys.modules.get("kernels")
     sys.modules["kernels"] = None  # type: ignore[assignment]
     logger = logging.getLogger("bitsandbytes.backends.cpu.ops")
+    level = logger.level
     logger.setLevel(logging.ERROR)  # it would advise installing the downloader
     try:
         import bitsandbytes  # noqa: F401 - it registers its operators  # pyright: ignore[reportMissingImports]
     except (ImportError, RuntimeError, OSError):
         return False
     finally:
+        logger.setLevel(level)
         del sys.modules["kernels"]
         if downloader is not None:
             sys.modules["kernels"] = downloader

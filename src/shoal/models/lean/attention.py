@@ -9,6 +9,7 @@ other choice is the math kernel, which stores all scores.
 from __future__ import annotations
 
 import itertools
+import threading  # noqa: TID251 - only for a lock
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -22,6 +23,7 @@ from torch.nn import functional as F
 from shoal.models.lean import causal
 from shoal.models.lean._common import twin
 from shoal.models.stored import compute_dtype
+from shoal.models.swapping import swap
 from shoal.utils import kernels
 from shoal.utils.devices import stores_attention_scores
 from shoal.utils.tensors import mark_derived
@@ -55,15 +57,50 @@ def install(model: nn.Module, *, by_segments: bool) -> None:
     for module in model.modules():
         if "Attention" in type(module).__name__ and attention_implementation(getattr(module, "config", None)):
             module.shoal_segments = by_segments  # type: ignore[assignment]
-            _register()
+            swap(module, _Substituting)
+
+
+class _Substitution:
+    """A context in which transformers finds `_attend` as "sdpa", the name that models test for. Threads may overlap in
+    it. Unmarked modules keep the library's implementation."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._users = 0
+        self._usual: Any = None
+
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._users:
+                self._usual = _functions()["sdpa"]
+                _functions()["sdpa"] = partial(_attend, self._usual)
+            self._users += 1
+
+    def __exit__(self, *error: object) -> None:
+        with self._lock:
+            self._users -= 1
+            if not self._users:
+                del _functions()["sdpa"]  # uncovers the registered function
+                if _functions()["sdpa"] is not self._usual:
+                    _functions()["sdpa"] = self._usual
+
+
+_SUBSTITUTION = _Substitution()
 
 
 @cache
-def _register() -> None:
-    """Register as "sdpa", the name that models test for. Unmarked modules keep the library's implementation."""
+def _functions() -> Any:
     from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
-    ALL_ATTENTION_FUNCTIONS["sdpa"] = partial(_attend, ALL_ATTENTION_FUNCTIONS["sdpa"])
+    return ALL_ATTENTION_FUNCTIONS
+
+
+class _Substituting(nn.Module):
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():  # it cannot trace a lock, and chooses kernels itself
+            return super().forward(*args, **kwargs)
+        with _SUBSTITUTION:
+            return super().forward(*args, **kwargs)
 
 
 def _attend(
