@@ -12,7 +12,7 @@ import tempfile
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 import torch
@@ -20,17 +20,16 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from shoal.errors import UserError
-from shoal.utils import system
+from shoal.utils import malloc, system
 from shoal.utils.gpu import Gpu, gpu_of
 from shoal.utils.tensors import is_dense
 
 LARGE = 1 << 16
 """Smallest parameter, in bytes, that is worth offloading."""
 
-MMAP_THRESHOLD = -3
-"""From ``malloc.h``. Set to `RETURNED`, it makes freed allocations of that size or more return to the system at once.
-Smaller ones stay in the heap, which fragments, so that later tensors need new memory."""
 RETURNED = 1 << 18
+"""Freed allocations of this size or more return to the system at once. Smaller ones stay in the heap, which fragments,
+so that later tensors need new memory."""
 
 
 class Place(ABC):
@@ -82,8 +81,8 @@ class Disk(Place):
     def __init__(self, folder: Path) -> None:
         super().__init__()
         self._folder = folder
-        with suppress(AttributeError, OSError):  # not glibc
-            system.libc().mallopt(MMAP_THRESHOLD, RETURNED)
+        if (libc := malloc.glibc()) is not None:
+            libc.mallopt(malloc.MMAP_THRESHOLD, RETURNED)
 
     def make(self, nbytes: int) -> Tensor:
         return in_file(self._folder, nbytes)

@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from shoal.runtime.launch import kernel
-from shoal.utils import system
+from shoal.utils import malloc, system
+from shoal.utils.malloc import ARENA_MAX, MMAP_MAX, MMAP_THRESHOLD, TOP_PAD, TRIM_THRESHOLD
 
 MARGIN_BYTES = 40e6
 """Trimming begins this far below the budget."""
@@ -41,16 +42,11 @@ MERGING_GLIBC = (2, 39)
 """From this version on, the remainders of an aligned block bypass the caches."""
 _STATM = Path("/proc/self/statm")
 _HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage")
-_ARENA_MAX = -8
-_MMAP_MAX = -4
-_MMAP_THRESHOLD = -3
-_TOP_PAD = -2
-_TRIM_THRESHOLD = -1
 _MAPPED_BYTES = 128 * 1024
 _THREAD_HEAP_BYTES = 64 << 20
-_RETAINING = {_MMAP_MAX: 0, _TOP_PAD: _THREAD_HEAP_BYTES}
+_RETAINING = {MMAP_MAX: 0, TOP_PAD: _THREAD_HEAP_BYTES}
 """Nothing that fits into a thread's heap is mapped separately, and no such heap is unmapped when it is empty."""
-_USUAL = {_MMAP_MAX: 65536, _TOP_PAD: 128 * 1024, _MMAP_THRESHOLD: 32 << 20, _TRIM_THRESHOLD: 64 << 20}
+_USUAL = {MMAP_MAX: 65536, TOP_PAD: 128 * 1024, MMAP_THRESHOLD: 32 << 20, TRIM_THRESHOLD: 64 << 20}
 """glibc stops adapting its thresholds once any setting has changed, so they are left at the most that it would use."""
 
 
@@ -67,7 +63,7 @@ def within(budget_bytes: float, *, tight: bool = True) -> Iterator[None]:
         yield
         return
     if usable_bytes() < math.inf:  # holes count against such a limit even when they are not resident
-        libc.mallopt(_MMAP_THRESHOLD, _MAPPED_BYTES)
+        libc.mallopt(MMAP_THRESHOLD, _MAPPED_BYTES)
     over = threading.Event()
     watch = (budget_bytes - MARGIN_BYTES, lambda: libc.malloc_trim(0), over)
     thread = threading.Thread(target=_trim_above, args=watch, name="heap", daemon=True)
@@ -135,8 +131,7 @@ def _trim_above(limit: float, trim: Callable[[], object], over: threading.Event)
 
 
 def _glibc() -> Any:
-    libc = system.libc() if _STATM.exists() else None
-    return libc if hasattr(libc, "malloc_trim") else None
+    return malloc.glibc() if _STATM.exists() else None
 
 
 def restart_without_thread_caches() -> None:
@@ -151,7 +146,7 @@ def restart_without_thread_caches() -> None:
         return
     arguments = sys.argv[1:]
     is_own_process = "torch" not in sys.modules and sys.orig_argv[-len(arguments) :] == arguments
-    if is_own_process and "glibc.malloc" not in tunables and _glibc_version() < MERGING_GLIBC:
+    if is_own_process and malloc.may_tune() and "glibc.malloc" not in tunables and _glibc_version() < MERGING_GLIBC:
         environment = {**os.environ, TUNABLES: ":".join(filter(None, (tunables, NO_THREAD_CACHES)))}
         with suppress(OSError):
             os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)
@@ -178,7 +173,7 @@ def use_huge_pages() -> None:
     A worker that offloads to disk maps every large tensor anew, and would spend much of its step on page faults. torch
     then aligns small tensors to pages too, and under ``ulimit -d`` the gaps would count.
     """
-    if _HUGE_PAGES.exists() and usable_bytes() == math.inf:
+    if malloc.may_tune() and _HUGE_PAGES.exists() and usable_bytes() == math.inf:
         os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 
 
@@ -189,7 +184,7 @@ def reserve_less() -> None:
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
         threading.stack_size(STACK_BYTES)
         if (libc := _glibc()) is not None:
-            libc.mallopt(_ARENA_MAX, 1)  # each thread's own arena would keep its largest extent
+            libc.mallopt(ARENA_MAX, 1)  # each thread's own arena would keep its largest extent
 
 
 def usable_bytes() -> float:
