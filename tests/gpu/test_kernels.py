@@ -15,12 +15,13 @@ import torch.nn.functional as F
 from torch import Tensor
 
 import tiny_llama
-from miniatures import BATCH, VOCAB, adapted, loss_and_gradients, miniature
+from miniatures import BATCH, VOCAB, adapted, loss_and_gradients, miniature, saved_by
 from shoal import cluster as clusters
+from shoal.core.checks.machines import DeviceTrial
 from shoal.job import Job
 from shoal.models import lean, stored
 from shoal.models.compact import compact
-from shoal.models.lean import attention, head
+from shoal.models.lean import attention, head, norm
 from shoal.models.stored import Stored
 from shoal.planners import planning
 from shoal.utils import kernels
@@ -101,7 +102,7 @@ def test_a_plan_for_a_mac_counts_the_attention_scores(tmp_path: Path) -> None:
 
     score_bytes = 2 * 4 * 1024**2 * 4  # layers, heads, positions
     assert planned_bytes("mps") >= planned_bytes("cuda") + 0.8 * score_bytes
-    assert not attention.planning_for_gpu.get() and torch.backends.cuda.flash_sdp_enabled()
+    assert not kernels.planning_for_gpu.get() and torch.backends.cuda.flash_sdp_enabled()
 
 
 def test_importing_bitsandbytes_downloads_no_kernel(tmp_path: Path) -> None:
@@ -136,3 +137,47 @@ def test_transformers_has_its_own_attention_again_after_each_pass(monkeypatch: p
     with pytest.raises(ZeroDivisionError):
         loss_and_gradients(model)
     assert ALL_ATTENTION_FUNCTIONS["sdpa"] is sdpa_attention_forward
+
+
+def test_adapters_after_a_fused_norm_save_only_its_input_as_planned(monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = loss_and_gradients(adapted("llama"))
+    lean.apply(model := adapted("llama"))
+    block: Any = model.get_submodule("base_model.model.model.layers.1")
+    x = torch.randn(1, 16, 64, requires_grad=True)
+
+    def activations() -> list[int]:
+        with torch.autocast("cpu", torch.bfloat16):
+            saved = saved_by(model, lambda: block.self_attn.q_proj(block.input_layernorm(x)))
+        return [tensor.data_ptr() for tensor in saved if tensor.numel() == x.numel()]
+
+    with kernels.as_on(["cuda"]):
+        assert activations() == [x.data_ptr()]
+        assert stored.tile_elements(x) == stored.GPU_TILE
+        assert_same(loss_and_gradients(model), expected)
+    monkeypatch.setattr(norm, "has_fused_rms_norm", lambda device: True)
+    assert_same(loss_and_gradients(model), expected)
+    monkeypatch.setattr(F, "rms_norm", lambda x, shape, weight, eps: norm._SavingInput.apply(x, weight, eps))
+    assert activations() == [x.data_ptr()]
+
+
+@pytest.mark.parametrize(("family", "tile"), [("llama", 1000), ("qwen3_moe", 100_000)])
+def test_a_mac_multiplies_into_no_part_of_a_tensor(monkeypatch: pytest.MonkeyPatch, family: str, tile: int) -> None:
+    model = compact(adapted(family, torch.bfloat16), "nf4")
+    expected = loss_and_gradients(model)
+    monkeypatch.setattr(stored, "CPU_TILE", tile)
+    monkeypatch.setattr(torch, "mm", lambda left, right, out: out)  # as on macOS 14
+    assert loss_and_gradients(model)["loss"] != expected["loss"]
+    monkeypatch.setattr(kernels, "is_gpu", lambda device: True)
+    assert_same(loss_and_gradients(model), expected)
+
+
+@pytest.mark.system
+def test_the_self_test_multiplies_in_tiles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tiny_llama.write_inputs(tmp_path, num_hidden_layers=1, hidden_size=64, intermediate_size=128)
+    model = {"pretrained": "llama", "adapt": {"name": "lora", "frozen": "nf4"}}
+    data = {"source": "records", "files": ["data.jsonl"], "template": "none", "sequence": 32}
+    trial = DeviceTrial(Job.model_validate({"folder": str(tmp_path), "model": model, "data": data}))
+    assert trial.problem(torch.device("cpu"), "float32") == ""
+    monkeypatch.setattr(stored, "multiply_into", lambda *_: None)
+    with kernels.as_on(["mps"]):
+        assert "relative error" in trial.problem(torch.device("cpu"), "float32")

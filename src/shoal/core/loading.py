@@ -26,10 +26,10 @@ from shoal.data.tokens import cache_folder
 from shoal.errors import Notice, ShoalError, UserError
 from shoal.job import Job, published
 from shoal.job.paths import value_of
-from shoal.models import hugging_face, lean, weight_files
+from shoal.models import hugging_face, weight_files
 from shoal.models.partial import if_partial
 from shoal.tasks import Task
-from shoal.utils import cgroups, placeholders, registry
+from shoal.utils import cgroups, kernels, placeholders, registry
 from shoal.utils.gpu import AUTOCAST
 from shoal.utils.imports import explained
 from shoal.utils.tensors import is_base_weight, is_dense, pieces, plain, sketch
@@ -245,7 +245,7 @@ def _graph_key(job: Job, loaded: LoadedJob, purpose: str) -> str:
     how = [
         fake_tensors.has_fake_parameters(loaded.model),
         assembly.may_slice(job),
-        lean.attention.planning_for_gpu.get(),
+        kernels.planning_for_gpu.get(),
     ]
     return json.dumps([*how, purpose, described], sort_keys=True)
 

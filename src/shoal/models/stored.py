@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -18,12 +19,31 @@ from torch.nn import functional as F
 from shoal.models.lazy import LazyTensor
 from shoal.models.quantize import BLOCK, dequantize
 from shoal.models.scratch import scratch
+from shoal.utils.kernels import multiply_into, planning_for_gpu
 from shoal.utils.torch_private import is_fake
 
 CPU_TILE = 2**21
 GPU_TILE = 2**25
 """Elements upcast at once. A GPU needs larger tiles to stay busy."""
 FEW_ROWS = 16
+_trial_tiles: list[int] = []
+
+
+def tile_elements(like: Tensor) -> int:
+    """The size of a tile on the device of `like`, or on the GPU that it stands for."""
+    if like.is_cpu and (torch.compiler.is_compiling() or not planning_for_gpu.get()):
+        return CPU_TILE
+    return min([GPU_TILE, *_trial_tiles])
+
+
+@contextmanager
+def small_gpu_tiles(elements: int) -> Iterator[None]:
+    """Make a miniature take the paths of large matrices, in all threads."""
+    _trial_tiles.append(elements)
+    try:
+        yield
+    finally:
+        _trial_tiles.pop()
 
 
 @dataclass(frozen=True, eq=False)
@@ -99,7 +119,7 @@ class Stored(LazyTensor):
     def tiles(self, dtype: torch.dtype) -> Iterator[tuple[slice, Tensor]]:
         """The rows of a matrix, a few at a time. Each tile overwrites the one before."""
         count, columns = self.size
-        most = CPU_TILE if self.data.is_cpu else GPU_TILE
+        most = tile_elements(self.data)
         if self.scale is not None and self.levels is None and self.data.shape[1] < BLOCK:
             most *= 2  # bitsandbytes needs no index, which is as large as a 16-bit tile
         step = max(1, most // columns)
@@ -178,7 +198,7 @@ def multiply(x: Tensor, matrix: Stored) -> Tensor:
         y = x.new_zeros((*x.shape[:-1], matrix.shape[-1])) if y is None else y
         into = y.view(-1, y.shape[-1])
         if matrix.flipped:
-            torch.mm(flat, tile.T, out=into[:, rows])
+            multiply_into(into[:, rows], flat, tile.T)
         else:
             accumulate(into, flat[:, rows], tile)
     assert y is not None
@@ -215,7 +235,7 @@ def _multiply_groups(x: Tensor, stack: Stored, ends: Tensor) -> Tensor:
     inputs = x.split(sizes)
     outputs = y.split(sizes)
     _, rows, columns = stack.size
-    at_once = 1 if is_fake(x) else (CPU_TILE if x.is_cpu else GPU_TILE) // (rows * columns)
+    at_once = 1 if is_fake(x) else tile_elements(x) // (rows * columns)
     for run in _runs(sizes[:-1], at_once):
         if len(run) == 1:
             k = run.start
@@ -223,7 +243,7 @@ def _multiply_groups(x: Tensor, stack: Stored, ends: Tensor) -> Tensor:
             continue
         matrices = stack.rows(run.start * rows, run.stop * rows, x.dtype, transient=True).view(-1, rows, columns)
         for k, matrix in zip(run, (matrices.mT if stack.flipped else matrices).unbind(), strict=True):
-            torch.mm(inputs[k], matrix, out=outputs[k])
+            multiply_into(outputs[k], inputs[k], matrix)
     return y
 
 

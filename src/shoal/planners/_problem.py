@@ -21,7 +21,6 @@ from shoal.data.packing import fill_of
 from shoal.data.text import TextCorpus
 from shoal.job import AUTO, Job
 from shoal.models.decoding import cache_elements
-from shoal.models.lean import attention
 from shoal.planners import _profile, sync
 from shoal.planners._blocks import blocks_of
 from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element
@@ -30,7 +29,7 @@ from shoal.planners._expert_placement import elsewhere
 from shoal.planners._overhead import is_miniature, overhead_of
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem, Took
-from shoal.utils import registry
+from shoal.utils import kernels, registry
 from shoal.utils.gpu import autocast
 from shoal.utils.registry import Chosen
 
@@ -96,7 +95,7 @@ def problem_of(job: Job, cluster: Cluster) -> Problem:
 
 
 def pose_cut(job: Job, cluster: Cluster, loaded: LoadedJob) -> tuple[LoadedJob, Problem]:
-    with _attention_of(cluster):
+    with _kernels_of(cluster):
         captured = loading.capture(job, loaded)
     costs.check_tables(captured.tables(), _largest_id(loaded))
     problem = _of_workers(job, pose(job, cluster, captured, loaded), loaded)
@@ -172,7 +171,7 @@ def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> cos
     dtype, corpus = loading.DTYPES[job.run.precision], loaded.corpus.train
     free = fake_tensors.has_fake_parameters(loaded.model)  # then use a full micro-batch: memory is not linear in it
     samples = [k % len(corpus) for k in range(micro_size(job, cluster) if free else 2)]
-    with _attention_of(cluster):
+    with _kernels_of(cluster):
         return costs.profile(
             loaded.model,
             loaded.loss,
@@ -187,9 +186,9 @@ def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> cos
         )
 
 
-def _attention_of(cluster: Cluster) -> AbstractContextManager[None]:
-    """Measure attention as on a GPU if the cluster has one, since it saves more there."""
-    return attention.as_on({device.kind for device in cluster.devices})
+def _kernels_of(cluster: Cluster) -> AbstractContextManager[None]:
+    """Measure a pass as on a GPU if the cluster has one, since it saves more there."""
+    return kernels.as_on({device.kind for device in cluster.devices})
 
 
 def micro_size(job: Job, cluster: Cluster) -> int:

@@ -5,18 +5,37 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextvars import ContextVar
 from functools import cache, partial
 
 import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from shoal.utils.devices import stores_attention_scores
 from shoal.utils.gpu import AUTOCAST, has_streams, is_gpu
 
 SHAPE_STEP = 64
 _plain: list[ExitStack] = []
+planning_for_gpu = ContextVar("planning_for_gpu", default="")
+"""The kernels, "fused" or "math", of the GPU that a pass on the CPU stands for; see `as_on`."""
+
+
+@contextmanager
+def as_on(kinds: Collection[str]) -> Iterator[None]:
+    """For planners: a pass takes the memory that it may take on these kinds of device. A GPU has larger tiles. It saves
+    repeated keys, an additive mask, and either the inputs of norms or the attention scores."""
+    kernel = "fused" if {*kinds} - {"cpu"} else ""
+    if any(map(stores_attention_scores, kinds)):
+        kernel = "math"
+    token = planning_for_gpu.set(kernel)
+    try:
+        with plain_attention() if kernel == "math" else nullcontext():
+            yield
+    finally:
+        planning_for_gpu.reset(token)
 
 
 def use_plain(wanted: bool) -> None:
@@ -78,6 +97,14 @@ def _varlen() -> Callable[..., Tensor] | None:
 def rounded_rows(device: torch.device, count: int) -> int:
     """`count`, rounded up on a GPU that may compile and keep a kernel for every shape, as MPS does."""
     return count + -count % SHAPE_STEP if is_gpu(device) and not has_streams(device) else count
+
+
+def multiply_into(part: Tensor, left: Tensor, right: Tensor) -> None:
+    """Write ``left @ right`` into a `part` of a tensor. On macOS 14 and 15, MPS ignores the layout of ``out``."""
+    if is_gpu(part.device) and not has_streams(part.device):
+        part.copy_(left @ right)
+    else:
+        torch.mm(left, right, out=part)
 
 
 def has_bitsandbytes(device: torch.device) -> bool:

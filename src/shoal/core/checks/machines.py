@@ -18,6 +18,7 @@ from shoal.models import hugging_face, miniature
 from shoal.models.compact import Kind
 from shoal.models.gpt import GPT
 from shoal.models.losses import logits_of
+from shoal.models.stored import small_gpu_tiles
 from shoal.utils import kernels
 from shoal.utils.gpu import AUTOCAST, is_out_of_memory
 
@@ -28,6 +29,8 @@ MARGIN = 4.0
 ROUTING_TOLERANCE = 0.5
 """In 16 bits, rounding may send a few tokens to other experts."""
 REFERENCE_TOLERANCE = 1e-3
+TRIAL_TILE = 2048
+"""Fewer elements than the larger matrices of a miniature have."""
 _CPU = torch.device("cpu")
 _REFERENCE_TOKENS = 16
 
@@ -49,7 +52,7 @@ class DeviceTrial:
         """What is wrong on `device`; empty if nothing is, or if there is nothing to compare with."""
         if (trials := self._trials) is None or precision == "float64":
             return ""
-        with isolated(), torch.enable_grad():
+        with isolated(), torch.enable_grad(), small_gpu_tiles(TRIAL_TILE):
             try:
                 expected = self._cpu_result(trials, "float32")
                 own_error = distance_between(self._cpu_result(trials, precision), expected)

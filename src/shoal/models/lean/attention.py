@@ -10,9 +10,7 @@ from __future__ import annotations
 
 import itertools
 import threading  # noqa: TID251 - only for a lock
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, nullcontext
-from contextvars import ContextVar
+from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
@@ -26,31 +24,13 @@ from shoal.models.stored import compute_dtype
 from shoal.models.swapping import swap
 from shoal.utils import kernels
 from shoal.utils.devices import stores_attention_scores
+from shoal.utils.kernels import planning_for_gpu
 from shoal.utils.tensors import mark_derived
 from shoal.utils.torch_private import is_fake
 from shoal.utils.transformers_private import attention_implementation
 
 _LEAST_MEAN_LENGTH = 16
 """Minimum mean length of a window's samples. Below it, the extra calls cost more than the masked scores."""
-
-
-planning_for_gpu = ContextVar("planning_for_gpu", default="")
-"""The kernel, "fused" or "math", of the GPU that a pass on the CPU stands for; see `as_on`."""
-
-
-@contextmanager
-def as_on(kinds: Collection[str]) -> Iterator[None]:
-    """For planners: attention saves the most that it may save on these kinds of device. On a GPU that is repeated keys
-    and an additive mask, and on some also the scores."""
-    kernel = "fused" if {*kinds} - {"cpu"} else ""
-    if any(map(stores_attention_scores, kinds)):
-        kernel = "math"
-    token = planning_for_gpu.set(kernel)
-    try:
-        with kernels.plain_attention() if kernel == "math" else nullcontext():
-            yield
-    finally:
-        planning_for_gpu.reset(token)
 
 
 def install(model: nn.Module, *, by_segments: bool) -> None:

@@ -192,7 +192,7 @@ class _Curve:
 def _slices(x: Tensor, words: int, labelled: float) -> Iterator[tuple[slice, float]]:
     """Slices of the vocabulary, and how many each represents. On fake tensors two slices suffice to show peak memory,
     and the work is scaled to the `labelled` share of the positions."""
-    most = stored.CPU_TILE if x.is_cpu else stored.GPU_TILE
+    most = stored.tile_elements(x)
     step = max(_LEAST_WORDS, most // max(x.shape) // 64 * 64)
     starts, times = range(0, words, step), 1.0
     if is_fake(x):

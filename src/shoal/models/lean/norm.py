@@ -1,8 +1,9 @@
-"""RMS normalisation as one operator that saves only its normalised input, which the adapters after it use too."""
+"""RMS normalisation as one operator that saves a single activation, which the adapters after it use too."""
 
 from __future__ import annotations
 
-from functools import cache
+from dataclasses import replace
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from shoal.models.lean._common import twin
 from shoal.models.lean._derived import Derivation, set_derivation
 from shoal.models.stored import compute_dtype
 from shoal.models.swapping import swap
-from shoal.utils.kernels import has_fused_rms_norm
+from shoal.utils.kernels import has_fused_rms_norm, planning_for_gpu
 from shoal.utils.torch_private import own_parameters, unset_fake_temporarily
 
 
@@ -55,15 +56,41 @@ class _Fused(nn.Module):
             return super().forward(x)
         eps, offset = self.shoal_norm
         weight = self.weight + offset if offset else self.weight
-        if has_fused_rms_norm(x.device):
-            return F.rms_norm(x, weight.shape, weight, eps)
         shared = torch.is_grad_enabled() and not weight.requires_grad
         dtype = compute_dtype(x) if shared else x.dtype
-        outputs: Any = _Norm.apply(x, weight, eps, dtype)
-        y, normalised = outputs
+        is_planned = not torch.compiler.is_compiling() and planning_for_gpu.get() == "fused"
+        if has_fused_rms_norm(x.device) or is_planned:
+            kernel: Any = _SavingInput.apply if is_planned else _rms_norm
+            y = kernel(x, weight, eps)
+            derivation = Derivation((x, weight), make=partial(_rms_norm, eps=eps))
+        else:
+            outputs: Any = _Norm.apply(x, weight, eps, dtype)
+            y, normalised = outputs
+            derivation = Derivation((normalised,), columns=weight)
         if shared:
-            set_derivation(y, Derivation((normalised,), columns=weight, cast=None if y.dtype == dtype else y.to(dtype)))
+            set_derivation(y, derivation if y.dtype == dtype else replace(derivation, cast=y.to(dtype)))
         return y
+
+
+def _rms_norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
+    return F.rms_norm(x, weight.shape, weight, eps)
+
+
+class _SavingInput(torch.autograd.Function):
+    """For planners: saves on the CPU what torch's fused kernel saves."""
+
+    shoal_exact = True
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, eps: float) -> Tensor:
+        factor = x.square().mean(-1, keepdim=True).add_(eps).rsqrt_()
+        ctx.save_for_backward(x, weight, factor)
+        return (x * factor).mul_(weight)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        x, weight, factor = ctx.saved_tensors
+        return *_gradients(gradients[0], x * factor, weight, factor, trained=ctx.needs_input_grad[1]), None
 
 
 class _Norm(torch.autograd.Function):
@@ -88,9 +115,15 @@ class _Norm(torch.autograd.Function):
         if dy is None:
             return None, None, None, None
         saved, weight, factor = ctx.saved_tensors
-        normalised = saved.to(dy.dtype)
-        along = dy * normalised
-        dweight = along.reshape(-1, len(weight)).sum(0) if ctx.needs_input_grad[1] else None
-        share = along.mul_(weight).mean(-1, keepdim=True)
-        dx = torch.mul(dy, weight, out=along)
-        return dx.addcmul_(normalised, share, value=-1).mul_(factor), dweight, None, None
+        return *_gradients(dy, saved.to(dy.dtype), weight, factor, trained=ctx.needs_input_grad[1]), None, None
+
+
+def _gradients(
+    dy: Tensor, normalised: Tensor, weight: Tensor, factor: Tensor, *, trained: bool
+) -> tuple[Tensor, Tensor | None]:
+    """Of the input, and of the weight if that is `trained`."""
+    along = dy * normalised
+    dweight = along.reshape(-1, len(weight)).sum(0) if trained else None
+    share = along.mul_(weight).mean(-1, keepdim=True)
+    dx = torch.mul(dy, weight, out=along)
+    return dx.addcmul_(normalised, share, value=-1).mul_(factor), dweight
