@@ -29,9 +29,12 @@ class SampleCosts:
 
     Args:
         planned: the number of full-length samples for which a micro-batch has memory.
+        fills_rows: attention stores no scores, and passes are dear. A row then takes as many samples as fit into the
+            planned tokens.
     """
 
-    def __init__(self, loaded: LoadedJob, train: Packed, planned: int) -> None:
+    def __init__(self, loaded: LoadedJob, train: Packed, planned: int, *, fills_rows: bool = False) -> None:
+        self._fills_rows = fills_rows
         self._datasets = {True: train, False: dynamically_packed(loaded.corpus.held_out)}
         config = _text_config(loaded.model)
         sequence = loaded.corpus.tokens_per_sample
@@ -40,7 +43,8 @@ class SampleCosts:
         self._per_pair = 1 / (4 * width) if width else 0.0
         self._per_target = _integer(config, "vocab_size") / (12 * width * layers) if width and layers else 0.0
         same_scores = math.isqrt(planned * sequence**2)  # a row whose attention takes no more memory than planned
-        self.row = max(sequence, min(LONGEST_ROW, same_scores, _integer(config, "max_position_embeddings")))
+        room = planned * sequence if fills_rows else same_scores
+        self.row = max(sequence, min(LONGEST_ROW, room, _integer(config, "max_position_embeddings")))
         """The most positions that a row may have."""
         spaced = range(0, len(train), -(-len(train) // MEAN_OF))
         self._mean = math.fsum(self._units(train, spaced)) / len(spaced)
@@ -56,8 +60,10 @@ class SampleCosts:
         return self._dataset(True).lengths(samples)
 
     def micro_batches(self, samples: Sequence[int], micro: int, *, train: bool = True) -> list[list[int]]:
-        """As few micro-batches as possible, of similar length, with one row of at most `micro` samples each. The
-        shortest comes first."""
+        """As few micro-batches as possible, of similar length, with one row of at most `micro` samples each, unless
+        rows are filled. The shortest comes first."""
+        if self._fills_rows:
+            micro = max(micro, len(samples))
         lengths = self._dataset(train).lengths(samples)
         count = max(-(-len(samples) // micro), -(-sum(lengths) // self.row))
         while (groups := _groups(lengths, count, most=micro, room=self.row)) is None:

@@ -36,7 +36,9 @@ from shoal.runtime.step.tapering import PASS_TOKENS, tapered
 from shoal.runtime.step.wire import Mask, TeamCollectives, Wire
 from shoal.schedule import Action, Schedule, Stages, in_turns, shared_orders
 from shoal.utils import registry
-from shoal.utils.gpu import Number, seed_generators
+from shoal.utils.devices import stores_attention_scores
+from shoal.utils.gpu import Number, is_gpu, seed_generators
+from shoal.utils.kernels import are_plain
 
 LABELS = {"F": "forward", "B": "backward", "I": "backward-input", "W": "backward-weight"}
 TAKEN = "taken"
@@ -142,7 +144,10 @@ class Pipeline:
         if loaded is None or train is None or pads or self.generates:
             return None
         largest_share = self.job.batch.size if self.world.open else max(plan.shares.values())
-        return SampleCosts(loaded, train, min(self.micro, largest_share))
+        device = self.world.device
+        is_free = len({*self.devices}) == 1 and self.job.batch.drop_after is None  # stages must agree on their rows
+        fills_rows = is_free and is_gpu(device) and not stores_attention_scores(device.type) and not are_plain()
+        return SampleCosts(loaded, train, min(self.micro, largest_share), fills_rows=fills_rows)
 
     @property
     def generates(self) -> bool:
