@@ -1,13 +1,18 @@
 """The rows into which GPUs pack records, chosen on the CPU."""
 
+from unittest import mock
+
 import pytest
+import torch.nn.functional as F
 
 import tiny_llama
 from shoal import cluster as clusters
 from shoal.job import Job
+from shoal.models.lean import causal
 from shoal.planners import planning
 from shoal.runtime.step import pipeline
 from shoal.simulation.jobs import rehearse
+from shoal.utils import kernels
 
 pytestmark = pytest.mark.system
 
@@ -44,3 +49,13 @@ def test_fused_attention_gets_rows_of_the_planned_tokens(train, monkeypatch):
     assert len(rows) == 4
     monkeypatch.setattr(pipeline, "is_gpu", lambda device: True)
     assert train() == (pytest.approx(loss, rel=1e-5), [sum(rows)])
+
+
+def test_a_mac_gets_rows_and_segments_of_round_lengths(train, monkeypatch):
+    loss, _ = train()
+    monkeypatch.setattr(kernels, "is_gpu", lambda device: True)
+    monkeypatch.setattr(causal, "LONGEST", 0)
+    attend = mock.Mock(wraps=F.scaled_dot_product_attention)
+    monkeypatch.setattr(F, "scaled_dot_product_attention", attend)
+    assert train() == (pytest.approx(loss, rel=1e-5), [64] * 4)
+    assert {call.args[0].shape[2] for call in attend.call_args_list} == {64}

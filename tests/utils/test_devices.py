@@ -15,6 +15,7 @@ import torch
 
 from shoal import cluster as clusters
 from shoal.analysis.doctor.devices import _gpu
+from shoal.cli.options import memory_limit
 from shoal.core.streaming import refusal
 from shoal.errors import Notice, UserError
 from shoal.job import Job
@@ -25,7 +26,7 @@ from shoal.runtime.launch.preparation.precision import check_precision
 from shoal.runtime.launch.preparation.resources import Resources
 from shoal.runtime.launch.preparation.slots import cluster_for, on_this_machine
 from shoal.utils import devices
-from shoal.utils.gpu import Gpu
+from shoal.utils.gpu import Gpu, limit_memory, trim_cache
 
 CUDA_13 = ("sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120", "compute_120")
 CUDA_12_6 = ("sm_50", "sm_60", "sm_70", "sm_75", "sm_80", "sm_86", "sm_90a")
@@ -53,6 +54,8 @@ def install(monkeypatch: pytest.MonkeyPatch) -> Install:
         monkeypatch.setattr(torch.version, "hip", hip)
 
     monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr("shoal.utils.cgroups.free_memory_bytes", lambda: 16e9)
+    devices.with_free_memory.cache_clear()
     return install
 
 
@@ -200,3 +203,31 @@ def test_a_run_plans_for_free_memory_and_an_offer_cannot_exceed_it(
     cluster = cluster_for(on_this_machine())
     busy, unlisted = (device.memory_bytes for device in Resources(memory_bytes=12e9).cluster(cluster).devices)
     assert 0.9 * 6000 * 2**20 < busy < 0.97 * 6000 * 2**20 and unlisted == 8e9
+
+
+@pytest.mark.parametrize(("option", "planned", "share"), [(None, 1e9, 0.75), (None, 7e9, 0.875), ("4 GB", 1e9, 0.5)])
+def test_the_allocator_of_cuda_is_limited(
+    install: Install, monkeypatch: pytest.MonkeyPatch, option: str | None, planned: float, share: float
+) -> None:
+    install("cuda", nvidia("a", 8, 6))
+    limit = create_autospec(torch.cuda.set_per_process_memory_fraction)
+    monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", limit)
+    monkeypatch.setattr(devices, "_free_bytes", lambda gpu: 6e9)
+    memory_limit(option)
+    limit_memory(torch.device("cuda", 0), planned)
+    limit.assert_called_once_with(share, 0)
+
+
+def test_a_mac_keeps_within_its_free_memory(install: Install, monkeypatch: pytest.MonkeyPatch) -> None:
+    install("mps", None)
+    for name in ("set_per_process_memory_fraction", "driver_allocated_memory", "empty_cache"):
+        monkeypatch.setattr(torch.mps, name, create_autospec(getattr(torch.mps, name)))
+    monkeypatch.setattr("shoal.utils.cgroups.free_memory_bytes", lambda: 6e9)
+    monkeypatch.setattr("shoal.utils.gpu._cache_limits", {})
+    assert 5.5e9 < devices.with_free_memory(devices.gpus()[0]).memory_bytes < 6e9
+    limit_memory(torch.device("mps"), 5e9)
+    torch.mps.set_per_process_memory_fraction.assert_called_once_with(0.5)
+    for allocated, calls in ((4e9, 0), (5.9e9, 1)):
+        torch.mps.driver_allocated_memory.return_value = allocated
+        trim_cache(torch.device("mps"))
+        assert torch.mps.empty_cache.call_count == calls

@@ -12,6 +12,7 @@ import typer
 from shoal.cli.completion import complete_key, complete_recipe, complete_run, complete_toml
 from shoal.errors import UserError
 from shoal.utils import limits
+from shoal.utils.devices import MEMORY_LIMIT
 from shoal.utils.units import byte_count
 
 JobFile = Annotated[Path, typer.Argument(metavar="JOB", help="The job file.", autocompletion=complete_toml)]
@@ -97,10 +98,11 @@ def check_target(target: Path) -> None:
 
 
 def memory_limit(text: str | None) -> float | None:
-    """The bytes of ``--memory``, if it is given."""
+    """The bytes of ``--memory``, if it is given. Workers on GPUs inherit them as their allocators' limit."""
     nbytes = None if text is None else read("--memory", text, byte_count)
     if nbytes is not None and nbytes <= 0:
         raise UserError("a worker needs memory", key="--memory", value=nbytes, hint='write "4 GB"')
+    os.environ[MEMORY_LIMIT] = "" if nbytes is None else str(nbytes)
     return nbytes
 
 

@@ -205,13 +205,14 @@ class Packed:
         """
         return self._rows([self._parts_of(sample) for sample in samples], self._sequence)
 
-    def joined_batch(self, samples: Sequence[int], width: int) -> tuple[Tensor, ...]:
-        """As `batch`, but in a single row if that has at most `width` positions; else padded to the longest sample."""
+    def joined_batch(self, samples: Sequence[int], width: int, least: int = 0) -> tuple[Tensor, ...]:
+        """As `batch`, but in a single row of at `least` so many positions if that has at most `width`; else padded to
+        the longest sample."""
         rows = [self._parts_of(sample) for sample in samples]
         lengths = self.lengths(samples)
         if sum(lengths) > width:
             return self._rows(rows, max(lengths))
-        return self._rows([[part for row in rows for part in row]], sum(lengths))
+        return self._rows([[part for row in rows for part in row]], max(sum(lengths), min(least, width)))
 
     def lengths(self, samples: Sequence[int]) -> list[int]:
         """The positions of each window, without its padding."""

@@ -21,12 +21,15 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
+from shoal.utils import cgroups
 from shoal.utils.installation import replace_torch_hint
 
 KINDS = ("cpu", "cuda", "mps", "xpu")
 """The torch device types that Shoal knows."""
 CHOICE = "SHOAL_DEVICE"
 """Environment variable that limits a process and its workers to "cpu", to one kind of GPU, or to one GPU ("xpu:1")."""
+MEMORY_LIMIT = "SHOAL_GPU_MEMORY_BYTES"
+"""Environment variable with which a command passes ``--memory`` on to its workers."""
 DEVICE_HINT = 'write "cpu", "cuda", "mps" or "xpu", or with an index, "cuda:1"'
 
 _DRIVERS = ("/dev/nvidiactl", "/dev/dxg", "/dev/nvmap", "/dev/kfd")  # NVIDIA, in WSL, on Jetson; AMD
@@ -144,6 +147,8 @@ def _free_bytes(gpu: GpuInfo) -> float | None:
     """None if unknown. torch would keep a CUDA context of hundreds of MB in this process, so NVIDIA's tool is asked."""
     import torch
 
+    if shares_host_memory(gpu.kind):
+        return cgroups.free_memory_bytes()
     if gpu.kind == "cuda" and torch.version.hip is None:
         with suppress(OSError, ValueError, subprocess.SubprocessError):
             answer = subprocess.run(_NVIDIA_QUERY, capture_output=True, text=True, timeout=QUERY_S, check=True)
@@ -154,6 +159,15 @@ def _free_bytes(gpu: GpuInfo) -> float | None:
     with suppress(AttributeError, RuntimeError, AssertionError):
         return float(torch.get_device_module(gpu.kind).mem_get_info(gpu.index)[0])
     return None
+
+
+def allowed_bytes(gpu: GpuInfo, planned_bytes: float) -> float:
+    """What a worker may allocate: the memory that is free now or was planned for, within the user's limit.
+
+    A plan for less, after a lack of memory, must not lower this, or it would fail in the same way.
+    """
+    available = max(planned_bytes, _free_bytes(gpu) or gpu.memory_bytes)
+    return min(available, gpu.memory_bytes, float(os.environ.get(MEMORY_LIMIT) or "inf"))
 
 
 def parse_device(text: str | None, *, key: str) -> tuple[str | None, int | None]:

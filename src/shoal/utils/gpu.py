@@ -26,7 +26,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from shoal.utils.devices import GpuInfo, cpu_has_bfloat16, describe
+from shoal.utils.devices import GpuInfo, allowed_bytes, cpu_has_bfloat16, describe
 from shoal.utils.torch_private import DispatchMode
 
 THREADS = 8
@@ -34,6 +34,8 @@ THREADS = 8
 AUTOCAST = {"bfloat16": torch.bfloat16, "float16": torch.float16}
 """The values of ``run.precision`` that compute under autocast."""
 POLL_S = 2e-4
+CACHE_SHARE = 0.9
+_cache_limits = dict[str, float]()
 _OUT_OF_MEMORY = ("MPS backend out of memory", "CUDA error: out of memory", "HIP error: out of memory", "_ALLOC_FAILED")
 _widened = set[str]()
 """Device types that compute in float32 whatever the precision; see `widen`."""
@@ -358,6 +360,29 @@ def peak_bytes(device: torch.device) -> int:
     if has_streams(device):
         return torch.accelerator.max_memory_allocated(device)
     return torch.mps.driver_allocated_memory() if device.type == "mps" else 0
+
+
+def limit_memory(device: torch.device, planned_bytes: float) -> None:
+    """Make a GPU's allocator free its cache, and then fail, beyond its `allowed_bytes`. On Windows and macOS it would
+    spill into main memory and swap instead."""
+    backend: Any = torch.get_device_module(device)
+    if not hasattr(backend, "set_per_process_memory_fraction"):
+        return
+    gpu = describe(device.type, device.index or 0)
+    limit = allowed_bytes(gpu, planned_bytes)
+    if device.type == "mps":
+        backend.set_per_process_memory_fraction(limit / gpu.memory_bytes)
+        _cache_limits[device.type] = CACHE_SHARE * limit
+    else:
+        backend.set_per_process_memory_fraction(limit / gpu.memory_bytes, gpu.index)
+
+
+def trim_cache(device: torch.device) -> None:
+    """Free the cached buffers of MPS near its limit. It cannot split them, so every new shape adds some."""
+    if device.type in _cache_limits:
+        with _TURN:
+            if torch.mps.driver_allocated_memory() > _cache_limits[device.type]:
+                torch.mps.empty_cache()
 
 
 def is_out_of_memory(error: BaseException) -> bool:

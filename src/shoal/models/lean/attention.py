@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 import threading  # noqa: TID251 - only for a lock
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
 
@@ -139,9 +139,18 @@ def _by_segments(query: Tensor, key: Tensor, value: Tensor, lengths: list[int], 
         query, key, value = (t.to(dtype) for t in (query, key, value))
         return causal.attend(query, key, value, lengths, query.shape[-1] ** -0.5 if scale is None else scale)
     pieces = (t.transpose(1, 2).flatten(0, 1).split(lengths) for t in (query, key, value))
-    attend = partial(F.scaled_dot_product_attention, is_causal=True, scale=scale, enable_gqa=True)
-    parts = [attend(*(t[None].transpose(1, 2) for t in qkv)).transpose(1, 2) for qkv in zip(*pieces, strict=True)]
+    parts = [_segment(qkv, scale, query.shape[2]) for qkv in zip(*pieces, strict=True)]
     return torch.cat(parts, 1).view(query.shape[0], query.shape[2], query.shape[1], -1)
+
+
+def _segment(qkv: Sequence[Tensor], scale: float | None, longest: int) -> Tensor:
+    """Causal attention on [tokens, heads, width], which padding at the end cannot affect."""
+    length = len(qkv[0])
+    if padding := min(longest, kernels.rounded_rows(qkv[0].device, length)) - length:
+        qkv = [F.pad(t, (0, 0, 0, 0, 0, padding)) for t in qkv]
+    query, key, value = (t[None].transpose(1, 2) for t in qkv)
+    attended = F.scaled_dot_product_attention(query, key, value, is_causal=True, scale=scale, enable_gqa=True)
+    return (attended[:, :, :length] if padding else attended).transpose(1, 2)
 
 
 def _in_one_kernel(

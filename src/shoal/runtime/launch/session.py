@@ -49,7 +49,7 @@ from shoal.runtime.worlds.process import ProcessWorld, run_open, run_process
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.utils.files import write_whole
-from shoal.utils.gpu import is_out_of_memory, precision_on, prefers_float16
+from shoal.utils.gpu import is_out_of_memory, limit_memory, precision_on, prefers_float16
 from shoal.utils.trace import Event, Trace
 
 if TYPE_CHECKING:
@@ -149,6 +149,7 @@ def run_session(
         )
 
     offer = own_device if member is None else less_launcher(prepared.cluster).device(peer)
+    limit_memory(device, offer.memory_bytes)
     budget = within_offer(plan, offer.memory_bytes, device) if pooled else within_plan(plan, peer, device)
     logs = nullcontext(Trace()) if only_chat else logged(prepared, peer, session, device, member and member.doing)
     in_stages = pooled or (plan.pipelined and can_generate(plan.routes[0]))

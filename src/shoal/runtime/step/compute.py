@@ -17,6 +17,7 @@ from shoal.core.loading import DTYPES, LoadedJob
 from shoal.data.packing import dynamically_packed
 from shoal.job import Job
 from shoal.utils.gpu import autocast, precision_on
+from shoal.utils.kernels import rounded_rows
 
 
 class MadeBatch(list[int]):
@@ -41,19 +42,22 @@ def fetch(
     train: bool,
     tight: bool = False,
     row: int = 0,
+    rounded: bool = False,
 ) -> tuple[Tensor, ...]:
     """The batch of these samples on `device`, floating-point inputs in the parameters' dtype.
 
     Args:
         tight: the batch may have any shape, so a dataset that pads its samples pads them only to the longest of these.
         row: the most positions to which a tight batch may join samples; see `Packed.joined_batch`.
+        rounded: that row is padded to a length that suits `device`.
     """
     source = loaded.corpus.train if train else loaded.corpus.held_out
     dtype = DTYPES[job.run.precision]
     if isinstance(samples, MadeBatch):
         batch = samples.tensors
     elif tight and (packed := dynamically_packed(source)) is not None:
-        batch = packed.joined_batch(samples, row)
+        least = rounded_rows(device, sum(packed.lengths(samples))) if rounded else 0
+        batch = packed.joined_batch(samples, row, least)
     elif tight:
         batch = loaded.task.optimised(getattr(source, "tight_batch", source.batch)(samples))
     else:

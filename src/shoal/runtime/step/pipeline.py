@@ -243,7 +243,9 @@ class Pipeline:
             began = self.world.now()
             row = 0 if self.costs is None else self.costs.row
             device = self.world.device
-            batch = fetch(self.loaded, self.job, device, samples, train=train, tight=not stage.runs_graph, row=row)
+            tight = not stage.runs_graph
+            is_alone = len({*self.devices}) == 1
+            batch = fetch(self.loaded, self.job, device, samples, train=train, tight=tight, row=row, rounded=is_alone)
             self.fetching_s += self.world.now() - began
             if self.captured is not None and not self.any_shape:
                 self.captured.check_batch(batch)

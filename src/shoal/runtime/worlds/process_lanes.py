@@ -23,7 +23,7 @@ from shoal.core.world import Work
 from shoal.runtime.worlds.pacing import LEAST_S, Pacer
 from shoal.runtime.worlds.seeds import seeded
 from shoal.transport.lane import Lane
-from shoal.utils.gpu import Event, Gpu
+from shoal.utils.gpu import Event, Gpu, trim_cache
 
 T = TypeVar("T")
 
@@ -259,6 +259,7 @@ class Lanes:
             ):
                 result = fn()
             self.until_done()
+            trim_cache(self._device)
         finally:
             self.running.pop(work.lane, None)
         if self._pacer is not None:
