@@ -25,7 +25,7 @@ from shoal.utils.transformers_private import unsaved_keys
 EMBEDDINGS = ("embed_tokens", "lm_head")
 """An adapter on one of these is saved with their weights, as `peft` does."""
 _FLOATS = (torch.float32, torch.bfloat16, torch.float16)
-_ADDING = ("Linear", "Embedding")
+_ADDING = ("Linear", "Embedding", "ParamWrapper")
 """`peft` layers that merge by adding to one weight. Other layers have their own merge rules."""
 
 
@@ -46,9 +46,11 @@ def merged(model: Any) -> nn.Module:
         placeholders.materialize(model)
         return lora.merge(model)
     for layer in layers:
-        weight = layer.base_layer.weight
+        base = layer.get_base_layer()
+        name = getattr(layer, "parameter_name", "weight")  # a stack of experts has its own
+        weight = getattr(base, name)
         read = partial(_with_adapter, weight, layer)
-        layer.base_layer.weight = placeholders.placeholder(weight.shape, weight.dtype, read)
+        setattr(base, name, placeholders.placeholder(weight.shape, weight.dtype, read))
     for wrapper in [module for module in model.modules() if isinstance(module, ModulesToSaveWrapper)]:
         wrapper.original_module = wrapper.modules_to_save[wrapper.active_adapters[0]]  # `unload` keeps the original
     return model.unload()
