@@ -24,6 +24,8 @@ class Server(ThreadingHTTPServer):
         self.commits, self.main = commits, FIRST
         self.requests, self.downloaded, self.ended = 0, list[str](), threading.Event()
         self.range_bytes, self.tokens = 0, set[str | None]()
+        self.refusals = dict[str, int]()
+        """A file, or "about" for the API → how many more of its requests meet a rate limit."""
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -37,6 +39,11 @@ class Handler(BaseHTTPRequestHandler):
         if name == "silent" or (name == "stalls" and self.command == "GET" and file.endswith(".safetensors")):
             self.server.ended.wait(30)
             self.answer(404, b"")
+        elif self.server.refusals.get("about" if about else file):
+            self.server.refusals["about" if about else file] -= 1
+            self.answer(429, b"", {"Retry-After": "0"})
+        elif name == "forbidden" and not about:
+            self.answer(403, b"", {"X-Error-Message": "Enable gated repositories for your token"})
         elif name == "unknown" or (name == "gated" and not about):
             self.answer(401, b"", {"X-Error-Code": "RepoNotFound" if about else "GatedRepo"})
         elif commit not in self.server.commits:

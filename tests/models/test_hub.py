@@ -137,6 +137,7 @@ def test_a_repository_whose_tokenizer_has_only_a_word_list(server: Server, tmp_p
         ("gated", None, r"model\.pretrained: this model is gated.*request access at .*owner/gated.*HF_TOKEN"),
         ("unknown", None, "no such folder here, and no such repository"),
         ("model", "v9", r"model\.revision: owner/model has no such revision"),
+        ("forbidden", None, r"refuses access \(Enable gated repositories for your token\).*permissions"),
         ("silent", None, "cannot be reached"),
         ("stalls", None, r"cannot be reached \(TimeoutError: no answer"),
     ],
@@ -207,3 +208,42 @@ def test_building_gpt_neo_asks_for_no_kernel(tmp_path: Path, monkeypatch: pytest
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt_neo", **sizes}))
     assert type(hugging_face.pretrained(tmp_path, skeleton=True)).__name__ == "GPTNeoForCausalLM"
     assert not asked
+
+
+@pytest.mark.system
+def test_an_interrupt_deletes_only_its_own_partial_download(
+    server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blobs = hub.snapshot("owner/stalls", None, "config", key="key").parents[1] / "blobs"
+    foreign = blobs / "other.12345678.incomplete"
+    foreign.touch()
+
+    def interrupt(transfer: Any) -> None:
+        if "-of-" in transfer._label and len([*blobs.glob("*.incomplete")]) == 2:
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(hub, "REPORT_S", 0.02)
+    monkeypatch.setattr(hub._Transfer, "_note_other_downloads", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        hub.snapshot("owner/stalls", None, "weights", key="key")
+    assert [*blobs.glob("*.incomplete")] == [foreign]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("limited", ["about", "config.json"])
+def test_a_rate_limit_is_waited_out(
+    server: Server, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], limited: str
+) -> None:
+    for name in ("ANSWER_S", "STALL_S", "RETRY_S"):
+        monkeypatch.setattr(hub, name, 1.0)
+    server.refusals[limited] = 3
+    assert (hub.snapshot("owner/model", None, "config", key="key") / "config.json").is_file()
+    assert capsys.readouterr().err.count("rate limit; for a higher one run `hf auth login`") == 1
+
+
+def test_a_lasting_rate_limit_is_named(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hub, "REPORT_S", 0.01)
+    monkeypatch.setattr(hub, "RATE_LIMIT_S", 0.02)
+    server.refusals["about"] = 100
+    with pytest.raises(UserError, match=r"limits this machine's requests.*HF_TOKEN"):
+        hub.snapshot("owner/model", None, "config", key="key")

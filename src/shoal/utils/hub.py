@@ -12,7 +12,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import CancelledError, Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -23,6 +23,7 @@ from typing import Any, Literal, TypeVar
 from shoal.errors import Notice, UserError
 from shoal.utils import pieces
 from shoal.utils.installation import install_command
+from shoal.utils.text import printable
 
 EMBEDDING_FILES = ("sentence_bert_config.json", "config_sentence_transformers.json")
 """They mark a model of the `sentence-transformers` library."""
@@ -47,6 +48,10 @@ ANSWER_S = 20.0
 """Deadline for the Hub to describe a repository."""
 STALL_S = 120.0
 """Deadline for a download to make any progress."""
+RATE_LIMIT_S = 330.0
+"""The longest wait for the end of a rate limit, which the Hub counts in windows of five minutes."""
+RETRY_S = 15.0
+TOKEN_HINT = "run `hf auth login` or set HF_TOKEN"
 REPORT_S = 3.0
 """Between progress lines where there is no terminal for a bar."""
 _NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.json)")
@@ -114,7 +119,7 @@ def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
     suffices = want == "tokenizer" and cached is not None and (cached / "tokenizer.json").is_file()
     if cached is None or not (suffices or _COMMIT.fullmatch(asked.revision or "")):
         try:
-            cached = asked.download(want)
+            cached = asked.download(want, patient=cached is None)
         except (OSError, ValueError, _library().errors.HTTPError) as error:
             if cached is None:
                 raise asked.explain(error) from error
@@ -198,10 +203,11 @@ class _Repository:
             return None
         return Path(found).parent if want != "weights" or has_weights(Path(found).parent) else None
 
-    def download(self, want: Want) -> Path:
+    def download(self, want: Want, *, patient: bool) -> Path:
+        """If `patient`, wait for the end of a rate limit."""
         hub = _library()
         ask = partial(hub.model_info, self.name, revision=self.revision, timeout=ANSWER_S)
-        info = _Transfer(f"asking the Hub for {self.name}").run(ask, ANSWER_S)
+        info = _Transfer(f"asking the Hub for {self.name}").run(ask, ANSWER_S, retries=patient)
         there = {file.rfilename for file in info.siblings or ()}
         if (marker := next((file for file in _markers(want) if file in there), None)) is None:
             raise self._lacks("tokenizer" if want == "tokenizer" else _markers(want)[0], there)
@@ -245,10 +251,18 @@ class _Repository:
             return UserError(problem, key="model.revision", value=self.revision, hint=hint)
         if any(isinstance(cause, hub.errors.GatedRepoError) for cause in causes):
             problem = "this model is gated"
-            hint = f"request access at {hub.constants.ENDPOINT}/{self.name}, then run `hf auth login` or set HF_TOKEN"
+            hint = f"request access at {hub.constants.ENDPOINT}/{self.name}, then {TOKEN_HINT}"
+        elif isinstance(error, _RateLimited) or _status(error) == HTTPStatus.TOO_MANY_REQUESTS:
+            problem = "the Hugging Face Hub limits this machine's requests"
+            hint = f"try again in a few minutes; for a higher limit {TOKEN_HINT}"
+        elif _status(error) == HTTPStatus.FORBIDDEN:
+            messages = filter(None, (getattr(cause, "server_message", None) for cause in causes))
+            message = " ".join(next(messages, "403 Forbidden").split())[:300]
+            problem = f"the Hugging Face Hub refuses access ({printable(message)})"
+            hint = f"check the name, and your token's permissions at {hub.constants.ENDPOINT}/settings/tokens"
         elif _status(error) is not None or isinstance(error, hub.errors.HFValidationError):
             problem = "no such folder here, and no such repository on the Hugging Face Hub"
-            hint = "check the spelling; for a private one run `hf auth login` or set HF_TOKEN"
+            hint = f"check the spelling; for a private one {TOKEN_HINT}"
         elif hub.constants.HF_HUB_OFFLINE:
             problem, hint = "it is not in the cache, and offline mode is on", "unset HF_HUB_OFFLINE to download it"
         elif isinstance(error, OSError) and error.errno is not None and not isinstance(error, ConnectionError):
@@ -259,6 +273,10 @@ class _Repository:
             problem = f"the Hugging Face Hub cannot be reached ({said})"
             hint = "check the connection and try again, or name a local folder"
         return UserError(problem, key=self.key, value=self.name, hint=hint)
+
+
+class _RateLimited(TimeoutError):
+    """A rate limit has outlasted `RATE_LIMIT_S`."""
 
 
 class _Transfer:
@@ -276,6 +294,9 @@ class _Transfer:
         self._active = time.monotonic()
         self._counted: object = None  # Xet has a second bar for the same bytes
         self._written = 0
+        self._limited_since: float | None = None
+        self._has_reported_limit = False
+        self._abandoned = threading.Event()
 
     def bar(self) -> type:
         """The library's progress bar, which also reports to this."""
@@ -290,6 +311,8 @@ class _Transfer:
                 super().__init__(*args, **{**kwargs, "leave": False, "delay": 1.0})
 
             def update(self, n: float = 1) -> Any:
+                if transfer._abandoned.is_set():
+                    raise CancelledError  # the library then deletes its partial file
                 transfer._active = time.monotonic()
                 if transfer._counted is self:
                     transfer._done += n
@@ -304,26 +327,71 @@ class _Transfer:
                 self._written = written
                 self._active = time.monotonic()
 
-    def run(self, request: Callable[[], T], deadline_s: float) -> T:
-        """Run `request` in a thread. Raises `TimeoutError` after `deadline_s` without progress."""
+    def run(self, request: Callable[[], T], deadline_s: float, *, retries: bool = False) -> T:
+        """Run `request` in a thread. Raises `TimeoutError` after `deadline_s` without progress.
+
+        Args:
+            retries: repeat it during a rate limit. The library does that only for files.
+        """
         result = Future[T]()
 
         def work() -> None:
-            try:
-                result.set_result(request())
-            except BaseException as error:
-                result.set_exception(error)
+            while not result.done():
+                try:
+                    result.set_result(request())
+                except BaseException as error:
+                    is_limited = _status(error) == HTTPStatus.TOO_MANY_REQUESTS
+                    if not (retries and is_limited) or self._abandoned.wait(RETRY_S):
+                        result.set_exception(error)
 
-        threading.Thread(target=work, daemon=True, name="hub").start()
-        while not wait([result], min(REPORT_S, deadline_s)).done:
-            self._note_other_downloads()
-            if time.monotonic() - self._active >= deadline_s:
-                raise TimeoutError(f"no answer for {deadline_s:g} s")
-            if not (self._total and sys.stderr.isatty()) and not _library().utils.are_progress_bars_disabled():
-                amount = f", {self._done / 1e6:,.0f} of {self._total / 1e6:,.0f} MB" if self._total else ""
-                sys.stderr.write(f"{self._label}{amount}\n")
-                sys.stderr.flush()
+        hooks = _library().get_session().event_hooks["response"]
+        hooks.append(self._note_response)
+        try:
+            threading.Thread(target=work, daemon=True, name="hub").start()
+            while not wait([result], min(REPORT_S, deadline_s)).done:
+                self._check_progress(deadline_s)
+        except BaseException:
+            self._abandoned.set()
+            self._delete_partial_files()
+            wait([result], 0.5)  # Windows cannot delete a file while the library has it open
+            raise
+        finally:
+            hooks.remove(self._note_response)
         return result.result()
+
+    def _note_response(self, response: Any) -> None:
+        if response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
+            self._limited_since = self._limited_since or time.monotonic()
+        elif self._limited_since is not None:
+            self._active = time.monotonic()
+            self._limited_since = None
+
+    def _check_progress(self, deadline_s: float) -> None:
+        if (since := self._limited_since) is not None:
+            if time.monotonic() - since >= RATE_LIMIT_S:
+                raise _RateLimited
+            if not self._has_reported_limit:
+                self._has_reported_limit = True
+                sys.stderr.write(
+                    f"waiting up to five minutes for the Hub's rate limit; for a higher one {TOKEN_HINT}\n"
+                )
+            return
+        self._note_other_downloads()
+        if time.monotonic() - self._active >= deadline_s:
+            raise TimeoutError(f"no answer for {deadline_s:g} s")
+        if not (self._total and sys.stderr.isatty()) and not _library().utils.are_progress_bars_disabled():
+            amount = f", {self._done / 1e6:,.0f} of {self._total / 1e6:,.0f} MB" if self._total else ""
+            sys.stderr.write(f"{self._label}{amount}\n")
+            sys.stderr.flush()
+
+    def _delete_partial_files(self) -> None:
+        """Those of this process that have a unique name, which the library never resumes."""
+        import psutil
+
+        with suppress(OSError, psutil.Error):
+            for file in (Path(each.path) for each in psutil.Process().open_files()):
+                if self._blobs and file.match("*.*.incomplete") and file.parent.samefile(self._blobs):
+                    file.unlink()
 
 
 def _markers(want: Want) -> Sequence[str]:
@@ -338,7 +406,7 @@ def _causes(error: BaseException | None) -> list[BaseException]:
 def _status(error: BaseException) -> int | None:
     """The HTTP status with which the Hub refused; None if it failed or did not answer."""
     codes = (getattr(getattr(cause, "response", None), "status_code", None) for cause in _causes(error))
-    return next((code for code in codes if code in (401, 403, 404)), None)
+    return next((code for code in codes if code in (401, 403, 404, 429)), None)
 
 
 @cache
