@@ -163,6 +163,13 @@ def half_matrices(modules: Iterable[nn.Module]) -> list[Tensor]:
     return [matrix.weight for matrix in matrices if matrix.weight.dtype in HALVES]
 
 
+def store_in_float16(model: nn.Module) -> None:
+    """Convert the bfloat16 matrices whose values float16 can hold, so that its products need no conversion."""
+    for weight in half_matrices([model]):
+        if weight.dtype == torch.bfloat16 and 2**-10 < float(weight.abs().max()) < torch.finfo(torch.float16).max:
+            _convert(weight, torch.float16)
+
+
 class _Traced(torch.autograd.Function):
     """The operators named in stored plans of earlier versions. ``torch.export`` traces them and derives gradients."""
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
@@ -166,6 +166,8 @@ class Decoder:
         layers: for a pipeline stage, the paths of the modules that it runs; the stage skips the others.
         shares_prefixes: a whole model computes what all prompts begin with, such as a system prompt, once. The padding
             then follows it, so the model must be one that takes prefix trees.
+        on_overflow: for a whole model under float16 autocast. If its logits overflow, this is called, and the pass is
+            repeated in float32.
     """
 
     def __init__(
@@ -176,7 +178,9 @@ class Decoder:
         layers: Sequence[str] | None = None,
         *,
         shares_prefixes: bool = False,
+        on_overflow: Callable[[], None] | None = None,
     ) -> None:
+        self._on_overflow = on_overflow
         self._model = model
         self._device = device
         self._layers = layers
@@ -206,7 +210,14 @@ class Decoder:
         sequences = {index: [*row.start, *written[index]] for index, row in self._rows.items()}
         distinct = self._select_distinct(written)
         rows = [self._rows[index] for index in distinct]
-        logits = self._logits(rows, [sequences[index] for index in distinct]).cpu()
+        inputs = [sequences[index] for index in distinct]
+        logits = self._logits(rows, inputs).cpu()
+        if self._on_overflow is not None and not logits.amax(-1).isfinite().all():
+            self._on_overflow()
+            self._cache = None
+            self._encoded = None
+            with torch.autocast(self._device.type, enabled=False):
+                logits = self._logits(rows, inputs).cpu()
         return {index: row.draw(sequences[index], logits[self._places[index]]) for index, row in self._rows.items()}
 
     def _select_distinct(self, written: Mapping[int, Sequence[int]]) -> list[int]:

@@ -23,8 +23,9 @@ from shoal.core.state.checkpoint import Found
 from shoal.core.tasks import load_task
 from shoal.core.world import Peer
 from shoal.errors import Notice, UserError
-from shoal.job import Job, published
+from shoal.job import AUTO, Job, published
 from shoal.models import hugging_face, weight_files
+from shoal.models.compact import store_in_float16
 from shoal.models.decoding import Decoder, Prompt, answering, batches
 from shoal.runtime.export import export
 from shoal.runtime.launch import heap, mailbox
@@ -37,6 +38,7 @@ from shoal.runtime.loop.chat import OPERATOR_GRAPH, Reply
 from shoal.runtime.step.compute import precision
 from shoal.runtime.step.generation import can_generate, longest_context
 from shoal.utils import cgroups, devices, placeholders
+from shoal.utils.gpu import autocast, prefers_float16
 from shoal.utils.system import command_line
 from shoal.utils.text import size
 
@@ -77,12 +79,23 @@ class LocalModel:
         if gpu is None and needed > USABLE * memory:
             raise TooLarge(f"the model takes {size(needed)}, and this machine has {size(memory)}")
         self.device = torch.device("cpu") if gpu is None else torch.device(gpu.kind, gpu.index)
+        if usable and gpu is None:
+            warnings.warn(f"answering on the CPU: no GPU has room for {size(needed)}", Notice, stacklevel=2)
+        elif gpu is not None:
+            warnings.warn(f"answering on {gpu}", Notice, stacklevel=2)
+        self._in_float16 = job.run.precision == AUTO and prefers_float16(self.device) and load_task(job).generates
         self._place(self.model)
 
     def _place(self, model: nn.Module) -> nn.Module:
         export.download(self._job, model)
         placeholders.materialize(model, lambda tensor: tensor.to(self.device))
+        if self._in_float16:
+            store_in_float16(model)
         return model.to(self.device).eval()
+
+    def _widen(self) -> None:
+        self._in_float16 = False
+        warnings.warn("this model overflows in float16, so it answers in float32", Notice, stacklevel=2)
 
     @cached_property
     def initial(self) -> nn.Module:
@@ -91,13 +104,16 @@ class LocalModel:
 
     def computing(self) -> AbstractContextManager[object]:
         """The precision in which it answers."""
+        if self._in_float16:
+            return autocast(self.device, "float16")
         return nullcontext() if self.device.type == "cpu" else precision(self._job, self.device)
 
     def __call__(self, asked: Sequence[Prompt]) -> Generator[Reply, None, None]:
         for group in batches(self.model, asked, BATCH_TOKENS, in_float64=self._job.run.precision == "float64"):
             first = asked[group[0]]
             model = self.initial if first.base and self._job.model.adapt.name == "none" else self.model
-            decoder = Decoder(model, {index: asked[index] for index in group}, self.device)
+            on_overflow = self._widen if self._in_float16 else None
+            decoder = Decoder(model, {index: asked[index] for index in group}, self.device, on_overflow=on_overflow)
             written = {index: list[int]() for index in group}
             with answering(model, first):
                 while written:
