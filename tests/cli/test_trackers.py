@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,8 @@ import pytest
 from offline import offline, unavailable
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.trackers import tracker
+from shoal.cli import running
+from shoal.errors import Diverged
 from shoal.runtime.worker import RunFolder
 
 pytestmark = pytest.mark.system
@@ -37,6 +40,9 @@ for file in files:
         for name in row.keys() & losses.keys():
             losses[name][row["step"]] = row[name]
         settings |= {item.key: json.loads(item.value_json) for item in record.config.update if item.key}
+        if record.HasField("exit"):
+            settings["status"] = record.exit.exit_code
+        assert not record.environment.root and not record.environment.args
 """,
     "trackio": """
 from trackio.sqlite_storage import SQLiteStorage
@@ -52,7 +58,7 @@ client = mlflow.MlflowClient()
 runs = client.search_runs([client.get_experiment_by_name("tiny").experiment_id])
 for name in losses:
     losses[name] = {metric.step: metric.value for metric in client.get_metric_history(runs[0].info.run_id, name)}
-settings = runs[0].data.params
+settings = runs[0].data.params | {"status": runs[0].info.status}
 """,
 }
 
@@ -89,15 +95,19 @@ def test_a_run_and_its_resumption_are_one_run_of_the_tracker(shoal, tiny_job, tm
     monkeypatch.setattr(sys, "path", [*sys.path, str(LIBRARIES)])
     monkeypatch.setenv("PYTHONPATH", str(LIBRARIES), prepend=os.pathsep)
     monkeypatch.setattr(tracker, "CLOSE_S", 200.0)
-    for more in ((), ("--resume", "--steps", 10)):
+    rehearse = running.rehearse
+    for more, status in (((), 0), (("--resume", "--steps", 10), Diverged.exit_status)):
+        if status:
+            monkeypatch.setattr(running, "rehearse", lambda *a, **k: replace(rehearse(*a, **k), error=Diverged("NaN")))
         ran = simulate(shoal, tiny_job, name, *more)
-        assert ran.status == 0 and f"\n{name}: " in ran.out, ran.err
+        assert ran.status == status and f"\n{name}: " in ran.out, ran.err
         assert "has failed" not in ran.out, (RUN / "logs" / "tracker.log").read_text()
     count, losses, settings = read_back(name)
     metrics = reported(RunFolder(RUN))
     assert count == 1 and [*metrics.training] == [2, 4, 6, 8, 10]
     for series, wanted in (("train/loss", metrics.training), ("held-out/loss", metrics.held_out)):
         assert {int(step): loss for step, loss in losses[series].items()} == pytest.approx(wanted)
+    assert settings.get("status") == {"wandb": Diverged.exit_status, "mlflow": "FAILED"}.get(name)
     assert int(settings["batch.size"]) == 4 and "text.txt" not in str(settings) and str(tmp_path) not in str(settings)
 
 
@@ -124,3 +134,16 @@ def test_a_missing_library_is_named_before_training(shoal, tiny_job, monkeypatch
     monkeypatch.setitem(sys.modules, "mlflow", None)
     ran = simulate(shoal, tiny_job, "mlflow")
     assert ran.status == 2 and 'pip install "mlflow>=' in ran.err and "step" not in ran.out
+
+
+def test_a_finished_run_is_reported_as_such(shoal, tiny_job, tmp_path, monkeypatch):
+    (tmp_path / "mlflow.py").write_text(
+        "from unittest.mock import MagicMock\n"
+        "set_experiment = start_run = log_params = log_metrics = MagicMock()\n"
+        "start_run().info.run_id = '1'\n"
+        "end_run = print\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    assert simulate(shoal, tiny_job, "mlflow").status == 0
+    assert (RUN / "logs" / "tracker.log").read_text() == "FINISHED\n"

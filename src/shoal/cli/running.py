@@ -145,6 +145,11 @@ class Watching:
                 self._display.note(f"step {done}/{progress.steps}  the first step took {clock(progress.first_step_s)}")
                 self._heartbeat.reset()
 
+    def end(self, status: int) -> None:
+        """Give the tracker the run's exit status, before this context closes it."""
+        if self._tracker is not None:
+            self._tracker.end(status)
+
     def finish(self, outcomes: Mapping[str, Outcome], failures: Sequence[Failure], status: int) -> int:
         """Write the timeline and the summary, show the summary, and return `status`."""
         folder, peers = self._prepared.folder, self._prepared.workers
@@ -256,6 +261,7 @@ def until_it_fits(
     while True:
         with Watching(prepared, shown) as watching:
             ending = attempt(watching, prepared, None if attempts else server)
+            watching.end(ending.exit_status)
         attempts += 1
         if (retry := recovery.retry(prepared, ending, attempts)) is None:
             return watching.finish(ending.outcomes, ending.failures, ending.exit_status)
@@ -300,6 +306,7 @@ def in_lab(
         watching.note(f"lab {lab.name!r}: {hosts}; inspect with shoal lab status, change with shoal lab set")
         coordinator = Coordinator(host=first, port=labs.MEETING_PORT, attempt=secrets.token_hex(8))
         ending = launch_workers(prepared, tell, server, command=command, coordinator=coordinator)
+        watching.end(ending.exit_status)
     return watching.finish(ending.outcomes, ending.failures, ending.exit_status)
 
 
@@ -347,13 +354,15 @@ def in_virtual_time(prepared: Prepared, shown: Shown, *, script: Sequence[Change
             should_stop=lambda: signals.asked,
         )
         _write_logs(prepared, rehearsal)
-    failures: list[Failure] = []
-    if not isinstance(rehearsal.error, KeyboardInterrupt | None):
-        failures.append(failure(rehearsal.failed or "the virtual world", rehearsal.error))
-    if signals.first is not None:
-        return watching.finish(rehearsal.outcomes, failures, 128 + signals.first)
-    status = watching.finish(rehearsal.outcomes, failures, failures[0].exit_status if failures else 0)
-    if isinstance(rehearsal.error, Exception) and not isinstance(rehearsal.error, ShoalError):
+        failures: list[Failure] = []
+        if not isinstance(rehearsal.error, KeyboardInterrupt | None):
+            failures.append(failure(rehearsal.failed or "the virtual world", rehearsal.error))
+        status = failures[0].exit_status if failures else 0
+        if signals.first is not None:
+            status = 128 + signals.first
+        watching.end(status)
+    watching.finish(rehearsal.outcomes, failures, status)
+    if not signals.asked and isinstance(rehearsal.error, Exception) and not isinstance(rehearsal.error, ShoalError):
         raise rehearsal.error
     return status
 
@@ -375,6 +384,7 @@ def as_rank(here: RankInfo, make: Make, home: Path, shown: Shown) -> int:
             for report in reports:
                 watching.tell(report)
             ending = ending or team.work(watching.tell)
+            watching.end(ending.exit_status)
         return watching.finish(ending.outcomes, ending.failures, ending.exit_status)
 
 

@@ -26,12 +26,12 @@ class Experiment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Session:
-    """An open run of a tracker. `location` tells the user where to find it."""
+    """An open run of a tracker. `location` tells the user where to find it. `finish` takes the exit status."""
 
     identifier: str
     location: str
     log: Callable[[int, Metrics], object]
-    finish: Callable[[], object]
+    finish: Callable[[int], object]
 
 
 def _wandb(experiment: Experiment) -> Session:
@@ -43,7 +43,7 @@ def _wandb(experiment: Experiment) -> Session:
         id=experiment.identifier,
         resume="allow",
         dir=os.environ.get("WANDB_DIR", experiment.folder),
-        settings=wandb.Settings(console="off", disable_git=True, save_code=False),
+        settings=wandb.Settings(console="off", disable_git=True, save_code=False, x_disable_meta=True),
     )
     run.config.update(dict(experiment.settings), allow_val_change=True)
     run.define_metric("*", step_metric="step")
@@ -51,12 +51,12 @@ def _wandb(experiment: Experiment) -> Session:
         identifier=run.id,
         location=f"offline, in {Path(run.dir).parent}" if run.offline else run.url,
         log=lambda step, metrics: run.log({"step": step, **metrics}),
-        finish=run.finish,
+        finish=lambda status: run.finish(exit_code=status),
     )
 
 
 def _trackio(experiment: Experiment) -> Session:
-    """It knows a run by its name."""
+    """It knows a run by its name, and has no status."""
     trackio: Any = importlib.import_module("trackio")
     name = experiment.identifier or f"{experiment.name}-{secrets.token_hex(2)}"
     trackio.init(project=experiment.project, name=name, config=dict(experiment.settings), resume="allow")
@@ -64,7 +64,7 @@ def _trackio(experiment: Experiment) -> Session:
         identifier=name,
         location=f"the run {name}; to see it: trackio show --project {experiment.project}",
         log=lambda step, metrics: trackio.log(dict(metrics), step=step),
-        finish=trackio.finish,
+        finish=lambda status: trackio.finish(),
     )
 
 
@@ -79,8 +79,14 @@ def _mlflow(experiment: Experiment) -> Session:
         identifier=run.info.run_id,
         location=f"the run {experiment.name}, with the ID {run.info.run_id}",
         log=lambda step, metrics: mlflow.log_metrics(dict(metrics), step=step),
-        finish=mlflow.end_run,
+        finish=lambda status: mlflow.end_run(_mlflow_status(status)),
     )
+
+
+def _mlflow_status(exit_status: int) -> str:
+    if exit_status > 128:
+        return "KILLED"
+    return "FAILED" if exit_status else "FINISHED"
 
 
 LIBRARIES: Mapping[str, Callable[[Experiment], Session]] = {"wandb": _wandb, "trackio": _trackio, "mlflow": _mlflow}

@@ -2,7 +2,8 @@
 
     python -m shoal.analysis.trackers.process TRACKER RUNFOLDER
 
-Standard input has JSON lines: the project and its settings, and then metrics. Standard output has lines for the user.
+Standard input has JSON lines: the project and its settings, metrics, and the run's exit status. Standard output has
+lines for the user.
 """
 
 from __future__ import annotations
@@ -37,10 +38,14 @@ def track(name: str, folder: Path, lines: queue.Queue[str], user: TextIO) -> Non
     with suppress(OSError):
         (folder / IDENTIFIERS).write_text(json.dumps(identifiers | {name: session.identifier}), encoding="utf-8")
     user.write(f"{session.location}\n")
+    exit_status = 1  # of a launcher that ends without a word
     while line := lines.get():
         report = json.loads(line)
+        if "exit_status" in report:
+            exit_status = report["exit_status"]
+            continue
         session.log(report["step"], {key: value for key, value in report["metrics"].items() if value is not None})
-    session.finish()
+    session.finish(exit_status)
 
 
 def _read(launcher: TextIO, lines: queue.Queue[str]) -> None:

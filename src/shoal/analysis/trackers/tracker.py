@@ -71,6 +71,10 @@ class Tracker:
         if self._lines.qsize() < BACKLOG:
             self._lines.put(to_json({"step": step, "metrics": metrics}))
 
+    def end(self, exit_status: int) -> None:
+        """Without this call, the run counts as failed."""
+        self._lines.put(to_json({"exit_status": exit_status}))
+
     def __exit__(self, *error: object) -> None:
         process = self._process
         if process is None:
