@@ -105,7 +105,7 @@ def _state(workers: Sequence[MemberView], pipeline_speed: float) -> tuple[str, s
     if not speed and first.doing.get("holds"):
         speed = pipeline_speed
     task = str(first.doing.get("task"))
-    unit = "target" if ":" in task else registry.constant("tasks", task, "sample_name") or "token"
+    unit = "target" if ":" in task or task == "custom" else registry.constant("tasks", task, "sample_name") or "token"
     return name, doing, f"{count(speed)} {unit}s/s" if speeds else ""
 
 

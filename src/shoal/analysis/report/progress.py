@@ -21,11 +21,11 @@ from rich.text import Text
 
 from shoal.analysis.report.contributions import Contributions, shares_text, speed_up_text
 from shoal.analysis.report.members import Results, result_lines
-from shoal.analysis.report.task_metrics import example_lines, metrics_in, metrics_text
+from shoal.analysis.report.task_metrics import example_lines, metrics_in, metrics_text, rate_text, sample_name
 from shoal.core.tasks import described_task
 from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
-from shoal.utils.text import baselines, clock, count, nats, plural, size, to_json
+from shoal.utils.text import baselines, clock, nats, plural, size, to_json
 from shoal.utils.units import show_seconds
 
 UNPRINTED = ("sample", "done", "members", "refused", "privacy")
@@ -43,6 +43,8 @@ class Progress:
         parameters: the trainable ones.
         tokens_per_step: all input tokens, including padding and prompts.
         tokens_per_s: labelled tokens only, since the previous report.
+        targets: the labelled tokens up to `reported_step`.
+        sent_bytes, received_bytes: by this machine in a hosted run, and otherwise by all workers.
         accuracy: of a classifier or of DPO's rewards, since the previous report.
         data: the corpus's accounting, as JSON values.
         pretrained: training began with trained weights, so n-gram baselines say nothing about its progress.
@@ -69,6 +71,8 @@ class Progress:
     baselines: Mapping[str, float] = field(default_factory=dict)
     data: Mapping[str, Any] | None = None
     tokens_per_s: float | None = None
+    targets: float = 0.0
+    reported_step: int = 0
     sent_bytes: int = 0
     received_bytes: int = 0
     seconds: float = 0.0
@@ -122,7 +126,10 @@ class Progress:
                 self.baselines, self.data = fields.get("baselines") or {}, fields.get("data") or self.data
             case "step":
                 self.step, self.loss, self.tokens_per_s = fields["step"], fields["loss"], fields["tokens_per_s"]
-                self.sent_bytes, self.received_bytes = fields["sent_bytes"], fields["received_bytes"]
+                self.reported_step = fields["step"]
+                self.targets += fields.get("targets", 0.0)
+                self.sent_bytes = fields.get("local_sent_bytes", fields["sent_bytes"])
+                self.received_bytes = fields.get("local_received_bytes", fields["received_bytes"])
                 self.seconds, self.accuracy = fields["seconds"], fields.get("accuracy")
                 self.metrics = metrics_in(fields, self.task)
                 self.recent = Contributions()
@@ -179,6 +186,11 @@ class Progress:
                 self._first_step_began = activity.step, self.clock()
         elif self.first_step_s is None and activity.step > self._first_step_began[0]:
             self.first_step_s = self.clock() - self._first_step_began[1]
+
+    @property
+    def sample_name(self) -> str:
+        """Empty if the run counts tokens."""
+        return sample_name(self.task, self.tokens_per_step // max(1, self.samples_per_step))
 
     @property
     def steps_done(self) -> int:
@@ -354,8 +366,7 @@ def _accuracy(share: float | None, task: str) -> str:
 def _speed(p: Progress) -> str:
     """The throughput, or the step time where no tokens are counted (timing mode)."""
     if p.tokens_per_s:
-        task = described_task(p.task)
-        return f"{count(p.tokens_per_s)} {task.target_name or task.sample_name or 'labelled token'}s/s"
+        return rate_text(p.tokens_per_s, p.task, p.sample_name)
     return f"{show_seconds(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
 
 
@@ -372,7 +383,7 @@ def _line(report: Report, p: Progress) -> str:
         case "start":
             where = f", from step {p.first_step}" if p.first_step else ""
             described = described_task(p.task)
-            name = described.sample_name
+            name = p.sample_name
             task = f" (task: {p.task})" if described.announced else ""
             each = plural(p.samples_per_step, name) if name else plural(p.tokens_per_step, "input token")
             steps = f"{plural(p.steps, 'step')} of {each}"

@@ -16,7 +16,7 @@ from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, export
 from shoal.analysis.report.overfitting import Lowest, earlier_lowest, overfitting_lines
 from shoal.analysis.report.progress import Progress, epsilon_text
-from shoal.analysis.report.task_metrics import metrics_in, metrics_text
+from shoal.analysis.report.task_metrics import metrics_in, metrics_text, rate_text
 from shoal.core.state import checkpoint as checkpoints
 from shoal.core.tasks import described_task
 from shoal.data.accounting import Accounting
@@ -39,6 +39,8 @@ class Summary:
         train_loss: as in the last progress report: the mean over all workers since the report before it.
         verdict: the loss compared with n-gram baselines; empty for a pretrained model.
         tokens_per_s: all input tokens over `seconds`, which include start-up, evaluation and checkpoints.
+        targets_per_s: likewise, of what the progress lines count.
+        sample_name: empty if the run counts tokens.
         next: commands to type.
         data: the fields and records that were used; see `shoal.data.accounting.Accounting.to_json`.
         pace_debt: in a lab, the fraction by which each worker computed longer than its emulated device would.
@@ -103,6 +105,8 @@ class Summary:
     lowest: Lowest | None = None
     best_checkpoint: str | None = None
     task_metrics: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    targets_per_s: float | None = None
+    sample_name: str = ""
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -144,7 +148,7 @@ class Summary:
         losses = [("held-out", self.held_out_loss), ("training", self.train_loss)]
         text = ", ".join(f"{name} {value:.4f}" for name, value in losses if value is not None)
         task = described_task(self.task)
-        texts = [f"{text} {task.loss_unit} per {task.sample_name or 'token'}"] if text else []
+        texts = [f"{text} {task.loss_unit} per {self.sample_name or task.sample_name or 'token'}"] if text else []
         if self.held_out_before is not None and self.step:
             after = "" if self.held_out_loss is None else f", {self.held_out_loss:.4f} after"
             texts.append(f"held-out {self.held_out_before:.4f} before training{after}")
@@ -206,9 +210,11 @@ class Summary:
 
     def _speed(self) -> list[tuple[str, str]]:
         moved = f"{size(self.sent_bytes)} sent, {size(self.received_bytes)} received"
-        name = described_task(self.task).sample_name
+        name = self.sample_name or described_task(self.task).sample_name
         rate = self.samples_per_s if name else self.tokens_per_s
         speed = "" if rate is None else f"{count(rate)} {name or 'input token'}s/s including start-up, "
+        if self.targets_per_s:  # timing mode counts none
+            speed = f"{rate_text(self.targets_per_s, self.task, name)} including start-up, "
         return [("speed", f"{speed}{moved}"), *self._work(), *self._pace()]
 
     def _work(self) -> list[tuple[str, str]]:
@@ -315,6 +321,8 @@ def summarize(
         verdict=verdict(train_loss if held_out is None else held_out, progress.baselines) if compared else "",
         tokens_per_s=steps_per_s * progress.tokens_per_step or None,
         samples_per_s=steps_per_s * progress.samples_per_step or None,
+        targets_per_s=_targets_per_s(progress, steps_per_s),
+        sample_name=progress.sample_name,
         task=progress.task,
         train_accuracy=progress.accuracy,
         held_out_accuracy=None if only_baseline else progress.held_out_accuracy,
@@ -346,6 +354,12 @@ def summarize(
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),
     )
+
+
+def _targets_per_s(progress: Progress, steps_per_s: float) -> float | None:
+    """Steps since the last report count like the earlier ones."""
+    steps = progress.reported_step - progress.first_step
+    return steps_per_s * progress.targets / steps if progress.targets and steps > 0 else None
 
 
 def _sample_before(progress: Progress, folder: RunFolder) -> tuple[str, str | None]:

@@ -7,10 +7,19 @@ from typing import Any
 
 from shoal.core.tasks import described_task
 from shoal.tasks._base import Metric
-from shoal.utils.text import printable
+from shoal.utils.text import count, printable
 
 Fields = Mapping[str, Any]
 SHOWN_CHARACTERS = 160
+
+
+def sample_name(task: str, tokens_per_sample: int) -> str:
+    """What a run's samples are called; empty if it counts tokens."""
+    return "sample" if task == "custom" and tokens_per_sample == 1 else described_task(task).sample_name
+
+
+def rate_text(targets_per_s: float, task: str, sample: str) -> str:
+    return f"{count(targets_per_s)} {described_task(task).target_name or sample or 'labelled token'}s/s"
 
 
 def label_of(metric: Metric) -> str:

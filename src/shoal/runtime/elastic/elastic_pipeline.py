@@ -81,6 +81,8 @@ REPLICATE_S = 30.0
 """The least time between checkpoints."""
 REPLICATION_SHARE = 0.1
 """The largest share of the time for which a checkpoint is being written or copied."""
+LOCAL_FIELDS = ("alone_s", "local_sent_bytes", "local_received_bytes")
+"""Fields of a report that are about the member that made it."""
 SHARED_KEYS = {"steps", "seed", "log_every", "eval_every", "keep_best", "patience", "checkpoint_every", "sample"}
 """The keys of ``[run]`` on which all members must agree."""
 
@@ -197,7 +199,7 @@ class Pool(Membership):
         if report.kind == "step":
             self._planner.time_stages(report.fields)
         if report.kind in Notices.FORWARDED:
-            fields = {key: value for key, value in report.fields.items() if key != "alone_s"}  # it is this member's
+            fields = {key: value for key, value in report.fields.items() if key not in LOCAL_FIELDS}
             self._notices.tell(kind=report.kind, fields=fields)
 
     def saves_on_change(self) -> bool:
@@ -514,7 +516,7 @@ class Pool(Membership):
             if notice.save is not None and self._replicator is not None:
                 self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
             elif notice.report is not None:
-                self._run_options.tell(notice.report)
+                self._run_options.tell(self._with_own_traffic(notice.report))
                 history.eval_loss = notice.report.fields["loss"] if notice.report.kind == "eval" else history.eval_loss
             history.done = history.done if notice.step is None else notice.step
             if notice.over and self._placement is not None and (logs := self._run_options.logs) is not None:
@@ -522,6 +524,12 @@ class Pool(Membership):
                     await receive_logs(self._world, logs, self._placement.plan.peers)
             if notice.last:
                 return notice.over
+
+    def _with_own_traffic(self, report: Report) -> Report:
+        if report.kind != "step" or self._run_options.local_workers is None:
+            return report
+        traffic = {"local_sent_bytes": self._world.sent_bytes, "local_received_bytes": self._world.received_bytes}
+        return replace(report, fields=report.fields | traffic)
 
     def _poll(self) -> None:
         if (self._leaving or self._run_options.should_stop()) and not self._departing:

@@ -367,6 +367,7 @@ class Training:
                 "step": done,
                 "loss": loss / weight if weight else None,
                 **counter.fields(sums[len(values) :]),
+                "targets": weight,
                 "tokens_per_s": rate[0] if rate else mean_rate,
                 "sent_bytes": int(sent),
                 "received_bytes": int(received),
@@ -379,6 +380,10 @@ class Training:
                     shares["alone_s"] = None  # a larger batch decodes faster per token, by an unknown factor
                 world.event("contributions", step=done, own_flops=since.flops, **shares)
                 fields |= shares
+            if (local := self.run_options.local_workers) is not None:
+                local_rows = [row for peer, row in zip(peers, rows, strict=True) if peer in local]
+                fields["local_sent_bytes"] = int(sum(row[2] for row in local_rows))
+                fields["local_received_bytes"] = int(sum(row[3] for row in local_rows))
             self.tell(Report(kind="step", fields=fields))
 
         self.meter.gather("metric", done, [*values, *predictions], then)

@@ -39,7 +39,8 @@ class Report:
     start         peers, steps, first_step, parameters, task, samples_per_step, tokens_per_step, baselines
                   {"bigram": nats}, data (the corpus's accounting, or None);
                   notes (warnings about the checkpoint that is resumed), if there are any
-    step          step, loss (mean over all workers' tokens since the last report), tokens_per_s,
+    step          step, loss (mean over all workers' tokens since the last report), targets (their number),
+                  tokens_per_s, local_sent_bytes, local_received_bytes (this machine's, in a hosted run),
                   sent_bytes, received_bytes (all workers, so far), seconds (world time); if the task reports it,
                   accuracy (0 to 1) and its own metrics; if it judges whole samples, loss and tokens_per_s count those
     eval          step, loss (held-out, nats per token), baselines, consensus (workers' distance from their mean),

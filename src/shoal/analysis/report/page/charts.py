@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shoal.analysis.report.page.content import Told
-from shoal.analysis.report.task_metrics import metrics_in
+from shoal.analysis.report.task_metrics import metrics_in, sample_name
 from shoal.core.tasks import described_task
 from shoal.tasks._base import Metric
 
@@ -28,7 +28,8 @@ def loss_chart(content: Told) -> dict[str, Any] | None:
     first = min(logged, default=math.inf)
     earlier = {done: loss for done, loss in content.reported.training.items() if done < first}
     task = described_task(content.prepared.job.model.task, content.prepared.job.base)
-    unit = f"{task.loss_unit} per {task.sample_name or 'token'}"
+    sample = task.sample_name or sample_name(content.prepared.job.model.task, content.prepared.plan.tokens_per_sample)
+    unit = f"{task.loss_unit} per {sample or 'token'}"
     return _chart(content, {"training": earlier | logged, "held-out": content.held_out}, unit)
 
 
