@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 
 QUIET_S = 3.0
 """The time without output after which a log is told of a new activity."""
+
+REMEMBERED = 4
+"""Activities that are not printed again, since some alternate."""
 
 SWITCH_NOW_HINT = """\
   these can change only together with the algorithm: to try them, press Ctrl-C twice before the next checkpoint, and
@@ -49,7 +53,7 @@ class Heartbeat:
         self._over = Event()
         self._began = time.monotonic()
         self._silence = silence or Silence()
-        self._known = ""
+        self._known = deque[str](maxlen=REMEMBERED)
         self._thread = Thread(target=self._beat, name="heartbeat", daemon=True)
 
     def __enter__(self) -> Heartbeat:
@@ -63,7 +67,7 @@ class Heartbeat:
     def reset(self) -> None:
         """Call this when something else was printed, which makes the present activity known."""
         self._silence.since = time.monotonic()
-        self._known = self._activity()
+        self._known = deque([self._activity()], maxlen=REMEMBERED)
 
     def _beat(self) -> None:
         delay = self._silence.since + QUIET_S - time.monotonic()
@@ -72,8 +76,8 @@ class Heartbeat:
             if delay > 0:
                 continue
             delay = QUIET_S / 10
-            if (activity := self._activity()) != self._known:
-                self._known = activity
+            if (activity := self._activity()) not in self._known:
+                self._known.append(activity)
                 self._silence.since = time.monotonic()
                 self._say(f"{activity} ({clock(time.monotonic() - self._began)})")
 

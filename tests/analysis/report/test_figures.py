@@ -26,3 +26,15 @@ def test_steps_and_the_summary_count_alike(tmp_path, task, tokens, unit):
         assert f"4 {unit}s/s" in text
         assert "65 MB" in text
         assert ("token" in text.replace(str(tmp_path), "")) == (task == "causal-lm")
+
+
+def test_a_wait_for_another_stage_is_shown_only_in_an_unusually_long_step():
+    now = 0.0
+    progress = Progress(clock=lambda: now, started=0.0, steps=12, cause="waiting for b, which is computing")
+    progress(Report(kind="activity", fields={"phase": "training", "step": 0}))
+    now = 16.0
+    progress(Report(kind="activity", fields={"phase": "training", "step": 1}))
+    now = 35.0
+    assert progress.activity == "training: step 2 of 12"
+    now = 50.0
+    assert progress.activity == progress.cause

@@ -30,6 +30,8 @@ from shoal.utils.units import show_seconds
 
 UNPRINTED = ("sample", "done", "members", "refused", "privacy")
 """Reports that may print no line."""
+USUAL_WAIT_S = 10.0
+"""Within a step, waits for other members are ordinary until it has taken this long, and twice as long as the first."""
 SERVING = "ready for `shoal chat` until Ctrl-C"
 HANDING_OVER = "the run has finished; members that join now get its model, until Ctrl-C"
 
@@ -105,6 +107,7 @@ class Progress:
     """What the reporting worker has last begun."""
     first_step_s: float | None = None
     """The wall-clock time of the first step since the run started or resumed."""
+    _doing_since: float = field(default=0.0, init=False)
     _first_step_began: tuple[int, float] | None = field(default=None, init=False)
     _timed_from: tuple[int, float] | None = field(default=None, init=False)
     """Step and wall-clock time of the first step report since the start or the last membership change."""
@@ -181,6 +184,7 @@ class Progress:
 
     def _begin(self, activity: Activity) -> None:
         self.doing = activity
+        self._doing_since = self.clock()
         if self._first_step_began is None:
             if activity.phase == "training":
                 self._first_step_began = activity.step, self.clock()
@@ -198,10 +202,18 @@ class Progress:
         return self.step if self.doing is None else max(self.step, self.doing.step)
 
     @property
+    def unusual_cause(self) -> str:
+        """`cause`, unless it is a wait that every step has."""
+        if self.doing is None or not self.cause.startswith("waiting for"):
+            return self.cause
+        usual_s = max(USUAL_WAIT_S, 2 * (self.first_step_s or USUAL_WAIT_S))
+        return self.cause if self.clock() - self._doing_since > usual_s else ""
+
+    @property
     def activity(self) -> str:
         """What the workers are doing, according to their reports."""
         doing = "" if self.doing is None else _activity_text(self.doing, self.steps)
-        if self.waiting or not doing.startswith(self.cause):
+        if self.waiting or not doing.startswith(self.unusual_cause):
             return self.waiting or self.cause
         if self.started is None:
             return "starting the workers and loading the model"
@@ -326,7 +338,7 @@ class Live(Plain):
         if p.privacy:
             figures.add_row("privacy", epsilon_text(p.privacy))
         lines = [Text(f"work   {_work(p)}")] if p.recent.shares else []
-        if p.waiting or p.cause:
+        if p.waiting or p.unusual_cause:
             lines.append(Text(p.activity, style="bold"))
         elif p.doing is not None and p.doing.phase != "training":
             lines.append(Text(f"{p.activity} …", style="dim"))
