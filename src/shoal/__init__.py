@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 compat.install()
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
-PROTOCOL = 3
+PROTOCOL = 4
 """Peers with the same protocol can train together, whatever their `__version__`. Increase it when a message, job or
 plan that peers exchange changes its format or meaning. docs/formats.md lists the releases' protocols."""
 

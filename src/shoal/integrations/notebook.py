@@ -33,9 +33,6 @@ Data = PathLike | Iterable[PathLike] | Iterable[Mapping[str, Any]] | Mapping[str
 """Files, folders or globs; or texts or records, such as a list of dicts, a pandas table, or a ``Dataset`` or
 ``DatasetDict`` of the `datasets` library."""
 
-_STOP_S = 60.0
-"""Time that an interrupted run gets to save its checkpoint."""
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finetuned:
@@ -193,7 +190,8 @@ def _run(arguments: Sequence[str], on_line: Callable[[str], object]) -> None:
         except BaseException:
             interrupt(process)
             try:
-                on_line(process.communicate(timeout=_STOP_S)[0])
+                for line in process.stdout:  # the command has deadlines of its own
+                    on_line(line)
             finally:
                 kill_group(process.pid)
             raise

@@ -41,6 +41,7 @@ KEPT: Mapping[str, Any] = {
     "compress.factor": None,
     "run.precision": None,
     "run.on_failure": None,
+    "run.stop_grace": None,
     "run.collective": None,
     "run.fast_links": "never",
     "run.divergence_limit": 0.0,

@@ -209,6 +209,10 @@ class EarlyHead(Mixing, Protocol):
 class Lagging(Mixing, Protocol):
     """An algorithm with the `lags` trait."""
 
+    async def decide(self, t: int) -> None:
+        """Step ``t + 1`` was dropped. Wait until the gate has decided on step `t`, so that `rewind` keeps it."""
+        ...
+
     async def rewind(self, t: int) -> int:
         """A failure has interrupted step `t`. Go back to the last update that all replicas share; returns the number
         of steps that it contains."""

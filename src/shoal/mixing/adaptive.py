@@ -86,6 +86,8 @@ class Adaptive(Base):
         """Bucket → a step, and its sum that is not applied yet."""
         self._free: dict[Key, Tensor] = {}
         """Buffers of applied sums. They are reused, because on a CPU new memory costs more than a copy."""
+        self._sent_at: dict[Key, int] = {}
+        """Bucket → the step of its latest sum."""
         self._first: int | None = None
         self._last = 0
         self._scale = 0.0
@@ -114,6 +116,7 @@ class Adaptive(Base):
             "swap", partial(self._copy, block), 2.0 * block.wire_nbytes, timing=block.wire
         )
         self._flight[block.key] = self.world.spawn(self._reduce(block, local_gradient, t), "reduce")
+        self._sent_at[block.key] = t
         if total is not None:
             await self._clip(block, total, t - 1)
         await self.compute("update", partial(self._step_ahead, block), 2.0 * block.update_bytes + 4.0 * block.nbytes)
@@ -130,6 +133,14 @@ class Adaptive(Base):
     async def leave(self) -> None:
         await self.settle()
         await self._spares.leave()
+
+    async def decide(self, t: int) -> None:
+        async def clip(block: Block) -> None:
+            if block.key in self._flight and self._sent_at[block.key] == t:  # otherwise `update` has taken it
+                await self._clip(block, await self._flight.pop(block.key), t)
+
+        for task in [self.world.spawn(clip(block), "update") for block in self.blocks]:
+            await task
 
     async def rewind(self, t: int) -> int:
         decided = self.gate.decided

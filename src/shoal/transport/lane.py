@@ -36,6 +36,8 @@ class Job(Generic[T]):
             self.done.cancel()
         else:
             await asyncio.wait([self.done])
+            if not self.done.cancelled():
+                self.done.exception()  # mark it as retrieved
 
 
 class Lane:

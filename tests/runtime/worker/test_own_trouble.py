@@ -156,7 +156,6 @@ def test_no_room_is_made_at_the_cost_of_the_last_intact_checkpoint(tmp_path: Pat
 def test_member_that_is_stopped_during_anothers_stall_saves_in_time(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its launcher kills it after ``run.stop_grace``."""
     members = members_of("all-reduce", make_job, tmp_path, "run.checkpoint_every=0", 'run.stop_grace="6 s"')
     advance = Training.advance
 

@@ -102,7 +102,7 @@ class Run(Table):
         description="Longest wait for an expected message from a live peer. Raise it if the slowest worker needs more.",
     )
     stop_grace: Seconds = Field(
-        default=30.0, gt=0, description="Time that workers get after Ctrl-C to save a checkpoint before being killed."
+        default=30.0, gt=0, description="After Ctrl-C, workers that do not respond for this long are killed."
     )
     sample: int = Field(
         default=0,

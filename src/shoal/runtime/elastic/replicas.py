@@ -133,6 +133,11 @@ class Replicas(Membership):
             self._departing = True
             self._world.depart()
 
+    def dropped(self) -> None:
+        if self._run_options.should_stop():
+            self._departing = True
+            self._world.depart()
+
     @contextmanager
     def watching(self) -> Iterator[None]:
         hosted = self._run_options.local_workers is not None
@@ -145,7 +150,7 @@ class Replicas(Membership):
 
     async def _leave_in_time(self) -> None:
         """Abort the attempt if this member was asked to stop but is kept from leaving, by a member that stalls or is
-        receiving the model. It then has time to save before its launcher kills it."""
+        receiving the model."""
         world = self._world
         while not self._run_options.should_stop():
             await world.sleep(POLL_S)

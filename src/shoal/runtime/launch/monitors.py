@@ -1,7 +1,8 @@
-"""Monitors of a worker's machine: the peak memory of its process, and the free space on its disk."""
+"""Monitors of a worker: its peak memory, its activity, its progress while it stops, and the free space on its disk."""
 
 from __future__ import annotations
 
+import asyncio
 import math
 import shutil
 import time
@@ -17,14 +18,16 @@ from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
 from shoal.utils.gpu import peak_bytes
 from shoal.utils.system import resident_bytes
-from shoal.utils.text import size
-from shoal.utils.trace import Event
+from shoal.utils.text import clock, size
+from shoal.utils.trace import Event, Trace
 
 MEMORY_EVERY_S = 10.0
 """Interval between measurements of the peak memory."""
 MIN_GROWTH = 1.01
 """Factor by which a peak must grow to be logged again."""
 ACTIVITY_EVERY_S = 0.2
+STOP_POLL_S = 0.2
+STOPPING_EVERY_S = 10.0
 DISK_EVERY_S = 1.0
 """The least time between two looks at the disk."""
 
@@ -124,3 +127,21 @@ class DiskWatch:
             )
             self._on_report(Report(kind="unsaved", fields={"step": step, "text": text}))
         self._warned = short
+
+
+async def report_stopping(
+    job: Job, trace: Trace, should_stop: Callable[[], bool], on_report: Callable[[Report], None]
+) -> None:
+    """Report regularly that a worker which was asked to stop is still at work, which renews its ``run.stop_grace``.
+    This ends once it has neither computed nor communicated for ``run.wait_deadline``."""
+    while not should_stop():  # noqa: ASYNC110 - a signal handler sets it
+        await asyncio.sleep(STOP_POLL_S)
+    began = active_at = time.monotonic()
+    spans = 0
+    while time.monotonic() < active_at + job.run.wait_deadline:
+        await asyncio.sleep(min(STOPPING_EVERY_S, job.run.stop_grace / 3))
+        if spans != len(trace.spans) + trace.dropped:
+            spans = len(trace.spans) + trace.dropped
+            active_at = time.monotonic()
+        text = f"still stopping ({clock(time.monotonic() - began)}); a second Ctrl-C quits without a checkpoint"
+        on_report(Report(kind="waiting", fields={"steps": job.run.steps, "text": text}))

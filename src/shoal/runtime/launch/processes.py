@@ -112,7 +112,8 @@ def launch(
     Args:
         folder: holds the job, the cluster and the plan; gets the logs.
         threads: per worker.
-        stop_grace: seconds that the workers have after a signal; a second signal ends the wait.
+        stop_grace: seconds that the workers have after a signal, and after each report that they are still stopping.
+            A second signal ends the wait.
         resume: the workers continue from the folder's last complete checkpoint.
         tell: receives the leader's reports.
         command: peer → argument vector of its process; None is `shoal.runtime.launch.child`.
@@ -213,7 +214,9 @@ class _Supervisor:
         self._lines = queue.Queue[tuple[_Child, bytes]]()
         self._readers: dict[str, threading.Thread] = {}
         self._forwarded = False
-        self._joining = open_run  # until a worker begins to train or becomes a spare
+        self._open_run = open_run
+        self._has_begun = False  # to train, or to be a spare
+        self._stop_deadline = math.inf
         self._deadline = math.inf
         self._signalled_at = math.inf
 
@@ -229,12 +232,12 @@ class _Supervisor:
             self._handle_lines(TICK)
             self._reap()
             self._pass_on_signals()
-            if time.monotonic() >= self._deadline or self._abandons_join:
+            if time.monotonic() >= min(self._deadline, self._stop_deadline) or self._abandons_join:
                 self.kill_all()
 
     @property
     def _abandons_join(self) -> bool:
-        return self._joining and time.monotonic() >= self._signalled_at + JOINER_GRACE
+        return self._open_run and not self._has_begun and time.monotonic() >= self._signalled_at + JOINER_GRACE
 
     def kill_all(self) -> None:
         """End every process that is left, at once, and close the pipes."""
@@ -257,7 +260,7 @@ class _Supervisor:
         if (self._signals.asked or leaving) and not self._forwarded:
             self._forwarded = True
             self._signalled_at = time.monotonic()
-            self._end_within(self._grace)
+            self._stop_deadline = self._signalled_at + self._grace
             for child in self._children:
                 if not child.ended:
                     system.terminate(child.process.pid, child.process.stdin)
@@ -285,7 +288,9 @@ class _Supervisor:
 
     def _handle(self, child: _Child, message: Message | None) -> None:
         if isinstance(message, Report):
-            self._joining = self._joining and message.kind not in ("start", "plan")
+            self._has_begun = self._has_begun or message.kind in ("start", "plan")
+            if self._forwarded and self._has_begun and message.kind == "waiting":
+                self._stop_deadline = time.monotonic() + self._grace
             if self._tolerant and message.kind == "members" and child.kill_at == math.inf:
                 for other in (c for c in self._children if c.peer not in message.fields["peers"]):
                     other.kill_at = min(other.kill_at, time.monotonic() + self._grace)

@@ -31,7 +31,7 @@ from shoal.runtime.launch.log_reader import OF_A_STEP, REPLAYED
 from shoal.runtime.launch.logs import EventLog, event_line, last_session, read_events, span_file, write_spans
 from shoal.runtime.launch.mailbox import FolderMailbox
 from shoal.runtime.launch.messages import PlanTooLarge
-from shoal.runtime.launch.monitors import ActivityReports, DiskWatch, PeakMemory, checkpoint_bytes
+from shoal.runtime.launch.monitors import ActivityReports, DiskWatch, PeakMemory, checkpoint_bytes, report_stopping
 from shoal.runtime.launch.preparation import consent
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.preparation.resources import (
@@ -124,6 +124,15 @@ def run_session(
         consent.check_plan(proposed, consent.named_in(job), job.base)  # what the job names was allowed on joining
 
     async def program(world: ProcessWorld) -> Outcome:
+        if not world.open and peer != world.members.leader:
+            return await train(world)
+        reporting = world.spawn(report_stopping(job, trace, should_stop, tell), "report stopping")
+        try:
+            return await train(world)
+        finally:
+            reporting.cancel()
+
+    async def train(world: ProcessWorld) -> Outcome:
         if member is not None:
             member.attach(world)
         paths = _paths(world, prepared, hosted=member is not None)
@@ -146,6 +155,7 @@ def run_session(
             mailbox=mailbox,
             serve=job.run.serve,
             byte_s=0.0 if member is None else traffic_byte_s(job, plan, device),
+            drops_steps=world.can_abandon_transfers,
         )
 
     offer = own_device if member is None else less_launcher(prepared.cluster).device(peer)

@@ -54,6 +54,7 @@ class RunOptions:
     serve: bool
     local_workers: Collection[Peer] | None
     byte_s: float
+    drops_steps: bool = False
     background: Callable[[], AbstractContextManager[object]] = nullcontext
     shared_code: tuple[str, ...] = ()
     runs_shared_code: bool = True

@@ -16,6 +16,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.contributions import contribution, contribution_fields
+from shoal.runtime.loop.dropping import Dropping
 from shoal.runtime.loop.early_stopping import stops_early
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
 from shoal.runtime.loop.evaluation import Evaluator
@@ -99,6 +100,11 @@ class Training:
         )
         self.saver = membership.saver(epoch, self._on_saved, self._on_save_failed)
         self.stopping = membership.stopping(epoch, before)
+        self._dropping = self._new_dropping()
+
+    def _new_dropping(self) -> Dropping:
+        leaves_alone = self.world.open and not self._membership.reshards
+        return Dropping(self.world, self.parts, self.run_options, leaves_alone=leaves_alone)
 
     @property
     def peers(self) -> tuple[Peer, ...]:
@@ -123,7 +129,7 @@ class Training:
         for hook in self._hooks:
             await hook.begin_epoch(done)
         if self.baseline_due and (self.job.model.pretrained or self.job.model.weights):
-            await self._evaluator.evaluate(0)
+            await self._evaluate(0)
             if not self.history.baseline.batches and (sampler := self._sampler()) is not None:
                 self._show_activity(Activity("sampling", done))
                 with interlude(self.world, "samples"):
@@ -132,8 +138,25 @@ class Training:
             self.history.reported_at = self.world.now()  # start-up is excluded from the throughput
         if epoch.report_pending:
             await self._after_step(done)
+        elif self._evaluation_was_dropped(done):
+            self.history.evaluated = -1
+            await self._evaluate_and_save(done)
         if epoch.checkpoint_pending:
             await self._save(done)
+
+    def _evaluation_was_dropped(self, done: int) -> bool:
+        """Whether the choice of the best checkpoint lacks the evaluation after `done` steps."""
+        run = self.job.run
+        best = self.history.best
+        if not (run.keep_best and run.evaluation_period and done) or done % run.evaluation_period:
+            return False
+        can_drop = self.parts.loaded is not None and self.parts.mixing.traits.replicas_equal
+        return can_drop and not self.history.is_at_end(self.job) and (best is None or best.evaluated < done)
+
+    async def _evaluate(self, done: int) -> None:
+        """An evaluation that a stop may drop, unless the run is complete."""
+        evaluation = self._evaluator.evaluate(done)
+        await (evaluation if self.history.is_at_end(self.job) else self._dropping.evaluation(done, evaluation))
 
     async def begin_waiting(self) -> None:
         """Instead of `begin`, in an epoch with too few members."""
@@ -165,7 +188,7 @@ class Training:
         await self.parts.mixing.leave()
         if save:
             await self._save(self.history.done)
-        await self._flush()
+        await self.flush()
 
     async def end(self) -> None:
         """The run is over, or stopped: evaluate, save, and leave nothing in flight."""
@@ -185,7 +208,7 @@ class Training:
             await self._finish(done)
         if done > self.history.first or self._epoch.saves_last:
             await self._save(done)
-        await self._flush()
+        await self.flush()
         if self.saver is not None and self.saver.problem and self.saver.all_or_nothing:
             await self._retry_save(self.saver, done)
         if not stopped and (sampler := self._sampler()) is not None:
@@ -239,6 +262,7 @@ class Training:
         """After a `pause`, go on with `parts`, which have the same model and buckets."""
         self.parts = parts
         self._evaluator.parts = parts
+        self._dropping = self._new_dropping()
         self.saver = self._membership.saver(replace(self._epoch, parts=parts), self._on_saved, self._on_save_failed)
 
     async def mean_before(self, t: int) -> nn.Module:
@@ -261,7 +285,7 @@ class Training:
         for hook in self._hooks:
             await hook.prepare_step(t)
         self._show_activity(Activity("training", t))
-        tally = await self.parts.trainer.step(t)
+        tally = await self._dropping.step(t, self.parts.trainer.step(t))
         self.world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
         if self.parts.loaded is not None and not self.parts.loaded.task.objective:
             self.history.divergence.observe(tally, t, self.world.me, self.job, self.plan)
@@ -288,7 +312,7 @@ class Training:
         run = self.job.run
         if run.evaluation_period and done % run.evaluation_period == 0:
             with self.history.untimed(self.world):
-                await self._evaluator.evaluate(done)
+                await self._evaluate(done)
             if self.history.best is not None and self.history.best.step == done:
                 await self._save(done, model=self._evaluated_model())
         saved_by_end = self.history.is_at_end(self.job) and self._keeps_own_result
@@ -333,7 +357,7 @@ class Training:
             )
             self.tell(Report(kind="untrained", fields={"step": done, "text": text}))
 
-    async def _flush(self) -> None:
+    async def flush(self) -> None:
         """Wait for pending checkpoints and reports."""
         if self.saver is not None:
             with interlude(self.world, "checkpoints"):

@@ -81,6 +81,9 @@ class Membership(ABC):
     async def before_step(self) -> None:  # noqa: B027 - optional
         """Wait for whatever the next step needs."""
 
+    def dropped(self) -> None:  # noqa: B027 - optional
+        """This worker has dropped its step, because it or another was asked to stop. `recover` follows."""
+
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         """`error` has interrupted the epoch, and nothing of it runs any more. Complete or discard the step."""
         raise error

@@ -18,6 +18,7 @@ from shoal.data.accounting import accounting_of
 from shoal.errors import NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.loop.chat import Chat
+from shoal.runtime.loop.dropping import Dropped
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.interludes import interlude
@@ -65,7 +66,7 @@ class Run:
         """From loading the model to the last checkpoint."""
         await self._membership.prepare()
         try:
-            outcome = await (self._run_elastic() if self._world.open else self._run_epochs())
+            outcome = await (self._run_elastic() if self._world.open else self._run_fixed())
         except PeerError as error:
             self._interrupt_chat(error)
             raise
@@ -88,13 +89,36 @@ class Run:
                 hint += " while a member that has the model runs `shoal join` with its own folder and --serve"
         raise UserError(f"the last checkpoint could not be saved: {problem}", file=str(folder.checkpoints), hint=hint)
 
+    async def _run_fixed(self) -> Outcome:
+        """`_run_epochs`. If all workers drop a step, they save the state before it."""
+        if not self._run_options.drops_steps:
+            return await self._run_epochs()
+        with suppress(Dropped):
+            return await self._world.attempt(self._run_until_dropped())
+        assert self._training is not None
+        await self._training.parts.trainer.recover(self._history.done)
+        await self._training.end()
+        return await self._close()
+
+    async def _run_until_dropped(self) -> Outcome:
+        """`_run_epochs`, as an attempt that ends with all its tasks when work is dropped."""
+        try:
+            return await self._run_epochs()
+        except Dropped:
+            if self._world.open:
+                self._membership.dropped()
+                raise PeerLost(self._world.me, self._history.done, "has dropped the step") from None
+            assert self._training is not None
+            await self._training.flush()
+            raise
+
     async def _run_elastic(self) -> Outcome:
         """`_run_epochs`, again after each failure of another member."""
         world = self._world
         history = self._history
         while world.me in (await self._membership.regroup()).peers:
             try:
-                return await world.attempt(self._run_epochs())
+                return await world.attempt(self._run_until_dropped())
             except NotAdmitted:
                 world.rejoin()
             except PeerError as error:

@@ -105,6 +105,7 @@ class Trainer:
         self._tied = next((b for b in blocks if b.spec.head and mixing_of(mixing, b).traits.early_head), None)
         """The bucket whose dense gradient is summed early."""
         self._rate = rate
+        self._updates: dict[Any, Task[None]] = {}
         self._computed = 0.0
         self._seconds = 0.0
         self.hooks: Sequence[StepHook] = ()
@@ -121,6 +122,7 @@ class Trainer:
 
     async def step(self, t: int) -> Tally:
         """Run step `t`. Returns the replica's summed loss and target count at its last stage, and zeros elsewhere."""
+        self._updates = {}
         for hook in self.hooks:
             if not await hook.admits(self, t):
                 self.rested = joined([*self.rested, (t, t + 1)])
@@ -132,12 +134,17 @@ class Trainer:
             return Tally()
         return await self._train(due)
 
+    @property
+    def owes_gradients(self) -> bool:
+        """Whether the step in progress cannot count without further passes of this worker."""
+        return self.shares[self.pipeline.route.name] > 0 and len(self._updates) < len(self._blocks)
+
     async def _train(self, t: int) -> Tally:
         if self.world.numeric:
             self._prepare_step(t)
         tally = self.pipeline.computed = Tally()
         self.pipeline.loss_scale = await self._gate.loss_scale(t)
-        updates: dict[Any, Task[None]] = {}
+        updates = self._updates
 
         def ready(key: Hashable) -> None:
             if self._tied is not None and key == head_key(self._tied.key):

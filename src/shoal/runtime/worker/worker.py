@@ -76,12 +76,14 @@ async def work(
     serve: bool = False,
     local_workers: Collection[Peer] | None = None,
     byte_s: float = 0.0,
+    drops_steps: bool = False,
 ) -> Outcome:
     """Train as one peer of a run.
 
     `should_stop` is polled between steps. When it is true at any peer, all peers stop after the same step, save once
     and return. They do the same after `last_step`. They also save on a timer, or after the steps in `saves`. Without a
-    `folder` nothing is written. The spent privacy budget is kept in `ledger`, by default in `folder`.
+    `folder` nothing is written. The spent privacy budget is kept in `ledger`, by default in `folder`. With
+    `drops_steps` at all peers, `should_stop` is also polled during a long step, which is then dropped.
 
     In an elastic run `should_stop` makes only this peer leave; the last peer saves and stops. Members that hold parts
     of the model replan at each change: `cluster` describes at least this peer's device, `weights` fetches its stages'
@@ -119,6 +121,7 @@ async def work(
         serve=serve,
         local_workers=local_workers,
         byte_s=byte_s,
+        drops_steps=drops_steps,
     )
     if scoring is None:
         return await _run(world, job, plan, run_options, history, pace)

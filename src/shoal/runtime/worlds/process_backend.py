@@ -66,6 +66,8 @@ class Backend:
         self._fail = fail
         self._engine: Engine | None = None
         self._leaves_in_order = False
+        self.is_used = False
+        """Whether any peer of the rendezvous may use torch.distributed."""
         self.paths = ""
         self.transfers: Transfers | None = None
 
@@ -82,6 +84,7 @@ class Backend:
         if everywhere and not nccl:  # one engine serves all peers, and Gloo cannot send from a GPU
             facts = {peer: replace(one, backend="") if one.gpu else one for peer, one in facts.items()}
         groups = fast_links.fast_groups(facts)
+        self.is_used = everywhere or bool(groups)
         group = next((group for group in groups if self._me in group), ())
         self.paths = fast_links.describe(facts, "streams" if self._elastic else self._settings.transport)
         if everywhere:

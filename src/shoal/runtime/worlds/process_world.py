@@ -168,6 +168,11 @@ class ProcessWorld(PeerWorld):
         """As `Backend.paths`."""
         return self._backend.paths
 
+    @property
+    def can_abandon_transfers(self) -> bool:
+        """Only a change of membership gives up the incomplete operations of torch.distributed."""
+        return self.open or not self._backend.is_used
+
     def link(self, to: Peer) -> Link:
         """The predicted link, or else an infinitely fast one, with the measured latency if there is one."""
         known = self._predicted.get(to, Link(0.0, float("inf")))

@@ -58,6 +58,8 @@ class Recording:
     @property
     def last_step(self) -> int:
         """The step after which the replay stops: the agreed last step, or the one in which the run ended."""
+        if dropped := [event.fields["step"] for event in self.events_of("dropped")]:
+            return min(dropped) - 1
         return max((e.fields["step"] for e in self.events_of("stopping")), default=self.steps_done)
 
     @property

@@ -158,7 +158,7 @@ class Driver:
             if self._signals.first is not None and not stopping:
                 stopping = True
                 deadline = time.monotonic() + job.run.stop_grace + FAILURE_SECONDS
-                _show("stderr", "stopping after this step; press Ctrl-C again to stop at once\n")
+                _show("stderr", "stopping; press Ctrl-C again to stop at once\n")
                 for rank in running:
                     self._tasks[rank].send(signal=signal.Signals(self._signals.first).name)
             rank, message = self._next()
@@ -166,6 +166,8 @@ class Driver:
                 continue
             if "text" in message:
                 _show(message["stream"], message["text"])
+                if stopping:  # ranks that are still at work say so
+                    deadline = time.monotonic() + job.run.stop_grace + FAILURE_SECONDS
                 continue
             status = message.get("status", -signal.SIGKILL)
             statuses[rank] = status

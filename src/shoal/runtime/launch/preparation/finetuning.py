@@ -172,8 +172,6 @@ def choose(
     _choose_evaluations(draft, corpus, stored)
     if task.defaults.sample_tokens:
         draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
-    if task.makes_batches:
-        draft.default("run.stop_grace", "10 min", "Ctrl-C waits for the step, which takes long if it generates")
     if resumed is None:
         _choose_trained_tokens(draft, corpus)
     draft.job()  # checks the chosen values against the given ones
