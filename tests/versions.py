@@ -1,12 +1,13 @@
-"""Run the smoke tests on the oldest and the newest supported torch and Python.
+"""Test Shoal with the versions that users get: the newest, the lowest that it declares, and those of Google Colab.
 
     make versions
-    make versions ARGS="--only torch-2.10 --envs ~/shoal-envs"
+    make versions ARGS="--only lowest --envs ~/shoal-envs"
 
-Each environment gets its torch first, as a user's would have it. Shoal's wheel must then install without changing that
-torch, train the first example, pass the tests with the marker ``smoke``, and share a pool with this Python. The
-environments are kept for the next time; the one with the newest torch takes 6 GB. The other needs micromamba, mamba or
-conda, for its Python.
+Each environment gets its packages first, as a user's would have them. Shoal's wheel must then install without changing
+torch. It must fine-tune a published model, chat and train a pipeline without stray output, pass the tests with the
+marker ``smoke``, and share a pool with this Python.
+
+This needs micromamba, mamba or conda. The environments are kept for the next time; the newest takes 6 GB.
 """
 
 # ruff: noqa: T201
@@ -14,17 +15,29 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from dataclasses import dataclass
 from pathlib import Path
+from typing import IO
 
 from shoal.analysis.doctor.devices import NEWEST_TESTED_TORCH, OLDEST_TORCH
 
 ROOT = Path(__file__).resolve().parent.parent
-OLDEST_PYTHON, NEWEST_PYTHON = "3.11", "3.14"
+EXTRAS = ("hf", "open")
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+PROGRESS = re.compile(r".* \(\d+:\d\d\)|(downloading|asking the Hub for) .*")
+"""The lines that a command may write to standard error."""
+COLAB = (
+    *("accelerate==1.14.0", "filelock==3.32.3", "huggingface_hub==1.27.0", "networkx==3.6.1", "numba==0.61.2"),
+    *("numpy==2.1.3", "peft==0.20.0", "pillow==11.3.0", "psutil==5.9.5", "pydantic==2.13.4", "rich==13.9.4"),
+    *("safetensors==0.8.0", "tokenizers==0.22.2", "torchao==0.10.0", "transformers==5.15.0", "typer==0.27.1"),
+)
+"""As of August 2026."""
 TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis")
 DEADLINE_S = 1800
 """For each command."""
@@ -40,26 +53,47 @@ class CheckFailed(Exception):
 
 @dataclass(frozen=True, kw_only=True)
 class Versions:
-    """An environment. With `conda`, Python and a CPU build of torch come from conda-forge; else torch from PyPI."""
+    """An environment. Its Python comes from conda-forge.
 
-    torch: str
+    Args:
+        torch: the release of conda-forge's CPU build; None for the newest that pip finds.
+        packages: installed before Shoal.
+    """
+
     python: str
-    conda: bool
+    torch: str | None = None
+    packages: tuple[str, ...] = ()
+
+
+def lowest_bounds() -> tuple[str, ...]:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    declared = project["dependencies"] + [each for extra in EXTRAS for each in project["optional-dependencies"][extra]]
+    return tuple(each.replace(">=", "==") for each in declared if not each.startswith("torch>"))
 
 
 OLDEST, NEWEST = (f"{major}.{minor}" for major, minor in (OLDEST_TORCH, NEWEST_TESTED_TORCH))
 ENVIRONMENTS = {
-    f"torch-{OLDEST}": Versions(torch=OLDEST, python=NEWEST_PYTHON, conda=True),
-    f"torch-{NEWEST}": Versions(torch=NEWEST, python=OLDEST_PYTHON, conda=False),
+    "newest": Versions(python="3.14"),
+    "lowest": Versions(python="3.11", torch=OLDEST, packages=lowest_bounds()),
+    "colab": Versions(python="3.13", torch="2.11", packages=COLAB),
 }
 
 
-def run(*command: object, cwd: Path = ROOT, capture: bool = False, **variables: str) -> str:
+def run(
+    *command: object, cwd: Path = ROOT, capture: bool = False, stderr: IO[str] | None = None, **variables: str
+) -> str:
     words = [str(word) for word in command]
     stdout = subprocess.PIPE if capture else None
     try:
         done = subprocess.run(
-            words, cwd=cwd, env=OWN_PACKAGES_ONLY | variables, stdout=stdout, text=True, timeout=DEADLINE_S, check=True
+            words,
+            cwd=cwd,
+            env=OWN_PACKAGES_ONLY | variables,
+            stdout=stdout,
+            stderr=stderr,
+            text=True,
+            timeout=DEADLINE_S,
+            check=True,
         )
     except subprocess.SubprocessError as error:
         raise CheckFailed(str(error)) from None
@@ -81,15 +115,37 @@ def program(*names: str) -> str:
 def provide(versions: Versions, folder: Path) -> Path:
     """Create the environment in `folder` unless it exists, and return its Python."""
     python = folder / "bin" / "python"
-    if not python.exists() and versions.conda:
-        packages = f"python={versions.python}", f"pytorch-cpu={versions.torch}", "pip"
+    if not python.exists():
+        packages = [f"python={versions.python}", "pip"]
+        if versions.torch is not None:
+            packages.append(f"pytorch-cpu={versions.torch}")
         channel = "--override-channels", "--channel", "conda-forge"
         run(program("micromamba", "mamba", "conda"), "create", "--quiet", "--yes", "-p", folder, *channel, *packages)
-    elif not python.exists():
-        run(program(f"python{versions.python}"), "-m", "venv", folder)
-    if not versions.conda:
-        install(python, f"torch=={versions.torch}.*")
+    install(python, *(versions.packages if versions.torch else ("--upgrade", "torch")))
     return python
+
+
+def check_commands(shoal: Path) -> None:
+    """Nothing but progress may appear on standard error or in a worker's log."""
+    example = ROOT / "examples" / "finetune"
+    brief = ("--steps=2", "--set=batch.size=2", "--set=run.eval_batches=1", "--set=run.sample=0")
+    commands = (
+        ("finetune", MODEL, example / "bookings.jsonl", *brief),
+        ("chat", "runs/bookings", "A table for two", "--max-tokens=4"),
+        ("train", example / "job.toml", *brief),
+    )
+    with tempfile.TemporaryDirectory() as scratch:
+        errors = Path(scratch, "errors.log")
+        for words in commands:
+            try:
+                with errors.open("w") as file:
+                    run(shoal, *words, cwd=Path(scratch), stderr=file)
+            finally:
+                lines = [line for log in Path(scratch).rglob("*.log") for line in log.read_text().splitlines()]
+                stray = [line for line in lines if not PROGRESS.fullmatch(line)]
+                print(*stray, sep="\n", file=sys.stderr)
+            if stray:
+                raise CheckFailed(f"shoal {words[0]} has stray output")
 
 
 def installed_torch(python: Path) -> str:
@@ -104,15 +160,13 @@ def check(versions: Versions, folder: Path, wheel: Path, pytest_arguments: list[
     """
     python = provide(versions, folder)
     torch = installed_torch(python)
-    if not torch.startswith(f"{versions.torch}."):
-        raise CheckFailed(f"{folder} has torch {torch}; delete it")
+    if not torch.startswith(f"{versions.torch or NEWEST}."):
+        raise CheckFailed(f"{folder} has torch {torch}; delete it, or update NEWEST_TESTED_TORCH")
     install(python, "--force-reinstall", "--no-deps", wheel)  # an earlier wheel has the same version
-    install(python, f"{wheel}[hf,open]", *TEST_TOOLS)
+    install(python, f"{wheel}[{','.join(EXTRAS)}]", *TEST_TOOLS)
     if (after := installed_torch(python)) != torch:
         raise CheckFailed(f"installing Shoal replaced torch {torch} with {after}")
-    with tempfile.TemporaryDirectory() as scratch:
-        job = ROOT / "examples" / "first-light" / "job.toml"
-        run(folder / "bin" / "shoal", "train", job, "--steps", 4, "--runs", scratch, cwd=Path(scratch))
+    check_commands(folder / "bin" / "shoal")
     files = [file for file in sorted((ROOT / "tests").rglob("test_*.py")) if b"mark.smoke" in file.read_bytes()]
     run(python, "-m", "pytest", "-p", "no:cacheprovider", "-m", "smoke and not slow", *files, *pytest_arguments)
     run(sys.executable, "-m", "pytest", "tests/cli/test_mixed_torch.py", SHOAL_OTHER_PYTHON=str(python))

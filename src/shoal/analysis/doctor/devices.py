@@ -20,7 +20,7 @@ from shoal.utils.devices import GpuInfo, gpus, has_nvidia_driver, listed_gpus, t
 from shoal.utils.installation import pip_command, replace_torch_hint
 from shoal.utils.units import show_bytes
 
-OLDEST_TORCH, NEWEST_TESTED_TORCH = (2, 10), (2, 14)
+OLDEST_TORCH, NEWEST_TESTED_TORCH = (2, 10), (2, 16)
 LEAST_MEMORY = 2e9
 _NVIDIA, _DISPLAY = "0x10de", "0x03"
 
