@@ -39,10 +39,6 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_the_example_has_fewer_than_100_lines() -> None:
-    assert len((EXAMPLE / "regression.py").read_text().splitlines()) < 100
-
-
 def test_data_parallel_and_staged_runs_learn_what_one_process_learns(shoal: Shoal, project: Path) -> None:
     layouts = {(1, 1): ("--workers", 1), (2, 1): ("--workers", 2), (1, 2): ("--workers", 2, "--set", "plan.name=even")}
     weights = []

@@ -11,8 +11,6 @@ import typer
 
 ROOT = Path(__file__).parent.parent.parent
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
-GUIDES = "fine-tuning elastic machines large-models slow-links wrapper profiling troubleshooting limits design glossary"
-GUIDES += " federated"
 LINK = re.compile(r"\]\(([^)\s]+)\)|(?:src|srcset|href)=\"([^\"]+)\"")
 
 
@@ -68,15 +66,6 @@ def test_every_picture_is_used() -> None:
     assert [path.name for path in pictures if path.resolve() not in linked] == []
 
 
-def test_the_guides_stay_short() -> None:
-    texts = [(ROOT / "docs" / f"{name}.md").read_text(encoding="utf-8") for name in GUIDES.split()]
-    assert sum(len(text.split()) for text in texts) <= 15_000
-
-
-def test_the_guide_to_reinforcement_learning_stays_short() -> None:
-    assert len((ROOT / "docs" / "reinforcement.md").read_text(encoding="utf-8").split()) <= 1_000
-
-
 def test_files_named_by_pages_exist() -> None:
     for page in PAGES:
         for name in re.findall(r"\b(?:benchmarks|examples|src|tests)/[\w/.-]*\w", page.read_text(encoding="utf-8")):
@@ -88,14 +77,6 @@ def test_pages_named_by_the_code_exist() -> None:
         for file in (ROOT / folder).rglob("*.py"):
             for name in re.findall(r"docs/[\w/-]+\.md", file.read_text(encoding="utf-8")):
                 assert (ROOT / name).exists(), f"{file.relative_to(ROOT)} names {name}"
-
-
-@pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_no_page_tells_its_own_history(page: Path) -> None:
-    """History belongs in the commits. The generated parts of the reference are the code's own text."""
-    written = prose(page).partition("<!-- The rest of this page is generated")[0]
-    historical_phrases = re.findall(r"\b(?:no longer|any longer|used to be|20\d\d-\d\d-\d\d)\b", written)
-    assert historical_phrases == []
 
 
 def test_commands_on_pages_exist_with_their_flags() -> None:

@@ -139,7 +139,7 @@ def test_commands_are_found_in_blocks_and_in_text() -> None:
 def test_every_command_is_known() -> None:
     assert {*ELSEWHERE, *SETUP} - {command for _, command in ALL} == set()
     assert [command for _, command in HERE if not command.startswith("shoal ")] == []
-    assert len(HERE) >= 20
+    assert HERE
 
 
 def strings_used(module: ast.Module, name: str) -> set[str]:

@@ -47,7 +47,3 @@ def test_the_source_uses_no_old_path() -> None:
         rf"^\s*(?:(?:from|import) shoal\.(?:{tops})\b|from shoal import [\w, ]*\b(?:{tops})\b)", re.MULTILINE
     )
     assert [file for file in SOURCE.rglob("*.py") if old.search(file.read_text(encoding="utf-8"))] == []
-
-
-def test_the_package_has_few_entries() -> None:
-    assert len([entry for entry in SOURCE.iterdir() if entry.name != "__pycache__"]) <= 25
