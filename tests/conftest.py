@@ -32,7 +32,8 @@ for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHU
         signal.signal(number, usual)
 sys.path.insert(0, str(Path(__file__).parent))
 
-import forks  # noqa: E402 - it is in tests/
+import cpu_time  # noqa: E402 - it is in tests/
+import forks  # noqa: E402
 import soak  # noqa: E402
 import tiers  # noqa: E402
 
@@ -41,6 +42,7 @@ CAPTURING = {"graph", "worker"}
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(tiers)
+    config.pluginmanager.register(cpu_time)
     if config.option.markexpr != tiers.QUICK:  # whose real runs have no pretrained model
         forks.preload_pretrained()
     soak.thorough = "not slow" not in config.option.markexpr

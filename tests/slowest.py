@@ -1,4 +1,4 @@
-"""List the slowest files and tests of each tier, from the JUnit reports that the Makefile's test targets write.
+"""List each tier's files and tests with the most CPU time, from the JUnit reports of the Makefile's test targets.
 
 python tests/slowest.py build/durations --count 40
 """
@@ -18,13 +18,13 @@ def table(report: Path, count: int) -> Iterator[str]:
     files = defaultdict[str, list[float]](list)
     tests = defaultdict[str, list[float]](list)
     for case in ElementTree.parse(report).iter("testcase"):
-        seconds = float(case.attrib["time"])
+        seconds = sum(float(each.attrib["value"]) for each in case.iterfind(".//property[@name='cpu_s']"))
         file = case.get("file", "")
         function = case.attrib["name"].partition("[")[0].partition("@")[0]  # without parameters and xdist's group
         files[file].append(seconds)
         tests[f"{file}::{function}"].append(seconds)
     durations = [seconds for cases in files.values() for seconds in cases]
-    yield f"{report.stem}: {sum(durations):.1f} s in {len(durations)} cases"
+    yield f"{report.stem}: {sum(durations):.1f} CPU seconds in {len(durations)} cases"
     for heading, groups in (("file", files), ("test", tests)):
         yield f"\nseconds  cases  {heading}"
         for name, cases in sorted(groups.items(), key=lambda group: -sum(group[1]))[:count]:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+import cpu_time
 import slowest
 import tiers
 from offline import unavailable
@@ -91,13 +92,13 @@ def test_only_files_without_quick_tests_are_not_imported(tmp_path: Path, text: s
 def test_slowest_adds_up_cases_and_lists_the_slowest_first(tmp_path: Path) -> None:
     report = tmp_path / "quick.xml"
     report.write_text("""<testsuites><testsuite>
-        <testcase file="test_a.py" name="test_short" time="0.5"/>
-        <testcase file="test_a.py" name="test_long@group" time="3"/>
-        <testcase file="test_b.py" name="test_many[1]" time="2"/>
-        <testcase file="test_b.py" name="test_many[2]" time="2"/>
+        <testcase file="test_a.py" name="test_short"><property name="cpu_s" value="0.5"/></testcase>
+        <testcase file="test_a.py" name="test_long@group"><property name="cpu_s" value="3"/></testcase>
+        <testcase file="test_b.py" name="test_many[1]"><property name="cpu_s" value="2"/></testcase>
+        <testcase file="test_b.py" name="test_many[2]"><property name="cpu_s" value="2"/></testcase>
     </testsuite></testsuites>""")
     assert [line.split() for line in slowest.table(report, count=2)] == [
-        ["quick:", "7.5", "s", "in", "4", "cases"],
+        ["quick:", "7.5", "CPU", "seconds", "in", "4", "cases"],
         ["seconds", "cases", "file"],
         ["4.0", "2", "test_b.py"],
         ["3.5", "2", "test_a.py"],
@@ -105,3 +106,17 @@ def test_slowest_adds_up_cases_and_lists_the_slowest_first(tmp_path: Path) -> No
         ["4.0", "2", "test_b.py::test_many"],
         ["3.0", "1", "test_a.py::test_long"],
     ]
+
+
+@pytest.mark.system
+def test_a_test_is_named_for_the_cpu_time_of_its_processes(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cpu_time, "slowness", lambda: 0.1)
+    pytester.makepyfile("""
+        import subprocess, sys, time
+        def test_idle(): time.sleep(0.5)
+        def test_busy(): subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.5: pass"])
+    """)
+    result = pytester.runpytest_inprocess(plugins=[cpu_time])
+    result.stdout.fnmatch_lines(["* 1 over the budget*", "* s  *::test_busy"])
