@@ -1,4 +1,4 @@
-# Start with `make train` or `make test`. Each target installs what it needs, given Python 3.11 or newer.
+# Start with `make finetune` or `make test`. Each target installs what it needs, given Python 3.11 or newer.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -27,10 +27,10 @@ help: ## show this list
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit("Shoal needs Python 3.11 or newer; say which with: make PYTHON=python3.11" if sys.version_info < (3, 11) else 0)'
-	@$(PYTHON) -m venv $(VENV)
+	@$(PYTHON) -m venv $(VENV) || { rm -f $@; exit 1; }
 
 $(READY): pyproject.toml constraints.txt | $(BIN)/python
-	@echo "Installing Shoal into $(VENV) (about a minute the first time)"
+	@echo "Installing Shoal into $(VENV) (a few minutes the first time)"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt \
 		--editable '.[dev,hf,lightning,tensorboard,open,parquet,excel,exact,privacy,zstd,serve]'
 	@$(BIN)/python -c 'import torch._dynamo'
@@ -74,8 +74,9 @@ setup-apart: $(TRACKERS) $(BITSANDBYTES) $(LLAMA) $(JAVA)
 train: $(READY) ## train a small GPT on four local workers that gossip
 	@$(BIN)/shoal train examples/first-light/job.toml $(ARGS)
 
-finetune: $(READY) ## fine-tune a published model in two stages; downloads 270 MB once
-	@$(BIN)/shoal train examples/finetune/job.toml $(ARGS)
+finetune: $(READY) ## fine-tune a published model; downloads 270 MB once
+	$(BIN)/shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --epochs 1 $(ARGS)
+	@echo "Before you type a shoal command: source $(BIN)/activate"
 
 adapt: $(READY) ## adapt a small pretrained GPT to other text, on three heterogeneous workers
 	@$(BIN)/python examples/adapt/adapt.py $(ARGS)

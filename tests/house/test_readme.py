@@ -97,13 +97,14 @@ ELSEWHERE = {
 """Commands that are slow, wait for others or depend on the machine → a test of that subcommand with those flags."""
 SETUP = {
     "make setup": "it made the environment of this run",
-    "pip install -c constraints.txt '.[hf,open]'": "make setup installs these extras in the same way",
-    "pip install '.[hf,open]'": "make versions installs a wheel beside other torch releases",
-    "pip install '.[hf,open,privacy]'": "make setup installs these extras",
+    "source .venv/bin/activate": "Python's own",
+    'python -m pip install -c constraints.txt ".[hf,open]"': "make setup installs these extras in the same way",
+    'python -m pip install ".[hf,open]"': "make versions installs a wheel beside other torch releases",
+    'python -m pip install ".[hf,open,privacy]"': "make setup installs these extras",
     "make test": "this run",
     "make lint": "a part of make test",
     "make train": "tests run its job for fewer steps",
-    "make finetune": "tests/cli/test_finetuning.py runs its job for fewer steps",
+    "make finetune": "tests/cli/test_serve.py runs its command for fewer steps",
     "make adapt": "tests/integrations/test_examples.py runs it for two steps",
 }
 SMALL_JOB = """

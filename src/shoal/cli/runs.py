@@ -25,7 +25,7 @@ REPLAY_EXAMPLES = "\b\nExample:\n  shoal replay runs/job/1"
 EXPORT_EXAMPLES = """\
 \b
 Examples:
-  shoal export runs/job/1                           the newest checkpoint, into runs/job/1/export
+  shoal export runs/job/1                           the best or else the newest checkpoint, into runs/job/1/export
   shoal export runs/job/1 --step 100 --out trained
   shoal export runs/job/1 --layout huggingface      for from_pretrained
   shoal export runs/job/1 --merge                   the base model with the adapter merged in

@@ -1,0 +1,78 @@
+"""What the tricks of docs/design.md gain: `shoal finetune` with each of them turned off.
+
+    python benchmarks/tricks.py    about four minutes on two cores; needs Linux
+
+Each row is one command: six steps of LoRA on SmolLM2-135M with the README's data, in float32. A first command, which is
+not shown, fills the caches. The last line times iroh's copy of a message, and opens no connection.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from itertools import pairwise
+from pathlib import Path
+
+from shoal.transport.peering import engine
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+DATA = Path(__file__).resolve().parent.parent / "examples" / "finetune" / "bookings.jsonl"
+SETTINGS = ("run.precision=float32", "run.log_every=1", "run.sample=0", "data.held_out=0")
+PRELUDES = {
+    "with all": "",
+    "without tuned malloc": "import os; os.environ['SHOAL_TUNE_MALLOC'] = '0'",
+    "without the fork server": "ForkServer.start = lambda *_: None",
+    "without substituted attention": """
+begin = ForkServer.begin
+def begin_without():
+    from shoal.models.lean import attention
+    attention.install = lambda *_, **__: None
+    return begin()
+ForkServer.begin = begin_without
+""",
+}
+
+
+def measure(prelude: str, steps: int) -> str:
+    program = (
+        f"from shoal.runtime.launch.forkserver import ForkServer\n{prelude}\nfrom shoal.__main__ import run; run()"
+    )
+    options = [f"--steps={steps}", "--json", *(f"--set={setting}" for setting in SETTINGS)]
+    command = [sys.executable, "-c", program, "finetune", MODEL, str(DATA), *options]
+    with tempfile.TemporaryDirectory() as folder:
+        began = time.monotonic()
+        output = subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, timeout=1200, check=True).stdout
+        total_s = time.monotonic() - began
+        (log,) = Path(folder).glob("runs/*/1/events/*.jsonl")
+        peak_bytes = max(json.loads(line).get("host", 0) for line in log.read_bytes().splitlines())
+    reports = [json.loads(line) for line in output.splitlines()]
+    ends = [report["seconds"] for report in reports if report["kind"] == "step"]
+    step_s = statistics.median(end - start for start, end in pairwise(ends))
+    return f"start and exit {total_s - reports[-1]['seconds']:4.1f} s, step {step_s:.2f} s, {peak_bytes / 1e9:.2f} GB"
+
+
+def copy_speed_up() -> float:
+    binding = importlib.import_module("iroh.iroh_ffi")
+    message = os.urandom(1 << 22)
+    times = []
+    for _ in range(2):
+        builder = binding._UniffiRustBufferBuilder()
+        began = time.perf_counter()
+        builder.write(message)
+        times.append(time.perf_counter() - began)
+        builder.discard()
+        engine.hasten(binding)
+    return times[0] / times[1]
+
+
+if __name__ == "__main__":
+    measure("", steps=2)
+    for name, statements in PRELUDES.items():
+        print(f"{name:<30}  {measure(statements, steps=6)}", flush=True)
+    print(f"iroh copies {copy_speed_up():.0f} times as fast with memmove")
