@@ -29,7 +29,7 @@ from offline import offline  # noqa: E402  # pyright: ignore[reportMissingImport
 
 SAMPLE_S = 0.15
 DEADLINE_S = 900.0
-SHORT = ("--steps=3", "--set=run.eval_batches=1", "--set=run.sample=4", "--set=run.peer_deadline=60 s")
+SHORT = ("--set=run.eval_batches=1", "--set=run.sample=4", "--set=run.peer_deadline=60 s")
 
 
 class Member:
@@ -64,13 +64,13 @@ def tree_bytes(pid: int) -> int:
     return own + sum(map(tree_bytes, children))
 
 
-def measure(job: Path, memory: str, root: Path) -> list[Member]:
+def measure(job: Path, memory: str, steps: int, root: Path) -> list[Member]:
     """Run a host and a friend to the end."""
     model_cache = Path(os.environ.get("HF_HOME", Path.home() / ".cache" / "huggingface"))
     offer = f"--memory={memory}"
     deadline = time.monotonic() + DEADLINE_S
     with ExitStack() as stack:
-        host = Member(root / "host", model_cache, "host", str(job.resolve()), offer, *SHORT)
+        host = Member(root / "host", model_cache, "host", str(job.resolve()), offer, f"--steps={steps}", *SHORT)
         stack.callback(host.process.kill)
         members = [host]
         while None in (statuses := [member.process.poll() for member in members]) and not any(statuses):
@@ -91,11 +91,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("job", nargs="?", type=Path, default=ROOT / "examples" / "finetune" / "job.toml")
     parser.add_argument("--memory", default="800 MB")
+    parser.add_argument("--steps", type=int, default=3)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as root, offline() as inside:
         if not inside:
             sys.exit("this needs a network namespace of its own")
-        members = measure(options.job, options.memory, Path(root))
+        members = measure(options.job, options.memory, options.steps, Path(root))
     for member in members:
         print(f"{member.name}: {size(member.peak_bytes)} of {options.memory}")
     sys.exit(any(member.peak_bytes > byte_count(options.memory) for member in members))

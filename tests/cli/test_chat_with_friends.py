@@ -100,7 +100,6 @@ def test_members_chat_while_they_train_and_after_resuming_to_serve(
     assert json.loads(friend.communicate()[0].splitlines()[-1])["step"] == done and friend.returncode == 0
 
 
-@pytest.mark.slow
 def test_a_friend_behind_a_router_answers_and_is_named_when_it_fails(
     shoal: Callable[..., Any], own_labs: None, tmp_path: Path
 ) -> None:

@@ -151,7 +151,6 @@ def test_data_parallel_hosts_leave_as_units_and_resume(
     assert until(again, "step")["step"] > stopped["step"]
 
 
-@pytest.mark.slow
 def test_a_suspended_worker_ends_its_host_and_an_expelled_host_goes_whole(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:

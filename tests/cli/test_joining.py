@@ -125,7 +125,6 @@ def started() -> Iterator[list[Program]]:
         program.kill()
 
 
-@pytest.mark.quick
 def test_a_friend_joins_with_one_line_and_leaves(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
@@ -155,7 +154,6 @@ def test_a_friend_joins_with_one_line_and_leaves(
     assert hosting.returncode == 128 + signal.SIGINT
 
 
-@pytest.mark.slow
 def test_everybody_knows_what_the_others_spend_their_time_on(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:

@@ -32,10 +32,9 @@ def test_the_fork_server_starts_before_torch_is_imported(words: tuple[str, ...],
     assert result.stderr.strip() == "torch is imported: False"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1000)
 def test_the_members_of_the_readme_s_pool_stay_within_their_offers() -> None:
     from huggingface_hub import snapshot_download
 
     snapshot_download("HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*.json", "*.txt", "model.safetensors"])
-    subprocess.run([sys.executable, ROOT / "benchmarks" / "member_memory.py"], check=True)
+    subprocess.run([sys.executable, ROOT / "benchmarks" / "member_memory.py", "--steps=2"], check=True)

@@ -189,7 +189,6 @@ def test_ctrl_c_leaves_no_process_and_no_half_file(tmp_path: Path) -> None:
     assert not any(Path(f"/proc/{pid}").exists() for pid in children)
 
 
-@pytest.mark.slow
 def test_ranks_measure_together_and_the_first_one_writes(tmp_path: Path) -> None:
     port = 30_000 + os.getpid() % 10_000
     place = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}

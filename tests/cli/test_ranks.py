@@ -47,7 +47,6 @@ def port() -> int:
         return probe.getsockname()[1]
 
 
-@pytest.mark.slow
 def test_ranks_are_the_workers_and_the_first_one_reports(shoal: Shoal, tiny_job: Path, port: int) -> None:
     ranks = [_start(rank, 2, port, tiny_job) for rank in (0, 1)]
     (out, err), (silent, other_err) = (rank.communicate(timeout=120) for rank in ranks)
@@ -58,7 +57,6 @@ def test_ranks_are_the_workers_and_the_first_one_reports(shoal: Shoal, tiny_job:
     assert "2 workers: losses and parameters equal to the bit" in shoal("replay", "runs/tiny/1").out
 
 
-@pytest.mark.slow
 def test_wrong_number_of_ranks_is_known_to_all_and_said_once(tiny_job: Path, port: int) -> None:
     """Nobody waits for a rank that will not come."""
     Path("two.toml").write_text(cluster.dump(cluster.local(2)))
@@ -70,7 +68,6 @@ def test_wrong_number_of_ranks_is_known_to_all_and_said_once(tiny_job: Path, por
     assert not Path("runs").exists()
 
 
-@pytest.mark.slow
 def test_tasks_of_srun_train_together_from_folders_of_their_own(tiny_job: Path, port: int, tmp_path: Path) -> None:
     """As on machines that share no disk: one has an older run of that name."""
     ranks, folders = [], [tmp_path / "first", tmp_path / "second"]
@@ -101,10 +98,10 @@ def test_tasks_of_srun_train_together_from_folders_of_their_own(tiny_job: Path, 
         assert job.load(run / "job.toml").folder == str(folder)  # the job's own files are those of its machine
 
 
-@pytest.mark.slow
 def test_rank_that_never_comes_is_named_once(tiny_job: Path, port: int) -> None:
     program = (
-        "from shoal.runtime.launch import gather; from shoal.cli.main import main; gather.START_SECONDS = 3.0; main()"
+        "from shoal.runtime.launch.external import gather; from shoal.cli.main import main; "
+        "gather.START_SECONDS = 3.0; main()"
     )
     ranks = [_start(rank, 4, port, tiny_job, program=["-c", program]) for rank in (0, 1, 3)]
     errors = [rank.communicate(timeout=120)[1] for rank in ranks]
@@ -113,7 +110,6 @@ def test_rank_that_never_comes_is_named_once(tiny_job: Path, port: int) -> None:
     assert errors == [said, "", ""]
 
 
-@pytest.mark.slow
 def test_what_goes_wrong_in_all_ranks_is_said_once(tiny_job: Path, port: int) -> None:
     Path("broken.py").write_text(BROKEN)
     options = ("--set", "model.loss=broken:loss", "--set", "run.threads=1")
@@ -123,7 +119,6 @@ def test_what_goes_wrong_in_all_ranks_is_said_once(tiny_job: Path, port: int) ->
     assert "".join(errors).count("Traceback") == 1 and "no such thing" in errors[0], errors
 
 
-@pytest.mark.slow
 def test_killed_rank_is_named_by_the_others(tiny_job: Path, port: int) -> None:
     ranks = [_start(rank, 2, port, tiny_job, "--steps", "100000", "--set", "run.log_every=1") for rank in (0, 1)]
     next(line for line in ranks[0].stdout if json.loads(line)["kind"] == "step")

@@ -142,7 +142,6 @@ def test_killed_launcher_takes_its_workers_along(start: Callable[..., Run]) -> N
     run.assert_nothing_is_left()
 
 
-@pytest.mark.slow
 def test_second_signal_ends_at_once(start: Callable[..., Run]) -> None:
     run = start("--set", "run.stop_grace=600 s")
     for pid in run.workers.values():

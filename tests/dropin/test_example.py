@@ -13,7 +13,6 @@ from dropin.loops import Loops, example
 pytestmark = pytest.mark.system
 
 
-@pytest.mark.slow
 def test_the_example_learns_and_resumes(loops: Loops, tmp_path: Path) -> None:
     pytest.importorskip("sklearn")
     whole, cut = str(tmp_path / "whole.pt"), str(tmp_path / "cut.pt")

@@ -34,7 +34,6 @@ def test_gossip_is_the_loop_over_mixed_parameters_to_the_bit(loops: Loops, n: in
             assert equal(found[rank][k], expected[rank]), (name, rank)
 
 
-@pytest.mark.quick_cases("ring")
 @pytest.mark.smoke
 @pytest.mark.parametrize("collective", ["ring", "engine"])
 def test_all_reduce_is_one_process_on_the_joined_batch(loops: Loops, collective: str) -> None:

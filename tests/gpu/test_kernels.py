@@ -105,6 +105,7 @@ def test_a_plan_for_a_mac_counts_the_attention_scores(tmp_path: Path) -> None:
     assert not kernels.planning_for_gpu.get() and torch.backends.cuda.flash_sdp_enabled()
 
 
+@pytest.mark.system
 def test_importing_bitsandbytes_downloads_no_kernel(tmp_path: Path) -> None:
     (tmp_path / "kernels.py").write_text("def get_kernel(): open('downloaded', 'w')")
     (tmp_path / "bitsandbytes.py").write_text("open('imported', 'w'); import kernels; kernels.get_kernel()")

@@ -189,8 +189,7 @@ print(about_me(find_device(None, 0)).kind)
     assert kind == "standin"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("command", ["probe --out cluster.toml", "plan job.toml --measure"])
+@pytest.mark.parametrize("command", some(["plan job.toml --measure", "probe --out cluster.toml"], 1))
 def test_the_device_can_be_measured(home: Path, command: str) -> None:
     ran = shoal(home, *command.split())
     assert ran.returncode == 0, ran.stderr

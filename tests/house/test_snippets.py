@@ -67,7 +67,7 @@ def test_the_example_csv_is_what_is_written() -> None:
     assert from_torch_csv(text, ["a", "b"]).actions == actions
 
 
-@pytest.mark.slow  # a search and eight simulations
+@pytest.mark.system
 def test_the_example_plan_is_current() -> None:
     """SHOAL_WRITE_DOCS=1, which `make docs` sets, rewrites the listing instead of comparing it."""
     page = DOCS / "large-models.md"

@@ -17,7 +17,6 @@ pytestmark = pytest.mark.system
 ROOT = Path(__file__).parent.parent.parent
 
 
-@pytest.mark.slow
 def test_hugging_face(loops: Loops, tmp_path: Path) -> None:
     pytest.importorskip("accelerate")
     pytest.importorskip("transformers")
@@ -25,7 +24,6 @@ def test_hugging_face(loops: Loops, tmp_path: Path) -> None:
     assert "'train_runtime'" in told and (tmp_path / "model.safetensors").is_file()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_make_adapt(tmp_path: Path) -> None:
     """For two steps, from a model that is there: LoRA on three workers, and what peft and transformers open of it."""

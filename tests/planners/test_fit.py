@@ -109,7 +109,6 @@ def test_too_little_below(tmp_path: Path) -> None:
         planning.plan(*posed(tmp_path, "14 MB", more=', below = "1 MB"'))
 
 
-@pytest.mark.slow
 def test_a_pipeline_of_devices_that_are_too_small(tmp_path: Path) -> None:
     """Two of them hold a half each only with something below; the estimate is near the rehearsal."""
     job, on = posed(tmp_path, "10 MB", 'plan.name="even"', count=2)

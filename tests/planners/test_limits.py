@@ -57,7 +57,6 @@ def state_on(plan: Plan, device: str) -> float:
     return STATE * sum(block_bytes(block) for block in plan.blocks if device in (block.owners or plan.peers))
 
 
-@pytest.mark.quick_cases('"tag", playouts=20')
 @pytest.mark.parametrize("planner", ['"tag", playouts=20', '"asa"', '"zorse"', '"even"'])
 def test_offloading_activations_never_promises_less_than_the_state(folder: Path, planner: str) -> None:
     """Two devices of 11 MB cannot hold 26 MB of state, whatever happens to activations."""

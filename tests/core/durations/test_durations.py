@@ -135,6 +135,7 @@ def device(factor: float) -> Cluster:
     return replace(cluster([1.0]), devices=(replace(mine, memory_bandwidth_bytes_per_s=factor * BYTES),))
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("settings", [["plan.name=even"], ["plan.name=data-parallel"]])
 def test_estimate_rehearsal_and_formula_all_go_by_it(folder: Path, settings: list[str]) -> None:
     """One device, all alone: a step takes what the layers take, whoever is asked."""

@@ -147,7 +147,6 @@ def test_survivors_of_a_failure_hold_the_same_model(job_file: Path, name: str) -
     assert broken["worker-0"].eval_loss == pytest.approx(whole["worker-0"].eval_loss, rel=1e-9)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [('mixing={name="caramel", bucket="2 KiB"}',), ('mixing={name="poseidon"}', "model.adapt.name=none")],

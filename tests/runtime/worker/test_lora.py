@@ -31,6 +31,7 @@ from shoal.runtime.worker import RunFolder
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.simulation import Simulation
+from soak import some
 
 pytestmark = pytest.mark.system
 
@@ -240,8 +241,7 @@ def test_frozen_weights_that_have_changed_are_noticed(folder: Path, tmp_path: Pa
         file.write_bytes(before)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("frozen", ["bfloat16", "int8", "nf4"])
+@pytest.mark.parametrize("frozen", some(["nf4", "int8", "bfloat16"], 1))
 def test_a_pipeline_of_quantised_weights_trains_like_one_process(folder: Path, tmp_path: Path, frozen: str) -> None:
     job = job_of(folder, {"name": "all-reduce"}, frozen=frozen)
     one = trained(job, tmp_path / "one", 1)["worker-0"]

@@ -34,7 +34,6 @@ def notes(played: Played) -> list[str]:
     return [peer for peer, report in played.told if report.fields.get("text") == own_float16.WIDENED]
 
 
-@pytest.mark.quick
 def test_an_overflow_is_repeated_locally_and_no_step_is_skipped(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,7 @@ from shoal.planners import planning
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Arrive, Crash
+from soak import some
 
 pytestmark = pytest.mark.system
 
@@ -48,8 +49,7 @@ def test_exact_systems_equal_an_all_reduce_although_members_join_and_fail(job_fi
         assert founder.eval_loss == pytest.approx(expected.eval_loss, abs=1e-10)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("recipe", SETTINGS)
+@pytest.mark.parametrize("recipe", some(SETTINGS, 1))
 def test_lora_resumes_with_the_same_bits(tmp_path: Path, recipe: str) -> None:
     steps = ("data.sequence=8", "batch.size=6", "run.steps=4", "run.checkpoint_every=2")
     job = load(miniature.write_job(tmp_path), (*recipes.load(recipe).overrides, *SHORT, *steps, *SETTINGS[recipe]))

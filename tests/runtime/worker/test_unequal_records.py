@@ -106,7 +106,6 @@ def samples_of(played: Played) -> list[tuple[int, str]]:
     return [(fields["step"], fields["text"]) for fields in played.reports("sample")]
 
 
-@pytest.mark.quick_cases("whole")
 @pytest.mark.parametrize("settings", [ADAPTIVE, POOLED], ids=["whole", "pooled"])
 def test_the_base_models_sample_is_generated_at_the_end(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch, settings: tuple[str, ...]
@@ -236,7 +235,6 @@ def test_a_member_that_comes_during_the_first_evaluation_takes_part_in_the_first
     assert together.outcomes[A].eval_loss == pytest.approx(alone.outcomes[A].eval_loss, rel=1e-5)
 
 
-@pytest.mark.quick_cases("whole")
 @pytest.mark.parametrize("layout", [ADAPTIVE, POOLED], ids=["whole", "stages"])
 @pytest.mark.usefixtures("brief_measurement")
 def test_the_first_evaluation_gives_way_to_a_member_that_then_shares_the_rest(

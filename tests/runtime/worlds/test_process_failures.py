@@ -221,7 +221,6 @@ def test_a_hundred_runs_leak_no_resources(crowd: Crowd) -> None:
         nothing_is_left(crowd.run(partial(exchange_big, rounds=1), NAMES))
 
 
-@pytest.mark.slow
 def test_missing_peers_are_named_at_the_start(crowd: Crowd) -> None:
     """Two of four come; both leave soon after the deadline and name the other two."""
     names = [*NAMES, "d"]

@@ -86,6 +86,7 @@ def test_a_member_that_has_given_up_an_attempt_gets_a_new_one(missed: str) -> No
     asyncio.run(test())
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("step_s", [0.2, 2.0])
 @pytest.mark.parametrize("founder", "abcd")
 def test_newcomers_are_admitted_at_any_time_without_aborting_a_step(founder: str, step_s: float) -> None:

@@ -92,7 +92,6 @@ def test_a_lab_trains_what_virtual_time_rehearses(
     assert real["seconds"] >= 0.98 * rehearsed["seconds"]  # slower devices and links never make it faster
 
 
-@pytest.mark.slow
 def test_a_machine_that_is_too_slow_says_so(
     own_labs: None, shoal: Callable[..., Any], tiny_job: Path, cluster: Path
 ) -> None:
