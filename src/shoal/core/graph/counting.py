@@ -60,7 +60,12 @@ def tensors_in(value: Any) -> Iterable[Tensor]:
             yield from tensors_in(item)
 
 
+def _ungrouped(query: Tensor, key: Tensor, value: Tensor) -> list[tuple[int, ...]]:
+    """The shapes with the query's heads. The formulas of torch 2.10 and 2.11 refuse grouped-query attention."""
+    return [(*query.shape[:2], *tensor.shape[2:]) for tensor in (query, key, value)]
+
+
 _ATTENTION: dict[Any, Callable[..., float]] = {
-    CPU_ATTENTION: lambda q, k, v, *_: float(sdpa_flop_count(q.shape, k.shape, v.shape)),
-    CPU_ATTENTION_BACKWARD: lambda g, q, k, v, *_: float(sdpa_backward_flop_count(g.shape, q.shape, k.shape, v.shape)),
+    CPU_ATTENTION: lambda q, k, v, *_: float(sdpa_flop_count(*_ungrouped(q, k, v))),
+    CPU_ATTENTION_BACKWARD: lambda g, q, k, v, *_: float(sdpa_backward_flop_count(g.shape, *_ungrouped(q, k, v))),
 }
