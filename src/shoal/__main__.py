@@ -16,6 +16,7 @@ TRAINING_COMMANDS = ("finetune", "host", "join", "plan", "train")
 def run() -> None:
     """A training command may re-execute the process, so the commands are imported only after that."""
     system.prepare_process()
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # its store warns on a machine without a name server
     command = next((word for word in sys.argv[1:] if not word.startswith("-")), "")
     if command in TRAINING_COMMANDS:
         heap.restart_without_thread_caches()

@@ -89,6 +89,7 @@ def adapt(
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft handles GPT-2's transposed weights itself
+            warnings.filterwarnings("ignore", "Found an incompatible version of torchao")  # Colab has one; it is unused
             adapted: Any = peft.get_peft_model(model, config)  # type: ignore[arg-type]
     except ValueError as error:
         why = str(error).strip().partition("\n")[0]
