@@ -119,12 +119,17 @@ def test_a_gpu_that_emulates_bfloat16_gets_a_notice(install: Install) -> None:
         check_precision(Job.model_validate({"run": {"precision": "bfloat16"}}), cluster_for(slots), slots)
 
 
-def test_apples_gpu_has_no_float64_and_no_memory_to_offload_to(install: Install, tmp_path: Path) -> None:
+def test_apples_gpu_has_no_float64_and_no_memory_to_offload_to(
+    install: Install, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shoal.utils.cgroups.free_memory_bytes", lambda: 16 * 10**9)
     install("mps", None)
     slots = on_this_machine()
     (tmp_path / "cluster.toml").write_text(clusters.dump(cluster_for(slots)))
     cluster = clusters.load(tmp_path / "cluster.toml")
-    assert [(device.kind, device.memory_bytes) for device in cluster.devices] == [("mps", 12e9)]
+    assert [(device.kind, device.memory_bytes) for device in cluster.devices] == [
+        ("mps", 12e9 * 31 / 32)
+    ]  # less a margin
     assert torch_device(cluster, "worker-0") == torch.device("mps", 0)
     with pytest.raises(UserError, match="has no float64"):
         check_precision(Job.model_validate({"run": {"precision": "float64"}}), cluster, slots)

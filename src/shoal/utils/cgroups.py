@@ -68,8 +68,11 @@ def free_memory_bytes() -> float:
     plan as it is."""
     import psutil
 
-    own = psutil.Process().memory_info()
-    free = float(psutil.virtual_memory().available)
+    try:
+        own = psutil.Process().memory_info()
+        free = float(psutil.virtual_memory().available)
+    except (OSError, psutil.Error):  # a sandbox hides /proc
+        return memory_bytes()
     if (limit := grant().memory_bytes) is not None:
         free = min(free, limit - _anonymous_bytes())
     free += own.rss - getattr(own, "shared", 0)  # a plan counts Python and its libraries

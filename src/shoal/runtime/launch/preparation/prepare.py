@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -454,7 +455,15 @@ def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan
         return plan
     designed = any(registry.split(part.mixing.topology or "")[0] == "fmmd" for part in stored.job.by_mixing)
     old, new = (([replace(sync, topology=None) for sync in p.sync], p.blocks, p.peers) for p in (stored.plan, plan))
-    return replace(plan, sync=stored.plan.sync) if designed and old == new and stored.cluster == cluster else plan
+    is_unchanged = old == new and _without_memory(stored.cluster) == _without_memory(cluster)
+    return replace(plan, sync=stored.plan.sync) if designed and is_unchanged else plan
+
+
+def _without_memory(cluster: Cluster) -> Cluster:
+    """The free memory differs between sessions."""
+    devices = tuple(replace(device, memory_bytes=math.inf, below_bytes=0.0) for device in cluster.devices)
+    hosts = {name: replace(host, memory_bytes=math.inf) for name, host in cluster.hosts.items()}
+    return replace(cluster, devices=devices, hosts=hosts)
 
 
 def _planned_by(job: Job) -> dict[str, Any]:
