@@ -19,7 +19,7 @@ from torch.nn import functional as F
 from shoal.models.lazy import LazyTensor
 from shoal.models.quantize import BLOCK, dequantize
 from shoal.models.scratch import scratch
-from shoal.utils.kernels import multiply_into, planning_for_gpu
+from shoal.utils.kernels import are_plain, multiply_into, planning_for_gpu
 from shoal.utils.torch_private import is_fake
 
 CPU_TILE = 2**21
@@ -199,6 +199,8 @@ def multiply(x: Tensor, matrix: Stored) -> Tensor:
         into = y.view(-1, y.shape[-1])
         if matrix.flipped:
             multiply_into(into[:, rows], flat, tile.T)
+        elif are_plain():
+            into += flat[:, rows] @ tile
         else:
             accumulate(into, flat[:, rows], tile)
     assert y is not None

@@ -29,7 +29,7 @@ MARGIN = 4.0
 ROUTING_TOLERANCE = 0.5
 """In 16 bits, rounding may send a few tokens to other experts."""
 REFERENCE_TOLERANCE = 1e-3
-TRIAL_TILE = 2048
+TRIAL_TILE = 512
 """Fewer elements than the larger matrices of a miniature have."""
 _CPU = torch.device("cpu")
 _REFERENCE_TOKENS = 16
