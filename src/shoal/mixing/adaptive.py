@@ -149,9 +149,9 @@ class Adaptive(Base):
             done = decided[0] + 1
 
         def back(block: Block) -> None:
+            block.drop()
             if decided is not None and block.key in self._arrived and self._arrived[block.key][0] == decided[0]:
                 self._apply(block, decided[1])
-            block.drop()
             block.step(self._agreed.pop(block.key, None), 0.0)
 
         for block in self.blocks:

@@ -114,7 +114,7 @@ def test_a_dropped_evaluation_is_repeated_for_the_best_checkpoint(make_job, tmp_
     assert workers.run(tmp_path)["eval"] == [1, 2, 3]
 
 
-@pytest.mark.parametrize("mixing", ['name="adaptive", late=true', 'name="decoupled-diloco", period=2'])
+@pytest.mark.parametrize("mixing", ['name="adaptive", late=true', 'name="decoupled-diloco", period=2, overlap=1'])
 def test_members_keep_steps_whose_exchange_is_incomplete(make_job, tmp_path, mixing):
     settings = [f'mixing={{{mixing}, bucket="1 KiB"}}', "run.keep_best=false", "run.eval_every=0", "run.steps=5"]
     workers = Workers(make_job, 2, True, settings)

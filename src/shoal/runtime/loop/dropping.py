@@ -108,11 +108,14 @@ class Dropping:
         world = self._world
         task = asyncio.current_task()
         assert task is not None
+        is_dropped = False
 
         async def watch(hooks: ExitStack) -> None:
+            nonlocal is_dropped
             await world.sleep(DROP_AFTER_S)
             while not (self._is_dropped_elsewhere(t) or (self._should_stop() and can_give_up())):
                 await world.sleep(POLL_S)
+            is_dropped = True
             task.cancel()  # from now on it starts no update
             self._abort_passes(hooks)
 
@@ -121,7 +124,7 @@ class Dropping:
             try:
                 return await work
             except asyncio.CancelledError:
-                if not watcher.done() or watcher.cancelled() or task.uncancel():
+                if not is_dropped or task.uncancel():
                     raise
             finally:
                 watcher.cancel()
