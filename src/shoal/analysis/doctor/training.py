@@ -8,6 +8,7 @@ import os
 import platform
 import re
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -81,7 +82,7 @@ def check_training() -> Iterator[Finding]:
         UserError: transformers is not installed.
     """
     for finding in _findings():
-        yield replace(finding, text=anonymous(finding.text))
+        yield replace(finding, text=anonymous(finding.text), mend=finding.mend.replace(sys.executable, "python"))
 
 
 def anonymous(text: str) -> str:
