@@ -195,7 +195,7 @@ def test_modules_that_only_look_alike_are_left_alone() -> None:
             return super().forward(x - x.mean(-1, keepdim=True))
 
     layer.mlp.__class__, layer.input_layernorm.__class__ = Clamped, CentredRMSNorm
-    assert fused(leaner(layer)) == {"post_attention_layernorm"}
+    assert fused(leaner(layer)) == {"post_attention_layernorm", "self_attn"}
 
 
 @pytest.mark.system

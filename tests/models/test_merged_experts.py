@@ -8,7 +8,7 @@ from shoal.models import saving
 from shoal.utils import placeholders
 
 
-@pytest.mark.parametrize("family", ["qwen3_moe", "gpt_oss"])
+@pytest.mark.parametrize("family", ["qwen3_moe", "mixtral"])
 def test_merging_loads_no_weight_and_equals_peft(family):
     def unloaded(weight):
         return weight if weight.requires_grad else placeholders.placeholder(weight.shape, weight.dtype, weight.detach)

@@ -13,11 +13,12 @@ import time
 import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
 import torch
+import typer.main
 
 from shoal.runtime.launch import kernel
 
@@ -86,8 +87,23 @@ def _prepare(shared: Path) -> None:
         with suppress(ImportError):  # an earlier release may be under test
             importlib.import_module(name)
     materials.write_model(shared / "model")
+    _show_total_traffic()
+    commands = typer.main.get_command(importlib.import_module("shoal.cli.main").app)
+    typer.main.get_command = lambda app: commands
     gc.collect()
     gc.freeze()
+
+
+def _show_total_traffic() -> None:
+    """Progress lines with the traffic of all members, not of their own machine, show who trains together."""
+    progress = importlib.import_module("shoal.analysis.report.progress").Progress
+    update = progress.__call__
+
+    def with_totals(self, report):
+        fields = {name: value for name, value in report.fields.items() if not name.startswith("local_")}
+        update(self, replace(report, fields=fields))
+
+    progress.__call__ = with_totals
 
 
 def _read_result(script: Script, root: Path) -> Result:

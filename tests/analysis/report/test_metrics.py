@@ -72,5 +72,5 @@ def test_tensorboard_gets_the_same_figures(tmp_path: Path) -> None:
 
 def test_missing_tensorboard_is_said_before_the_run_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch.utils.tensorboard", None)
-    with pytest.raises(UserError, match=r"install shoal\[tensorboard\]"):
+    with pytest.raises(UserError, match=r"pip install .*tensorboard"):
         Metrics(RunFolder(tmp_path).make(), tensorboard=True)

@@ -277,7 +277,7 @@ def test_a_joiner_without_the_privacy_extra_gets_an_error_that_names_it(
 ) -> None:
     monkeypatch.setattr(fitting, "_is_installed", lambda name: name != module)
     fitting.check_extras(make_job(federated()))
-    with pytest.raises(UserError, match=r"shoal\[privacy\]"):
+    with pytest.raises(UserError, match=r"the privacy extra; .*pip install .*pycryptodome"):
         fitting.check_extras(make_job(federated(options)))
 
 
