@@ -13,7 +13,7 @@ import pytest
 PROPERTY = "cpu_s"
 BUDGET_S = 2.0
 """For a case on the reference machine. One that starts processes may take twice as much."""
-REFERENCE_LOOP_S = 0.012
+REFERENCE_LOOP_S = 0.007
 SHOWN = 10
 _START = pytest.StashKey[tuple[float, float]]()
 

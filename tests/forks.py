@@ -22,6 +22,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from multiprocessing.context import ForkServerContext, SpawnContext
 from pathlib import Path
+from unittest import mock
 
 from shoal.runtime.launch import forkserver, kernel
 from shoal.runtime.launch.forkserver import ForkServer
@@ -39,16 +40,13 @@ READY = [
     "shoal.cli.running",
     __name__,
 ]
-PRETRAINED = ["transformers.modeling_utils", "transformers.models.auto.modeling_auto", "peft"]
-"""Every launcher and worker of a pretrained model would spend two seconds on these."""
 _preloaded = list(READY)
 
 
-def preload_pretrained() -> None:
-    """Have `PRETRAINED` imported too, where the product would fork after importing them. Call it before any fork."""
-    if forkserver.pretrained_modules():
-        os.environ.setdefault("USE_HUB_KERNELS", "NO")  # as the product does before it imports transformers
-        _preloaded.extend(PRETRAINED)
+def preload_everything() -> None:
+    """Have `preloaded` imported too, which pays off with many processes. Call it before any fork."""
+    os.environ.setdefault("USE_HUB_KERNELS", "NO")  # as the product does before it imports transformers
+    _preloaded.insert(0, "preloaded")
 
 
 def context() -> ForkServerContext | SpawnContext:
@@ -57,13 +55,15 @@ def context() -> ForkServerContext | SpawnContext:
         return multiprocessing.get_context("spawn")
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(_preloaded)
+    paths = [str(Path(__file__).parent), *filter(None, [os.environ.get("PYTHONPATH")])]
+    with mock.patch.dict(os.environ, PYTHONPATH=os.pathsep.join(paths)):  # the server ignores sys.path when it preloads
+        multiprocessing.forkserver.ensure_running()
     return context
 
 
 def start() -> None:
     """Start the process that all others are forked from, unless it runs. They inherit its network namespace."""
-    if isinstance(context(), ForkServerContext):
-        multiprocessing.forkserver.ensure_running()
+    context()
 
 
 class _Server(ForkServer):
@@ -203,4 +203,6 @@ def _become(folder: str, kind: str, what: str, *arguments: str) -> None:
 
 
 if __name__ == "__main__":
+    if sys.argv[2] == "-P":
+        del sys.argv[2]
     _become(*sys.argv[1:])

@@ -18,15 +18,14 @@ from shoal.job import load, recipes
 from shoal.planners import planning
 from task_jobs import write_images
 
-pytestmark = pytest.mark.shares_graphs
-
 Shoal = Callable[..., Ran]
 OWN_MODEL = ["feddtl", "learning-at-home", "mapl", "protocol-models"]
 DEEP = ("operator-times", "ppll", "mapl")
-STEPS = 24
+STEPS = 16
 LONGER = {
     **dict.fromkeys(("decoupled-diloco", "drop-compute", "hitopkcomm", "muon", "noloco"), 64),
     **dict.fromkeys(("cg-fedllm", "gradient-flow", "one-bit-adam", "streaming-diloco", "zero-one-adam"), 120),
+    "feddtl": 24,
     "sparse-loco": 300,
     "diloco": 510,
 }
@@ -43,7 +42,7 @@ run = { steps = 2, log_every = 1, eval_batches = 1, threads = 1, sample = 0 }
 @pytest.fixture(scope="module")
 def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("recipes")
-    (folder / "text.txt").write_text(miniature.TEXT * 100)
+    (folder / "text.txt").write_text("aaab" * 1400)  # learnt in few steps
     write_images(folder / "pictures", 6)
     miniature.write_cluster(folder, "50 Mbps", count=4, speed="0.1 GFLOP/s")
     (folder / "job.toml").write_text(JOB)
@@ -78,7 +77,10 @@ def test_every_recipe_is_planned(shoal: Shoal, job: Path, tmp_path: Path, name: 
 @pytest.mark.parametrize("name", recipes.names())
 def test_every_recipe_learns(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
     steps = LONGER.get(name, STEPS)
-    ran = shoal("simulate", *arguments(shoal, job, name, layers=2), "--steps", steps, "--runs", tmp_path, "--json")
+    layers = (
+        2 if name in OWN_MODEL or any(setting.startswith("plan") for setting in recipes.load(name).overrides) else 1
+    )
+    ran = shoal("simulate", *arguments(shoal, job, name, layers=layers), "--steps", steps, "--runs", tmp_path, "--json")
     assert ran.status == 0, ran.err
     reports = [json.loads(line) for line in ran.out.splitlines()]
     losses = {kind: [r["loss"] for r in reports if r["kind"] == kind] for kind in ("step", "eval")}

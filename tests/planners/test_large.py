@@ -61,7 +61,7 @@ def written(folder: Path, *overrides: str, **model: Any) -> Job:
 
 def told(job: Job) -> dict[str, Any]:
     """The plan; what was measured of memory may differ."""
-    loading._captured.clear()
+    loading._captured = {}
     found = json.loads(planning.plan(job, cluster([1e9, 2e9])).to_json())
     del found["costs"]["memory_bytes"]
     return found

@@ -13,6 +13,7 @@ from released import runs
 def steady() -> Iterator[Executor]:
     """A process whose kernels do not hang on the processor, for all tests of this folder."""
     with runs.steady() as process:
+        process.submit(runs.start_quickly).result()
         yield process
 
 

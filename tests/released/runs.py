@@ -48,6 +48,21 @@ def steady() -> Iterator[Executor]:
         yield process
 
 
+def start_quickly() -> None:
+    """Give the process of `steady` the tests' caches, and forked workers. Recording a release does without them."""
+    import forks
+    import graphs
+    import offline
+    import shortcuts
+
+    offline.stay_offline()
+    graphs.install()
+    shortcuts.install()
+    forks.preload_everything()
+    forks.ForkServer.start = lambda *_: forks.server()
+    gc.freeze()
+
+
 def plan(case: Case) -> Facts:
     """The plan of `case`, as its file has it, without what is measured, hangs on the processor or was added."""
     job, cluster = load(HERE / "job.toml", case.overrides), clusters.load(HERE / f"clusters/{case.cluster}.toml")

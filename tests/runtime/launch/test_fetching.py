@@ -20,6 +20,7 @@ from hubs import FIRST, SECOND, Server, serving
 from lobbies import Run
 from miniatures import miniature
 from shoal.core import loading
+from shoal.core.checks import verdicts
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import UserError
 from shoal.job import Job, published
@@ -66,6 +67,13 @@ def commits(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     for folder in folders.values():
         save_bytes(folder)
     return folders
+
+
+@pytest.fixture(autouse=True)
+def shared_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every member's empty cache would have the same architecture tried again."""
+    folder = verdicts.cache_folder()
+    monkeypatch.setattr(verdicts, "cache_folder", lambda: folder)
 
 
 @dataclass

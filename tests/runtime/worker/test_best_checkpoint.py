@@ -23,7 +23,7 @@ from shoal.runtime.loop import evaluation
 from shoal.runtime.step.compute import fetch
 from shoal.simulation.virtual.faults import Arrive, Crash
 
-pytestmark = [pytest.mark.system, pytest.mark.shares_graphs]
+pytestmark = pytest.mark.system
 
 __all__ = ["plans_once"]
 

@@ -21,7 +21,7 @@ from shoal.runtime.loop.run import Run
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.simulation import Simulation
 
-pytestmark = [pytest.mark.system, pytest.mark.shares_graphs]
+pytestmark = pytest.mark.system
 
 
 @pytest.fixture

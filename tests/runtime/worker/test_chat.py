@@ -28,8 +28,6 @@ from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.faults import Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
 
-pytestmark = pytest.mark.shares_graphs
-
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
 
@@ -237,7 +235,16 @@ class Pool:
 
 @pytest.fixture
 def pooled(job_file: Path, tmp_path: Path) -> Job:
-    return lively(job_file, tmp_path, "llama", LORA, "run.steps=4", "run.checkpoint_every=1", "run.keep=4")
+    return lively(
+        job_file,
+        tmp_path,
+        "llama",
+        LORA,
+        "model.adapt.targets=['v_proj']",
+        "run.steps=4",
+        "run.checkpoint_every=1",
+        "run.keep=4",
+    )
 
 
 @pytest.mark.system

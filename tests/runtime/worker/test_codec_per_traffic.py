@@ -20,7 +20,7 @@ from shoal.runtime.worker.worker import assemble
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 
-pytestmark = [pytest.mark.system, pytest.mark.shares_graphs]
+pytestmark = pytest.mark.system
 
 RECIPE = (*FOUR_HEADS, *recipes.load("mzhybrid").overrides)
 DRAFT = Draft(routes=((4, stages("01", "2", cuts=(3,))), (3, stages("34", "5", cuts=(3,)))), micro=2)

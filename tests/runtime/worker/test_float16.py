@@ -26,7 +26,7 @@ from shoal.simulation.jobs.simulate import Rehearsal
 from shoal.simulation.virtual.faults import Arrive, Crash
 from soak import some
 
-pytestmark = [pytest.mark.system, pytest.mark.shares_graphs]
+pytestmark = pytest.mark.system
 
 MakeJob = Callable[..., Job]
 STEPS = 14

@@ -28,7 +28,7 @@ from shoal.tasks._rewarded import Group, Rollout
 from shoal.tasks.grpo import Grpo
 from shoal.utils.rewards.functions import RewardFunctions
 
-pytestmark = [pytest.mark.system, pytest.mark.shares_graphs]
+pytestmark = pytest.mark.system
 
 SGD = {"optimizer__name": "sgd", "optimizer__lr": 1.0, "optimizer__momentum": 0.0, "optimizer__weight_decay": 0.0}
 SGD |= {"optimizer__clip": 1e9, "schedule__name": "constant"}

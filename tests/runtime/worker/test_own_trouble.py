@@ -22,7 +22,7 @@ from shoal.runtime.loop.epoch_loop import Training
 from shoal.simulation.virtual.faults import Arrive, Crash
 from soak import some
 
-pytestmark = [pytest.mark.system, pytest.mark.shares_graphs]
+pytestmark = pytest.mark.system
 
 __all__ = ["plans_once"]
 

@@ -26,7 +26,7 @@ from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze,
 from shoal.simulation.virtual.simulation import Simulation
 from soak import some
 
-pytestmark = [pytest.mark.system, pytest.mark.shares_graphs]
+pytestmark = pytest.mark.system
 
 STEPS = 6
 RUN = (

@@ -31,7 +31,7 @@ from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partit
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.simulation.virtual.world import VirtualWorld
 
-pytestmark = [pytest.mark.system, pytest.mark.shares_graphs]
+pytestmark = pytest.mark.system
 
 MakeJob = Callable[..., Job]
 FIRST, SECOND, JOINER = "p0000", "p0001", "p0002"

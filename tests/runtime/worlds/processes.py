@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import forks
+import graphs
 from shoal.core.world import Peer
 from shoal.runtime.worlds.rendezvous import keep_store
 from shoal.utils.trace import Event, Trace
@@ -198,6 +199,7 @@ def _serve(pipe: Connection) -> None:
     """A member's life: one launch after another."""
     from shoal.runtime.worlds.process import run_process
 
+    graphs.install()
     gc.freeze()  # what is imported is no garbage, and takes long to search
     before = left()
     while True:
