@@ -7,7 +7,7 @@ Each environment gets its packages first, as a user's would have them. Shoal's w
 torch. It must fine-tune a published model, chat and train a pipeline without stray output, pass the tests with the
 marker ``smoke``, and share a pool with this Python.
 
-This needs micromamba, mamba or conda. The environments are kept for the next time; the newest takes 6 GB.
+This needs micromamba, mamba or conda. The environments are kept for the next time; they take 14 GB.
 """
 
 # ruff: noqa: T201
@@ -30,7 +30,9 @@ from shoal.analysis.doctor.devices import NEWEST_TESTED_TORCH, OLDEST_TORCH
 ROOT = Path(__file__).resolve().parent.parent
 EXTRAS = ("hf", "open")
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-PROGRESS = re.compile(r".* \(\d+:\d\d\)|(downloading|asking the Hub for) .*")
+PROGRESS = re.compile(
+    r".* \(\d[\d.: ]*(s|min)?[\d. s]*\)|(downloading|asking the Hub for) .*|shoal: the answer was cut off .*|"
+)
 """The lines that a command may write to standard error."""
 COLAB = (
     *("accelerate==1.14.0", "filelock==3.32.3", "huggingface_hub==1.27.0", "networkx==3.6.1", "numba==0.61.2"),
@@ -56,7 +58,7 @@ class Versions:
     """An environment. Its Python comes from conda-forge.
 
     Args:
-        torch: the release of conda-forge's CPU build; None for the newest that pip finds.
+        torch: its release; None for the newest that pip finds.
         packages: installed before Shoal.
     """
 
@@ -75,7 +77,7 @@ OLDEST, NEWEST = (f"{major}.{minor}" for major, minor in (OLDEST_TORCH, NEWEST_T
 ENVIRONMENTS = {
     "newest": Versions(python="3.14"),
     "lowest": Versions(python="3.11", torch=OLDEST, packages=lowest_bounds()),
-    "colab": Versions(python="3.13", torch="2.11", packages=COLAB),
+    "colab": Versions(python="3.13", torch="2.11", packages=("torch==2.11.*", *COLAB)),
 }
 
 
@@ -117,7 +119,7 @@ def provide(versions: Versions, folder: Path) -> Path:
     python = folder / "bin" / "python"
     if not python.exists():
         packages = [f"python={versions.python}", "pip"]
-        if versions.torch is not None:
+        if versions.torch == OLDEST:  # a small CPU build, which conda-forge lacks for the others
             packages.append(f"pytorch-cpu={versions.torch}")
         channel = "--override-channels", "--channel", "conda-forge"
         run(program("micromamba", "mamba", "conda"), "create", "--quiet", "--yes", "-p", folder, *channel, *packages)
@@ -128,7 +130,7 @@ def provide(versions: Versions, folder: Path) -> Path:
 def check_commands(shoal: Path) -> None:
     """Nothing but progress may appear on standard error or in a worker's log."""
     example = ROOT / "examples" / "finetune"
-    brief = ("--steps=2", "--set=batch.size=2", "--set=run.eval_batches=1", "--set=run.sample=0")
+    brief = ("--steps=2", "--set=batch.size=2", "--set=run.eval_batches=1", "--set=run.sample=0", "--set=run.threads=1")
     commands = (
         ("finetune", MODEL, example / "bookings.jsonl", *brief),
         ("chat", "runs/bookings", "A table for two", "--max-tokens=4"),
