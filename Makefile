@@ -82,10 +82,9 @@ adapt: $(READY) ## adapt a small pretrained GPT to other text, on three heteroge
 	@$(BIN)/python examples/adapt/adapt.py $(ARGS)
 
 CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
-# Pyright keeps one core busy beside the quick tests. If only one other is left, they run in pytest's own process.
-QUICK_WORKERS ?= $(shell echo $$(($(CORES) > 2 ? $(CORES) - 1 : 0)))
+QUICK_WORKERS ?= $(CORES)
 # System tests also wait, for links, deadlines and other processes.
-SYSTEM_WORKERS ?= $(shell echo $$(($(CORES) * 3 / 2)))
+SYSTEM_WORKERS ?= $(shell echo $$(($(CORES) * 2)))
 DURATIONS := build/durations
 # $(call tier,NAME,MARKER EXPRESSION,WORKERS): run tests and record their durations. xunit1 names each test's file.
 tier = $(BIN)/python -m pytest -n $(3) -m $(2) --junitxml=$(DURATIONS)/$(1).xml -o junit_family=xunit1 $(ARGS)
@@ -95,11 +94,11 @@ timed = began=$$(date +%s); $(1); status=$$?; took=$$(($$(date +%s) - began)); \
 	echo "make $@ took $$took s; its budget on two cores is $(2) s"; \
 	[ $$took -le $(2) ] || echo "Over budget: make slowest lists the slowest tests"; exit $$status
 
-test: $(READY) ## lint, types, unit and simulated tests, a few real runs
-	@$(call timed,$(MAKE) --no-print-directory style && $(MAKE) --no-print-directory -j2 types quick,220)
+test: $(READY) ## style checks, unit and simulated tests, a few real runs
+	@$(call timed,$(MAKE) --no-print-directory -j2 style quick,100)
 
 test-system: $(MANAGERS) setup-apart ## whole runs, real processes and networks, published models; CI runs it after make test
-	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu and not windows',$(SYSTEM_WORKERS)),2300)
+	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu and not windows',$(SYSTEM_WORKERS)),1200)
 
 test-windows: $(WINDOWS) ## the commands under Wine, alone and with a Linux host; needs root and micromamba
 	@$(call timed,CI=true $(call tier,windows,windows,2) tests/windows,750)
@@ -118,7 +117,7 @@ all: $(READY)
 slowest: $(READY) ## the slowest files and tests in the last run of each tier
 	@$(BIN)/python tests/slowest.py $(DURATIONS) $(ARGS)
 
-versions: $(READY) ## commands and smoke tests with the newest, the lowest and Colab's libraries; downloads 5 GB
+versions: $(READY) ## commands and smoke tests with the newest, the lowest and Colab's libraries; downloads 7 GB
 	@$(BIN)/python tests/versions.py $(ARGS)
 
 gpu: $(READY) ## the tests that need a GPU; at most ten minutes on one

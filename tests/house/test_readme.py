@@ -102,7 +102,7 @@ SETUP = {
     'python -m pip install ".[hf,open]"': "make versions installs a wheel beside other torch releases",
     'python -m pip install ".[hf,open,privacy]"': "make setup installs these extras",
     "make test": "this run",
-    "make lint": "a part of make test",
+    "make lint": "CI runs its parts",
     "make train": "tests run its job for fewer steps",
     "make finetune": "tests/cli/test_serve.py runs its command for fewer steps",
     "make adapt": "tests/integrations/test_examples.py runs it for two steps",
@@ -227,7 +227,8 @@ def test_make_train_and_ci_run_what_the_readme_says() -> None:
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
     assert "shoal train examples/first-light/job.toml" in makefile
     ci = (ROOT / ".ci" / "run").read_text(encoding="utf-8")
-    assert re.findall(r"^make .*", ci, re.MULTILINE) == ["make -j2 setup setup-apart", "make test", "make test-system"]
+    expected = ["make -j2 setup setup-apart", "make test", "make -j2 types test-system"]
+    assert re.findall(r"^make .*", ci, re.MULTILINE) == expected
     for text in (*PAGES.values(), (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")):
         for target in re.findall(r"(?:`|^    )make ([a-z-]+)", text, re.MULTILINE):
             assert re.search(rf"^{target}:", makefile, re.MULTILINE)
