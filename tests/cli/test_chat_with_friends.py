@@ -104,7 +104,7 @@ def test_a_friend_behind_a_router_answers_and_is_named_when_it_fails(
     shoal: Callable[..., Any], own_labs: None, tmp_path: Path
 ) -> None:
     job = write_job(tmp_path)
-    with friends.homes(tmp_path, "50 Mbps") as start:
+    with friends.homes(tmp_path, "50 Mbps", forked=True) as start:
         host = start("first", "host", str(job), "--serve", *MEMORY)
         friend = start("second", "join", host.until("invitation")["invitation"], *MEMORY)
         assert len(friend.until("plan")["layers"]) == 2 and friend.until("serving")
@@ -113,9 +113,10 @@ def test_a_friend_behind_a_router_answers_and_is_named_when_it_fails(
             assert [each["tokens"] for each in answers(shoal, member.home / friends.RUN, *ASK, "--compare")] == wanted
         with closing(mailbox.ask(host.home / friends.RUN, [ENDLESS], within=60, alive=lambda: True)) as replies:
             assert next(replies).token is not None
+            host.from_now()
             friend.signal(signal.SIGKILL)
             with pytest.raises(mailbox.NoAnswer, match=r"^second-\w+ failed during the answer"):
                 list(replies)
-        assert "waiting for members" in host.from_now().until("waiting")["text"]
+        assert "waiting for members" in host.until("waiting")["text"]
         host.process.send_signal(signal.SIGINT)
         assert host.until("summary")["step"] == 3

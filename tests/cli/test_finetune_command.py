@@ -246,10 +246,11 @@ def test_the_call_works_inside_a_running_event_loop_as_in_a_notebook(home, capsy
 
 
 def test_an_interrupted_call_leaves_a_checkpoint(home, monkeypatch):
+    interrupts = [KeyboardInterrupt]
+
     def interrupt_at_a_step(text):
-        if text.startswith("step "):
-            monkeypatch.setattr(notebook, "_show", print)
-            raise KeyboardInterrupt
+        if text.startswith("step ") and interrupts:
+            raise interrupts.pop()
 
     monkeypatch.setattr(notebook, "_show", interrupt_at_a_step)
     with pytest.raises(KeyboardInterrupt):

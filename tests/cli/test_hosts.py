@@ -47,6 +47,7 @@ def rows_when(machine: Machine, ready: Callable[[list[str]], bool]) -> list[str]
     deadline = time.monotonic() + 60
     while not ready(rows := machine.run("peers").splitlines()[1:]):
         assert time.monotonic() < deadline, rows
+        time.sleep(0.5)
     return rows
 
 
@@ -155,7 +156,8 @@ def test_a_suspended_worker_ends_its_host_and_an_expelled_host_goes_whole(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
     options = ("--workers", 2, "--json")
-    started.append(host := node_a.start("host", "job.toml", "--name", "a", *GLOO, *options))
+    impatient = "from shoal.runtime.worlds import process_peers; process_peers.SIBLING_DEADLINES = 2"
+    started.append(host := node_a.start("host", "job.toml", "--name", "a", *GLOO, *options, prelude=impatient))
     invitation = until(host, "invitation")["invitation"]
     started.append(friend := machines("b").start("join", invitation, "--name", "b", *options))
     until(friend, "step")
@@ -167,5 +169,5 @@ def test_a_suspended_worker_ends_its_host_and_an_expelled_host_goes_whole(
 
     until(host, "step")
     os.kill(workers_of(host)[0], signal.SIGSTOP)
-    assert any("silent for 32 s" in failure["text"] for failure in until(host, "summary")["failures"])
+    assert any("silent for 8 s" in failure["text"] for failure in until(host, "summary")["failures"])
     assert host.communicate() and host.returncode == 3

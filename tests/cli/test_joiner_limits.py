@@ -20,6 +20,9 @@ pytestmark = pytest.mark.system
 # ruff: noqa: F811 - fixtures
 
 
+RESTING = "import preloaded; preloaded.PAUSE_ALONE_S = 3.0"
+
+
 def join(machine: Machine, invitation: str, prelude: str) -> Program:
     code = prelude + INSIDE.format(flag=CLONE_NEWNET)
     argv = [sys.executable, "-c", code, machine._network, "join", invitation, "--name", machine.home.name, "--json"]
@@ -36,7 +39,7 @@ def test_a_friend_with_less_memory_takes_smaller_micro_batches_or_is_told_its_ne
     """The logits of the host's micro-batch, with their gradients, take about 1 GB."""
     job = JOB.replace("heads = 1", "heads = 1, vocab = 160000").replace("size = 8\nmicro = 4", "size = 32\nmicro = 32")
     (node_a.home / "job.toml").write_text(job.replace("log_every = 20", "log_every = 1\neval_every = 2"))
-    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json", prelude=RESTING))
     invitation = until(hosting, "invitation")["invitation"]
 
     node_b = machines("node-b")

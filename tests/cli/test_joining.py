@@ -89,11 +89,18 @@ class Machine:
 
 def until(program: Program, kind: str) -> dict[str, Any]:
     """The next report of this kind."""
+    return until_each(program, kind)[kind]
+
+
+def until_each(program: Program, *kinds: str) -> dict[str, dict[str, Any]]:
+    """The next report of each of these kinds, which may come in any order."""
+    reports = {}
     for line in program.stdout:
-        said = json.loads(line)
-        if said["kind"] == kind:
-            return said
-    pytest.fail(f"it ended without a {kind}: {program.communicate()[1]}")
+        report = json.loads(line)
+        reports.setdefault(report["kind"], report)
+        if reports.keys() >= {*kinds}:
+            return reports
+    pytest.fail(f"it ended without {set(kinds) - reports.keys()}: {program.communicate()[1]}")
 
 
 @pytest.fixture

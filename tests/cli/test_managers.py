@@ -171,7 +171,7 @@ def test_a_pipeline_resumes_with_the_same_losses(
     assert f"shoal train job.toml --on {manager}" in output and "srun" not in output
 
 
-@managers(slow="ray")
+@managers(slow="spark")
 def test_an_error_of_the_ranks_is_one_line(manager: str, folder: Path, tmp_path: Path) -> None:
     with training(manager, folder, "--runs", tmp_path, "--json", "--set", 'data.files=["absent"]') as process:
         output, errors = process.communicate()

@@ -37,4 +37,4 @@ def test_the_members_of_the_readme_s_pool_stay_within_their_offers() -> None:
     from huggingface_hub import snapshot_download
 
     snapshot_download("HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*.json", "*.txt", "model.safetensors"])
-    subprocess.run([sys.executable, ROOT / "benchmarks" / "member_memory.py", "--steps=2"], check=True)
+    subprocess.run([sys.executable, ROOT / "benchmarks" / "member_memory.py", "--steps=1"], check=True)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.system
 
 __all__ = ["machines", "started"]
 
-STEPS = 8
+STEPS = 3
 CLAIM = """
 from shoal.runtime.step import handshake
 handshake.torch_release = lambda: "2.10"

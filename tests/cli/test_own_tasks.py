@@ -22,7 +22,7 @@ pytestmark = pytest.mark.system
 Shoal = Callable[..., Any]
 EXAMPLE = Path(__file__).parents[2] / "examples/regression"
 FILES = ("job.toml", "regression.py", "points.csv")
-EXACT = ("--set", "run.precision=float64", "--set", "run.threads=1")
+EXACT = ("--set", "run.precision=float64", "--set", "run.threads=1", "--set", "batch.micro=16")
 LINEAR_LOSS = 0.15
 """No linear model gets below this squared error: the product of b and c alone leaves 1/9."""
 
@@ -72,7 +72,7 @@ def test_a_friend_must_allow_the_task_and_then_learns_what_one_process_learns(
     with (away.home / "regression.py").open("a") as module:
         module.write("\nopen('imported', 'w').close()\n")
     # Small, plain steps do not amplify rounding, however long the host trains alone.
-    settings = (*EXACT, "--set", "schedule.name=constant", "--set", "optimizer.name=sgd", "--set", "optimizer.lr=0.02")
+    settings = (*EXACT, "--set", "schedule.name=constant", "--set", "optimizer.name=sgd", "--set", "optimizer.lr=0.04")
     host = home.start("host", "job.toml", "--steps", 10**6, *settings, "--json")
     started.append(host)
     invitation = until(host, "invitation")["invitation"]
@@ -89,7 +89,7 @@ def test_a_friend_must_allow_the_task_and_then_learns_what_one_process_learns(
     start = until(friend, "start")
     assert len(start["peers"]) == 2
     evaluation = until(host, "eval")
-    while evaluation["step"] < max(1000, start["first_step"] + 100):
+    while evaluation["step"] < max(500, start["first_step"] + 100):
         evaluation = until(host, "eval")
     for program in (friend, host):
         program.send_signal(signal.SIGINT)

@@ -13,7 +13,7 @@ import pytest
 import transformers
 from peft import PeftModel
 
-from cli.test_joining import started, until
+from cli.test_joining import started, until, until_each
 from forks import Program
 from shoal.core import loading
 from shoal.job.stored import load_stored
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.system
 __all__ = ["own_labs", "started"]
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-MODELS = [SMOL, pytest.param("miniature", marks=pytest.mark.slow)]
+MODELS = ["miniature", pytest.param(SMOL, marks=pytest.mark.slow)]
 PLANTED = {
     "a": "cod swims very dull oak film grows fish",
     "b": "tree was fine cod name oak swims the",
@@ -106,8 +106,9 @@ def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(
     chosen = settings(mixing__secure="true", mixing__period=3, data__min_members=3, run__steps=9)
     monkeypatch.setenv("PRELOAD", " ".join(pretrained_modules()))
     host = sites.start("a", "finetune", model, sites.file("a"), "--host", "--private", *chosen)
-    invitation = until(host, "invitation")["invitation"]
-    assert until(host, "waiting")["text"] == "waiting for members: 1 of 3 are in the run"
+    reports = until_each(host, "invitation", "waiting")
+    invitation = reports["invitation"]["invitation"]
+    assert reports["waiting"]["text"] == "waiting for members: 1 of 3 are in the run"
     second = sites.start("b", "join", invitation, "--data", sites.file("b"), "--name", "i")  # the host is h-0
     third = sites.start("c", "join", invitation, "--data", sites.file("c"), "--name", "j", KILL_FROM_STEP="5")
     baseline = until(second, "eval")

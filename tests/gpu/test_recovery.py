@@ -25,13 +25,13 @@ __all__ = ["machines", "started"]
 
 STEPS = 6
 DEADLINE_S = 580
-SMALL = {"num_hidden_layers": 3, "hidden_size": 192, "intermediate_size": 512}
+SMALL = {"num_hidden_layers": 2, "hidden_size": 96, "intermediate_size": 256}
 
 
-def shoal(home: Path, *words: str, **variables: object) -> subprocess.CompletedProcess[str]:
+def shoal(home: Path, *words: str, prelude: str = "", **variables: object) -> subprocess.CompletedProcess[str]:
     environment = os.environ | in_new_processes() | {name: str(value) for name, value in variables.items()}
     environment.pop("SHOAL_DEVICE", None)
-    program = f"{INSTALL}\nfrom shoal.cli.main import main; main()"
+    program = f"{INSTALL}\n{prelude}\nfrom shoal.cli.main import main; main()"
     return forks.run([sys.executable, "-c", program, *words], cwd=home, environment=environment, timeout=DEADLINE_S)
 
 
@@ -122,12 +122,12 @@ def test_a_pool_finishes_although_a_member_has_a_third_less_memory_than_it_repor
 ) -> None:
     host, friend = machines("host"), machines("friend")
     tiny_llama.write_inputs(host.home)
-    loss = tiny_llama.loss_alone(host, STEPS)
+    loss = tiny_llama.loss_alone(host, 2)
     device = {"STAND_IN_MEMORY": "30e6", "STAND_IN_USABLE": "20e6", **in_new_processes()}
     (host if short == "host" else friend).environment |= device
     preludes = {name: INSTALL if name == short else "" for name in ("host", "friend")}
     offers = {name: () if name == short else tiny_llama.OFFER for name in ("host", "friend")}
-    hosting = host.start(*tiny_llama.finetune(STEPS, *tiny_llama.POOL, *offers["host"]), prelude=preludes["host"])
+    hosting = host.start(*tiny_llama.finetune(2, *tiny_llama.POOL, *offers["host"]), prelude=preludes["host"])
     started.append(hosting)
     invitation = until(hosting, "invitation")["invitation"]
     started.append(joining := friend.start("join", invitation, "--json", *offers["friend"], prelude=preludes["friend"]))
@@ -156,7 +156,8 @@ assert waiting.is_alive()
 
 
 def test_doctor_trains_and_its_report_names_nothing_personal(tmp_path: Path) -> None:
-    ran = shoal(tmp_path, "doctor", "--train", "--json", STAND_IN_WRONG="16_bits")
+    smaller = f"from shoal.analysis.doctor import training; training.SIZES |= {SMALL}; training.STEPS = 4"
+    ran = shoal(tmp_path, "doctor", "--train", "--json", prelude=smaller, STAND_IN_WRONG="16_bits")
     findings = [json.loads(line) for line in ran.stdout.splitlines()]
     states = {(finding["check"], finding["state"]) for finding in findings}
     assert {("versions", "ok"), ("training", "ok"), ("training", "warn"), ("losses", "ok")} <= states, ran

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import runpy
 import shutil
-import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+import forks
 from dropin.loops import Loops, example
 from shoal.data.tokenizer import save_bytes
 
@@ -25,7 +27,7 @@ def test_hugging_face(loops: Loops, tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_make_adapt(tmp_path: Path) -> None:
+def test_make_adapt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """For two steps, from a model that is there: LoRA on three workers, and what peft and transformers open of it."""
     pytest.importorskip("peft")
     transformers = pytest.importorskip("transformers")
@@ -35,10 +37,12 @@ def test_make_adapt(tmp_path: Path) -> None:
     net = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, bos_token_id=None, eos_token_id=None))
     net.save_pretrained(pretrained := tmp_path / "examples" / "adapt" / "pretrained")
     save_bytes(pretrained)
-    script = [sys.executable, "examples/adapt/adapt.py", "--steps", "2"]
-    done = subprocess.run(script, check=False, cwd=tmp_path, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert [line.split()[0] for line in done.stdout.splitlines()[-3:]] == ["before", "peft", "merged"]
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["adapt.py", "--steps", "2"])
+    main = runpy.run_path("examples/adapt/adapt.py")["main"]
+    main.__globals__["subprocess"] = SimpleNamespace(run=lambda argv, check: forks.run(argv).check_returncode())
+    main()
+    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[-3:]] == ["before", "peft", "merged"]
     assert (tmp_path / "runs" / "adapter" / "adapter_config.json").is_file()
 
 

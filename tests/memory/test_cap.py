@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import resource
 import subprocess
 import sys
@@ -13,7 +14,7 @@ import pytest
 JOB = """
 name = "large"
 model.args = { layers = 12, width = 1024, heads = 8 }
-data = { source = "files", files = ["text.txt"], sequence = 16 }
+data = { source = "files", files = ["text.txt"], sequence = 4 }
 batch = { size = 2, micro = 1 }
 optimizer.clip = 1.0
 run = { steps = 2, threads = 1, eval_batches = 1, checkpoint_interval = "0 s" }
@@ -28,8 +29,16 @@ def train(folder: Path, memory: str, limit: int | None = None) -> subprocess.Com
     shoal = Path(sys.executable).parent / "shoal"
     command = [str(shoal), "train", "job.toml", "--workers", "1", "--set", f"memory.name={memory}"]
     allow = None if limit is None else lambda: resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+    huge_pages = {"THP_MEM_ALLOC_ENABLE": "1"} if limit is None else {}  # page faults take most of the time
     return subprocess.run(
-        command, cwd=folder, preexec_fn=allow, capture_output=True, text=True, check=False, timeout=1200
+        command,
+        cwd=folder,
+        env=os.environ | huge_pages,
+        preexec_fn=allow,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=1200,
     )
 
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.system
 MakeJob = Callable[..., Job]
 SEED = 1234
 OPTIMIZER = 'optimizer={name="adamw", lr=3e-3, weight_decay=0.1, clip=0.5}'
-SMALL = (OPTIMIZER, "model.args.layers=1", "run.log_every=1")
+SMALL = (OPTIMIZER, "model.args.layers=1", "run.log_every=1", "batch.micro=4", "run.eval_batches=1")
 MIXINGS = {
     "choco": 'name="choco", topology="ring", codec="top-k/0.1", gamma=0.3',
     "dcd": 'name="dcd", topology="ring", codec="int8"',

@@ -39,10 +39,10 @@ CONFIGS: dict[str, tuple[str, dict[str, Any]]] = {
 LORA = 'model.adapt={name="lora", rank=2}'
 
 
-def published(job_file: Path, folder: Path, kind: str, *more: str) -> Job:
+def published(job_file: Path, folder: Path, kind: str, *more: str, **sizes: int) -> Job:
     name, settings = CONFIGS[kind]
     torch.manual_seed(0)
-    config = transformers.AutoConfig.for_model(name, **settings)
+    config = transformers.AutoConfig.for_model(name, **settings | sizes)
     transformers.AutoModelForCausalLM.from_config(config).to(torch.bfloat16).save_pretrained(folder)
     own = (f'model={{pretrained="{folder}"}}', 'data.tokenizer="bytes"', 'run.precision="float32"')
     return load(job_file, (*BASE, *own, 'plan={name="even"}', 'compress.name="none"', *more))
@@ -68,7 +68,7 @@ def _parameters(result: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
 @pytest.mark.smoke
 @pytest.mark.parametrize("kind", CONFIGS)
 def test_lora_in_three_stages_equals_one_process(job_file: Path, tmp_path: Path, kind: str) -> None:
-    assert difference(published(job_file, tmp_path, kind, LORA), 3) < 1e-4
+    assert difference(published(job_file, tmp_path, kind, LORA, num_hidden_layers=3), 3) < 1e-4
 
 
 @pytest.mark.parametrize("more", ["plan.recompute=true", 'plan.schedule="zero-bubble"'])
@@ -78,7 +78,7 @@ def test_full_fine_tuning_with_a_tied_embedding_equals_one_process(job_file: Pat
 
 @pytest.mark.parametrize("execution", ["modules", "graph"])
 def test_a_frozen_tied_embedding_never_travels(job_file: Path, tmp_path: Path, execution: str) -> None:
-    job = published(job_file, tmp_path, "llama", LORA, f'plan.execution="{execution}"')
+    job = published(job_file, tmp_path, "llama", LORA, f'plan.execution="{execution}"', num_hidden_layers=2)
     plan = plan_of(job, 2)
     assert not any(edge.per_step for edge in plan.routes[0].edges)
     assert apart(job, plan) < 1e-4

@@ -47,6 +47,7 @@ A = "p0000"
 B = "p0001"
 WHOLE = 'plan={name="data-parallel"}'
 ADAPTIVE = (WHOLE, 'mixing={name="adaptive", codec="none", late=false}')
+FEW_ADAPTERS = 'model.adapt.targets=["v_proj"]'
 POOLED = ('plan={name="op-fence", replicas=1}', 'memory.name="resident"')
 
 
@@ -70,8 +71,9 @@ def records(job_file: Path, tmp_path: Path) -> MakeJob:
     file.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     data = f'data={{source="records", files=["{file}"], tokenizer="bytes", sequence=32, pack="dynamic", held_out=0.1}}'
 
-    def make(*more: str, kind: str = "llama") -> Job:
-        return published(job_file, tmp_path / kind, kind, LORA, data, "batch={size=8, micro=8}", *more)
+    def make(*more: str, kind: str = "llama", layers: int = 2) -> Job:
+        settings = (LORA, data, "batch={size=8, micro=8}", *more)
+        return published(job_file, tmp_path / kind, kind, *settings, num_hidden_layers=layers)
 
     return make
 
@@ -110,7 +112,7 @@ def samples_of(played: Played) -> list[tuple[int, str]]:
 def test_the_base_models_sample_is_generated_at_the_end(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch, settings: tuple[str, ...]
 ) -> None:
-    job = records(*settings, "run.steps=3", "run.sample=6", "optimizer.lr=0.3")
+    job = records(*settings, "run.steps=3", "run.sample=6", "optimizer.lr=0.3", layers=4)
     deferred = train(job, homes(2))
     monkeypatch.setattr(samples, "keeps_base_model", lambda job: False)
     first = train(job, homes(2))
@@ -198,7 +200,7 @@ def test_a_plan_has_the_time_of_an_average_record(records: MakeJob) -> None:
 @pytest.mark.parametrize(("speed", "slower", "gain"), [(1.0, 1.0, 1.95), (0.5, 1.0, 1.46), (1.0, 1.3, 1.72)])
 def test_a_friend_adds_nearly_all_of_its_speed(records: MakeJob, speed: float, slower: float, gain: float) -> None:
     """The limits are 2, 1.5 and 1.77. Whole records in equal numbers would give at most 1.33 at half the speed."""
-    job = records(*ADAPTIVE, "run.steps=14", "run.log_every=7")
+    job = records(*ADAPTIVE, "run.steps=14", "run.log_every=7", layers=1)
     alone = train(job, homes(1))
     together = train(job, homes(2, p1=speed), slower=slower)
     assert steady_s(alone, 7) / steady_s(together, 7) > gain
@@ -287,7 +289,7 @@ def test_a_pool_moves_its_cut_when_a_stage_is_slower_than_estimated(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stage_speeds, "PLANNING_S", 0.1)
-    job = records(*POOLED, "run.steps=14", "run.log_every=2")
+    job = records(*POOLED, "run.steps=14", "run.log_every=2", FEW_ADAPTERS, layers=4)
     corrected = train(job, homes(2), slower=3.0)
     monkeypatch.setattr(stage_speeds, "MOST_CORRECTIONS", 0)
     estimated = train(job, homes(2), slower=3.0)
@@ -306,7 +308,7 @@ def with_kept_bytes(plan: Plan, share: float) -> Plan:
 def test_only_the_blocks_that_lack_memory_are_recomputed(records: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
     calls = Counter[float]()
     checkpointed = recomputing._checkpointed
-    job = records("plan.recompute=true", "batch.micro=1")
+    job = records("plan.recompute=true", "batch.micro=1", layers=4)
     plan = plan_of(job, 2)
     for share in (0.0, 0.5, 2.0):
 
@@ -435,7 +437,7 @@ def test_the_planner_expects_rounded_activations_only_beside_a_compressed_link(
 def test_measured_speeds_move_the_cut_and_keep_the_order_of_the_members(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = records(*POOLED)
+    job = records(*POOLED, layers=4)
     before = planned(job, homes(2))
     first, last = before.routes[0].segments
     cluster = homes(2, **{first.device: 0.55})
