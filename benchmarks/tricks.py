@@ -1,6 +1,6 @@
 """What the tricks of docs/design.md gain: `shoal finetune` with each of them turned off.
 
-    python benchmarks/tricks.py    about four minutes on two cores; needs Linux
+    python benchmarks/tricks.py    about three minutes on two cores; needs Linux
 
 Each row is one command: six steps of LoRA on SmolLM2-135M with the README's data, in float32. A first command, which is
 not shown, fills the caches. The last line times iroh's copy of a message, and opens no connection.
