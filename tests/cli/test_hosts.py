@@ -43,9 +43,9 @@ def engine_bytes(run: Path) -> list[int]:
 
 
 def rows_when(machine: Machine, ready: Callable[[list[str]], bool]) -> list[str]:
-    """The rows of `shoal peers`, once the workers have written what the test expects."""
+    """The members' rows of `shoal peers`, once the workers have written what the test expects."""
     deadline = time.monotonic() + 60
-    while not ready(rows := machine.run("peers").splitlines()[1:]):
+    while not ready(rows := [row for row in machine.run("peers").splitlines()[1:] if not row.startswith("steps are")]):
         assert time.monotonic() < deadline, rows
         time.sleep(0.5)
     return rows

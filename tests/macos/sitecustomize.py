@@ -87,6 +87,8 @@ def _import(name: str, names: Any = None, *args: Any, real: Any = builtins.__imp
 
 
 def install() -> None:
+    import psutil  # noqa: F401 - its build for Linux cannot be imported afterwards
+
     for module, names in MISSING.items():
         for name in names.split():
             vars(module).pop(name, None)
