@@ -308,6 +308,9 @@ class ReplicaSaver(Saver):
         if len(peers) == 1:  # otherwise the others may be committing this folder
             with suppress(OSError):
                 checkpoint.withdraw(self._folder, step)
+                newest = max(checkpoint.committed(self._folder), default=step)
+                if newest > step:  # another worker of this machine got further, and may have pruned this step
+                    return checkpoint.step_folder(self._folder, newest)
         return problem
 
 
