@@ -84,7 +84,7 @@ adapt: $(READY) ## adapt a small pretrained GPT to other text, on three heteroge
 CORES := $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 QUICK_WORKERS ?= $(CORES)
 # System tests also wait, for links, deadlines and other processes.
-SYSTEM_WORKERS ?= $(shell echo $$(($(CORES) * 2)))
+SYSTEM_WORKERS ?= $(shell echo $$(($(CORES) * 3 / 2)))
 DURATIONS := build/durations
 # $(call tier,NAME,MARKER EXPRESSION,WORKERS): run tests and record their durations. xunit1 names each test's file.
 tier = $(BIN)/python -m pytest -n $(3) -m $(2) --junitxml=$(DURATIONS)/$(1).xml -o junit_family=xunit1 $(ARGS)
@@ -98,7 +98,7 @@ test: $(READY) ## style checks, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory -j2 style quick,100)
 
 test-system: $(MANAGERS) setup-apart ## whole runs, real processes and networks, published models; CI runs it after make test
-	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu and not windows',$(SYSTEM_WORKERS)),1200)
+	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu and not windows',$(SYSTEM_WORKERS)),1900)
 
 test-windows: $(WINDOWS) ## the commands under Wine, alone and with a Linux host; needs root and micromamba
 	@$(call timed,CI=true $(call tier,windows,windows,2) tests/windows,750)
