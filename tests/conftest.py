@@ -7,6 +7,7 @@ tiers.py and soak.py divide the tests between the tiers.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import os
 import signal
@@ -22,6 +23,7 @@ from shoal.compress import _fused
 from shoal.runtime.worlds.process_addresses import ask_again_soon
 
 ask_again_soon()
+atexit.register(gc.unfreeze)  # Triton would report the frozen objects as leaks
 os.environ["SHOAL_CPU_BFLOAT16"] = "0"  # pretrained models get the same default precision on every CPU
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # in new processes; a spinning thread takes another test's core
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as the command does, before forked ones import torch
