@@ -75,7 +75,7 @@ train: $(READY) ## train a small GPT on four local workers that gossip
 	@$(BIN)/shoal train examples/first-light/job.toml $(ARGS)
 
 finetune: $(READY) ## fine-tune a published model; downloads 270 MB once
-	$(BIN)/shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --epochs 1 $(ARGS)
+	$(BIN)/shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --steps 48 $(ARGS)
 	@echo "Before you type a shoal command: source $(BIN)/activate"
 
 adapt: $(READY) ## adapt a small pretrained GPT to other text, on three heterogeneous workers
