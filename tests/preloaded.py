@@ -10,6 +10,7 @@ import pkgutil
 import weakref
 from contextlib import suppress
 
+import pacing
 import shoal
 import shortcuts
 from shoal.cli.main import app
@@ -17,11 +18,7 @@ from shoal.core.checks import verdicts
 from shoal.errors import UserError
 from shoal.runtime.launch import forkserver
 from shoal.runtime.launch.preparation import resources
-from shoal.runtime.loop.epoch_loop import Training
 
-ENDLESS_STEPS = 100_000
-PAUSE_S = 0.02
-PAUSE_ALONE_S = 0.05
 PACKAGES = (
     "analysis",
     "cli",
@@ -64,18 +61,6 @@ def is_program(name):
     return '__name__ == "__main__"' in importlib.util.find_spec(name).loader.get_source(name) or "__main__" in name
 
 
-def pace_endless_runs():
-    """A run that lasts until its test stops it would keep a core busy while the test waits for something else."""
-    advance = Training.advance
-
-    async def paced(training):
-        if training.parts.trainer.pipeline.job.run.steps >= ENDLESS_STEPS:
-            await training.world.sleep(PAUSE_S if len(training.peers) > 1 else PAUSE_ALONE_S)
-        await advance(training)
-
-    Training.advance = paced
-
-
 def preload():
     os.environ.setdefault("USE_HUB_KERNELS", "NO")  # as the product does before it imports transformers
     names = [*LIBRARIES, *(name for package in PACKAGES for name in modules_of(package))]
@@ -96,6 +81,6 @@ def preload():
 
 gc.disable()
 preload()
-pace_endless_runs()
+pacing.install()
 gc.freeze()
 gc.enable()

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.system
 # ruff: noqa: F811 - fixtures
 
 
-RESTING = "import preloaded; preloaded.PAUSE_ALONE_S = 3.0"
+RESTING = "import preloaded, pacing; pacing.PAUSE_ALONE_S = 3.0"
 
 
 def join(machine: Machine, invitation: str, prelude: str) -> Program:
