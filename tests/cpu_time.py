@@ -15,7 +15,10 @@ BUDGET_S = 2.0
 """For a case on the reference machine. One that starts processes may take twice as much."""
 REFERENCE_LOOP_S = 0.007
 SHOWN = 10
+BRIEF_S = 0.1
+"""After a briefer test, the processes are not searched. Their time goes to the next longer one."""
 _START = pytest.StashKey[tuple[float, float]]()
+_COUNTED_S = pytest.StashKey[float]()
 
 
 def descendants_s(pid: int) -> float:
@@ -46,9 +49,20 @@ def slowness() -> float:
     return max(0.1, min(times) / REFERENCE_LOOP_S)
 
 
+def new_children_s(config: pytest.Config) -> float:
+    """The CPU time of this process's descendants since the last call."""
+    before_s = config.stash[_COUNTED_S]
+    config.stash[_COUNTED_S] = descendants_s(os.getpid())
+    return max(0.0, config.stash[_COUNTED_S] - before_s)
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    session.config.stash[_COUNTED_S] = descendants_s(os.getpid())
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> None:
-    item.stash[_START] = time.process_time(), descendants_s(os.getpid())
+    item.stash[_START] = time.process_time(), time.monotonic()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -56,8 +70,9 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     try:
         return (yield)
     finally:
-        own_s = time.process_time() - item.stash[_START][0]
-        children_s = max(0.0, descendants_s(os.getpid()) - item.stash[_START][1])
+        cpu_start, start = item.stash[_START]
+        own_s = time.process_time() - cpu_start
+        children_s = new_children_s(item.config) if time.monotonic() - start > BRIEF_S else 0.0
         item.user_properties += [(PROPERTY, round(own_s + children_s, 3)), ("children_s", round(children_s, 3))]
 
 
