@@ -20,7 +20,9 @@ import sys
 import tempfile
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from multiprocessing.context import ForkServerContext, SpawnContext
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from unittest import mock
 
@@ -41,6 +43,8 @@ READY = [
     __name__,
 ]
 _preloaded = list(READY)
+_lean_forkserver = multiprocessing.forkserver.ForkServer()
+_lean_forkserver.set_forkserver_preload(READY)
 
 
 def preload_everything() -> None:
@@ -55,10 +59,22 @@ def context() -> ForkServerContext | SpawnContext:
         return multiprocessing.get_context("spawn")
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(_preloaded)
-    paths = [str(Path(__file__).parent), *filter(None, [os.environ.get("PYTHONPATH")])]
-    with mock.patch.dict(os.environ, PYTHONPATH=os.pathsep.join(paths)):  # the server ignores sys.path when it preloads
+    with _tests_on_path():
         multiprocessing.forkserver.ensure_running()
     return context
+
+
+def _tests_on_path() -> AbstractContextManager[object]:
+    """A fork server of `multiprocessing` ignores `sys.path` when it preloads."""
+    paths = [str(Path(__file__).parent), *filter(None, [os.environ.get("PYTHONPATH")])]
+    return mock.patch.dict(os.environ, PYTHONPATH=os.pathsep.join(paths))
+
+
+def _start_lean(process: BaseProcess) -> None:
+    """Fork `process` from a second server, which has only `READY` imported."""
+    connect = _lean_forkserver.connect_to_new_process
+    with _tests_on_path(), mock.patch.object(multiprocessing.forkserver, "connect_to_new_process", connect):
+        process.start()
 
 
 def start() -> None:
@@ -71,9 +87,12 @@ class _Server(ForkServer):
 
     def __init__(self, *, lean: bool = False) -> None:
         ours, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        starter = multiprocessing.get_context("spawn") if lean else context()
+        starter = multiprocessing.get_context("forkserver") if lean else context()
         self._process = starter.Process(target=_serve, args=(its,))
-        self._process.start()
+        if lean:
+            _start_lean(self._process)
+        else:
+            self._process.start()
         its.close()
         kernel.adopt_orphans()
         super().__init__(self._process.pid or 0, ours)
@@ -85,8 +104,6 @@ class _Server(ForkServer):
 
 
 def _serve(connection: socket.socket) -> None:
-    for module in READY:
-        importlib.import_module(module)
     forkserver.run_module = _run_module
     forkserver.serve(connection, os.getppid())
 
@@ -106,7 +123,7 @@ def server() -> ForkServer | None:
 class Program:
     """A program of this Python, and of `subprocess.Popen`'s ways as much as tests need.
 
-    A `lean` one starts slowly but has only `READY` imported, for tests of memory limits and missing libraries.
+    A `lean` one has only `READY` imported, for tests of memory limits and missing libraries.
     """
 
     def __init__(

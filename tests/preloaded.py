@@ -18,6 +18,7 @@ from shoal.core.checks import verdicts
 from shoal.errors import UserError
 from shoal.runtime.launch import forkserver
 from shoal.runtime.launch.preparation import resources
+from shoal.utils import registry
 
 PACKAGES = (
     "analysis",
@@ -41,6 +42,7 @@ LIBRARIES = (
     "rich._emoji_codes",
     "pytest",
     "hypothesis",
+    "iroh",
 )
 PRETRAINED = (
     "peft",
@@ -69,6 +71,10 @@ def preload():
     for name in names:
         with suppress(ImportError, UserError):  # an extra is missing
             importlib.import_module(name)
+    if forkserver.pretrained_modules():  # with a GPU, a backward pass starts threads
+        importlib.import_module("warm_up").run()
+    for seam in registry.SEAMS:
+        registry.names(seam)
     shortcuts.install()
     shortcuts.command_tree(app)
     shared_cache = verdicts.cache_folder()
