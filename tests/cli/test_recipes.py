@@ -16,20 +16,44 @@ from shoal.core.plan import Plan
 from shoal.errors import Notice
 from shoal.job import load, recipes
 from shoal.planners import planning
+from shoal.runtime.hooks import drop_compute
 from task_jobs import write_images
 
 Shoal = Callable[..., Ran]
 OWN_MODEL = ["feddtl", "learning-at-home", "mapl", "protocol-models"]
-DEEP = ("operator-times", "ppll", "mapl")
-STEPS = 16
+LAYERS = {"mapl": 4, "ppll": 4}
+STEPS = 6
+VARIED = 'data.files=["varied.txt"]'
+"""On two letters, Adam with a frozen variance can diverge."""
+SHORT_PHASES = {
+    "cg-fedllm": ("mixing.period=2", "mixing.warmup=2", "mixing.fit_steps=20"),
+    "decoupled-diloco": ("mixing.period=4",),
+    "diloco": ("mixing.period=4",),
+    "fedavg": ("mixing.period=4",),
+    "fedprox": ("mixing.period=4",),
+    "gradient-flow": ("mixing.dense=3",),
+    "local-sgd": ("mixing.period=4",),
+    "noloco": ("mixing.period=4",),
+    "omnilearn": ("batch.adapt_every=3",),
+    "one-bit-adam": ("mixing.freeze=8", VARIED),
+    "oscars": ("mixing.period=3",),
+    "sparse-loco": ("mixing.period=4", "optimizer.lr=0.01"),
+    "streaming-diloco": ("mixing.period=8",),
+    "zero-one-adam": ("mixing.freeze=8", "mixing.kappa=4"),
+}
+"""Settings with which a recipe's rounds or warm-up end within a short run."""
 LONGER = {
-    **dict.fromkeys(("decoupled-diloco", "drop-compute", "hitopkcomm", "muon", "noloco"), 64),
+    **dict.fromkeys(("decoupled-diloco", "diloco", "hitopkcomm", "mapl", "muon", "noloco", "protocol-models"), 10),
+    **dict.fromkeys(("feddtl", "one-bit-adam", "ppll", "sparse-loco", "streaming-diloco", "zero-one-adam"), 12),
+    "drop-compute": drop_compute.WARM_UP + drop_compute.MEASURED + 2,
+}
+"""Recipes that learn slowly, or whose method begins only after a warm-up or a round."""
+OWN_PHASES_STEPS = {
+    **dict.fromkeys(("decoupled-diloco", "noloco"), 64),
     **dict.fromkeys(("cg-fedllm", "gradient-flow", "one-bit-adam", "streaming-diloco", "zero-one-adam"), 120),
-    "feddtl": 24,
     "sparse-loco": 300,
     "diloco": 510,
 }
-"""Recipes that learn slowly, or whose method begins only after a warm-up or a round."""
 SIZES = "model.args={layers=4, width=32, heads=4}"
 JOB = """
 cluster = "cluster.toml"
@@ -55,12 +79,14 @@ def pretrained(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return miniature.write_job(tmp_path_factory.mktemp("pretrained"))
 
 
-def arguments(shoal: Shoal, job: Path, name: str, layers: int = 4) -> tuple[object, ...]:
+def arguments(shoal: Shoal, job: Path, name: str) -> tuple[object, ...]:
+    """Planning and training get the same model, so that its graph is captured once."""
+    is_split = name in OWN_MODEL or any(setting.startswith("plan") for setting in recipes.load(name).overrides)
+    sizes = SIZES.replace("layers=4", f"layers={LAYERS.get(name, 2 if is_split else 1)}")
     if name == "operator-times" and not (job.parent / "profile.json").exists():
-        ran = shoal("plan", job, "--measure", "--set", SIZES, "--out", job.parent / "profile.json")
+        ran = shoal("plan", job, "--measure", "--set", sizes, "--out", job.parent / "profile.json")
         assert ran.status == 0, ran.err
     images = ("--set", 'data={source="images", files=["pictures"], held_out=0.2}') if name == "feddtl" else ()
-    sizes = SIZES if name in DEEP else SIZES.replace("layers=4", f"layers={layers}")
     return job, "--recipe", name, "--set", sizes, *images
 
 
@@ -74,17 +100,11 @@ def test_every_recipe_is_planned(shoal: Shoal, job: Path, tmp_path: Path, name: 
     assert sum(route.share for route in plan.routes) == load(job, recipes.load(name).overrides).batch.size
 
 
-@pytest.mark.system
-@pytest.mark.parametrize("name", recipes.names())
-def test_every_recipe_learns(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
-    steps = LONGER.get(name, STEPS)
-    layers = (
-        2 if name in OWN_MODEL or any(setting.startswith("plan") for setting in recipes.load(name).overrides) else 1
-    )
-    options = ["--steps", steps, "--runs", tmp_path, "--json"]
-    if name == "zero-one-adam":  # on two letters it diverges
-        options += ["--set", 'data.files=["varied.txt"]']
-    ran = shoal("simulate", *arguments(shoal, job, name, layers=layers), *options)
+def check_learning(shoal: Shoal, job: Path, runs: Path, name: str, steps: int, *settings: str) -> None:
+    if name == "zero-one-adam":
+        settings = (*settings, VARIED)
+    options = ["--steps", steps, "--runs", runs, "--json", *(f"--set={setting}" for setting in settings)]
+    ran = shoal("simulate", *arguments(shoal, job, name), *options)
     assert ran.status == 0, ran.err
     reports = [json.loads(line) for line in ran.out.splitlines()]
     losses = {kind: [r["loss"] for r in reports if r["kind"] == kind] for kind in ("step", "eval")}
@@ -93,6 +113,19 @@ def test_every_recipe_learns(shoal: Shoal, job: Path, tmp_path: Path, name: str)
     assert abs(losses["step"][0] - untrained) < 1
     assert max(losses["step"]) < untrained + 1
     assert losses["eval"][0] < 0.9 * untrained
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", recipes.names())
+def test_every_recipe_learns(shoal: Shoal, job: Path, tmp_path: Path, name: str) -> None:
+    settings = ("schedule.name=constant", *SHORT_PHASES.get(name, ()))
+    check_learning(shoal, job, tmp_path, name, LONGER.get(name, STEPS), *settings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "steps"), OWN_PHASES_STEPS.items())
+def test_a_recipe_learns_with_its_own_phases(shoal: Shoal, job: Path, tmp_path: Path, name: str, steps: int) -> None:
+    check_learning(shoal, job, tmp_path, name, steps)
 
 
 @pytest.mark.system
