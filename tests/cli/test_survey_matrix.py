@@ -58,7 +58,7 @@ run = {{ steps = {STEPS}, threads = 1, eval_batches = 1, sample = 0 }}
 """
 CLUSTER = """
 defaults.within_island = { latency = "1 ms", bandwidth = "10 Mbps" }
-device = [{ name = "pc", count = 4, speed = "0.01 GFLOP/s", memory = "1 GB" }]
+device = [{ name = "pc", count = %d, speed = "0.01 GFLOP/s", memory = "1 GB" }]
 """
 
 
@@ -181,7 +181,6 @@ def encoded(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
 @pytest.fixture
 def job_file(tmp_path: Path) -> Path:
-    (tmp_path / "cluster.toml").write_text(CLUSTER)
     (tmp_path / "job.toml").write_text(JOB)
     return tmp_path / "job.toml"
 
@@ -202,8 +201,9 @@ def check_refusal(error: UserError) -> None:
     assert any(key in error.key for key in AXIS_KEYS), f"refused for another reason: {error}"
 
 
-def trains(case: Case, job_file: Path, encoded: set[str]) -> bool:
+def trains(case: Case, workers: int, job_file: Path, encoded: set[str]) -> bool:
     """Run `case` as ``shoal simulate`` does; False if it is properly refused."""
+    job_file.with_name("cluster.toml").write_text(CLUSTER % workers)
     settle = partial(settled, tell=lambda *_: None)
     try:
         made = prepare(job_file, overrides=case.overrides(), runs=job_file.parent, world="virtual", settle=settle)
@@ -212,18 +212,20 @@ def trains(case: Case, job_file: Path, encoded: set[str]) -> bool:
         return False
     encoded.clear()
     outcomes = rehearse(made.job, made.cluster, made.plan).or_raise().outcomes
-    assert [outcome.step for outcome in outcomes.values()] == [STEPS] * 4
+    assert [outcome.step for outcome in outcomes.values()] == [STEPS] * workers
     losses = [outcome.eval_loss for outcome in outcomes.values() if outcome.eval_loss is not None]
     assert losses and all(map(math.isfinite, losses))
     assert not (ignored := list(ignored_settings(case, made, encoded))), f"silently ignored: {ignored}"
     return True
 
 
-def check(cases: Sequence[Case], job_file: Path, encoded: set[str]) -> None:
+def check(cases: Sequence[Case], job_file: Path, encoded: set[str], *, fewest_workers: int) -> None:
+    """Four workers train the first case, replicated stages, and graphs that change."""
     trained, failures = 0, []
     for case in cases:
+        workers = fewest_workers if trained and case.architecture in ("global", "complete") else 4
         try:
-            trained += trains(case, job_file, encoded)
+            trained += trains(case, workers, job_file, encoded)
         except Exception as error:
             failures.append(f"{' × '.join(case)}: {type(error).__name__}: {str(error).splitlines()[:1]}")
     assert not failures, "\n".join(failures)
@@ -239,10 +241,11 @@ def test_the_selection_has_every_pair_of_values() -> None:
 
 @pytest.mark.parametrize("synchronisation", SYNCHRONISATION)
 def test_every_pair_trains_or_is_refused(synchronisation: str, job_file: Path, encoded: set[str]) -> None:
-    check([case for case in selection() if case.synchronisation == synchronisation], job_file, encoded)
+    cases = [case for case in selection() if case.synchronisation == synchronisation]
+    check(cases, job_file, encoded, fewest_workers=2)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("synchronisation", SYNCHRONISATION)
 def test_every_combination_trains_or_is_refused(synchronisation: str, job_file: Path, encoded: set[str]) -> None:
-    check(cases_of(synchronisation), job_file, encoded)
+    check(cases_of(synchronisation), job_file, encoded, fewest_workers=4)
