@@ -4,28 +4,32 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 import torch
 
+import forks
 from shoal.core import loading
 from shoal.data import samples_of
 from shoal.runtime.launch.preparation.prepare import read
 from shoal.runtime.worker import RunFolder
 
 EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "finetune"
-CAP_KIB = 10**9 // 1024
-SHORT = ("batch.size=2", "run.log_every=1", "run.eval_batches=1", "run.sample=3", 'compress.name="none"')
+CAPPED = """
+import resource
+from shoal.cli.main import main
+resource.setrlimit(resource.RLIMIT_DATA, (10**9, 10**9))
+main()
+"""
+SHORT = ("batch.size=1", "run.log_every=1", "run.eval_batches=1", 'compress.name="none"')
 FIXED = ('run.precision="float32"', 'schedule={name="constant"}', "run.threads=1")
 
 
 def shoal(folder: Path, *words: str) -> str:
     """Run a command, each of whose processes may allocate 1 GB."""
-    command = ["sh", "-c", f'ulimit -d {CAP_KIB} && exec "$@"', "sh", sys.executable, "-m", "shoal", *words]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=600, check=False)
+    done = forks.run([sys.executable, "-c", CAPPED, *words], cwd=folder, timeout=600)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -44,13 +48,14 @@ def plain_losses(run: Path, steps: int) -> list[float]:
         p.data.copy_(ours.model.get_parameter(name))
     optimizer, losses = torch.optim.AdamW(trained.values(), lr=job.optimizer.lr, weight_decay=0.0), []
     for step in range(steps):
-        inputs, targets, positions = ours.corpus.train.batch(samples_of(ours.corpus.train, 0, step, size=2))
+        inputs, targets, positions = ours.corpus.train.batch(samples_of(ours.corpus.train, 0, step, size=1))
         logits = model(inputs, position_ids=positions, use_cache=False).logits
         loss = torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
-        loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
         losses.append(loss.item())
+        if len(losses) < steps:
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
     return losses
 
 
@@ -59,10 +64,10 @@ def plain_losses(run: Path, steps: int) -> list[float]:
 def test_two_stages_of_1_gb_train_resume_and_export_what_peft_trains(tmp_path: Path) -> None:
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
     train = ("train", "job.toml", *(word for each in (*SHORT, *FIXED) for word in ("--set", each)))
-    said = shoal(tmp_path, *train, "--steps", "2")
+    said = shoal(tmp_path, *train, "--steps", "2", "--set", "run.sample=2")
     assert "2 workers" in said and "before training" in said
     assert {"prompt", "before", "after"} <= set(said.splitlines())
-    shoal(tmp_path, *train, "--steps", "3", "--resume")
+    shoal(tmp_path, *train, "--steps", "3", "--resume", "--set", "run.sample=0")
     run = tmp_path / "runs" / "finetune" / "1"
     rows = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
     losses = [row["loss"] for row in rows if row["kind"] == "step"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import shutil
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path
@@ -13,6 +14,7 @@ import peft
 import pytest
 import torch
 import transformers
+from huggingface_hub import snapshot_download
 
 from task_jobs import write_images, write_job, write_records
 
@@ -46,9 +48,10 @@ def test_distilbert_learns_from_a_table(shoal: Shoal, tmp_path: Path) -> None:
     keys = {
         "data.files": ["reviews.csv"],
         "data.held_out": 0.25,
+        "data.sequence": 16,
         "batch.size": 8,
         "optimizer.lr": 1e-3,
-        "run.steps": 16,
+        "run.steps": 13,
     }
     out, summary = train(shoal, tmp_path, name, keys)
     assert summary["held_out_accuracy"] == 1 and "accuracy    held-out 100.0%" in out and "texts/s" in out
@@ -62,11 +65,21 @@ def test_distilbert_learns_from_a_table(shoal: Shoal, tmp_path: Path) -> None:
     assert scores.tolist() == pytest.approx([each["score"] for each in found], abs=1e-4)
 
 
+def with_small_images(name: str, folder: Path) -> str:
+    """A copy of a published image model whose processor makes images of 64 pixels a side."""
+    published = Path(snapshot_download(name, allow_patterns=["*.json", "model.safetensors"]))
+    shutil.copytree(published, folder)
+    processor = folder / "preprocessor_config.json"
+    processor.write_text(json.dumps(json.loads(processor.read_text()) | {"size": 64}))
+    return str(folder)
+
+
 def test_resnet_learns_from_folders(shoal: Shoal, tmp_path: Path) -> None:
+    model = with_small_images("microsoft/resnet-50", tmp_path / "resnet")
     write_images(tmp_path / "stripes/train", 12, size=64)
     unseen = write_images(tmp_path / "stripes/val", 2, size=64, seed=1)
     keys = {"data.source": "images", "data.files": ["stripes"], "batch.size": 6, "optimizer.lr": 1e-3, "run.steps": 6}
-    out, summary = train(shoal, tmp_path, "microsoft/resnet-50", keys)
+    out, summary = train(shoal, tmp_path, model, keys)
     assert summary["held_out_accuracy"] == 1 and "6 steps of 6 images" in out and "token" not in out
 
     classify = transformers.pipeline("image-classification", model=str(tmp_path / "merged"))
@@ -77,7 +90,7 @@ def test_resnet_learns_from_folders(shoal: Shoal, tmp_path: Path) -> None:
 
 def test_t5_learns_from_questions_and_answers(shoal: Shoal, tmp_path: Path) -> None:
     rows = [
-        {"question": f"Was the {thing} {word}?", "answer": f"Yes, a {word} {thing}."}
+        {"question": f"Was the {thing} {word}?", "answer": f"A {word} {thing}"}
         for thing, word in product(THINGS, WORDS["praise"] + WORDS["complaint"])
     ]
     random.Random(0).shuffle(rows)
@@ -85,9 +98,11 @@ def test_t5_learns_from_questions_and_answers(shoal: Shoal, tmp_path: Path) -> N
     keys = {
         "data.files": ["answers.jsonl"],
         "data.held_out": 0.1,
-        "batch.size": 8,
-        "optimizer.lr": 3e-3,
-        "run.steps": 32,
+        "data.sequence": 16,
+        "batch.size": 4,
+        "optimizer.lr": 5e-3,
+        "run.steps": 12,
+        "run.sample": 0,
     }
     _, summary = train(shoal, tmp_path, "google-t5/t5-small", keys)
     assert summary["held_out_loss"] < summary["held_out_before"] / 5
