@@ -153,9 +153,10 @@ class Case:
     records: Sequence[dict[str, Any]] = field(default=())
     file: str = "data.jsonl"
 
-    def write(self, folder: Path, **more: Any) -> Path:
+    def write(self, folder: Path, *, layers: int | None = None, **more: Any) -> Path:
         """The job's file. It names neither the task nor a loss. In `more`, ``__`` stands for a dot."""
-        save_model(folder / "model", self.family)
+        depths = [key for key in MODELS[self.family][2] if key.endswith("layers")] if layers else []
+        save_model(folder / "model", self.family, **dict.fromkeys(depths, layers))
         if self.records:
             write_records(folder / self.file, self.records)
         else:

@@ -47,7 +47,7 @@ def answers(shoal: Shoal, *words: object) -> list[dict[str, Any]]:
 
 def trained(shoal: Shoal, keys: dict[str, Any], *, dtype: torch.dtype = torch.float32, workers: int = 1) -> None:
     """A miniature Llama that learns one answer."""
-    folder = save_model(Path("model"), "llama", tie_word_embeddings=True)
+    folder = save_model(Path("model"), "llama", tie_word_embeddings=True, num_hidden_layers=2)
     model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=dtype)
     model.generation_config.update(repetition_penalty=1.1, do_sample=True, top_k=5)
     model.save_pretrained(folder)
@@ -184,7 +184,9 @@ def test_the_built_in_gpt_continues_a_text_beyond_its_context(shoal: Shoal, tiny
 @pytest.mark.system
 @pytest.mark.parametrize("name", ["t5", pytest.param("bart", marks=pytest.mark.slow)])
 def test_an_encoder_decoder_answers_whole_and_in_stages(shoal: Shoal, tmp_path: Path, name: str) -> None:
-    job = CASES[name].write(tmp_path, plan__name="even", run__steps=12, optimizer__lr=0.02, run__sample=4)
+    job = CASES[name].write(
+        tmp_path, plan__name="even", batch__micro=6, run__steps=12, optimizer__lr=0.02, run__sample=4
+    )
     succeeds(shoal, "simulate", job, "--workers", 2)
     succeeds(shoal, "export", RUN, "--out", "out")
     inputs = transformers.AutoTokenizer.from_pretrained("out")(QUESTION, return_tensors="pt")
@@ -205,7 +207,7 @@ def test_an_encoder_decoder_answers_whole_and_in_stages(shoal: Shoal, tmp_path: 
 def test_a_classifier_prints_the_labels_that_both_of_its_exports_give(
     shoal: Shoal, tmp_path: Path, name: str, kind: str, prompt: str, wrong: list[str]
 ) -> None:
-    job = CASES[name].write(tmp_path, model__adapt__name="lora", optimizer__lr=0.05, run__steps=2)
+    job = CASES[name].write(tmp_path, layers=1, model__adapt__name="lora", optimizer__lr=0.05, run__steps=2)
     succeeds(shoal, "simulate", job, "--workers", 1)
     succeeds(shoal, "export", RUN, *["--merge"] * (name == "masked"), "--out", "merged")
     succeeds(shoal, "export", RUN, "--no-merge", "--out", "adapter")

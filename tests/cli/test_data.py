@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
+import shutil
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -14,8 +13,9 @@ import pytest
 
 import forks
 import miniature
-from offline import offline, unavailable
+from cli.test_joining import Machine, machines
 
+__all__ = ["machines"]
 pytestmark = pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
 Shoal = Callable[..., Any]
 RECORDS = [
@@ -100,16 +100,17 @@ def test_a_run_takes_its_epochs_and_reports_its_data(shoal: Shoal, job: Path, co
 
 
 @pytest.mark.system
-def test_a_host_takes_its_epochs_and_reports_its_data(shoal: Shoal, job: Path) -> None:
+def test_a_host_takes_its_epochs_and_reports_its_data(
+    shoal: Shoal, job: Path, machines: Callable[[str], Machine]
+) -> None:
     pytest.importorskip("iroh", reason="needs shoal[open]")
-    homes = {f"XDG_{name}_HOME": str(Path(name.lower()).resolve()) for name in ("CONFIG", "STATE")}
-    with offline() as alone:
-        if not alone:
-            unavailable("needs a network namespace")
-        command = [sys.executable, "-m", "shoal", "host", str(job), "--json"]
-        done = subprocess.run(command, env=os.environ | homes, capture_output=True, text=True, timeout=240, check=False)
-    assert done.returncode == 0 and 'data: dropped 1 record: "question" is missing' in done.stderr, done.stderr
-    summary = json.loads(done.stdout.splitlines()[-1])
+    host = machines("host")
+    for name in ("job.toml", "train.jsonl", "check.csv"):
+        shutil.copy(name, host.home)
+    hosting = host.start("host", job, "--json")
+    out, err = hosting.communicate(240)
+    assert hosting.returncode == 0 and 'data: dropped 1 record: "question" is missing' in err, err
+    summary = json.loads(out.splitlines()[-1])
     assert (summary["step"], summary["data"]) == (4, json.loads(shoal("data", job, "--json").out)["data"])
 
 

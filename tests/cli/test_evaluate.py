@@ -26,7 +26,7 @@ def evaluated(shoal, *words):
 
 
 def train_generator(shoal, **more):
-    save_model(Path("model"), "llama")
+    save_model(Path("model"), "llama", num_hidden_layers=1)
     write_records(Path("data.jsonl"), [{**each, "answer": "a cod"} for each in QUESTIONS])
     keys = {"model.pretrained": "model", "data.source": "records", "data.files": ["data.jsonl"], "data.sequence": 32}
     keys |= {"data.held_out": 0.34, "data.system": "swims", "batch.size": 4, "run.threads": 1}
@@ -71,7 +71,7 @@ def test_a_conversation_is_scored_on_its_last_answer_however_long(shoal):
 
 @pytest.mark.parametrize("name", ["t5", "bart", "dpo"])
 def test_other_generators_are_compared_with_the_right_answers(shoal, name):
-    succeeds(shoal, "simulate", CASES[name].write(Path()), "--workers", 1)
+    succeeds(shoal, "simulate", CASES[name].write(Path(), layers=1), "--workers", 1)
     _, predictions = evaluated(shoal, CASES[name].file)
     assert [prediction["reference"] for prediction in predictions] == [each["answer"] for each in QUESTIONS]
 
@@ -79,7 +79,10 @@ def test_other_generators_are_compared_with_the_right_answers(shoal, name):
 @pytest.mark.parametrize("adapter", ["none", "lora"])
 def test_a_classifier_is_scored_with_the_classes_of_training(shoal, adapter):
     job = CASES["texts"].write(
-        Path(), **LEARNS | {"optimizer__lr": 0.005, "run__steps": 30}, model__adapt__name=adapter
+        Path(),
+        layers=1,
+        **LEARNS | {"optimizer__lr": 0.01, "run__steps": 20, "batch__micro": 6},
+        model__adapt__name=adapter,
     )
     succeeds(shoal, "simulate", job, "--workers", 1)
     records = [{**film, "label": "fine"} for film in FILMS]
@@ -102,7 +105,7 @@ def test_a_classifier_is_scored_with_the_classes_of_training(shoal, adapter):
 
 
 def test_images_are_taken_from_the_test_split(shoal):
-    succeeds(shoal, "simulate", CASES["images"].write(Path()), "--workers", 1)
+    succeeds(shoal, "simulate", CASES["images"].write(Path(), layers=1), "--workers", 1)
     write_images(Path("new/train"), 3, seed=1)
     write_images(Path("new/test"), 1, seed=2)
     _, predictions = evaluated(shoal, "new")

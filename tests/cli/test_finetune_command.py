@@ -3,14 +3,19 @@
 import asyncio
 import json
 import signal
+import subprocess
+import sys
 import tomllib
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
 import pytest
 
+import forks
 import shoal as package
 from cli.test_joining import machines, started, until
 from shoal import cluster as clusters
@@ -27,12 +32,18 @@ from task_jobs import CASES, FILMS, QUESTIONS, save_model, write_records
 
 __all__ = ["machines", "started"]
 pytestmark = pytest.mark.system
+ERRORS_AS_OUTPUT = """
+import os
+from shoal.cli.main import main
+os.dup2(1, 2)
+main()
+"""
 
 
 @pytest.fixture
 def home(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    save_model(tmp_path / "model", "llama")
+    save_model(tmp_path / "model", "llama", num_hidden_layers=2)
     write_records(tmp_path / "fish.jsonl", QUESTIONS)
     capsys.readouterr()
     return tmp_path
@@ -46,7 +57,7 @@ def chosen(*overrides, data="fish.jsonl", **options):
 def test_the_task_follows_from_the_model_and_the_data(shoal, tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     case = CASES[name]
-    case.write(tmp_path).unlink()
+    case.write(tmp_path, layers=1).unlink()
     ran = shoal("finetune", "model", case.file if case.records else "images", "--dry-run")
     assert ran.status == 0, ran.err
     (file,) = tmp_path.glob("*.toml")
@@ -57,7 +68,7 @@ def test_the_task_follows_from_the_model_and_the_data(shoal, tmp_path, monkeypat
 @pytest.mark.parametrize("name", [name for name, case in CASES.items() if case.records])
 def test_records_are_tokenised_once(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
-    CASES[name].write(tmp_path)
+    CASES[name].write(tmp_path, layers=1)
     with mock.patch.object(tokens, "write", wraps=tokens.write) as write:
         job = jobs.load(job_writing.write_job(finetuning.choose("model", [CASES[name].file])))
         digest = loading.load_corpus(job).digest()
@@ -70,7 +81,7 @@ def test_records_are_tokenised_once(tmp_path, monkeypatch, name):
 def test_choosing_and_planning_share_one_skeleton_and_one_corpus(shoal, home, monkeypatch, name):
     data = "fish.jsonl"
     if name in CASES:
-        CASES[name].write(home)
+        CASES[name].write(home, layers=1)
         data = CASES[name].file
     assert shoal("finetune", "model", data, "--dry-run").status == 0  # the verdicts on the architecture are cached
     monkeypatch.setattr("shoal.cli.running.in_processes", lambda *args, **kwargs: 0)
@@ -199,9 +210,10 @@ def test_the_command_trains_resumes_and_its_job_file_gives_the_same_run(shoal, h
 
     command = ("finetune", "model", "fish.jsonl", "--validation", "held.jsonl")
     write_records(home / "held.jsonl", QUESTIONS[:2])
-    first = summary(*command, "--epochs", "20")
+    command += ("--set", "optimizer.lr=0.02", "--set", "run.sample=0")
+    first = summary(*command, "--epochs", "8")
     assert first["held_out_loss"] < first["held_out_before"] / 2 and first["workers"] == 1
-    resumed = summary(*command, "--epochs", "25", "--resume")
+    resumed = summary(*command, "--epochs", "10", "--resume")
     assert resumed["folder"] == first["folder"] and resumed["step"] > first["step"]
     assert summary("train", "fish.toml", "--workers", 1)["digests"] == first["digests"]
 
@@ -209,7 +221,7 @@ def test_the_command_trains_resumes_and_its_job_file_gives_the_same_run(shoal, h
 def test_with_host_a_friend_joins(machines, started):
     a = machines("a")
     b = machines("b")
-    save_model(a.home / "model", "bert")
+    save_model(a.home / "model", "bert", num_hidden_layers=2)
     write_records(a.home / "films.csv", FILMS * 4)
     hosting = ("--host", "--name", "first", "--memory", "3 GB")
     started.append(host := a.start("finetune", "model", "films.csv", *hosting, "--steps", "1000000", "--json"))
@@ -230,7 +242,17 @@ def test_a_memory_limit_of_a_private_run_quantises_the_frozen_weights(home):
     assert chosen(private=True, memory_bytes=1e3)["model.adapt.frozen"] == "nf4"
 
 
-def test_the_call_works_inside_a_running_event_loop_as_in_a_notebook(home, capsys):
+@contextmanager
+def forked(command, *, env, **_):
+    """In place of `subprocess.Popen` for the commands of `shoal.finetune`. The test of interrupts uses the real one."""
+    arguments = command[command.index("shoal") + 1 :]
+    program = forks.Program([sys.executable, "-c", ERRORS_AS_OUTPUT, *arguments], environment=env)
+    yield program
+    program.communicate()
+
+
+def test_the_call_works_inside_a_running_event_loop_as_in_a_notebook(home, capsys, monkeypatch):
+    monkeypatch.setattr(notebook, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forked}))
     records = [{"question": "name a fish", "answer": "a cod ."}] * 8
 
     async def cell():

@@ -27,9 +27,10 @@ def test_llama_cpp_gives_the_learned_answer_and_stops(
     llama_cpp.program("llama-completion")
     monkeypatch.chdir(tmp_path)
     write_records(tmp_path / "data.jsonl", [{"question": QUESTION, "answer": ANSWER}])
-    data = {"data.source": "records", "data.files": ["data.jsonl"], "data.held_out": 0, "data.sequence": 56}
-    steps = {"batch.size": 1, "batch.micro": 1, "optimizer.lr": 2e-3, "schedule.name": "constant", "run.steps": 5}
-    steps |= {"run.threads": 1, "run.log_every": 1, "schedule.warmup": 0}
+    data = {"data.source": "records", "data.files": ["data.jsonl"], "data.held_out": 0, "data.sequence": 32}
+    data |= {"data.system": "Be brief."}  # the template's own is twice as long as the conversation
+    steps = {"batch.size": 1, "batch.micro": 1, "optimizer.lr": 2e-3, "schedule.name": "constant", "run.steps": 4}
+    steps |= {"run.threads": 1, "run.log_every": 1, "schedule.warmup": 0, "run.sample": 0}
     job = write_job(tmp_path, {"model.pretrained": MODEL, "model.adapt.name": "lora", **data, **steps})
     succeeds(shoal, "simulate", job, "--workers", 1)
     assert succeeds(shoal, "chat", RUN, QUESTION, "--max-tokens", 20) == f"{ANSWER}\n"
@@ -45,7 +46,7 @@ def test_llama_cpp_gives_the_learned_answer_and_stops(
 
 
 def test_another_architecture_is_referred_to_llama_cpps_converter(shoal: Callable[..., Any], tmp_path: Path) -> None:
-    job = CASES["t5"].write(tmp_path)
+    job = CASES["t5"].write(tmp_path, layers=1)
     assert shoal("simulate", job, "--workers", 1, "--runs", tmp_path / "runs").status == 0
     ran = shoal("export", tmp_path / RUN, "--gguf", "--out", tmp_path / "my model")
     assert ran.status == 2 and "T5ForConditionalGeneration" in ran.err

@@ -34,7 +34,7 @@ def succeed(shoal: Shoal, *words: object) -> list[dict[str, Any]]:
 
 
 def train(shoal: Shoal, family: str, records: Any, **more: Any) -> dict[str, Any]:
-    save_model(Path("model"), family)
+    save_model(Path("model"), family, num_hidden_layers=1)
     if records:
         write_records(Path("data.jsonl"), records)
     keys = {"model.pretrained": "model", "data.source": "records", "data.files": ["data.jsonl"], "data.held_out": 0}

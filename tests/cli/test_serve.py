@@ -44,10 +44,14 @@ def streamed(client, text, **options):
 def test_a_published_model_improves_and_is_served(downloaded, machines, started):
     machine = machines("a")
     machine.environment |= {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": constants.HF_HUB_CACHE}
-    (machine.home / "bookings.jsonl").write_text("".join(BOOKINGS.read_text().splitlines(keepends=True)[:40]))
-    short = ("--steps", 8, "--set", "batch.size=2", "--set", "run.sample=0", "--set", "run.threads=1")
-    machine.run("finetune", MODEL, "bookings.jsonl", *short)
-    scores = json.loads(machine.run("evaluate", "runs/bookings", "--json", prelude=ONE_THREAD))["scores"]
+    bookings = map(json.loads, BOOKINGS.read_text().splitlines()[:20])
+    guests = [each | {"answer": each["answer"].partition(",")[0] + "}"} for each in bookings]  # few tokens to write
+    write_records(machine.home / "bookings.jsonl", guests)
+    short = ("batch.size=1", "optimizer.lr=2e-3", "schedule.name=constant", "run.eval_every=4", "run.sample=0")
+    settings = [f"--set={setting}" for setting in (*short, "run.threads=1")]
+    machine.run("finetune", MODEL, "bookings.jsonl", "--steps", 4, "--system", "Take bookings.", *settings)
+    evaluation = machine.run("evaluate", "runs/bookings", "--max-tokens", 10, "--json", prelude=ONE_THREAD)
+    scores = json.loads(evaluation)["scores"]
     assert [scores[model]["valid JSON"]["value"] for model in ("base", "trained")] == [0, 1]
     question = "A table for two on Friday at 8 pm"
     answer = json.loads(machine.run("chat", "runs/bookings", question, "--json", prelude=ONE_THREAD))
@@ -87,6 +91,6 @@ def test_a_pool_whose_model_no_member_can_hold_is_evaluated_and_served(shoal, ma
 
 def test_a_classifier_is_not_served(shoal, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    succeeds(shoal, "simulate", CASES["texts"].write(tmp_path), "--workers", 1)
+    succeeds(shoal, "simulate", CASES["texts"].write(tmp_path, layers=1), "--workers", 1)
     ran = shoal("serve", "runs/job-virtual")
     assert ran.status == 2 and "only a model that writes text" in ran.err

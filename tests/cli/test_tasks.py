@@ -39,7 +39,8 @@ def test_two_workers_train_what_transformers_trains(
 ) -> None:
     case = CASES[name]
     folder = tmp_path / "runs/job-virtual/1"
-    file = case.write(tmp_path, plan__name=plan, model__adapt__name=adapt, **SGD)
+    layers = 2 if plan == "even" else 1
+    file = case.write(tmp_path, layers=layers, plan__name=plan, model__adapt__name=adapt, run__sample=0, **SGD)
     for more in ((), ("--resume", "--steps", 2)):
         ran = shoal("simulate", file, "--workers", 2, "--runs", tmp_path / "runs", "--json", *more)
         assert ran.status == 0, ran.err
@@ -71,7 +72,7 @@ def test_two_workers_train_what_transformers_trains(
 def test_held_out_accuracy_is_the_same_whole_and_in_either_kind_of_stages(
     shoal: Callable[..., Any], tmp_path: Path
 ) -> None:
-    file = CASES["text pairs"].write(tmp_path, data__validation=["held.jsonl"], **SGD)
+    file = CASES["text pairs"].write(tmp_path, layers=2, data__validation=["held.jsonl"], **SGD)
     file.write_text(file.read_text().replace("run.steps = 1", "run.epochs = 2"))
     write_records(tmp_path / "held.jsonl", PAIRS[:5])
     model: Any = loading.load(jobs.load(file)).model

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.system
 Shoal = Callable[..., Any]
 PROMPT = 3
 LENGTH = 8
-STEPS = 4
+STEPS = 3
 RATE = 1.0
 ADAPTED = ["model.pretrained=model", "model.args={}", "model.adapt.name=lora", "model.kernels=plain"]
 TASKS = f"""
@@ -107,7 +107,7 @@ def flags(settings: Sequence[str]) -> list[str]:
 )
 def test_batches_come_from_the_current_weights(shoal: Shoal, command: str, settings: list[str], stages: int) -> None:
     if ADAPTED[0] in settings:
-        save_model(Path("model"), "llama")
+        save_model(Path("model"), "llama", num_hidden_layers=2)
     ran = shoal(command, "job.toml", "--workers", 2, *flags(settings))
     assert ran.status == 0, ran.err
     (run,) = Path("runs").glob("*/1")

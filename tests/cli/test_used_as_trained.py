@@ -32,7 +32,8 @@ def save_base_model(rows):
     words = tokenizer("decoder")
     words.add_tokens(CHAT_TOKENS, special_tokens=True)
     words.chat_template = TEMPLATE
-    model = transformers.AutoModelForCausalLM.from_pretrained(save_model(Path("model"), "llama", vocab_size=len(words)))
+    folder = save_model(Path("model"), "llama", vocab_size=len(words), num_hidden_layers=1)
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder)
     if rows != "trained":
         model.lm_head.weight.data[-2:] = 0.0 if rows == "zero" else torch.full((16,), 0.1)
     model.save_pretrained("base")
@@ -86,7 +87,7 @@ def test_system_prompt_of_training_is_the_default(shoal, given_by):
 def test_untrained_tokens_of_the_template_are_trained(shoal, rows, expected):
     save_base_model(rows)
     records = [{"question": each["question"], "answer": "cod"} for each in QUESTIONS]
-    job = prepared(shoal, records, "--steps", 40, "--set", "optimizer.lr=1e-2")
+    job = prepared(shoal, records, "--steps", 20, "--set", "optimizer.lr=3e-2")
     assert [*(job.model.add_tokens or ())] == expected
     if expected:
         reply = answer(shoal, trained(shoal))
