@@ -53,12 +53,15 @@ for row in SQLiteStorage.get_logs("tiny", runs[0]):
 settings = SQLiteStorage.get_run_config("tiny", runs[0])
 """,
     "mlflow": """
-import mlflow
-client = mlflow.MlflowClient()
-runs = client.search_runs([client.get_experiment_by_name("tiny").experiment_id])
+import sqlite3  # importing mlflow takes seconds
+store = sqlite3.connect("mlflow.db")
+runs = store.execute(
+    "select run_uuid, status from runs join experiments using (experiment_id) where experiments.name = 'tiny'"
+).fetchall()
+run, status = runs[0]
 for name in losses:
-    losses[name] = {metric.step: metric.value for metric in client.get_metric_history(runs[0].info.run_id, name)}
-settings = runs[0].data.params | {"status": runs[0].info.status}
+    losses[name] = dict(store.execute("select step, value from metrics where run_uuid = ? and key = ?", (run, name)))
+settings = dict(store.execute("select key, value from params where run_uuid = ?", (run,))) | {"status": status}
 """,
 }
 
@@ -117,7 +120,7 @@ def test_a_run_and_its_resumption_are_one_run_of_the_tracker(shoal, tiny_job, tm
         ("raise RuntimeError('no account')", "trackio: RuntimeError: no account"),
         ("import os; os._exit(9)", "trackio has failed"),
         ("input('Log in: ')", "trackio: EOFError"),
-        ("import time; time.sleep(600)", "trackio did not finish within 3 s"),
+        ("import time; time.sleep(600)", "trackio did not finish within 1 s"),
     ],
 )
 def test_a_failing_tracker_does_not_stop_the_run(shoal, tiny_job, tmp_path, monkeypatch, library, message):
@@ -125,7 +128,7 @@ def test_a_failing_tracker_does_not_stop_the_run(shoal, tiny_job, tmp_path, monk
     (tmp_path / "stand-in" / "trackio.py").write_text(library)
     monkeypatch.syspath_prepend(tmp_path / "stand-in")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "stand-in"), prepend=os.pathsep)
-    monkeypatch.setattr(tracker, "CLOSE_S", 3.0 if "sleep" in library else 60.0)
+    monkeypatch.setattr(tracker, "CLOSE_S", 1.0 if "sleep" in library else 60.0)
     ran = simulate(shoal, tiny_job, "trackio")
     assert ran.status == 0 and message in ran.out and "done        6 of 6 steps" in ran.out
 
