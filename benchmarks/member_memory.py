@@ -28,6 +28,7 @@ sys.path.append(str(ROOT / "tests"))
 from offline import offline  # noqa: E402  # pyright: ignore[reportMissingImports]
 
 SAMPLE_S = 0.15
+"""Between two samples, on the clock and in CPU time of the member. A sample walks its page tables, which is costly."""
 DEADLINE_S = 900.0
 SHORT = ("--set=run.eval_batches=1", "--set=run.sample=4", "--set=run.peer_deadline=60 s")
 
@@ -40,6 +41,7 @@ class Member:
         self.name = home.name
         self.invitation: str | None = None
         self.peak_bytes = 0
+        self._sampled_at_cpu_s = 0.0
         folders = {f"XDG_{kind}_HOME": str(home / kind.lower()) for kind in ("CONFIG", "CACHE", "STATE")}
         environment = os.environ | folders | {"HF_HOME": str(model_cache), "HF_HUB_OFFLINE": "1"}
         argv = [sys.executable, "-m", "shoal", *words, "--threads=1", f"--name={self.name}", "--json"]
@@ -52,16 +54,29 @@ class Member:
 
     def sample(self) -> None:
         with suppress(OSError):  # a process has just ended
-            self.peak_bytes = max(self.peak_bytes, tree_bytes(self.process.pid))
+            processes = process_tree(self.process.pid)
+            used_s = sum(map(cpu_seconds, processes))
+            if abs(used_s - self._sampled_at_cpu_s) >= SAMPLE_S:
+                self.peak_bytes = max(self.peak_bytes, sum(map(proportional_bytes, processes)))
+                self._sampled_at_cpu_s = used_s
 
 
-def tree_bytes(pid: int) -> int:
-    """The proportional anonymous and shared memory of a process and its descendants."""
+def process_tree(pid: int) -> list[Path]:
+    """The folders in ``/proc`` of a process and its descendants."""
     process = Path(f"/proc/{pid}")
-    lines = (process / "smaps_rollup").read_text().splitlines()
-    own = sum(1024 * int(line.split()[1]) for line in lines if line.startswith(("Pss_Anon:", "Pss_Shmem:")))
     children = [int(child) for file in process.glob("task/*/children") for child in file.read_text().split()]
-    return own + sum(map(tree_bytes, children))
+    return [process, *(descendant for child in children for descendant in process_tree(child))]
+
+
+def cpu_seconds(process: Path) -> float:
+    user, system = (process / "stat").read_text().rpartition(")")[2].split()[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+
+
+def proportional_bytes(process: Path) -> int:
+    """Its anonymous and shared memory."""
+    lines = (process / "smaps_rollup").read_text().splitlines()
+    return sum(1024 * int(line.split()[1]) for line in lines if line.startswith(("Pss_Anon:", "Pss_Shmem:")))
 
 
 def measure(job: Path, memory: str, steps: int, root: Path) -> list[Member]:
