@@ -8,7 +8,7 @@ import shutil
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -90,8 +90,12 @@ class Member:
     def parameters(self) -> dict[str, torch.Tensor]:
         return dict(loading.skeleton(self.job).model.named_parameters())
 
+    @cached_property
+    def _names(self) -> list[str]:
+        return [*self.parameters()]
+
     def names(self, *layers: int) -> list[str]:
-        return [name for name in self.parameters() if any(f".layers.{layer}." in name for layer in layers)]
+        return [name for name in self._names if any(f".layers.{layer}." in name for layer in layers)]
 
 
 @dataclass

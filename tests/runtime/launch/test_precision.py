@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 
+import forks
 from miniatures import miniature
 from shoal.job import Job
 from shoal.runtime.launch.preparation.precision import own_precision, with_members_precision, with_precision
@@ -84,7 +85,7 @@ def test_a_resumed_run_keeps_its_precision(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setenv("SHOAL_CPU_BFLOAT16", "1")
     first = prepare(job, **options)
     assert read(first.folder).job.run.precision == "bfloat16"
-    ending = launch(first.folder, first.workers, threads=1, stop_grace=10.0)
+    ending = launch(first.folder, first.workers, threads=1, stop_grace=10.0, server=forks.server())
     assert ending.outcomes and not ending.failures
     monkeypatch.setenv("SHOAL_CPU_BFLOAT16", "0")
     assert prepare(job, **options, resume=True, overrides=["run.steps=4"]).job.run.precision == "bfloat16"
