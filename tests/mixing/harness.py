@@ -9,8 +9,10 @@ several shapes; x is all of them, flat.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+import math
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from typing import Any, Literal, cast
 
 import numpy as np
@@ -19,9 +21,9 @@ from numpy.typing import NDArray
 from pydantic import BaseModel
 from torch import Tensor, nn
 
-from core.state.building import specs_of
 from runtime.worlds.clusters import flat
-from shoal.core.state import Block, Gate, Watch, make_blocks
+from shoal.core.plan import BlockSpec
+from shoal.core.state import Block, Gate, Watch, make_blocks, plan_blocks
 from shoal.core.state.snapshot import capture, restore
 from shoal.core.world import Members, Owners, Payload, Tag, Work, World, dense
 from shoal.mixing import Context, Mixing
@@ -38,6 +40,12 @@ FLOPS = 3e7  # of one step; 30 ms on the clusters here
 CLUSTER: dict[str, Any] = {"latency": 0.002, "bandwidth": 1e4}  # sending a bucket takes about as long as a step
 
 
+@cache
+def _drawn_terms(seed: int, t: int, i: int, size: int) -> tuple[Array, Array]:
+    rng = np.random.default_rng([seed, t, i])
+    return rng.uniform(0.2, 1.0, size), rng.normal(size=size)
+
+
 @dataclass(frozen=True)
 class Problem:
     """`n` workers' losses and starting points. `equal_start`: all begin with the same parameters. `ripple`: r."""
@@ -49,8 +57,8 @@ class Problem:
     ripple: float = 1.0
 
     def terms(self, t: int, i: int) -> tuple[Array, Array]:
-        rng = np.random.default_rng([self.seed, t, i])
-        return rng.uniform(0.2, 1.0, D), rng.normal(size=D) + (np.inf if self.broken.get(t) == i else 0.0)
+        h, c = _drawn_terms(self.seed, t, i, D)
+        return h.copy(), c + (np.inf if self.broken.get(t) == i else 0.0)
 
     def gradient(self, t: int, i: int, x: Array) -> Array:
         h, c = self.terms(t, i)
@@ -103,40 +111,50 @@ def lied_to(
     return make
 
 
+def _parts(x: Array) -> Iterator[Array]:
+    """The parameters in x, in their shapes."""
+    start = 0
+    for shape in SHAPES.values():
+        stop = start + math.prod(shape)
+        yield x[start:stop].reshape(shape)
+        start = stop
+
+
 class Model(nn.Module):
-    """Parameters a, b, c that hold the vector x, and the problem's loss."""
+    """Parameters a, b, c that hold the vector x."""
 
-    def __init__(self, x: Array, dtype: torch.dtype = torch.float64, ripple: float = 1.0) -> None:
+    def __init__(self, x: Array, dtype: torch.dtype = torch.float64) -> None:
         super().__init__()
-        self.ripple = ripple
-        parts = np.split(x, np.cumsum([np.prod(shape) for shape in SHAPES.values()])[:-1].astype(int))
-        for (name, shape), part in zip(SHAPES.items(), parts, strict=True):
-            self.register_parameter(name, nn.Parameter(torch.tensor(part, dtype=dtype).reshape(shape)))
+        for name, part in zip(SHAPES, _parts(x), strict=True):
+            self.register_parameter(name, nn.Parameter(torch.tensor(part, dtype=dtype)))
 
-    def forward(self, h: Array, c: Array) -> Tensor:
-        x = torch.cat([p.reshape(-1) for p in self.parameters()])
-        bowl = 0.5 * torch.tensor(h, dtype=x.dtype) * (x - torch.tensor(c, dtype=x.dtype)) ** 2
-        return (bowl - self.ripple * torch.cos(x)).sum()
+    def backward(self, gradient: Array) -> None:
+        """A backward pass that gives x this gradient. The loss's own graph would cost more than most mixings."""
+        parts = [torch.from_numpy(part) for part in _parts(gradient)]
+        torch.autograd.backward([*self._parameters.values()], parts)
 
     @property
     def x(self) -> Array:
-        return torch.cat([p.detach().reshape(-1) for p in self.parameters()]).double().numpy().copy()
+        return np.concatenate([p.detach().double().numpy() for p in self._parameters.values()], axis=None)
 
 
 Factory = Callable[[Sequence[nn.Parameter], bool], torch.optim.Optimizer]
 
 
 def sgd(params: Sequence[nn.Parameter], decay: bool) -> torch.optim.Optimizer:
-    return torch.optim.SGD(params, lr=0.1)
+    return torch.optim.SGD(params, lr=0.1, foreach=False)
 
 
 def adamw(params: Sequence[nn.Parameter], decay: bool) -> torch.optim.Optimizer:
-    return torch.optim.AdamW(params, lr=0.05, weight_decay=0.1)
+    return torch.optim.AdamW(params, lr=0.05, weight_decay=0.1, foreach=False)
 
 
 @dataclass(kw_only=True)
 class Setting:
-    """Training settings. `bucket_bytes` 1 gives a bucket per parameter; `weights` are the workers' sample shares."""
+    """Training settings. `weights` are the workers' sample shares.
+
+    A run's time grows with its `buckets`. There are 3 with one for each parameter, 2 with one for b and c, or 1.
+    """
 
     mixing: Callable[[Context], Mixing] = Gossip
     options: BaseModel = field(default_factory=NoOptions)
@@ -144,7 +162,7 @@ class Setting:
     optimizer: Factory = sgd
     steps: int = 6
     first: int = 0
-    bucket_bytes: int = 1
+    buckets: int = 2
     clip: float | None = None
     refuse_nonfinite: bool = True
     max_bad_steps: int = 3
@@ -170,6 +188,14 @@ def topology_of(setting: Setting) -> Topology | None:
     return strategy("topology", setting.topology)() if isinstance(setting.topology, str) else setting.topology
 
 
+def model_specs(buckets: int, dtype: torch.dtype = torch.float64) -> tuple[BlockSpec, ...]:
+    """So many buckets of `Model`, in the order in which they become ready: the first parameter's is the last."""
+    groups = {name: min(k, buckets - 1) for k, name in enumerate(SHAPES)}
+    order = sorted(SHAPES, key=lambda name: -groups[name])
+    model = Model(np.zeros(D), dtype)
+    return plan_blocks(model, order, bucket_bytes=1 << 20, decay_of=lambda *_: True, group_of=groups.get)
+
+
 def owners_of(n: int, island_size: int) -> Owners:
     return owned_by(Members(0, tuple(f"p{i:04d}" for i in range(n))), island_size)
 
@@ -189,21 +215,21 @@ def weights_of(setting: Setting, n: int) -> list[float]:
 def train(problem: Problem, setting: Setting) -> Trained:
     """Run all workers of `problem` in one virtual world."""
     simulation = Simulation(flat(problem.n, **setting.cluster), **setting.simulation)
-    results = simulation.run(lambda world: _work(world, problem, setting))
+    specs = model_specs(setting.buckets, setting.dtype)
+    results = simulation.run(lambda world: _work(world, problem, setting, specs))
     stayed = [found for _, found in sorted(results.items()) if len(found[0]) == setting.steps + 1]
     histories, saved = zip(*stayed, strict=True)
     return Trained([np.stack(rows) for rows in zip(*histories, strict=True)], list(saved), simulation)
 
 
-async def _work(world: World, problem: Problem, setting: Setting) -> tuple[list[Array], tuple[Any, Any]]:
+async def _work(
+    world: World, problem: Problem, setting: Setting, specs: Sequence[BlockSpec]
+) -> tuple[list[Array], tuple[Any, Any]]:
     """One worker's training loop, as the product's own worker does it."""
     i, members = number(world.me), world.members
     weight = weights_of(setting, problem.n)[i]
-    model = Model(problem.start(i), setting.dtype, problem.ripple)
-    specs = specs_of(model, bucket_bytes=setting.bucket_bytes)
-    blocks = make_blocks(
-        model, specs, owned_by(members, setting.island_size), lambda flat, decay: setting.optimizer([flat], decay)
-    )
+    model = Model(problem.start(i), setting.dtype)
+    blocks = make_blocks(model, specs, owned_by(members, setting.island_size), partial(_optimizer, setting))
     if setting.resume is not None:
         restore(model, blocks, *setting.resume[i])
     watch = Watch(blocks)
@@ -228,6 +254,13 @@ async def _work(world: World, problem: Problem, setting: Setting) -> tuple[list[
     await mixing.leave()
     tensors, scalars = capture(model, blocks)
     return history, ({key: tensor.clone() for key, tensor in tensors.items()}, scalars)
+
+
+def _optimizer(setting: Setting, flat: nn.Parameter, decay: bool) -> torch.optim.Optimizer:
+    """The setting's optimizer without torch's profiler annotation, which takes as long as a step of this size."""
+    optimizer = setting.optimizer([flat], decay)
+    optimizer.step = partial(type(optimizer).step.__wrapped__, optimizer)
+    return optimizer
 
 
 def _mixing(world: World, blocks: Sequence[Block], setting: Setting) -> Mixing:
@@ -257,14 +290,13 @@ async def _step(
     by_key: dict[Hashable, Block] = {block.key: block for block in blocks}
 
     def compute(mark: Callable[[Hashable], None]) -> None:
-        def ready(block: Block) -> None:
-            block.seal(weight)
-            mark(block.key)
-
         watch.begin()
-        watch.arm(ready)
-        (weight * model(*problem.terms(t, i))).backward()
+        watch.arm(lambda block: block.seal(weight))
+        with np.errstate(all="ignore"):  # some tests diverge
+            model.backward(weight * problem.gradient(t, i, model.x))
         watch.flush()
+        for block in blocks:
+            mark(block.key)
 
     work = Work("backward", flops=FLOPS, marks={block.key: block.spec.ready for block in blocks})
     updates = [world.spawn(mixing.update(by_key[key], t), "update") async for key in world.reach(compute, work)]

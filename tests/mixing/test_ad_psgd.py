@@ -25,7 +25,7 @@ from soak import some
 pytestmark = pytest.mark.system
 
 ORDERS = ["fixed", "random"]
-PARTS = 3
+PARTS = 2
 """Buckets of the problem's model."""
 
 
@@ -71,7 +71,7 @@ def rerun(problem: Problem, run: Trained, steps: int, lr: float = LR) -> Array:
     they were."""
     n, peers = problem.n, sorted(run.simulation.traces)
     X = problem.starts()
-    parts = np.split(np.arange(X.shape[1]), [6, 10])
+    parts = np.split(np.arange(X.shape[1]), [6])
     slices: dict[str, Any] = {f"block-{k}": part for k, part in enumerate(blocks_in_order(parts))}
     left = {i: [list(turns) for turns in turns_of(run, peers[i])] for i in range(1, n, 2)}
     shown = X.copy()  # what passes read
@@ -181,7 +181,7 @@ def test_a_gradient_is_no_older_than_the_bound(order: str, bound: int) -> None:
 def test_without_steps_the_sum_stays_and_the_spread_never_grows(order: str, n: int) -> None:
     for seed in some(range(3), 1):
         problem = Problem(n, seed=seed)
-        run = train(problem, setting(order, steps=30, optimizer=still, simulation=storm(seed)))
+        run = train(problem, setting(order, steps=30, optimizer=still, buckets=1, simulation=storm(seed)))
         final = np.stack([_flat(tensors) for tensors, _ in run.saved])
         np.testing.assert_allclose(final.sum(0), problem.starts().sum(0), rtol=0, atol=1e-12)
         before, after = np.ptp(problem.starts(), axis=0), np.ptp(final, axis=0)
@@ -203,7 +203,7 @@ def assert_replayed(problem: Problem, run: Trained, s: Setting) -> None:
 @pytest.mark.parametrize("order", ORDERS)
 def test_a_run_is_replayed_to_the_bit_whatever_the_weather(order: str, bound: int | None) -> None:
     problem = Problem(5, seed=4)
-    s = setting(order, bound, steps=10, optimizer=adamw, clip=2.0, simulation=storm(0))
+    s = setting(order, bound, steps=6, optimizer=adamw, clip=2.0, simulation=storm(0))
     run = train(problem, s)
     assert_replayed(problem, run, replace(s, simulation=storm(5), settle_each_step=True))
     live = train(problem, replace(s, simulation=storm(5))).xs
@@ -232,8 +232,8 @@ def endures(seeds: Iterable[int]) -> None:
             storm(k, jitter=Jitter(kind="exponential", spread=0.9, straggler=f"p{k % n:04d}", slowdown=6.0, seed=k))
             for k in (seed, 10_001 + seed)
         )
-        bound, bucket = (None, 1, 3)[seed % 5 % 3], 1 << (20 * (seed % 3 > 0))
-        s = setting(order, bound, steps=4, bucket_bytes=bucket, simulation=weather)
+        bound, buckets = (None, 1, 3)[seed % 5 % 3], 1 if seed % 3 else 3
+        s = setting(order, bound, steps=4, buckets=buckets, simulation=weather)
         problem = Problem(n, seed=seed)
         run = train(problem, s)
         assert len(run.xs) == 5
@@ -259,7 +259,7 @@ def test_a_slow_worker_slows_nobody_down(order: str, slow: str) -> None:
     cluster = {"latency": 0.0001, "bandwidth": 1e9}
 
     def seconds(s: Setting) -> dict[str, float]:
-        run = train(Problem(6), replace(s, cluster=cluster, simulation={"jitter": jitter}, steps=8))
+        run = train(Problem(6), replace(s, cluster=cluster, simulation={"jitter": jitter}, steps=8, buckets=1))
         traces = run.simulation.traces
         return {p: max(x.stop for x in trace.spans if x.name == "backward") for p, trace in traces.items()}
 

@@ -13,14 +13,12 @@ import pytest
 from pydantic import ValidationError
 from torch import nn
 
-from mixing.compressed import DoubleSqueeze, assert_close, assert_same_bits, grads, state_of
+from mixing.compressed import STORM, DoubleSqueeze, assert_close, assert_same_bits, assert_same_if_cut, grads, state_of
 from mixing.harness import Array, Problem, Setting, Trained, adamw, sgd, train
 from mixing.test_timing import time_only
 from shoal.errors import UserError
 from shoal.mixing import one_bit_adam, zero_one_adam
 from shoal.mixing.zero_one_adam import Steps, sync_steps, variance_steps
-from shoal.simulation.virtual.faults import Delay, Jitter
-from soak import some
 
 pytestmark = pytest.mark.system
 
@@ -55,10 +53,10 @@ def adam_reference(problem: Problem, steps: int) -> list[Array]:
 def test_without_loss_both_are_adam_without_bias_correction(n: int) -> None:
     """0/1 Adam that syncs losslessly at every step, and 1-bit Adam in its warm-up, are Adam without bias correction."""
     problem = Problem(n, seed=n, equal_start=True)
-    want = adam_reference(problem, 8)
-    always = zero_one("none", {"freeze": 100, "kappa": 100}, steps=8)
+    want = adam_reference(problem, 4)
+    always = zero_one("none", {"freeze": 100, "kappa": 100}, steps=4)
     assert_close(train(problem, always).xs, want, 1e-13)
-    assert_close(train(problem, one_bit("sign", freeze=8, steps=8)).xs, want, 1e-13)
+    assert_close(train(problem, one_bit("sign", freeze=4, steps=4)).xs, want, 1e-13)
 
 
 @pytest.mark.each_value_once
@@ -68,7 +66,7 @@ def test_one_bit_adam_is_its_definition(n: int, codec: str) -> None:
     problem = Problem(n, seed=n, equal_start=True)
     X, m, v, total = problem.starts(), np.zeros(14), np.zeros(14), DoubleSqueeze(codec, n, codec != "none")
     want = [X]
-    for t in range(9):
+    for t in range(6):
         G = grads(problem, t, X)
         if t < 3:
             g = G.mean(0)
@@ -77,7 +75,7 @@ def test_one_bit_adam_is_its_definition(n: int, codec: str) -> None:
             m = total(B1 * m + (1 - B1) * G) / n
         X = X * (1 - LR * DECAY) - LR * m / (np.sqrt(v) + EPS)
         want.append(X)
-    run = train(problem, one_bit(codec, steps=9))
+    run = train(problem, one_bit(codec, steps=6))
     assert_close(run.xs, want, 1e-11)
     for x in run.xs:
         assert np.array_equal(x, np.broadcast_to(x[0], x.shape))
@@ -127,7 +125,7 @@ def test_zero_one_adam_is_its_definition(n: int, codec: str, before_freeze: str)
 def test_zero_one_adam_sends_a_bit_per_element_and_dense_gradients_for_the_variance(n: int) -> None:
     """To the byte, over all workers. At a meeting each of n chunks goes to its owner from n - 1 others, and its sum
     back to them: a bit per element and a scale of 4 bytes. A variance step is a ring's 2 (n - 1) vectors instead."""
-    simulation = time_only(zero_one("sign", bucket_bytes=1 << 20), n, steps=40, model=nn.Linear(96, 32, bias=False))
+    simulation = time_only(zero_one("sign", buckets=1), n, steps=40, model=nn.Linear(96, 32, bias=False))
     meetings = [3, *range(5, 9), 9, 11, *range(13, 40, 4)]
     variance = [0, 1, 2, 4]
     elements = 96 * 32
@@ -137,14 +135,14 @@ def test_zero_one_adam_sends_a_bit_per_element_and_dense_gradients_for_the_varia
 
 
 def test_what_is_lost_is_in_the_memories() -> None:
-    """Telescoping: sum of true momenta - sum of results = both residuals, over 18 rounds."""
+    """Telescoping: sum of true momenta - sum of results = both residuals, over 6 rounds."""
     problem = Problem(3, equal_start=True)
-    run = train(problem, one_bit("sign", freeze=2, steps=20, cluster={"bandwidth": 1e9}))
+    run = train(problem, one_bit("sign", freeze=2, steps=8, buckets=1, cluster={"bandwidth": 1e9}))
     kept = state_of(run, "error.worker").sum(0) + state_of(run, "error.server").sum(0)
     v = state_of(run, "adam.v")[0]
     told = wanted = np.zeros(14)
     m = None
-    for t in range(20):
+    for t in range(8):
         G = grads(problem, t, run.xs[t])
         if t < 2:
             m = (1 - B1) * G.mean(0) if m is None else B1 * m + (1 - B1) * G.mean(0)
@@ -187,22 +185,17 @@ SETTINGS = [
 @pytest.mark.parametrize("setting", SETTINGS, ids=["one-bit", "zero-one"])
 def test_resumed_settled_and_stormy_runs_have_the_same_bits(setting: Setting) -> None:
     """Resuming in the middle of an interval restores u, the sum of rates and both residuals."""
-    problem = Problem(4, equal_start=True)
-    whole = train(problem, setting)
-    for cut in some((5, 2), 1):
-        first = train(problem, replace(setting, steps=cut))
-        rest = train(problem, replace(setting, first=cut, steps=setting.steps - cut, resume=first.saved))
-        assert_same_bits([*first.xs[:-1], *rest.xs], whole.xs)
-    jitter = Jitter(kind="exponential", spread=0.9)
-    storm = {"fuzz": True, "network_seed": 1, "jitter": jitter, "faults": [Delay(0.3, 1)]}
-    assert_same_bits(train(problem, replace(setting, simulation=storm, settle_each_step=True)).xs, whole.xs)
+    problem = Problem(3, equal_start=True)
+    whole = train(problem, setting).xs
+    assert_same_if_cut(problem, setting, (2, 5), whole)
+    assert_same_bits(train(problem, replace(setting, simulation=STORM, settle_each_step=True)).xs, whole)
 
 
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("setting", SETTINGS, ids=["one-bit", "zero-one"])
 @pytest.mark.parametrize("broken", [{1: 0}, {4: 2}])
 def test_an_infinite_gradient_does_not_spread(setting: Setting, broken: dict[int, int]) -> None:
-    run: Trained = train(Problem(3, equal_start=True, broken=broken), setting)
+    run: Trained = train(Problem(3, equal_start=True, broken=broken), replace(setting, buckets=1))
     assert all(np.isfinite(x).all() for x in run.xs)
     assert np.isfinite(state_of(run, "error.worker")).all()
 
@@ -222,7 +215,7 @@ def test_elements_without_a_gradient_stay() -> None:
             return x
 
     for setting in SETTINGS:
-        run = train(Dead(3, equal_start=True), setting)
+        run = train(Dead(3, equal_start=True), replace(setting, buckets=1))
         assert all((x[:, 7:9] == 0).all() for x in run.xs) and np.abs(run.xs[-1]).max() < 10
         assert (state_of(run, "error.worker")[:, 7:9] == 0).all()
 

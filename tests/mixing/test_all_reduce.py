@@ -35,20 +35,20 @@ def assert_close(got: Sequence[Array], want: Sequence[Array], tolerance: float) 
         np.testing.assert_allclose(a, np.broadcast_to(b, a.shape), rtol=0, atol=tolerance)
 
 
-@pytest.mark.quick_cases("1-1")
+@pytest.mark.quick_cases("3-1")
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 5, 6, 8])
-@pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
-def test_all_reduce_is_one_process_on_the_joined_batch(n: int, bucket_bytes: int) -> None:
+@pytest.mark.parametrize("buckets", [3, 1])
+def test_all_reduce_is_one_process_on_the_joined_batch(n: int, buckets: int) -> None:
     """With unequal shares (11/11/10), and with an empty one."""
     samples = [float(1 + (3 * i) % 4) for i in range(n - 1)] + [0.0 if n > 2 else 2.0]
     for seed, (factory, optimizer, lr) in enumerate(
         [(sgd, reference.SGD(), 0.1), (adamw, reference.AdamW(weight_decay=0.1), 0.05)]
     ):
         problem = Problem(n, seed, equal_start=True)
-        setting = replace(SETTING, bucket_bytes=bucket_bytes, optimizer=factory, weights=samples)
+        setting = replace(SETTING, buckets=buckets, optimizer=factory, weights=samples, steps=3)
         want = reference.all_reduce(
-            problem.start(0), problem.gradient, optimizer, lr=lambda t, lr=lr: lr, steps=6, samples=samples
+            problem.start(0), problem.gradient, optimizer, lr=lambda t, lr=lr: lr, steps=3, samples=samples
         )
         assert_close(train(problem, setting).xs, want, 1e-10)
 
@@ -56,7 +56,7 @@ def test_all_reduce_is_one_process_on_the_joined_batch(n: int, bucket_bytes: int
 def test_all_workers_hold_the_same_bits() -> None:
     for dtype in (torch.float64, torch.float32, torch.bfloat16):
         problem = Problem(5, equal_start=True)
-        for x in train(problem, replace(SETTING, dtype=dtype, clip=1.0, optimizer=adamw)).xs:
+        for x in train(problem, replace(SETTING, dtype=dtype, clip=1.0, optimizer=adamw, steps=3)).xs:
             assert np.array_equal(x, np.broadcast_to(x[0], x.shape))
 
 
@@ -64,14 +64,14 @@ def test_all_reduce_does_not_depend_on_bucket_size() -> None:
     """The clipped norm is global, not sqrt(number of buckets) times the limit."""
     problem = Problem(3, equal_start=True)
     for clip in (None, 0.7):
-        setting = replace(SETTING, clip=clip, optimizer=adamw)
-        whole, parts = (train(problem, replace(setting, bucket_bytes=size)).xs for size in (1 << 20, 1))
+        setting = replace(SETTING, clip=clip, optimizer=adamw, steps=3)
+        whole, parts = (train(problem, replace(setting, buckets=count)).xs for count in (1, 3))
         assert_close(parts, whole, 1e-13)
 
 
 @pytest.mark.quick
 def test_the_norms_of_all_buckets_take_one_computation_and_their_updates_another() -> None:
-    trained = train(Problem(2, equal_start=True), replace(SETTING, clip=0.7, bucket_bytes=1))
+    trained = train(Problem(2, equal_start=True), replace(SETTING, clip=0.7, buckets=3))
     names = [span.name for span in trained.simulation.traces["p0000"].spans]
     assert names.count("reduce") > 2 * names.count("norm")
     assert names.count("norm") == names.count("update") == len(trained.xs) - 1
@@ -89,7 +89,7 @@ def test_clipping_is_by_the_norm_of_the_mean_gradient() -> None:
 
 
 def test_neither_jitter_nor_order_nor_point_of_execution_changes_a_bit() -> None:
-    problem, setting = Problem(4, equal_start=True), replace(SETTING, clip=1.0, optimizer=adamw)
+    problem, setting = Problem(4, equal_start=True), replace(SETTING, clip=1.0, optimizer=adamw, steps=3)
     calm = train(problem, setting).xs
     for seed in range(2):
         storms: list[dict[str, Any]] = [

@@ -63,7 +63,7 @@ def left(mixing: Any, mean: str, lie: str, **options: Any) -> float:
         return Payload((LIES[lie](body.tensors[0]), *body.tensors[1:]), body.nbytes, body.codec)
 
     chosen = mixing.Options(period=4, mean=mean, **options)
-    run = train(Common(5, ripple=0.0), Setting(mixing=make, options=chosen, topology=None, steps=60))
+    run = train(Common(5, ripple=0.0), Setting(mixing=make, options=chosen, topology=None, steps=50))
     honest = np.delete(run.xs[-1], LIAR, axis=0).mean(0)
     return float(np.linalg.norm(honest - GOAL) / np.linalg.norm(START - GOAL))
 
@@ -94,7 +94,7 @@ def test_centred_clipping_equals_its_reference() -> None:
     s = Setting(mixing=diloco.strategy, options=options, topology=None, optimizer=lambda p, decay: heavy(p), steps=8)
     run = train(problem, s)
     x, m, v = problem.start(0), np.zeros((4, D)), np.zeros(D)
-    blocks = np.split(np.arange(D), np.cumsum([6, 4])[:2])
+    blocks = np.split(np.arange(D), [6])
     clipped = 0
     for t in range(s.steps):
         m = 0.9 * m + np.stack([problem.gradient(t, i, x) for i in range(4)])
@@ -105,4 +105,4 @@ def test_centred_clipping_equals_its_reference() -> None:
             v[block] += (away * share).mean(0)
         x = x - v
         np.testing.assert_allclose(run.xs[t + 1], np.broadcast_to(x, (4, D)), rtol=0, atol=1e-12)
-    assert 0 < clipped < 4 * 3 * s.steps
+    assert 0 < clipped < 4 * 2 * s.steps

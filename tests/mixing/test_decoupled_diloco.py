@@ -68,7 +68,8 @@ def test_who_weighs_nothing_is_not_there() -> None:
 @pytest.mark.parametrize(("n", "bits"), [(1, True), (2, True), (5, False)])
 def test_with_all_and_without_overlap_it_is_diloco(n: int, bits: bool) -> None:
     """To the bit where the order of additions, which is a ring's there, cannot differ."""
-    problem, s = Problem(n, seed=n, equal_start=True), setting(overlap=0, fragments=1, quorum=n)
+    problem = Problem(n, seed=n, equal_start=True)
+    s = replace(setting(9, overlap=0, fragments=1, quorum=n), buckets=3)
     plain = replace(s, mixing=diloco.strategy, options=diloco.Options(period=4, outer_momentum=0.5))
     (assert_same_bits if bits else assert_close)(train(problem, s).xs, train(problem, plain).xs)
 
@@ -77,7 +78,7 @@ def by_its_algorithm(problem: Problem, s: Setting, weights: Sequence[float]) -> 
     """X(0), X(1), … if no worker is late."""
     o = s.options
     assert isinstance(o, decoupled.Options)
-    C = lossy(o.codec)
+    C = lossy(o.codec, SLICES)
     local, xs = [numpy_adamw() for _ in range(problem.n)], [problem.starts()]
     theta, m, memory = problem.start(0), np.zeros(D), np.zeros((problem.n, D))
     said = dict[int, Array]()
@@ -117,7 +118,7 @@ def by_its_algorithm(problem: Problem, s: Setting, weights: Sequence[float]) -> 
 def test_it_is_its_algorithm(n: int, options: dict[str, Any]) -> None:
     """Contributions count by tokens and speed: as the square of a worker's share, since all do as many steps."""
     problem, shares = Problem(n, seed=n, equal_start=True), [1.0, 0.5, 1.5, 1.0][:n]
-    s = replace(setting(quorum=n, **options), cluster=NEAR, weights=shares)
+    s = replace(setting(quorum=n, **options), cluster=NEAR, weights=shares, buckets=3)
     assert_close(train(problem, s).xs[:12], by_its_algorithm(problem, s, np.square(shares).tolist())[:12], 1e-11)
 
 
@@ -159,7 +160,7 @@ def test_the_front_is_who_is_furthest_at_its_own_pace() -> None:
 
 def run_times(s: Setting, n: int, steps: int, **simulation: Any) -> tuple[dict[str, float], dict[str, int]]:
     """When each worker has computed its last step, and how many it has computed."""
-    run = train(Problem(n, equal_start=True), replace(s, cluster=NEAR, steps=steps, simulation=simulation))
+    run = train(Problem(n, equal_start=True), replace(s, cluster=NEAR, steps=steps, simulation=simulation, buckets=1))
     ends = {
         peer: [x.stop for x in trace.spans if x.name == "backward"] for peer, trace in run.simulation.traces.items()
     }

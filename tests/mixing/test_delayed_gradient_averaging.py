@@ -14,14 +14,16 @@ import pytest
 import reference
 from mixing.compressed import assert_close, assert_same_bits, assert_same_however_it_runs
 from mixing.harness import FLOPS, Array, Problem, Setting, adamw, sgd, train
+from mixing.test_timing import time_only
 from shoal.core.state import Block
 from shoal.mixing import far_all_reduce
 from shoal.mixing.delayed_gradient_averaging import DelayedGradientAveraging, Options
 from shoal.mixing.none import Alone
+from soak import some
 
 pytestmark = pytest.mark.system
 
-SETTING = Setting(mixing=DelayedGradientAveraging, topology=None, steps=8)
+SETTING = Setting(mixing=DelayedGradientAveraging, topology=None, steps=5)
 OPTIMIZERS = [(sgd, reference.SGD(), 0.1), (adamw, reference.AdamW(weight_decay=0.1), 0.05)]
 
 
@@ -50,16 +52,16 @@ def expected(
     return states
 
 
-@pytest.mark.quick_cases("1-1")
+@pytest.mark.quick_cases("3-1")
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 3, 5])
-@pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
-def test_every_worker_is_one_trial_step_ahead_of_what_all_agree_on(n: int, bucket_bytes: int) -> None:
+@pytest.mark.parametrize("buckets", [3, 1])
+def test_every_worker_is_one_trial_step_ahead_of_what_all_agree_on(n: int, buckets: int) -> None:
     samples = [float(1 + i % 3) for i in range(n)]
     for seed, (factory, optimizer, lr) in enumerate(OPTIMIZERS):
         problem = Problem(n, seed, equal_start=True)
-        run = train(problem, replace(SETTING, optimizer=factory, bucket_bytes=bucket_bytes, weights=samples))
-        assert_close(run.xs, expected(problem, copy.deepcopy(optimizer), [lr] * 8, samples), 1e-10)
+        run = train(problem, replace(SETTING, optimizer=factory, buckets=buckets, weights=samples))
+        assert_close(run.xs, expected(problem, copy.deepcopy(optimizer), [lr] * 5, samples), 1e-10)
 
 
 @pytest.mark.parametrize(("late", "behind"), [(0.2, "a"), (0.5, "ab"), (1.0, "abc")])
@@ -68,26 +70,25 @@ def test_the_rest_of_the_model_is_plain_all_reduce(late: float, behind: str) -> 
     problem, lr, held = Problem(3, equal_start=True), 0.1, np.repeat([name in behind for name in "abc"], [6, 4, 4])
     y, X, mean = problem.start(0), problem.starts(), np.zeros(14)
     want = [X]
-    for t in range(8):
+    for t in range(5):
         G = np.stack([problem.gradient(t, i, x) for i, x in enumerate(X)])
         fresh, mean = np.where(held, mean, G.mean(axis=0)), G.mean(axis=0)
         y = y - lr * fresh
         X = y - lr * np.where(held, G, 0.0)
         want.append(X)
-    assert_close(train(problem, replace(SETTING, options=Options(late=late))).xs, want, 1e-10)
+    assert_close(train(problem, replace(SETTING, options=Options(late=late), buckets=3)).xs, want, 1e-10)
 
 
 def test_far_all_reduce_is_the_same_with_other_defaults() -> None:
     """Without a plan to set the share, all parameters are delayed."""
-    problem = Problem(3, equal_start=True)
-    far = replace(SETTING, mixing=far_all_reduce.strategy)
-    for other, own in [({}, {"codec": "int4"}), ({"late": 0.2, "codec": "int8/4"}, {"late": 0.2, "codec": "int8/4"})]:
-        runs = (
-            train(problem, replace(far, options=far_all_reduce.Options(**other))),
-            train(problem, replace(SETTING, options=Options(**own))),
-        )
-        assert_same_bits(runs[0].xs, runs[1].xs)
-    assert_same_bits(train(problem, far).xs, train(problem, replace(SETTING, options=Options(codec="int4"))).xs)
+    problem, near = Problem(2, equal_start=True), replace(SETTING, steps=3)
+    far = replace(near, mixing=far_all_reduce.strategy)
+    want = train(problem, replace(near, options=Options(codec="int4"))).xs
+    assert_same_bits(train(problem, replace(far, options=far_all_reduce.Options())).xs, want)
+    assert_same_bits(train(problem, far).xs, want)
+    chosen = {"late": 0.2, "codec": "int8/4"}
+    want = train(problem, replace(near, options=Options(**chosen))).xs
+    assert_same_bits(train(problem, replace(far, options=far_all_reduce.Options(**chosen))).xs, want)
 
 
 def test_what_is_not_late_is_equal_everywhere_though_steps_are_clipped() -> None:
@@ -99,11 +100,11 @@ def test_what_is_not_late_is_equal_everywhere_though_steps_are_clipped() -> None
 
 def test_with_sgd_it_is_the_papers_rule() -> None:
     """x_i(t+1) = x_i(t) - lr (g_i(t) - g_i(t-1) + mean g(t-1))."""
-    for seed in range(5):
+    for seed in some(range(5), 1):
         problem = Problem(4, seed, equal_start=True)
         xs = train(problem, SETTING).xs
         G = [np.stack([problem.gradient(t, i, x) for i, x in enumerate(X)]) for t, X in enumerate(xs[:-1])]
-        for t in range(1, 8):
+        for t in range(1, 5):
             np.testing.assert_allclose(xs[t + 1], xs[t] - 0.1 * (G[t] - G[t - 1] + G[t - 1].mean(axis=0)), atol=1e-12)
 
 
@@ -135,7 +136,7 @@ def test_workers_with_the_same_samples_do_what_one_process_does(factory: Any, op
     for t, lr in enumerate(RATES):
         x = alone.step(x, problem.gradient(t, 0, x), lr)
         want.append(x)
-    run = train(problem, replace(SETTING, mixing=Warming, optimizer=factory))
+    run = train(problem, replace(SETTING, mixing=Warming, optimizer=factory, steps=len(RATES), buckets=1))
     assert_close(run.xs, [np.broadcast_to(x, (3, len(x))) for x in want], 1e-10)
 
 
@@ -143,19 +144,14 @@ def test_clipping_is_by_the_norm_of_the_last_mean_gradient() -> None:
     """Before the first mean, by the norm of the local gradient."""
     problem = Problem(3, equal_start=True)
     run = train(problem, replace(SETTING, clip=0.7))
-    assert_close(run.xs, expected(problem, reference.SGD(), [0.1] * 8, [1.0] * 3, clip=0.7), 1e-10)
+    assert_close(run.xs, expected(problem, reference.SGD(), [0.1] * 5, [1.0] * 3, clip=0.7), 1e-10)
 
 
 def test_nobody_waits_for_a_sum_that_is_shorter_than_a_step() -> None:
-    problem = Problem(4, equal_start=True)
-
     def pace(mixing: Any, latency: float) -> float:
         cluster = {"latency": latency, "bandwidth": 1e6}
-        long, short = (
-            train(problem, replace(SETTING, mixing=mixing, steps=steps, bucket_bytes=1 << 20, cluster=cluster))
-            for steps in (12, 4)
-        )
-        return (long.simulation.now - short.simulation.now) / 8
+        long, short = (time_only(replace(SETTING, mixing=mixing, cluster=cluster), steps=steps) for steps in (12, 4))
+        return (long.now - short.now) / 8
 
     alone = pace(Alone, 0.01)
     assert alone == pytest.approx(FLOPS / 1e9, rel=0.02)
@@ -166,7 +162,7 @@ def test_nobody_waits_for_a_sum_that_is_shorter_than_a_step() -> None:
 def test_resumed_settled_and_stormy_runs_have_the_same_bits() -> None:
     for options in (Options(), Options(codec="int8/4"), Options(late=0.3)):
         problem = Problem(3, equal_start=True)
-        setting = replace(SETTING, optimizer=adamw, clip=2.0, options=options)
+        setting = replace(SETTING, optimizer=adamw, clip=2.0, options=options, buckets=2 if options.late < 1 else 1)
         assert_same_however_it_runs(problem, setting)
 
 

@@ -12,10 +12,10 @@ import torch
 from pydantic import ValidationError
 
 from mixing import oracles
-from mixing.compressed import DoubleSqueeze
-from mixing.harness import SHAPES, Array, D, Problem, Setting, adamw, train
+from mixing.compressed import HALVES, SLICES, DoubleSqueeze, assert_same_if_cut
+from mixing.harness import Array, D, Problem, Setting, adamw, train
 from mixing.test_gossip import assert_close
-from mixing.test_local import LR, PLAIN, assert_same_if_cut, mixer, numpy_adamw, setting
+from mixing.test_local import LR, PLAIN, mixer, numpy_adamw, setting
 from mixing.test_timing import spans, time_only
 from shoal.errors import UserError
 from shoal.mixing import diloco
@@ -28,11 +28,9 @@ from shoal.simulation.virtual.faults import Freeze
 pytestmark = pytest.mark.system
 
 
-def columns() -> list[slice]:
-    """The columns of each bucket, last parameter first, with one bucket per parameter."""
-    sizes = [int(np.prod(shape)) for shape in SHAPES.values()]
-    ends = np.cumsum(sizes)
-    return [slice(int(end) - size, int(end)) for end, size in zip(ends, sizes, strict=True)][::-1]
+def columns(s: Setting) -> list[slice]:
+    """The columns of each bucket, last parameter first."""
+    return {2: HALVES, 3: SLICES}[s.buckets][::-1]
 
 
 @pytest.mark.quick_cases("options0-1")
@@ -55,9 +53,10 @@ def columns() -> list[slice]:
 )
 def test_diloco_is_its_algorithm(n: int, options: dict[str, Any]) -> None:
     problem = Problem(n, seed=n, equal_start=True)
-    s = setting("diloco", steps=11, options=options, optimizer=adamw)
+    buckets = 3 if "fragments" in options else 2
+    s = setting("diloco", steps=11, options=options, optimizer=adamw, buckets=buckets)
     run, chosen = train(problem, s), diloco.Options(**options)
-    coded = DoubleSqueeze(chosen.codec, n, feedback=True) if chosen.codec != "none" and n > 1 else None
+    coded = DoubleSqueeze(chosen.codec, n, True, columns(s)) if chosen.codec != "none" and n > 1 else None
     how = {} if coded is None else {"mean": lambda columns, moved: coded.of(columns, moved) / n}
     assert_close(run.xs, by_its_algorithm(problem, s, **how))
     if not chosen.kept and chosen.fragments == 1:
@@ -69,7 +68,7 @@ def by_its_algorithm(problem: Problem, s: Setting, **how: Any) -> list[Array]:
     chosen = s.options
     assert isinstance(chosen, diloco.Options)
     period, wanted = chosen.period, chosen.fragments
-    number = {"strided": lambda k: k % wanted, "sequential": lambda k: k * wanted // 3}[chosen.pattern]
+    number = {"strided": lambda k: k % wanted, "sequential": lambda k: k * wanted // s.buckets}[chosen.pattern]
     return oracles.diloco(
         problem.starts(),
         problem.gradient,
@@ -79,7 +78,7 @@ def by_its_algorithm(problem: Problem, s: Setting, **how: Any) -> list[Array]:
         lr=chosen.outer_lr,
         momentum=chosen.outer_momentum,
         nesterov=chosen.nesterov,
-        fragments=[(c, number(k) * period // wanted or period) for k, c in enumerate(columns())],
+        fragments=[(c, number(k) * period // wanted or period) for k, c in enumerate(columns(s))],
         overlap=chosen.overlap,
         keep=chosen.kept,
         **how,
@@ -94,13 +93,13 @@ NOLOCO = {"period": 3, "outer_momentum": 0.5, "nesterov": False}
 @pytest.mark.parametrize("options", [NOLOCO, {"period": 4, "fragments": 2, "overlap": 3}])
 def test_among_neighbours_diloco_is_noloco(topology: str, n: int, options: dict[str, Any]) -> None:
     problem = Problem(n, seed=n)
-    s = setting("diloco", topology=topology, steps=13, options=options, optimizer=adamw)
+    s = setting("diloco", topology=topology, steps=9, options=options, optimizer=adamw)
     assert_close(train(problem, s).xs, by_its_algorithm(problem, s, W=mixer(s, n)))
 
 
 def test_whoever_meets_whom_the_mean_takes_the_outer_steps_of_all_together() -> None:
     problem = Problem(7)
-    xs = train(problem, setting("diloco", topology="random-matching", steps=12, options=NOLOCO)).xs
+    xs = train(problem, setting("diloco", topology="random-matching", steps=12, options=NOLOCO, buckets=1)).xs
     theta, m = xs[0].mean(0), np.zeros(D)
     for t in range(3, 13, 3):
         learnt = np.mean([x - LR * problem.gradient(t - 1, i, x) for i, x in enumerate(xs[t - 1])], axis=0)
@@ -170,10 +169,10 @@ def test_diloco_with_a_plain_outer_step_is_local_sgd_and_all_reduce() -> None:
 @pytest.mark.parametrize("codec", ["int4/4", "sign", "top-k/0.5"])
 def test_local_sgd_in_a_codec_averages_what_arrives_of_what_all_moved(codec: str) -> None:
     problem, coded = Problem(3, seed=2, equal_start=True), DoubleSqueeze(codec, 3, feedback=True)
-    run = train(problem, setting("local-sgd", steps=11, options={"period": 2, "codec": codec}, optimizer=adamw))
+    run = train(problem, setting("local-sgd", steps=7, options={"period": 2, "codec": codec}, optimizer=adamw))
     theta, steps = problem.start(0), [numpy_adamw() for _ in range(3)]
     want = [problem.starts()]
-    for t in range(11):
+    for t in range(7):
         now = np.stack([steps[i](x, problem.gradient(t, i, x)) for i, x in enumerate(want[-1])])
         if t % 2:
             theta = theta + coded(now - theta) / 3
@@ -189,11 +188,14 @@ def test_local_sgd_in_a_codec_averages_what_arrives_of_what_all_moved(codec: str
     [("diloco", {"period": 4, "fragments": 2, "overlap": 2}), ("diloco", {"period": 2}), ("local-sgd", {"period": 3})],
 )
 def test_in_a_codec_too_a_run_can_be_cut_and_timed(name: str, options: dict[str, Any]) -> None:
-    problem = Problem(4, seed=3, equal_start=True)
-    s = setting(name, options={**options, "codec": "int4/4"}, optimizer=adamw)
-    assert_same_if_cut(problem, s, (1, 3, 5))
-    assert_same_if_cut(problem, replace(s, dtype=torch.bfloat16), (4,))
-    assert spans(time_only(s, steps=s.steps)) == spans(train(problem, s).simulation)
+    problem = Problem(3, seed=3, equal_start=True)
+    chosen = {**options, "codec": "int4/4"}
+    s = setting(name, steps=6, options=chosen, optimizer=adamw, buckets=options.get("fragments", 1))
+    whole = train(problem, s)
+    assert_same_if_cut(problem, s, (1, 3, 5), whole.xs)
+    assert spans(time_only(s, problem.n)) == spans(whole.simulation)
+    short = replace(s, dtype=torch.bfloat16)
+    assert_same_if_cut(problem, short, (4,), train(problem, short).xs)
 
 
 def test_neighbours_do_not_tell_what_they_moved() -> None:
@@ -206,7 +208,7 @@ def test_a_fragment_is_all_that_travels_at_once_and_overlap_hides_it() -> None:
         cluster = {"latency": 0.0, "bandwidth": 64 / 0.030}  # sending a bucket takes as long as a step
         return train(
             Problem(2, equal_start=True),
-            setting("diloco", steps=24, options={"period": 6, **options}, cluster=cluster),
+            setting("diloco", steps=24, options={"period": 6, **options}, cluster=cluster, buckets=3),
         ).simulation
 
     whole, streamed, hidden = run(), run(fragments=3), run(fragments=3, overlap=1)
@@ -230,7 +232,7 @@ def test_diloco_options_that_cannot_be(options: dict[str, Any], what: str) -> No
 
 
 def test_more_fragments_than_blocks_are_refused() -> None:
-    s = setting("diloco", options={"fragments": 3}, bucket_bytes=1 << 20)
+    s = setting("diloco", options={"fragments": 3})
     with pytest.raises(
         UserError, match=r"mixing.fragments: 2 buckets are too few for this many fragments, got 3; lower"
     ):

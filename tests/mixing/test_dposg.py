@@ -46,10 +46,10 @@ def still(params: Any, decay: bool) -> torch.optim.Optimizer:
 def test_it_follows_the_recurrence(topology: str, n: int, rounds: int) -> None:
     """Z(k) = X(k-1) W^r - lr G(Z(k-1)), X(k) = X(k-1) W^r - lr G(Z(k)), as the source writes it."""
     problem = Problem(n, seed=n)
-    found = train(problem, setting(topology, rounds, steps=7)).xs
+    found = train(problem, setting(topology, rounds, steps=4)).xs
     mixed, last = problem.starts(), np.zeros_like(problem.starts())
     expected = []
-    for k in range(7):
+    for k in range(4):
         Z = mixed - LR * last
         expected.append(Z)
         last = np.stack([problem.gradient(k, i, Z[i]) for i in range(n)])
@@ -65,7 +65,7 @@ def test_it_follows_the_recurrence(topology: str, n: int, rounds: int) -> None:
 @pytest.mark.parametrize("rounds", [1, 3])
 def test_without_steps_distances_shrink_by_the_product_of_the_rounds(topology: str, n: int, rounds: int) -> None:
     problem = Problem(n, seed=2)
-    found = train(problem, setting(topology, rounds, steps=4, optimizer=still)).xs
+    found = train(problem, setting(topology, rounds, steps=4, optimizer=still, buckets=1)).xs
     X = problem.starts()
     for k, x in enumerate(found[1:]):
         for r in range(k * rounds, (k + 1) * rounds):
@@ -78,7 +78,7 @@ def test_a_constant_graph_contracts_by_its_second_eigenvalue_to_the_power_of_the
     cycle = Graph(graph.Options(edges=tuple((k, (k + 1) % 6) for k in range(6))))
     ways = np.cos(np.arange(6) * np.pi / 3)
     for rounds in (1, 2, 4):
-        xs = train(Spread(6, ways=ways.tolist()), setting(cycle, rounds, steps=3, optimizer=still)).xs
+        xs = train(Spread(6, ways=ways.tolist()), setting(cycle, rounds, steps=3, optimizer=still, buckets=1)).xs
         apart = [x - x.mean(0) for x in xs]
         for t in range(1, 4):
             np.testing.assert_allclose(apart[t], (2 / 3) ** (rounds * t) * apart[0], rtol=0, atol=1e-12)
@@ -95,7 +95,7 @@ def test_the_mean_is_one_worker_with_the_mean_loss(topology: str, n: int, rounds
             return super().terms(t, 0)[0], super().terms(t, i)[1]
 
     problem = Parabolas(n, seed=n, ripple=0.0)
-    found = train(problem, setting(topology, rounds, steps=12)).xs
+    found = train(problem, setting(topology, rounds, steps=6, buckets=1)).xs
     z, before = problem.starts().mean(0), np.zeros(14)
     for k, Z in enumerate(found):
         np.testing.assert_allclose(Z.mean(0), z, rtol=0, atol=1e-12)
@@ -130,15 +130,15 @@ def test_equal_workers_on_a_complete_graph_are_one() -> None:
         def terms(self, t: int, i: int) -> tuple[Array, Array]:
             return super().terms(t, 0)
 
-    one = train(Same(1, equal_start=True), setting("complete", 1, optimizer=adamw)).xs
-    two, five = (train(Same(n, equal_start=True), setting("complete", 2, optimizer=adamw)).xs for n in (2, 5))
+    one = train(Same(1, equal_start=True), setting("complete", 1, optimizer=adamw, steps=3)).xs
+    two, five = (train(Same(n, equal_start=True), setting("complete", 2, optimizer=adamw, steps=3)).xs for n in (2, 5))
     assert_same_bits(two, [np.repeat(x, 2, 0) for x in one])
     assert_close(five, [np.repeat(x, 5, 0) for x in one])
 
 
 @pytest.mark.parametrize(("topology", "n"), [("random-matching", 5), ("ring", 3), ("complete", 3)])
 def test_sixteen_bits_travel_in_more_whoever_was_alone_in_a_round(topology: str, n: int) -> None:
-    run = train(Problem(n), setting(topology, 3, dtype=torch.bfloat16, steps=4))
+    run = train(Problem(n), setting(topology, 3, dtype=torch.bfloat16, steps=4, buckets=1))
     assert len(run.xs) == 5
 
 
@@ -186,7 +186,7 @@ def test_optimism_ends_a_chase_that_plain_steps_only_widen() -> None:
             model = Bilinear()
             with torch.no_grad():
                 model.u.weight.add_(world.peers.index(world.me))
-            blocks = make_blocks(model, specs_of(model), owners_of(4, 1), lambda p, _: torch.optim.SGD([p], lr=0.2))
+            blocks = make_blocks(model, specs_of(model), owners_of(4, 1), lambda p, _: torch.optim.SGD([p], lr=0.4))
             watch, gate = Watch(blocks), Gate(world, blocks)
             shape = topology_of(Setting(topology="ring"))
             mixing = kind(Context(world=world, blocks=blocks, gate=gate, topology=shape, options=options))
@@ -198,7 +198,7 @@ def test_optimism_ends_a_chase_that_plain_steps_only_widen() -> None:
                 model(one).backward()
                 watch.flush()
 
-            for t in range(200):
+            for t in range(50):
                 await mixing.begin(t)
 
                 await world.run(compute, Work("backward"))

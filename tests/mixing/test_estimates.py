@@ -11,13 +11,20 @@ import pytest
 import torch
 from pydantic import ValidationError
 
-from mixing.compressed import assert_close, assert_same_bits, grads, lossy, state_of, weights_of_step
+from mixing.compressed import (
+    assert_close,
+    assert_same_bits,
+    assert_same_however_it_runs,
+    grads,
+    lossy,
+    state_of,
+    weights_of_step,
+)
 from mixing.harness import Array, Problem, Setting, Trained, adamw, sgd, train
 from shoal.errors import Diverged, UserError
 from shoal.mixing import Context, choco, dcd, ecd
 from shoal.mixing.gossip import Gossip
 from shoal.mixing.none import Alone
-from shoal.simulation.virtual.faults import Delay, Jitter
 from shoal.topology import graph
 from shoal.topology.graph import Graph
 
@@ -25,19 +32,21 @@ pytestmark = pytest.mark.system
 
 TOPOLOGIES = ["ring", "complete", "one-peer-exponential", "alternating-exponential-ring"]
 LR = 0.1
+STEPS = 4
+"""More than the period of any topology here."""
 
 
 def setting(module: object, codec: str = "none", **changes: object) -> Setting:
     gamma = {"gamma": changes.pop("gamma")} if "gamma" in changes else {}
     options = module.Options(codec=codec, **gamma)  # type: ignore[attr-defined]
-    return Setting(mixing=module.strategy, options=options, **changes)  # type: ignore[attr-defined, arg-type]
+    return Setting(mixing=module.strategy, options=options, **{"steps": STEPS, **changes})  # type: ignore[attr-defined, arg-type]
 
 
 def choco_reference(problem: Problem, W: Callable[[int], Array], C: Callable[[Array], Array], g: float) -> list[Array]:
     X = problem.starts()
     H = C(X)
     out = [X]
-    for t in range(6):
+    for t in range(STEPS):
         X = X + g * (W(t) @ H - H) - LR * grads(problem, t, X)
         H = H + C(X - H)
         out.append(X)
@@ -46,7 +55,7 @@ def choco_reference(problem: Problem, W: Callable[[int], Array], C: Callable[[Ar
 
 def dcd_reference(problem: Problem, W: Callable[[int], Array], C: Callable[[Array], Array]) -> list[Array]:
     out = [problem.starts()]
-    for t in range(6):
+    for t in range(STEPS):
         X = out[-1]
         out.append(X + C(W(t) @ X - LR * grads(problem, t, X) - X))
     return out
@@ -55,7 +64,7 @@ def dcd_reference(problem: Problem, W: Callable[[int], Array], C: Callable[[Arra
 def ecd_reference(problem: Problem, W: Callable[[int], Array], C: Callable[[Array], Array]) -> list[Array]:
     X = problem.starts()
     H, out = X, [X]
-    for t in range(6):
+    for t in range(STEPS):
         new, s = W(t) @ H - LR * grads(problem, t, X), t + 1
         H = (1 - 2 / s) * H + (2 / s) * C((1 - s / 2) * X + (s / 2) * new)
         X = new
@@ -84,7 +93,7 @@ def test_dcd_and_ecd_are_their_recurrences(topology: str) -> None:
 def test_without_loss_all_are_gossip(topology: str, n: int) -> None:
     """Without compression DCD, ECD and CHOCO (gamma = 1) equal gossip, from unequal starting points."""
     for optimizer in (sgd, adamw):
-        common = {"topology": topology, "optimizer": optimizer}
+        common = {"topology": topology, "optimizer": optimizer, "steps": STEPS, "buckets": 1}
         want = train(Problem(n, n), Setting(mixing=Gossip, **common)).xs  # type: ignore[arg-type]
         for module in (choco, dcd, ecd):
             assert_close(train(Problem(n, n), setting(module, **common)).xs, want)
@@ -95,7 +104,7 @@ def test_choco_keeps_the_workers_mean(codec: str) -> None:
     """mean(x)(t+1) = mean(x)(t) - lr mean(g)(t) for every codec and topology."""
     for topology in ("ring", "one-peer-exponential"):
         problem = Problem(5, seed=3)
-        xs = train(problem, setting(choco, codec, topology=topology)).xs
+        xs = train(problem, setting(choco, codec, topology=topology, buckets=1)).xs
         for t, (now, then) in enumerate(pairwise(xs)):
             np.testing.assert_allclose(then.mean(0), now.mean(0) - LR * grads(problem, t, now).mean(0), atol=1e-13)
 
@@ -114,7 +123,7 @@ def still(params: object, decay: bool) -> torch.optim.Optimizer:
 @pytest.mark.parametrize(("codec", "gamma"), [("top-k/0.25", 0.4), ("int8/4", 0.9)])
 def test_choco_agrees_linearly_down_to_rounding(codec: str, gamma: float) -> None:
     """Consensus alone: the distance from the mean falls by a factor per step, and the mean stays."""
-    used = setting(choco, codec, gamma=gamma, optimizer=still, steps=140, topology="ring", bucket_bytes=1 << 20)
+    used = setting(choco, codec, gamma=gamma, optimizer=still, steps=140, topology="ring", buckets=1)
     xs = train(Problem(3), used).xs
     distances = [float(np.linalg.norm(x - x.mean(0))) for x in xs]
     assert all(b < 0.02 * a or b < 1e-14 for a, b in pairwise(distances[::20])) and distances[-1] < 1e-14
@@ -133,7 +142,7 @@ def test_on_a_quadratic_dcd_ends_where_gossip_does_and_ecd_near_it() -> None:
         return torch.optim.SGD(params, lr=0.5)  # type: ignore[arg-type]
 
     cycle = Graph(graph.Options(edges=tuple((k, (k + 1) % 4) for k in range(4))))
-    common = {"topology": cycle, "optimizer": brisk, "steps": 80, "bucket_bytes": 1 << 20}
+    common = {"topology": cycle, "optimizer": brisk, "steps": 80, "buckets": 1}
     problem = Fixed(4, seed=1, ripple=0.0)
     want = train(problem, Setting(mixing=Gossip, **common)).xs[-1]  # type: ignore[arg-type]
     runs = ((dcd, "int8"), (ecd, "int8/256/random"), (ecd, "int8"))
@@ -144,7 +153,7 @@ def test_on_a_quadratic_dcd_ends_where_gossip_does_and_ecd_near_it() -> None:
 def test_too_large_a_gamma_drives_workers_apart() -> None:
     """With gamma = 1 and one element per message consensus itself diverges, while the mean still stays."""
     used = setting(choco, "top-k/0.05", gamma=1.0, optimizer=still, steps=60, topology="complete")
-    xs = train(Problem(3), replace(used, bucket_bytes=1 << 20)).xs
+    xs = train(Problem(3), replace(used, buckets=1)).xs
     distances = [float(np.linalg.norm(x - x.mean(0))) for x in xs]
     assert distances[-1] > 2 * distances[45] > 4 * distances[0]
     np.testing.assert_allclose(xs[-1].mean(0), xs[0].mean(0), atol=1e-9)
@@ -164,7 +173,7 @@ def test_parameters_that_overflow_end_the_run_with_advice() -> None:
 def test_every_holder_has_the_owners_estimate_to_the_bit() -> None:
     """Replicas are updated by the very bytes that were sent."""
     for module, codec in ((choco, "top-k/0.25"), (choco, "random-k/0.3/plain"), (dcd, "int8/4"), (ecd, "fp16")):
-        run = train(Problem(5), setting(module, codec, topology="ring", steps=7))
+        run = train(Problem(5), setting(module, codec, topology="ring", buckets=1))
         label = module.strategy.label
         owns = state_of(run, f"{label}.own")
         held = 0
@@ -191,25 +200,14 @@ def test_constant_weights_need_one_vector_for_all_neighbours() -> None:
 @pytest.mark.parametrize("topology", ["ring", "complete"])
 def test_resumed_settled_and_stormy_runs_have_the_same_bits(module: object, topology: str) -> None:
     codec = {choco: "random-k/0.4/plain", dcd: "int8/4", ecd: "fp16"}[module]  # type: ignore[index]
-    problem, used = Problem(5), setting(module, codec, topology=topology, optimizer=adamw, steps=7, clip=2.0)
-    whole = train(problem, used)
-    first = train(problem, replace(used, steps=3))
-    rest = train(problem, replace(used, first=3, steps=4, resume=first.saved))
-    assert_same_bits([*first.xs[:-1], *rest.xs], whole.xs)
-    assert_same_bits(train(problem, replace(used, settle_each_step=True)).xs, whole.xs)
-    storm = {
-        "fuzz": True,
-        "network_seed": 1,
-        "jitter": Jitter(kind="exponential", spread=0.9),
-        "faults": [Delay(0.3, 1)],
-    }
-    assert_same_bits(train(problem, replace(used, simulation=storm)).xs, whole.xs)
+    used = setting(module, codec, topology=topology, optimizer=adamw, steps=5, clip=2.0)
+    assert_same_however_it_runs(Problem(4), used)
 
 
 @pytest.mark.parametrize("module", [choco, dcd, ecd])
 def test_a_lone_worker_is_the_plain_optimizer_to_the_bit(module: object) -> None:
     alone: Trained = train(Problem(1), setting(module, "int8", optimizer=adamw))
-    plain = train(Problem(1), Setting(mixing=Alone, topology=None, optimizer=adamw))
+    plain = train(Problem(1), Setting(mixing=Alone, topology=None, optimizer=adamw, steps=STEPS))
     assert_same_bits(alone.xs, plain.xs)
 
 

@@ -76,7 +76,7 @@ def close(found: Trained, expected: list[Array], tolerance: float = 1e-12) -> No
     np.testing.assert_allclose(np.stack(found.xs), np.stack(expected), rtol=0, atol=tolerance)
 
 
-@pytest.mark.quick_cases("1-options0-rule0")
+@pytest.mark.quick_cases("3-options0-rule0")
 @pytest.mark.each_value_once
 @pytest.mark.parametrize(
     ("options", "rule"),
@@ -89,9 +89,9 @@ def close(found: Trained, expected: list[Array], tolerance: float = 1e-12) -> No
         ({"personal": ["b"], "proximal": 0.7}, {"personal": B, "mu": 0.7}),
     ],
 )
-@pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
-def test_the_update_rule(options: dict[str, Any], rule: dict[str, Any], bucket_bytes: int) -> None:
-    close(trained({"bucket_bytes": bucket_bytes, "weights": [0.5, 1, 2, 1]}, **options), reference(**rule))
+@pytest.mark.parametrize("buckets", [3, 1])
+def test_the_update_rule(options: dict[str, Any], rule: dict[str, Any], buckets: int) -> None:
+    close(trained({"buckets": buckets, "weights": [0.5, 1, 2, 1]}, **options), reference(**rule))
 
 
 def test_the_last_step_ends_a_round() -> None:
@@ -180,6 +180,6 @@ def test_wrong_personal_patterns_are_refused(pattern: str, why: str) -> None:
 
 
 def test_a_local_step_takes_one_computation_for_all_norms_and_one_for_all_updates() -> None:
-    result = trained({"clip": 0.7, "bucket_bytes": 1})
+    result = trained({"clip": 0.7, "buckets": 3})
     names = [span.name for span in result.simulation.traces["p0000"].spans]
     assert names.count("norm") == names.count("update") == STEPS

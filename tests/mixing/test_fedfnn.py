@@ -38,7 +38,7 @@ def member(context: Context) -> FedFNN:
 
 
 def setting(steps: int = STEPS, **options: Any) -> Setting:
-    return Setting(mixing=member, options=Options(period=PERIOD, **options), topology=None, steps=steps)
+    return Setting(mixing=member, options=Options(period=PERIOD, **options), topology=None, steps=steps, buckets=1)
 
 
 @pytest.mark.quick

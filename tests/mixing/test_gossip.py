@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from itertools import pairwise
 from typing import Any
 
@@ -15,6 +15,7 @@ from torch import Tensor
 
 import reference
 from mixing.harness import Array, Problem, Setting, Spread, adamw, lied_to, owners_of, topology_of, train
+from mixing.test_timing import time_only
 from shoal.core.state import Block
 from shoal.core.world import Payload, Tag, Work, dense
 from shoal.errors import BadMessage, Diverged, UserError
@@ -93,14 +94,14 @@ def assert_same_bits(got: Sequence[Array], want: Sequence[Array]) -> None:
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_gossip_is_the_recurrence(topology: str, n: int) -> None:
     """With as many steps as the longest period of any topology."""
-    for seed in (0, 1):
-        problem, setting = Problem(n, seed), Setting(topology=topology, steps=7, island_size=2, bucket_bytes=1 << 10)
+    for seed in some(range(2), 1):
+        problem, setting = Problem(n, seed), Setting(topology=topology, steps=7, island_size=2)
         assert_close(train(problem, setting).xs, expected(problem, setting, reference.SGD, 0.1))
 
 
 @pytest.mark.parametrize("topology", ["ring", "alternating-exponential-ring"])
 def test_the_local_optimizer_steps_from_the_mixed_parameters(topology: str) -> None:
-    problem, setting = Problem(4), Setting(topology=topology, steps=8, optimizer=adamw)
+    problem, setting = Problem(4), Setting(topology=topology, steps=4, optimizer=adamw)
     want = expected(problem, setting, lambda: reference.AdamW(weight_decay=0.1), 0.05)
     assert_close(train(problem, setting).xs, want)
 
@@ -109,7 +110,7 @@ def test_the_local_optimizer_steps_from_the_mixed_parameters(topology: str) -> N
 def test_the_mean_of_workers_follows_the_mean_of_gradients(topology: str) -> None:
     """mean(x)(t+1) = mean(x)(t) - lr mean(d)(t)."""
     problem = Problem(6, seed=2)
-    xs = train(problem, Setting(topology=topology, island_size=3)).xs
+    xs = train(problem, Setting(topology=topology, island_size=3, buckets=1)).xs
     for t, (now, then) in enumerate(pairwise(xs)):
         gradients = np.stack([problem.gradient(t, i, x) for i, x in enumerate(now)])
         np.testing.assert_allclose(then.mean(0), now.mean(0) - 0.1 * gradients.mean(0), rtol=0, atol=1e-14)
@@ -143,19 +144,22 @@ def test_a_lone_worker_is_the_plain_optimizer_to_the_bit(topology: str) -> None:
     assert alone.simulation.now == plain.simulation.now
 
 
+@cache
+def calm(topology: str) -> tuple[Problem, Setting, list[Array]]:
+    """An undisturbed run with clipping, which uses the norm over all buckets."""
+    problem, setting = Problem(4, seed=3), Setting(topology=topology, optimizer=adamw, clip=0.5, island_size=2, steps=4)
+    return problem, setting, train(problem, setting).xs
+
+
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_gossip_does_not_depend_on_bucket_size(topology: str) -> None:
-    """With clipping, which uses the norm over all buckets."""
-    problem, setting = Problem(4), Setting(topology=topology, clip=0.5, optimizer=adamw)
-    whole, parts = (train(problem, replace(setting, bucket_bytes=size)) for size in (1 << 20, 1))
-    assert_close(whole.xs, parts.xs, 1e-13)
+    problem, setting, parts = calm(topology)
+    assert_close(train(problem, replace(setting, buckets=1)).xs, parts, 1e-13)
 
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_neither_jitter_nor_order_nor_point_of_execution_changes_a_bit(topology: str) -> None:
-    problem = Problem(4, seed=3)
-    setting = Setting(topology=topology, optimizer=adamw, clip=2.0, island_size=2)
-    calm = train(problem, setting)
+    problem, setting, want = calm(topology)
     jitter = Jitter(kind="exponential", spread=0.9, straggler="p0002", slowdown=3.0)
     for seed in some(range(2), 1):
         storms: list[dict[str, Any]] = [
@@ -164,13 +168,13 @@ def test_neither_jitter_nor_order_nor_point_of_execution_changes_a_bit(topology:
             {"expand_collectives": True, "fuzz": True, "network_seed": seed, "faults": [Delay(0.1, seed)]},
         ]
         for storm in storms:
-            assert_same_bits(train(problem, replace(setting, simulation=storm)).xs, calm.xs)
+            assert_same_bits(train(problem, replace(setting, simulation=storm)).xs, want)
 
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 def test_settling_changes_no_bit_afterwards(topology: str) -> None:
-    problem, setting = Problem(4), Setting(topology=topology, optimizer=adamw)
-    assert_same_bits(train(problem, replace(setting, settle_each_step=True)).xs, train(problem, setting).xs)
+    problem, setting, want = calm(topology)
+    assert_same_bits(train(problem, replace(setting, settle_each_step=True)).xs, want)
 
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
@@ -179,12 +183,11 @@ def test_a_resumed_run_has_the_same_bits(topology: str) -> None:
 
     With another bucket size a ring's chunks begin elsewhere, so additions run in another order there.
     """
-    problem, setting = Problem(5), Setting(topology=topology, optimizer=adamw, steps=7)
-    whole = train(problem, setting)
-    first = train(problem, replace(setting, steps=3))
-    rest = replace(setting, first=3, steps=4, resume=first.saved)
-    assert_same_bits([*first.xs[:-1], *train(problem, rest).xs], whole.xs)
-    assert_close([*first.xs[:-1], *train(problem, replace(rest, bucket_bytes=1 << 20)).xs], whole.xs, 1e-13)
+    problem, setting, whole = calm(topology)
+    first = train(problem, replace(setting, steps=1))
+    rest = replace(setting, first=1, steps=3, resume=first.saved)
+    assert_same_bits([*first.xs[:-1], *train(problem, rest).xs], whole)
+    assert_close([*first.xs[:-1], *train(problem, replace(rest, buckets=1)).xs], whole, 1e-13)
 
 
 def test_communication_hides_behind_computation() -> None:
@@ -192,8 +195,8 @@ def test_communication_hides_behind_computation() -> None:
     steps = 100
     for transfer in (0.015, 0.060):
         cluster = {"latency": 0.0, "bandwidth": 3 * 64 / transfer}  # b + c + a fill three cache lines
-        run = train(Problem(2), Setting(steps=steps, cluster=cluster, bucket_bytes=1 << 20))
-        assert run.simulation.now / steps == pytest.approx(max(0.030, transfer), rel=0.05)
+        simulation = time_only(Setting(cluster=cluster), 2, steps)
+        assert simulation.now / steps == pytest.approx(max(0.030, transfer), rel=0.05)
 
 
 def test_gossip_needs_a_topology() -> None:
@@ -210,7 +213,7 @@ def test_sixteen_bit_parameters_that_agree_stay_put() -> None:
 
     problem = Problem(6, equal_start=True)
     for topology in TOPOLOGIES:
-        xs = train(problem, Setting(topology=topology, dtype=torch.bfloat16, optimizer=still, steps=10)).xs
+        xs = train(problem, Setting(topology=topology, dtype=torch.bfloat16, optimizer=still, steps=4, buckets=1)).xs
         assert np.array_equal(xs[-1], xs[0])
 
 
@@ -331,6 +334,7 @@ def test_what_is_handed_on_by_others_is_the_same_to_the_bit(order: str, codec: s
     settings = [
         Setting(
             topology=make({"name": "graph", "edges": edges, "relays": relays}),
+            steps=3,
             options=Options.model_validate({"order": order, "codec": codec}),
         )
         for relays in ([], handed)

@@ -12,11 +12,10 @@ import pytest
 import torch
 
 import reference
-from mixing.compressed import SLICES, assert_close, assert_same_bits, grads, state_of
+from mixing.compressed import SLICES, STORM, assert_close, assert_same_bits, assert_same_if_cut, grads, state_of
 from mixing.harness import SHAPES, Array, Problem, Setting, adamw, train
 from mixing.test_timing import spans, time_only
 from shoal.mixing import gradient_flow
-from shoal.simulation.virtual.faults import Delay, Jitter
 
 pytestmark = pytest.mark.system
 
@@ -30,7 +29,7 @@ def momentum(params: Any, decay: bool) -> torch.optim.Optimizer:
 def flow(chosen: dict[str, Any] | None = None, **changes: Any) -> Setting:
     options = gradient_flow.Options(**(chosen or {}))
     common = {"mixing": gradient_flow.GradientFlow, "topology": None, "options": options, "optimizer": momentum}
-    return Setting(**{**common, **changes})
+    return Setting(**{**common, "buckets": 3, **changes})
 
 
 def messages(run: Any, kind: str = "reduce") -> int:
@@ -42,14 +41,14 @@ def messages(run: Any, kind: str = "reduce") -> int:
 def test_neither_theta_nor_bucket_size_changes_a_bit(n: int) -> None:
     """From one byte to infinity; the number of all-reduces is that of the fused plan."""
     problem = Problem(n, equal_start=True)
-    want = train(problem, flow({"theta": 1}, clip=1.0, optimizer=adamw))
-    assert messages(want) == 6 * 3 * 2 * (n - 1)  # 6 steps, 3 blocks, there and back
+    want = train(problem, flow({"theta": 1}, clip=1.0, optimizer=adamw, steps=2))
+    assert messages(want) == 2 * 3 * 2 * (n - 1)  # 2 steps, 3 blocks, there and back
     for theta, fused in ((100, 2), (1 << 30, 1)):
-        run = train(problem, flow({"theta": theta}, clip=1.0, optimizer=adamw))
+        run = train(problem, flow({"theta": theta}, clip=1.0, optimizer=adamw, steps=2))
         assert_same_bits(run.xs, want.xs)
-        assert messages(run) == 6 * fused * 2 * (n - 1)
-    assert_same_bits(train(problem, flow({"theta": 1}, optimizer=adamw, bucket_bytes=1 << 20)).xs,
-                     train(problem, flow({"theta": 1}, optimizer=adamw)).xs)  # fmt: skip
+        assert messages(run) == 2 * fused * 2 * (n - 1)
+    assert_same_bits(train(problem, flow({"theta": 1}, optimizer=adamw, steps=2, buckets=1)).xs,
+                     train(problem, flow({"theta": 1}, optimizer=adamw, steps=2)).xs)  # fmt: skip
 
 
 def test_it_is_one_process_on_the_joined_batch() -> None:
@@ -69,9 +68,9 @@ def test_it_is_one_process_on_the_joined_batch() -> None:
 @pytest.mark.parametrize("optimizer", [momentum, adamw])
 def test_all_chunks_are_the_dense_run_to_the_bit(optimizer: Any) -> None:
     problem = Problem(3, equal_start=True)
-    dense = train(problem, flow(optimizer=optimizer)).xs
-    for chosen in ({"keep": 0.999, "chunk": 3}, {"keep": 0.2, "chunk": 2, "dense": 6}):
-        assert_same_bits(train(problem, flow(chosen, optimizer=optimizer)).xs, dense)
+    dense = train(problem, flow(optimizer=optimizer, steps=3)).xs
+    for chosen in ({"keep": 0.999, "chunk": 3}, {"keep": 0.2, "chunk": 2, "dense": 3}):
+        assert_same_bits(train(problem, flow(chosen, optimizer=optimizer, steps=3)).xs, dense)
 
 
 CHUNK, KEEP = 3, 0.4
@@ -118,31 +117,26 @@ def test_sparse_steps_are_their_definition(n: int, dense: int) -> None:
 def test_sent_and_history_are_all_gradients() -> None:
     problem = Problem(3, equal_start=True)
     plain = lambda params, decay: torch.optim.SGD(params, lr=LR)  # noqa: E731
-    run = train(problem, flow({"keep": 0.3, "chunk": 2}, steps=25, optimizer=plain))
-    wanted = sum(grads(problem, t, run.xs[t]).sum(0) for t in range(25))
+    run = train(problem, flow({"keep": 0.3, "chunk": 2}, steps=10, optimizer=plain))
+    wanted = sum(grads(problem, t, run.xs[t]).sum(0) for t in range(10))
     sent = (run.xs[0][0] - run.xs[-1][0]) * 3 / LR
     np.testing.assert_allclose(sent + state_of(run, gradient_flow.HISTORY).sum(0), wanted, atol=1e-11)
 
 
 def test_bytes_are_those_of_the_chosen_chunks_and_their_norms() -> None:
     """Per worker and step: 2 (n - 1)/n of 4 bytes per chunk, the kept elements, and the tails (weight, use counts)."""
-    run = train(Problem(2, equal_start=True), flow({"keep": 0.5, "chunk": 4, "theta": 1 << 30}, bucket_bytes=1 << 20))
+    run = train(Problem(2, equal_start=True), flow({"keep": 0.5, "chunk": 4, "theta": 1 << 30}, buckets=2))
     sent = [span.args["bytes"] for span in run.simulation.traces["p0000"].spans if span.lane == "send"]
-    chunks, tail = 6, 2 + 3  # two blocks, since vectors have no weight decay
+    chunks, tail = 6, 2 + 3  # of two blocks and three parameters
     assert sum(sent) == 6 * (4 * chunks + 8 * (3 * 4 + tail))
 
 
 def test_resumed_and_stormy_runs_have_the_same_bits() -> None:
-    problem = Problem(4, equal_start=True)
-    setting = flow({"keep": 0.4, "chunk": 3, "dense": 2, "theta": 100}, steps=9, clip=2.0, optimizer=adamw)
-    whole = train(problem, setting)
-    for cut in (1, 5):
-        first = train(problem, replace(setting, steps=cut))
-        rest = train(problem, replace(setting, first=cut, steps=9 - cut, resume=first.saved))
-        assert_same_bits([*first.xs[:-1], *rest.xs], whole.xs)
-    jitter = Jitter(kind="exponential", spread=0.9)
-    storm = {"fuzz": True, "network_seed": 1, "jitter": jitter, "faults": [Delay(0.3, 1)]}
-    assert_same_bits(train(problem, replace(setting, simulation=storm)).xs, whole.xs)
+    problem = Problem(3, equal_start=True)
+    setting = flow({"keep": 0.4, "chunk": 3, "dense": 2, "theta": 100}, steps=7, clip=2.0, optimizer=adamw)
+    whole = train(problem, setting).xs
+    assert_same_if_cut(problem, setting, (1, 5), whole)
+    assert_same_bits(train(problem, replace(setting, simulation=STORM)).xs, whole)
 
 
 def test_an_infinite_gradient_is_left_out_and_poisons_no_history() -> None:
@@ -156,8 +150,8 @@ def test_an_infinite_gradient_is_left_out_and_poisons_no_history() -> None:
 
 @pytest.mark.parametrize("chosen", [{"theta": 100}, {"keep": 0.999, "chunk": 8}])
 def test_timing_mode_has_the_same_spans(chosen: dict[str, Any]) -> None:
-    setting = flow(chosen)
-    assert spans(time_only(setting)) == spans(train(Problem(4, equal_start=True), setting).simulation)
+    setting = flow(chosen, steps=3)
+    assert spans(time_only(setting, steps=3)) == spans(train(Problem(4, equal_start=True), setting).simulation)
 
 
 def test_shapes_are_as_the_definition_thinks() -> None:

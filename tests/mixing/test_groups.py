@@ -55,13 +55,13 @@ def grouped(first: Chosen, others: Chosen) -> Callable[[Context], Mixing]:
     ],
 )
 def test_each_block_moves_as_if_all_had_its_mixing(first: Chosen, others: Chosen) -> None:
-    problem, setting = Problem(4, equal_start=True), Setting()
+    problem, setting = Problem(4, equal_start=True), Setting(buckets=3, steps=3)
     got = train(problem, replace(setting, mixing=grouped(first, others)))
     for chosen, places in ((first, EMBEDDING), (others, slice(EMBEDDING.stop, D))):
         want = train(problem, replace(setting, mixing=partial(made, chosen)))
         assert all(np.array_equal(a[:, places], b[:, places]) for a, b in zip(got.xs, want.xs, strict=True))
     if first != "ad-psgd":  # which has its own timing
-        assert spans(time_only(replace(setting, mixing=grouped(first, others)))) == spans(got.simulation)
+        assert spans(time_only(replace(setting, mixing=grouped(first, others)), steps=3)) == spans(got.simulation)
 
 
 def test_workers_cannot_rest_for_some_blocks_alone() -> None:

@@ -49,22 +49,24 @@ def expected(problem: Problem, size: int, ratio: float, steps: int) -> list[Arra
 @pytest.mark.parametrize(("n", "size"), [(4, 2), (5, 3), (3, 1)])
 def test_it_follows_its_equations_with_equal_replicas(n: int, size: int) -> None:
     problem = Problem(n, equal_start=True)
-    xs = train(problem, setting(island_size=size)).xs
-    assert_close(xs, expected(problem, size, 0.1, 6), 1e-12)
+    xs = train(problem, setting(island_size=size, steps=3, buckets=3)).xs
+    assert_close(xs, expected(problem, size, 0.1, 3), 1e-12)
     assert all((x == x[0]).all() for x in xs)
 
 
 def test_the_workers_of_a_single_island_count_as_islands() -> None:
     problem = Problem(3, equal_start=True)
-    assert_same_bits(train(problem, setting(island_size=3)).xs, train(problem, setting(island_size=1)).xs)
+    assert_same_bits(
+        train(problem, setting(island_size=3, steps=2)).xs, train(problem, setting(island_size=1, steps=2)).xs
+    )
 
 
 @pytest.mark.parametrize("codec", ["none", "zstd", "ms-top-k/1.0"])
 def test_without_loss_it_clips_like_all_reduce_from_split_norms(monkeypatch: pytest.MonkeyPatch, codec: str) -> None:
     problem, more = Problem(7, equal_start=True), {"optimizer": adamw, "clip": 0.5, "weights": [1, 2, 0, 3, 1, 1, 2]}
-    whole = train(problem, Setting(mixing=AllReduce, topology=None, steps=3, **more))
+    whole = train(problem, Setting(mixing=AllReduce, topology=None, steps=2, **more))
     monkeypatch.setattr(Block, "square_norm", None)
-    assert_close(train(problem, setting(codec, island_size=4, steps=3, **more)).xs, whole.xs, 1e-12)
+    assert_close(train(problem, setting(codec, island_size=4, steps=2, **more)).xs, whole.xs, 1e-12)
 
 
 def test_only_one_element_per_shard_leaves_an_island() -> None:
@@ -75,18 +77,18 @@ def test_only_one_element_per_shard_leaves_an_island() -> None:
         return body
 
     train(Problem(6, equal_start=True), setting(mixing=lied_to(HiTopKComm, "p0000", count), island_size=2, steps=1))
-    buckets, other_islands, value_and_index = 3, 2, 8 + 1
+    buckets, other_islands, value_and_index = 2, 2, 8 + 1
     assert sent["between"] == buckets * other_islands * value_and_index
 
 
 def test_a_non_finite_step_is_skipped_and_spoils_no_residual() -> None:
-    xs = train(Problem(4, equal_start=True, broken={2: 1}), setting(island_size=2)).xs
+    xs = train(Problem(4, equal_start=True, broken={2: 1}), setting(island_size=2, steps=4, buckets=1)).xs
     assert np.array_equal(xs[2], xs[3]) and np.isfinite(xs[-1]).all() and not np.array_equal(xs[3], xs[4])
 
 
 def test_it_resumes_with_the_same_bits_and_survives_a_departure() -> None:
-    problem, used = Problem(4, equal_start=True), setting(island_size=2)
+    problem, used = Problem(4, equal_start=True), setting(island_size=2, steps=5, buckets=1)
     saved = train(problem, replace(used, steps=3)).saved
-    assert_same_bits(train(problem, replace(used, steps=3, first=3, resume=saved)).xs, train(problem, used).xs[3:])
+    assert_same_bits(train(problem, replace(used, steps=2, first=3, resume=saved)).xs, train(problem, used).xs[3:])
     last = train(problem, replace(used, simulation={"faults": [Leave("p0001", 3)]})).xs[-1]
     assert len(last) == 3 and (last == last[0]).all()

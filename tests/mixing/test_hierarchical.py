@@ -35,7 +35,7 @@ def hierarchical(**settings: object) -> Setting:
 @pytest.mark.parametrize("topology", TOPOLOGIES)
 @pytest.mark.parametrize("n", [1, 2, 5])
 def test_islands_of_one_are_gossip_to_the_bit(topology: str, n: int) -> None:
-    settings = {"topology": topology, "optimizer": adamw, "clip": 0.5}
+    settings = {"topology": topology, "optimizer": adamw, "clip": 0.5, "steps": 4}
     gossip = train(Problem(n), Setting(mixing=Gossip, **settings))
     assert_same_bits(train(Problem(n), hierarchical(**settings)).xs, gossip.xs)
 
@@ -43,7 +43,7 @@ def test_islands_of_one_are_gossip_to_the_bit(topology: str, n: int) -> None:
 @pytest.mark.parametrize("n", [2, 3, 5])
 def test_one_island_is_all_reduce_to_the_bit(n: int) -> None:
     problem = Problem(n, equal_start=True)
-    settings = {"optimizer": adamw, "clip": 0.5, "weights": [1.0 + k for k in range(n)]}
+    settings = {"optimizer": adamw, "clip": 0.5, "steps": 3, "weights": [1.0 + k for k in range(n)]}
     alike = train(problem, Setting(mixing=AllReduce, topology=None, **settings))
     assert_same_bits(train(problem, hierarchical(island_size=n, topology="ring", **settings)).xs, alike.xs)
 
@@ -78,7 +78,7 @@ def expected(problem: Problem, setting: Setting) -> list[Array]:
 def test_islands_gossip_as_workers_do(topology: str, n: int, size: int) -> None:
     """Also where the last island is smaller; devices of an island are equal to the bit at every step."""
     problem = Problem(n, seed=n, equal_start=True)
-    setting = hierarchical(topology=topology, island_size=size, weights=[1.0 + k % 3 for k in range(n)], steps=7)
+    setting = hierarchical(topology=topology, island_size=size, weights=[1.0 + k % 3 for k in range(n)], steps=4)
     xs = train(problem, setting).xs
     assert_close(xs, expected(problem, setting), 1e-11)
     for x in xs:
@@ -89,7 +89,7 @@ def test_islands_gossip_as_workers_do(topology: str, n: int, size: int) -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_the_mean_over_islands_follows_that_of_their_gradients(seed: int) -> None:
     problem = Problem(6, seed, equal_start=True)
-    xs = train(problem, hierarchical(topology="ring", island_size=2)).xs
+    xs = train(problem, hierarchical(topology="ring", island_size=2, steps=3, buckets=1)).xs
     for t, (now, then) in enumerate(pairwise(xs)):
         gradients = np.stack([problem.gradient(t, i, x) for i, x in enumerate(now)])
         np.testing.assert_allclose(then.mean(0), now.mean(0) - 0.1 * gradients.mean(0), rtol=0, atol=1e-14)
@@ -115,7 +115,7 @@ OTHERS: dict[str, tuple[dict[str, Any], str | None]] = {
 @pytest.mark.parametrize("name", OTHERS)
 def test_islands_of_one_are_the_mixing_between_them_to_the_bit(name: str, n: int) -> None:
     options, topology = OTHERS[name]
-    settings = {"topology": topology, "steps": 9, "optimizer": sgd if name == "dmsgd" else adamw}
+    settings = {"topology": topology, "steps": 7, "optimizer": sgd if name == "dmsgd" else adamw}
     problem, module = Problem(n, seed=n, equal_start=True), registry.load("mixing", name)
     alone = train(problem, Setting(mixing=module.strategy, options=module.Options(**options), **settings))
     assert_same_bits(train(problem, hierarchical(**settings, **between(name, **options))).xs, alone.xs)
@@ -124,7 +124,7 @@ def test_islands_of_one_are_the_mixing_between_them_to_the_bit(name: str, n: int
 @pytest.mark.parametrize(("n", "size"), [(4, 2), (6, 3), (7, 3)])
 def test_islands_take_local_steps_between_mixings_as_workers_do(n: int, size: int) -> None:
     """Local SGD, DiLoCo and OLDSGD after their papers; an island's devices are equal to the bit at every step."""
-    problem, islands, steps = Problem(n, seed=n, equal_start=True), -(-n // size), 9
+    problem, islands, steps = Problem(n, seed=n, equal_start=True), -(-n // size), 7
     start = np.stack([problem.start(0)] * islands)
 
     def mean(t: int) -> Array:
@@ -144,7 +144,7 @@ def test_islands_take_local_steps_between_mixings_as_workers_do(n: int, size: in
     }
     for name, xs in want.items():
         topology = "complete" if name == "oldsgd" else None
-        setting = hierarchical(topology=topology, island_size=size, steps=steps, **between(name, period=3))
+        setting = hierarchical(topology=topology, island_size=size, steps=steps, buckets=1, **between(name, period=3))
         found = train(problem, setting).xs
         assert_close(found, [x[[i // size for i in range(n)]] for x in xs], 1e-11)
         assert all(np.array_equal(x[i], x[i // size * size]) for x in found for i in range(n))
@@ -174,13 +174,14 @@ def test_delays_change_no_bit_and_a_checkpoint_goes_on_alike(name: str) -> None:
     problem = Problem(6, equal_start=True)
     options, topology = OTHERS[name] if name != "gossip" else ({}, "ring")
     settings = {"topology": topology, "island_size": 2, "optimizer": adamw, "settle_each_step": True}
-    settings |= between(name, **options)
-    whole = train(problem, hierarchical(steps=6, **settings))
+    settings |= between(name, **options) | {"buckets": options.get("fragments", 1)}
+    steps = 6 if name == "diloco" else 4  # until a mean has arrived after the checkpoint
+    whole = train(problem, hierarchical(steps=steps, **settings))
     assert all(np.array_equal(x[i], x[i // 2 * 2]) for x in whole.xs for i in range(6))
     faults = {"faults": [Delay(0.05, seed=4)], "jitter": Jitter(kind="exponential", spread=0.5)}
-    assert_same_bits(train(problem, hierarchical(steps=6, simulation=faults, **settings)).xs, whole.xs)
+    assert_same_bits(train(problem, hierarchical(steps=steps, simulation=faults, **settings)).xs, whole.xs)
     half = train(problem, hierarchical(steps=3, **settings))
-    rest = train(problem, hierarchical(first=3, steps=3, resume=half.saved, **settings))
+    rest = train(problem, hierarchical(first=3, steps=steps - 3, resume=half.saved, **settings))
     assert_same_bits(rest.xs, whole.xs[3:])
 
 

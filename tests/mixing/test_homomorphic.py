@@ -31,7 +31,7 @@ def test_the_result_is_the_sum_of_the_decoded_parts(n: int) -> None:
     found = train(problem, setting()).xs
     for t, then in enumerate(found[1:]):
         residuals += [problem.gradient(t, i, x) for i in range(n)]
-        for bucket in (slice(0, 6), slice(6, 10), slice(10, D)):
+        for bucket in (slice(0, 6), slice(6, D)):
             step = abs(residuals[:, bucket]).max(1).sum() / levels
             decoded = np.round(residuals[:, bucket] / step) * step
             residuals[:, bucket] -= decoded

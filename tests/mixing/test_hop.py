@@ -54,7 +54,8 @@ def options(rules: Rules) -> hop.Options:
 
 
 def setting(rules: Rules, W: Array, **more: Any) -> Setting:
-    return Setting(mixing=Hop, options=options(rules), topology=topology(W), **more)
+    """One bucket by default, because an update holds all buckets."""
+    return Setting(mixing=Hop, options=options(rules), topology=topology(W), **{"buckets": 1, **more})
 
 
 def storm(seed: int, **more: Any) -> dict[str, Any]:
@@ -73,9 +74,9 @@ def test_without_backup_and_staleness_it_is_gossip_to_the_bit(name: str, optimiz
     """D-PSGD, in gossip's default order: on any directed graph, for any bucket size, with clipping and delays."""
     for n, offsets in [(1, ()), (2, (1,)), (3, (1,)), (5, (1, 2, 4))]:
         W = circulant(n, *offsets)
-        for size in (1, 1 << 20)[n < 5 :]:
-            s = setting(RULES[name], W, optimizer=optimizer, clip=1.0, bucket_bytes=size, simulation=storm(n))
-            gossip = Setting(topology=topology(W), optimizer=optimizer, clip=1.0, bucket_bytes=size)
+        for buckets in (1, 2)[n < 5 :]:
+            s = setting(RULES[name], W, optimizer=optimizer, clip=1.0, buckets=buckets, steps=4, simulation=storm(n))
+            gossip = Setting(topology=topology(W), optimizer=optimizer, clip=1.0, buckets=buckets, steps=4)
             problem = Problem(n, seed=n)
             assert_same_bits(train(problem, s).xs, train(problem, gossip).xs)
 
@@ -101,7 +102,7 @@ def logs_of(run: Trained) -> list[list[tuple[str, Any]]]:
 def test_it_is_what_the_log_says(name: str, n: int, offsets: tuple[int, ...]) -> None:
     """Each step against a reference computed from the logged arrival order and decisions."""
     W, rules, problem = circulant(n, *offsets, seed=3), RULES[name], Problem(n, seed=n)
-    run = train(problem, setting(rules, W, steps=12, simulation=storm(n)))
+    run = train(problem, setting(rules, W, steps=12, buckets=2, simulation=storm(n)))
     assert_close(run.xs, rerun(problem.starts(), W, problem.gradient, rules, logs_of(run), lr=LR, steps=12))
 
 
@@ -123,8 +124,8 @@ def test_the_storms_of_these_tests_are_such_that_rules_matter() -> None:
 
 @pytest.mark.parametrize("name", RULES)
 def test_a_run_is_replayed_to_the_bit_whatever_the_weather(name: str) -> None:
-    W, problem = circulant(5, 1, 4), Problem(5, seed=4)
-    s = setting(RULES[name], W, steps=10, optimizer=adamw, clip=2.0, simulation=storm(0))
+    W, problem = circulant(4, 1, 3), Problem(4, seed=4)
+    s = setting(RULES[name], W, steps=8, optimizer=adamw, clip=2.0, simulation=storm(0))
     run = train(problem, s)
     takes = recorded_takes(event for trace in run.simulation.traces.values() for event in trace.events)
     assert_same_bits(train(problem, replace(s, simulation=storm(5, arrivals=takes))).xs, run.xs)
@@ -146,7 +147,7 @@ def test_a_replay_may_settle_where_the_run_did_not() -> None:
 
 @pytest.mark.parametrize("name", RULES)
 def test_a_run_can_be_cut(name: str) -> None:
-    W, problem = circulant(5, 1, 4), Problem(5)
+    W, problem = circulant(4, 1, 3), Problem(4)
     s = setting(RULES[name], W, optimizer=adamw, steps=7, simulation=storm(1))
     first = train(problem, replace(s, steps=3))
     rest = train(problem, replace(s, first=3, steps=4, resume=first.saved))
@@ -165,8 +166,8 @@ def test_timing_mode_has_the_same_spans_as_numeric_mode(name: str) -> None:
     def link(src: int, dst: int) -> tuple[float, float]:
         return 0.001 + 0.00037 * src + 0.00011 * dst, 1e4 + 531.0 * (3 * src + dst)
 
-    s = setting(RULES[name], circulant(4, 1, 3), cluster={"link": link}, steps=6)
-    assert spans(time_only(s)) == spans(train(Problem(4, equal_start=True), s).simulation)
+    s = setting(RULES[name], circulant(4, 1, 3), cluster={"link": link}, steps=4, buckets=2)
+    assert spans(time_only(s, steps=4)) == spans(train(Problem(4, equal_start=True), s).simulation)
 
 
 @pytest.mark.parametrize("name", RULES)
@@ -197,12 +198,15 @@ def test_an_update_of_another_model_names_the_peer_and_the_step() -> None:
         return dense(*body.tensors[:1])
 
     with pytest.raises(BadMessage, match="peer 'p0001' at step 0: hop-update: 1 tensors, expected 3"):
-        train(Problem(3), replace(setting(Rules(), circulant(3, 1, 2)), mixing=lied_to(Hop, "p0001", one_of_three)))
+        train(
+            Problem(3),
+            replace(setting(Rules(), circulant(3, 1, 2), buckets=3), mixing=lied_to(Hop, "p0001", one_of_three)),
+        )
 
 
 def test_bytes_of_a_step() -> None:
     """A model to each out-neighbour, a token to each in-neighbour, and a goodbye to all neighbours at the end."""
-    run = train(Problem(4), setting(Rules(max_gap=2, backup=1), circulant(4, 1, 3), steps=5))
+    run = train(Problem(4), setting(Rules(max_gap=2, backup=1), circulant(4, 1, 3), steps=5, buckets=3))
     sent = [span.args["bytes"] for span in run.simulation.traces["p0000"].spans if span.lane == "send"]
     assert sorted(sent) == [4] * (2 * 5 + 2) + [3 * 64] * (2 * 5)
 

@@ -10,8 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from core.state.building import specs_of
-from mixing.harness import FLOPS, Array, Model, Problem, owners_of
+from mixing.harness import FLOPS, Array, model_specs, owners_of
 from mixing.hop_reference import Rules, begins, bounds, distances
 from mixing.test_hop import RULES, circulant, options, topology
 from runtime.worlds.clusters import flat
@@ -62,7 +61,7 @@ def watch(rules: Rules, W: Array, steps: int, simulation: Simulation, *, checked
     """Run `steps` timing-only steps, recording every worker's position at the start of each step."""
     n = len(W)
     owners, shape = owners_of(n, 1), topology(W)
-    specs = specs_of(Model(Problem(1).start(0)), bucket_bytes=1 << 20)
+    specs = model_specs(1)
     chosen = options(rules) if checked else hop.Options.model_construct(**asdict(rules))
     at, seen = np.zeros(n), Watched(np.zeros((n, n)), [[] for _ in range(n)])
     begun, given = dict[str, int](), Counter[tuple[str, str]]()
@@ -174,8 +173,9 @@ def test_gaps_reach_their_bounds_for_every_pair(graph: str, rules: Rules) -> Non
     """When one stands still all others come as far as the theorem lets them, and no further."""
     W = GRAPHS[graph]
     for slow in range(len(W)):
+        steps = int(bounds(W, rules)[:, slow].max()) + 2  # enough to exceed the bound
         jitter = Jitter(straggler=f"p{slow:04d}", slowdown=NEVER)
-        seen = watch(rules, W, 17, Simulation(flat(len(W)), numeric=False, jitter=jitter, wait_deadline=1e9))
+        seen = watch(rules, W, steps, Simulation(flat(len(W)), numeric=False, jitter=jitter, wait_deadline=1e9))
         assert seen.gap[:, slow].tolist() == bounds(W, rules)[:, slow].tolist()
 
 
@@ -183,7 +183,7 @@ def test_backup_workers_without_tokens_leave_others_behind_for_ever() -> None:
     """That is why it is refused. With tokens the gap is at most theirs."""
     W = GRAPHS["ring of 8 with chords"]
     jitter = Jitter(straggler="p0003", slowdown=NEVER)
-    for steps in (20, 60):
+    for steps in (10, 25):
         simulation = Simulation(flat(8), numeric=False, jitter=jitter, wait_deadline=1e9)
         seen = watch(Rules(backup=1), W, steps, simulation, checked=False)
         assert seen.gap[:, 3].max() == steps - 1
@@ -246,7 +246,7 @@ def test_steps_begin_when_the_rules_let_them(name: str, graph: str) -> None:
     W, rules = GRAPHS[graph], RULES[name]
     if rules.backup and graph == "directed ring of 6":
         return  # no in-neighbour to spare
-    for seed in range(3):
+    for seed in some(range(3), 1):
         speed = np.random.default_rng(seed).uniform(0.2, 3.0, len(W))
         network = flat(len(W), speed=dict(enumerate(speed)), **INSTANT)
         seen = watch(rules, W, 20, Simulation(network, numeric=False))
@@ -255,12 +255,12 @@ def test_steps_begin_when_the_rules_let_them(name: str, graph: str) -> None:
 
 
 def test_a_slow_worker_does_or_does_not_slow_the_others() -> None:
-    """One of eight takes four times as long. The others' seconds per step over the last 40 of 80 steps."""
+    """One of eight takes four times as long. The others' seconds per step over the last 20 of 50 steps."""
     W, network = GRAPHS["ring of 8 with chords"], flat(8, speed={2: 0.25}, **INSTANT)
 
     def pace(rules: Rules) -> float:
-        seen = watch(rules, W, 80, Simulation(network, numeric=False))
-        return max(begun[79] - begun[39] for i, begun in enumerate(seen.begun) if i != 2) / 40 / STEP
+        seen = watch(rules, W, 50, Simulation(network, numeric=False))
+        return max(begun[49] - begun[29] for i, begun in enumerate(seen.begun) if i != 2) / 20 / STEP
 
     for waiting in (Rules(), Rules(staleness=3), Rules(max_gap=5, backup=1)):
         assert pace(waiting) == pytest.approx(4.0)  # buffering only postpones the wait

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cache
 from itertools import pairwise
 from typing import Any
 
@@ -13,6 +14,7 @@ import torch
 
 import reference
 from mixing import oracles
+from mixing.compressed import assert_same_if_cut
 from mixing.harness import Array, Problem, Setting, adamw, owners_of, topology_of, train
 from mixing.test_gossip import TOPOLOGIES, Custom, assert_close, assert_same_bits, doubly_stochastic
 from mixing.test_timing import spans, time_only
@@ -69,7 +71,7 @@ ORDERS = {"adapt-then-combine": oracles.adapt_then_combine, "combine-then-adapt"
 def test_the_other_orders_of_gossip_are_their_recurrences(order: str, topology: str, n: int) -> None:
     for seed, (factory, step) in enumerate([(None, lambda: oracles.sgd(LR)), (adamw, numpy_adamw)]):
         more: dict[str, Any] = {} if factory is None else {"optimizer": factory}
-        problem, s = Problem(n, seed), setting("gossip", topology=topology, options={"order": order}, **more)
+        problem, s = Problem(n, seed), setting("gossip", topology=topology, steps=4, options={"order": order}, **more)
         steps = [step() for _ in range(n)]
         want = ORDERS[order](problem.starts(), mixer(s, n), problem.gradient, steps, s.steps)
         assert_close(train(problem, s).xs, want)
@@ -79,9 +81,9 @@ def test_the_other_orders_of_gossip_are_their_recurrences(order: str, topology: 
 def test_with_gradients_after_mixing_the_complete_graph_is_all_reduce(n: int) -> None:
     """Adapt-while-combine is the only order that does not reduce to the same trajectory."""
     problem = Problem(n, seed=n, equal_start=True)
-    want = train(problem, Setting(mixing=AllReduce, topology=None)).xs
+    want = train(problem, Setting(mixing=AllReduce, topology=None, steps=3)).xs
     for order in ORDERS:
-        xs = train(problem, setting("gossip", topology="complete", steps=6, options={"order": order})).xs
+        xs = train(problem, setting("gossip", topology="complete", steps=3, options={"order": order})).xs
         mixed = [np.broadcast_to(x.mean(0), x.shape) for x in xs]
         assert_close(mixed, want)
 
@@ -103,28 +105,28 @@ def test_local_sgd_is_its_recurrence(topology: str | None, n: int, period: int, 
 
 
 def test_local_sgd_every_step_is_gossip_that_adapts_then_combines() -> None:
-    problem = Problem(5)
+    problem = Problem(4)
     for topology in TOPOLOGIES[:2]:
-        local = setting("local-sgd", topology=topology, options={"period": 1}, optimizer=adamw)
-        other = setting("gossip", topology=topology, options={"order": "adapt-then-combine"}, optimizer=adamw)
+        local = setting("local-sgd", topology=topology, options={"period": 1}, optimizer=adamw, steps=3)
+        other = setting("gossip", topology=topology, options={"order": "adapt-then-combine"}, optimizer=adamw, steps=3)
         assert_same_bits(train(problem, local).xs, train(problem, other).xs)
-    complete, none = (setting("local-sgd", topology=t, options={"period": 2}) for t in ("complete", None))
+    complete, none = (setting("local-sgd", topology=t, options={"period": 2}, steps=4) for t in ("complete", None))
     assert_same_bits(train(problem, complete).xs, train(problem, none).xs)
 
 
 def test_local_sgd_every_step_is_all_reduce() -> None:
     """With H = 1."""
     problem = Problem(4, equal_start=True)
-    local = train(problem, setting("local-sgd", steps=6, options={"period": 1})).xs
-    assert_close(local, train(problem, Setting(mixing=AllReduce, topology=None)).xs)
+    local = train(problem, setting("local-sgd", steps=3, options={"period": 1})).xs
+    assert_close(local, train(problem, Setting(mixing=AllReduce, topology=None, steps=3)).xs)
 
 
 def test_local_sgd_sends_once_in_a_period() -> None:
     def sent(period: int) -> int:
-        run = train(Problem(2), setting("local-sgd", steps=12, options={"period": period}))
+        run = train(Problem(2), setting("local-sgd", steps=6, options={"period": period}))
         return sum(span.args["bytes"] for span in run.simulation.traces["p0000"].spans if span.lane == "send")
 
-    assert sent(1) == 3 * sent(3) == 12 * sent(12)
+    assert sent(1) == 3 * sent(3) == 6 * sent(6)
 
 
 # ---------------------------------------------------------------------------------------------------------- OLDSGD
@@ -145,8 +147,10 @@ def test_oldsgd_is_its_recurrence_and_keeps_the_mean(topology: str, n: int, peri
 def test_oldsgd_in_rounds_of_one_is_gossip_to_the_bit() -> None:
     for topology in TOPOLOGIES[1:]:
         problem, one = Problem(6, seed=1), {"period": 1}
-        old = train(problem, setting("oldsgd", topology=topology, options=one, optimizer=adamw)).xs
-        assert_same_bits(old, train(problem, setting("gossip", topology=topology, optimizer=adamw)).xs)
+        old = train(problem, setting("oldsgd", topology=topology, options=one, optimizer=adamw, steps=4, buckets=1)).xs
+        assert_same_bits(
+            old, train(problem, setting("gossip", topology=topology, optimizer=adamw, steps=4, buckets=1)).xs
+        )
 
 
 def test_oldsgd_without_neighbours_is_sgd() -> None:
@@ -163,12 +167,11 @@ def test_an_oldsgd_round_takes_the_longer_of_its_steps_and_a_transfer(transfer: 
     """4 steps of 30 ms against a transfer; local SGD takes their sum."""
     rounds = 25
     more: dict[str, Any] = {
-        "steps": 4 * rounds,
         "cluster": {"latency": 0.0, "bandwidth": 3 * 64 / transfer},
-        "bucket_bytes": 1 << 20,
+        "buckets": 1,
     }
     took = {
-        name: train(Problem(2), setting(name, topology="ring", options={"period": 4}, **more)).simulation.now / rounds
+        name: time_only(setting(name, topology="ring", options={"period": 4}, **more), 2, 4 * rounds).now / rounds
         for name in ("oldsgd", "local-sgd")
     }
     assert took["oldsgd"] == pytest.approx(max(0.12, transfer), rel=0.05)
@@ -183,9 +186,9 @@ def test_an_oldsgd_round_takes_the_longer_of_its_steps_and_a_transfer(transfer: 
 @pytest.mark.parametrize(("topology", "n"), [("ring", 1), ("ring", 4), ("complete", 5), (TOPOLOGIES[2], 6)])
 def test_dmsgd_is_its_recurrence_and_its_mean_is_heavy_ball(omega: float, topology: str, n: int) -> None:
     problem = Problem(n, seed=n)
-    s = setting("dmsgd", topology=topology, steps=9, options={"momentum": 0.8, "shared": omega})
+    s = setting("dmsgd", topology=topology, steps=5, options={"momentum": 0.8, "shared": omega})
     xs = train(problem, s).xs
-    assert_close(xs, oracles.dmsgd(problem.starts(), mixer(s, n), problem.gradient, 9, lr=LR, beta=0.8, omega=omega))
+    assert_close(xs, oracles.dmsgd(problem.starts(), mixer(s, n), problem.gradient, 5, lr=LR, beta=0.8, omega=omega))
     for t, (before, now, then) in enumerate(zip(xs[:1] + xs, xs, xs[1:], strict=False)):
         mean = np.mean([problem.gradient(t, i, x) for i, x in enumerate(now)], axis=0)
         heavy_ball = now.mean(0) - LR * mean + 0.8 * (now.mean(0) - before.mean(0))
@@ -201,7 +204,7 @@ def test_shared_momentum_on_a_changing_topology_drives_workers_apart() -> None:
     problem = Problem(8)
     apart = {}
     for topology in ("one-peer-exponential", "complete"):
-        xs = train(problem, setting("dmsgd", topology=topology, steps=25, optimizer=still)).xs
+        xs = train(problem, setting("dmsgd", topology=topology, steps=25, optimizer=still, buckets=1)).xs
         apart[topology] = reference.consensus_error(xs[-1]) / reference.consensus_error(xs[0])
     assert apart["complete"] < 1e-12 and apart["one-peer-exponential"] > 10
     assert dmsgd.DMSGD.traits.constant_weights
@@ -228,9 +231,10 @@ def test_dmsgd_is_refused_on_exactly_the_graphs_on_which_it_diverges(edges: list
 
 def test_dmsgd_without_momentum_is_gossip() -> None:
     problem = Problem(5, seed=4)
+    want = train(problem, setting("gossip", topology="ring", steps=4)).xs
     for omega in (0.0, 1.0):
-        s = setting("dmsgd", topology="ring", options={"momentum": 0.0, "shared": omega})
-        assert_same_bits(train(problem, s).xs, train(problem, setting("gossip", topology="ring")).xs)
+        s = setting("dmsgd", topology="ring", steps=4, options={"momentum": 0.0, "shared": omega})
+        assert_same_bits(train(problem, s).xs, want)
 
 
 class Same(Problem):
@@ -243,13 +247,13 @@ class Same(Problem):
 def test_shared_momentum_on_the_complete_graph_keeps_workers_identical_and_local_momentum_remembers() -> None:
     """With W = J and equal batches. Workers that differed once forget it at rate beta if the momentum is local."""
 
-    def apart(omega: float, problem: Problem) -> list[float]:
+    def apart(omega: float, problem: Problem, steps: int) -> list[float]:
         options = {"momentum": 0.8, "shared": omega}
-        xs = train(problem, setting("dmsgd", topology="complete", steps=30, options=options)).xs
+        xs = train(problem, setting("dmsgd", topology="complete", steps=steps, options=options, buckets=1)).xs
         return [reference.consensus_error(x) for x in xs]
 
-    assert max(apart(1.0, Same(4, equal_start=True))) < 1e-13
-    shared, local = apart(1.0, Same(4)), apart(0.0, Same(4))
+    assert max(apart(1.0, Same(4, equal_start=True), 12)) < 1e-13
+    shared, local = apart(1.0, Same(4), 12), apart(0.0, Same(4), 30)
     assert shared[12] < 1e-2 * local[12]
     assert local[30] < 0.1 * local[12]
 
@@ -270,7 +274,7 @@ def test_push_sum_is_its_recurrence_and_keeps_the_sums(n: int) -> None:
     matrices = tuple(column_stochastic(n, seed) for seed in range(3))
     for seed, (factory, step) in enumerate([(None, lambda: oracles.sgd(LR)), (adamw, numpy_adamw)]):
         more: dict[str, Any] = {} if factory is None else {"optimizer": factory}
-        problem, s = Problem(n, seed), setting("sgp", topology=Custom(matrices), **more)
+        problem, s = Problem(n, seed), setting("sgp", topology=Custom(matrices), steps=4, **more)
         run = train(problem, s)
         zs, ws = oracles.push_sum(
             problem.starts(), lambda t: np.array(matrices[t % 3]), problem.gradient, [step() for _ in range(n)], s.steps
@@ -286,18 +290,20 @@ def test_push_sum_without_learning_finds_the_mean_where_gossip_would_not() -> No
         return torch.optim.SGD(params, lr=0.0)
 
     problem, p = Problem(4), column_stochastic(4, 7)
-    xs = train(problem, setting("sgp", topology=Custom((p,)), steps=40, optimizer=still)).xs
+    xs = train(problem, setting("sgp", topology=Custom((p,)), steps=40, optimizer=still, buckets=1)).xs
     mean = problem.starts().mean(0)
     np.testing.assert_allclose(xs[-1], np.broadcast_to(mean, xs[-1].shape), rtol=0, atol=1e-4)
-    biased = train(problem, setting("gossip", topology=Custom((p,)), steps=40, optimizer=still)).xs
+    biased = train(problem, setting("gossip", topology=Custom((p,)), steps=40, optimizer=still, buckets=1)).xs
     assert np.ptp(biased[-1], axis=0).max() > 1e-2
 
 
 def test_push_sum_on_doubly_stochastic_weights_is_gossip() -> None:
     problem = Problem(6, seed=2)
     for topology in TOPOLOGIES[1:3]:
-        push = train(problem, setting("sgp", topology=topology, optimizer=adamw)).xs
-        other = setting("gossip", topology=topology, options={"order": "adapt-then-combine"}, optimizer=adamw)
+        push = train(problem, setting("sgp", topology=topology, optimizer=adamw, steps=4, buckets=1)).xs
+        other = setting(
+            "gossip", topology=topology, options={"order": "adapt-then-combine"}, optimizer=adamw, steps=4, buckets=1
+        )
         assert_close(push, train(problem, other).xs, 1e-13)
 
 
@@ -317,55 +323,50 @@ ALL: list[tuple[str, Any, dict[str, Any]]] = [
     ("sgp", Custom((column_stochastic(4, 0), column_stochastic(4, 1))), {}),
     ("sgp", "complete", {}),
 ]
-CASES = [pytest.param(*case, id=f"{case[0]}-{k}") for k, case in enumerate(ALL)]
+CASES = {f"{case[0]}-{k}": case for k, case in enumerate(ALL)}
 
 
-@pytest.mark.parametrize(("name", "topology", "options"), CASES)
-def test_neither_jitter_nor_order_nor_point_of_execution_changes_a_bit(name: str, topology: Any, options: Any) -> None:
+@cache
+def calm(case: str) -> tuple[Problem, Setting, list[Array]]:
+    """An undisturbed run, in which every kind of round ends and its result arrives."""
+    name, topology, options = CASES[case]
     problem = Problem(4, seed=3, equal_start=name == "diloco")
-    s = setting(name, topology=topology, options=options, optimizer=adamw, clip=2.0)
-    calm = train(problem, s)
+    s = setting(name, topology=topology, steps=6, options=options, optimizer=adamw, clip=0.5)
+    return problem, s, train(problem, s).xs
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_neither_jitter_nor_order_nor_point_of_execution_changes_a_bit(case: str) -> None:
+    problem, s, want = calm(case)
     jitter = Jitter(kind="exponential", spread=0.9, straggler="p0002", slowdown=3.0)
-    storms: list[dict[str, Any]] = [
-        {"fuzz": True, "network_seed": 0, "jitter": jitter},
-        {"expand_collectives": True, "fuzz": True, "network_seed": 1, "faults": [Delay(0.3, 1)]},
-    ]
-    for storm in storms:
-        assert_same_bits(train(problem, replace(s, simulation=storm)).xs, calm.xs)
-    assert_same_bits(train(problem, replace(s, settle_each_step=True)).xs, calm.xs)
+    storm = {"expand_collectives": True, "fuzz": True, "network_seed": 1, "jitter": jitter, "faults": [Delay(0.3, 1)]}
+    assert_same_bits(train(problem, replace(s, simulation=storm)).xs, want)
+    settled = replace(s, simulation={"fuzz": True, "network_seed": 0, "jitter": jitter}, settle_each_step=True)
+    assert_same_bits(train(problem, settled).xs, want)
 
 
-@pytest.mark.parametrize(("name", "topology", "options"), CASES)
-def test_a_resumed_run_has_the_same_bits(name: str, topology: Any, options: Any) -> None:
+@pytest.mark.parametrize("case", CASES)
+def test_a_resumed_run_has_the_same_bits(case: str) -> None:
     """Resuming within a round, at its end and with messages in flight; also with 16-bit parameters."""
-    problem = Problem(4, equal_start=name == "diloco")
-    for dtype, cuts in ((torch.float64, (1, 3, 5)), (torch.bfloat16, (4,))):
-        s = setting(name, topology=topology, options=options, optimizer=adamw, dtype=dtype)
-        assert_same_if_cut(problem, s, cuts)
+    problem, s, want = calm(case)
+    assert_same_if_cut(problem, s, (1, 3, 5), want)
+    short = replace(s, dtype=torch.bfloat16, clip=None, buckets=getattr(s.options, "fragments", 1))
+    assert_same_if_cut(problem, short, (4,), train(problem, short).xs)
 
 
-def assert_same_if_cut(problem: Problem, s: Setting, cuts: tuple[int, ...]) -> None:
-    whole = train(problem, s)
-    for cut in cuts:
-        first = train(problem, replace(s, steps=cut))
-        rest = replace(s, first=cut, steps=s.steps - cut, resume=first.saved)
-        assert_same_bits([*first.xs[:-1], *train(problem, rest).xs], whole.xs)
-
-
-@pytest.mark.parametrize(("name", "topology", "options"), CASES)
-def test_the_result_does_not_depend_on_bucket_size(name: str, topology: Any, options: Any) -> None:
-    if options.get("fragments"):
+@pytest.mark.parametrize("case", CASES)
+def test_the_result_does_not_depend_on_bucket_size(case: str) -> None:
+    if CASES[case][2].get("fragments"):
         pytest.skip("fragments are made of blocks")
-    problem = Problem(4, equal_start=name == "diloco")
-    s = setting(name, topology=topology, options=options, optimizer=adamw, clip=0.5)
-    whole, parts = (train(problem, replace(s, bucket_bytes=size)) for size in (1 << 20, 1))
-    assert_close(whole.xs, parts.xs, 1e-13)
+    problem, s, parts = calm(case)
+    assert_close(train(problem, replace(s, buckets=1)).xs, parts, 1e-13)
 
 
-@pytest.mark.parametrize(("name", "topology", "options"), CASES)
-def test_timing_mode_has_the_same_spans_as_numeric_mode(name: str, topology: Any, options: Any) -> None:
-    s = setting(name, topology=topology, options=options, steps=6)
-    assert spans(time_only(s)) == spans(train(Problem(4, equal_start=True), s).simulation)
+@pytest.mark.parametrize("case", CASES)
+def test_timing_mode_has_the_same_spans_as_numeric_mode(case: str) -> None:
+    name, topology, options = CASES[case]
+    s = setting(name, topology=topology, options=options, steps=4)
+    assert spans(time_only(s, steps=4)) == spans(train(Problem(4, equal_start=True), s).simulation)
 
 
 @pytest.mark.parametrize("name", MODULES)

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from mixing.compressed import BLOCK, SLICES, assert_close, assert_same_bits, state_of, weights_of_step
+from mixing.compressed import HALVES, assert_close, assert_same_bits, occupied, state_of, weights_of_step
 from mixing.harness import Array, Problem, Setting, Trained, adamw, train
 from shoal.mixing import traits_of
 from shoal.simulation.virtual.faults import Leave
@@ -70,7 +70,7 @@ def test_what_a_codec_has_left_out_is_still_owed() -> None:
 
     X = before.xs[-1][STAY]
     G = np.stack([problem.gradient(AT, i, x) for i, x in zip(STAY, X, strict=True)])
-    owner = np.concatenate([np.arange(s.stop - s.start) // (BLOCK // (N - 1)) for s in SLICES])
+    owner = np.concatenate([np.flatnonzero(real) // (len(real) // (N - 1)) for real in map(occupied, HALVES)])
     assert not any(memory[owner != k].any() for k, memory in enumerate(state_of(after, "error.server")))
     summed = (X - after.xs[-1])[0] / LR * (N - 1)
     assert np.abs(owed(before, STAY)).max() > 1e-3
@@ -101,7 +101,7 @@ def test_every_kind_goes_on_without_who_leaves(
     name: str, options: dict[str, Any], topology: str | None, gone: int
 ) -> None:
     """Also if the first peer leaves, which leads, serves or heads an island; rotating roles are reassigned."""
-    used = setting(name, options, topology, optimizer=adamw, island_size=2)
+    used = setting(name, options, topology, optimizer=adamw, island_size=2, steps=AT + 2)
     xs = left(Problem(N, equal_start=True), used, gone).xs
     assert len(xs) == used.steps + 1 and xs[-1].shape[0] == N - 1 and np.isfinite(xs[-1]).all()
     assert not np.array_equal(xs[-1], xs[AT])

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from mixing import oracles
+from mixing.compressed import assert_same_if_cut
 from mixing.harness import Array, Problem, Setting, adamw, sgd, train
 from mixing.test_gossip import assert_close, assert_same_bits
 from mixing.test_local import LR, numpy_adamw
@@ -51,10 +52,18 @@ def test_oscars_is_its_recurrence(period: int, speeds: list[float], H: list[int]
 def test_with_equal_speeds_it_is_local_sgd_to_the_bit(speeds: list[float] | None) -> None:
     for period in (1, 3):
         local = Setting(
-            mixing=local_sgd.LocalSGD, options=local_sgd.Options(period=period), topology=None, steps=7, optimizer=adamw
+            mixing=local_sgd.LocalSGD,
+            options=local_sgd.Options(period=period),
+            topology=None,
+            steps=2 * period + 1,
+            buckets=1,
+            optimizer=adamw,
         )
         problem = Problem(3, seed=period)
-        assert_same_bits(train(problem, setting(period, speeds, steps=7, optimizer=adamw)).xs, train(problem, local).xs)
+        assert_same_bits(
+            train(problem, setting(period, speeds, steps=2 * period + 1, buckets=1, optimizer=adamw)).xs,
+            train(problem, local).xs,
+        )
 
 
 def test_rounds_of_one_are_synchronous_sgd() -> None:
@@ -81,7 +90,7 @@ def test_measured_speeds_keep_everybody_busy(slowdown: float) -> None:
     period, rounds = 8, 4
     simulation: dict[str, Any] = {"jitter": Jitter(straggler="p0001", slowdown=slowdown)}
     cluster = {"latency": 1e-4, "bandwidth": 1e9}
-    run = train(Problem(3), setting(period, steps=period * rounds, simulation=simulation, cluster=cluster))
+    run = train(Problem(3), setting(period, steps=period * rounds, simulation=simulation, cluster=cluster, buckets=1))
     told = [e.fields["steps"] for e in run.simulation.traces["p0000"].events if e.kind == "local-steps"]
     wanted = max(1, int(period / slowdown + 0.1))
     assert told == [{"p0000": period, "p0001": wanted, "p0002": period}] * rounds
@@ -96,10 +105,7 @@ def test_rounds_depend_on_given_speeds_and_nothing_else() -> None:
     calm = train(problem, s).xs
     storm = {"fuzz": True, "jitter": Jitter(kind="exponential", spread=0.9), "expand_collectives": True}
     assert_same_bits(train(problem, replace(s, simulation=storm)).xs, calm)
-    for cut in (3, 4, 6):
-        first = train(problem, replace(s, steps=cut))
-        rest = train(problem, replace(s, first=cut, steps=9 - cut, resume=first.saved))
-        assert_same_bits([*first.xs[:-1], *rest.xs], calm)
+    assert_same_if_cut(problem, s, (3, 4, 6), calm)
 
 
 def test_a_resume_into_a_rest_measures_again() -> None:

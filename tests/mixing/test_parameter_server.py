@@ -38,9 +38,9 @@ def test_in_step_it_is_all_reduce_over_the_workers(n: int, servers: int) -> None
         [(sgd, reference.SGD(), 0.1), (adamw, reference.AdamW(weight_decay=0.1), 0.05)]
     ):
         problem = Problem(n, seed, equal_start=True)
-        s = setting(0, servers, optimizer=factory, weights=samples)
+        s = setting(0, servers, optimizer=factory, weights=samples, steps=3)
         want = reference.all_reduce(
-            problem.start(0), problem.gradient, optimizer, lr=lambda t, lr=lr: lr, steps=6, samples=samples
+            problem.start(0), problem.gradient, optimizer, lr=lambda t, lr=lr: lr, steps=3, samples=samples
         )
         xs = train(problem, s).xs
         assert_close(xs, [np.broadcast_to(x, (n, D)) for x in want], 1e-10)
@@ -101,7 +101,7 @@ def test_out_of_step_it_is_what_the_log_says(staleness: Staleness, n: int) -> No
             "fuzz": True,
         }
         problem = Problem(n, seed, equal_start=True)
-        run = train(problem, setting(staleness, steps=9, simulation=simulation))
+        run = train(problem, setting(staleness, steps=9, simulation=simulation, buckets=3))
         X, gap = replayed(problem, run, slack)
         np.testing.assert_allclose(run.xs[-1], X, rtol=0, atol=1e-12)
         assert slack is None or gap <= slack
@@ -116,7 +116,7 @@ def test_a_straggler_holds_up_who_may_not_leave_it_behind() -> None:
     def finished(staleness: Staleness) -> float:
         simulation: dict[str, Any] = {"jitter": Jitter(straggler="p0001", slowdown=5.0)}
         cluster = {"latency": 1e-4, "bandwidth": 1e8}
-        run = train(Problem(4), setting(staleness, steps=12, simulation=simulation, cluster=cluster))
+        run = train(Problem(4), setting(staleness, steps=12, simulation=simulation, cluster=cluster, buckets=1))
         return max(span.stop for span in run.simulation.traces["p0003"].spans if span.name == "backward")
 
     bsp, ssp, asp = finished(0), finished(4), finished("unbounded")
@@ -128,7 +128,7 @@ def test_a_straggler_holds_up_who_may_not_leave_it_behind() -> None:
 def test_bytes_at_the_server() -> None:
     """2 n M bytes at the server, plus the weight, use counts and learning rate that follow each gradient."""
     n, steps = 4, 6
-    run = train(Problem(n), setting(steps=steps))
+    run = train(Problem(n), setting(steps=steps, buckets=3))
     received = sum(
         span.args["bytes"]
         for i in range(1, n)

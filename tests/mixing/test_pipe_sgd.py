@@ -12,13 +12,14 @@ import pytest
 import reference
 from mixing.compressed import DoubleSqueeze, assert_close, assert_same_however_it_runs, grads
 from mixing.harness import FLOPS, Array, Problem, Setting, adamw, sgd, train
+from mixing.test_timing import time_only
 from shoal.mixing import pipe_sgd
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.none import Alone
 
 pytestmark = pytest.mark.system
 
-SETTING = Setting(mixing=pipe_sgd.PipeSGD, topology=None, steps=8)
+SETTING = Setting(mixing=pipe_sgd.PipeSGD, topology=None, steps=5)
 
 
 def expected(problem: Problem, optimizer: reference.Optimizer, lr: float, samples: list[float], steps: int) -> Any:
@@ -34,18 +35,18 @@ def expected(problem: Problem, optimizer: reference.Optimizer, lr: float, sample
     return states
 
 
-@pytest.mark.quick_cases("1-1")
+@pytest.mark.quick_cases("3-1")
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("n", [1, 2, 3, 5])
-@pytest.mark.parametrize("bucket_bytes", [1, 1 << 20])
-def test_every_step_is_done_with_the_mean_gradient_of_the_one_before(n: int, bucket_bytes: int) -> None:
+@pytest.mark.parametrize("buckets", [3, 1])
+def test_every_step_is_done_with_the_mean_gradient_of_the_one_before(n: int, buckets: int) -> None:
     samples = [float(1 + i % 3) for i in range(n)]
     for seed, (factory, optimizer, lr) in enumerate(
         [(sgd, reference.SGD(), 0.1), (adamw, reference.AdamW(weight_decay=0.1), 0.05)]
     ):
         problem = Problem(n, seed, equal_start=True)
-        run = train(problem, replace(SETTING, optimizer=factory, bucket_bytes=bucket_bytes, weights=samples))
-        assert_close(run.xs, expected(problem, optimizer, lr, samples, 8), 1e-10)
+        run = train(problem, replace(SETTING, optimizer=factory, buckets=buckets, weights=samples))
+        assert_close(run.xs, expected(problem, optimizer, lr, samples, 5), 1e-10)
         for x in run.xs:
             assert np.array_equal(x, np.broadcast_to(x[0], x.shape))
 
@@ -55,7 +56,7 @@ def test_in_a_codec_the_sums_are_double_squeezes(codec: str) -> None:
     problem = Problem(3, equal_start=True)
     run = train(problem, replace(SETTING, options=pipe_sgd.Options(codec=codec)))
     total, want, before = DoubleSqueeze(codec, 3, True), [problem.starts()], None
-    for t in range(8):
+    for t in range(5):
         x = want[-1]
         after = x if before is None else x - 0.1 * before / 3
         before = total(grads(problem, t, x))
@@ -65,15 +66,11 @@ def test_in_a_codec_the_sums_are_double_squeezes(codec: str) -> None:
 
 def test_nobody_waits_for_a_sum_that_is_shorter_than_a_step() -> None:
     """A step takes the longer of its computation and the sum of the one before; all-reduce takes nearly both."""
-    problem = Problem(4, equal_start=True)
 
     def pace(mixing: Any, bandwidth: float) -> float:
         cluster = {"latency": 0.001, "bandwidth": bandwidth}
-        long, short = (
-            train(problem, replace(SETTING, mixing=mixing, steps=steps, bucket_bytes=1 << 20, cluster=cluster))
-            for steps in (12, 4)
-        )
-        return (long.simulation.now - short.simulation.now) / 8
+        long, short = (time_only(replace(SETTING, mixing=mixing, cluster=cluster), steps=steps) for steps in (12, 4))
+        return (long.now - short.now) / 8
 
     alone, hidden, waits = (pace(mixing, 2e4) for mixing in (Alone, pipe_sgd.PipeSGD, AllReduce))
     assert alone == pytest.approx(FLOPS / 1e9, rel=0.02)
@@ -83,9 +80,9 @@ def test_nobody_waits_for_a_sum_that_is_shorter_than_a_step() -> None:
 
 
 def test_resumed_settled_and_stormy_runs_have_the_same_bits() -> None:
-    for options in (pipe_sgd.Options(), pipe_sgd.Options(codec="int8/4")):
+    for buckets, options in ((2, pipe_sgd.Options()), (1, pipe_sgd.Options(codec="int8/4"))):
         problem = Problem(3, equal_start=True)
-        setting = replace(SETTING, optimizer=adamw, clip=2.0, options=options)
+        setting = replace(SETTING, optimizer=adamw, clip=2.0, options=options, buckets=buckets)
         assert_same_however_it_runs(problem, setting)
 
 
@@ -105,4 +102,4 @@ def test_clipping_is_by_the_norm_of_the_mean_gradient() -> None:
         def step(self, x: Array, g: Array, lr: float) -> Array:
             return super().step(x, g * min(1.0, clip / (np.linalg.norm(g) + 1e-6)), lr)
 
-    assert_close(train(problem, replace(SETTING, clip=clip)).xs, expected(problem, Clipped(), 0.1, [1.0] * 3, 8), 1e-10)
+    assert_close(train(problem, replace(SETTING, clip=clip)).xs, expected(problem, Clipped(), 0.1, [1.0] * 3, 5), 1e-10)

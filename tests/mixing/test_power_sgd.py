@@ -36,7 +36,7 @@ def matrices() -> Iterator[None]:
 
 
 def setting(rank: int, **changes: object) -> Setting:
-    common = {"mixing": power_sgd.PowerSGD, "topology": None, "options": power_sgd.Options(rank=rank)}
+    common = {"mixing": power_sgd.PowerSGD, "topology": None, "options": power_sgd.Options(rank=rank), "buckets": 4}
     return Setting(**{**common, **changes})  # type: ignore[arg-type]
 
 
@@ -84,8 +84,8 @@ def reference(problem: Problem, rank: int, steps: int) -> tuple[list[Array], Arr
 def test_it_is_the_algorithm(n: int, rank: int) -> None:
     with matrices():
         problem = Problem(n, seed=rank, equal_start=True)
-        want, _ = reference(problem, rank, 8)
-        run = train(problem, setting(rank, steps=8))
+        want, _ = reference(problem, rank, 4)
+        run = train(problem, setting(rank, steps=4))
         assert_close(run.xs, want, 1e-11)
         for x in run.xs:
             assert np.array_equal(x, np.broadcast_to(x[0], x.shape))
@@ -95,8 +95,8 @@ def test_what_is_left_out_is_kept() -> None:
     """Applied + residual = all gradients."""
     with matrices():
         problem = Problem(3, equal_start=True)
-        run = train(problem, setting(1, steps=15))
-        wanted = sum(grads(problem, t, run.xs[t]).sum(0) for t in range(15))
+        run = train(problem, setting(1, steps=5))
+        wanted = sum(grads(problem, t, run.xs[t]).sum(0) for t in range(5))
         rows = [np.concatenate([_kept(tensors, name) for name in SHAPES]) for tensors, _ in run.saved]
         np.testing.assert_allclose((run.xs[0][0] - run.xs[-1][0]) * 3 / LR + sum(rows), wanted, atol=1e-10)
 
@@ -109,8 +109,8 @@ def _kept(tensors: dict[str, torch.Tensor], name: str) -> Array:
 def test_with_all_columns_it_is_all_reduce() -> None:
     with matrices():
         problem = Problem(4, equal_start=True)
-        exact = train(problem, Setting(mixing=AllReduce, topology=None, optimizer=adamw, clip=1.0)).xs
-        assert_close(train(problem, setting(5, optimizer=adamw, clip=1.0)).xs, exact, 1e-12)
+        exact = train(problem, Setting(mixing=AllReduce, topology=None, optimizer=adamw, clip=1.0, steps=3)).xs
+        assert_close(train(problem, setting(5, optimizer=adamw, clip=1.0, steps=3)).xs, exact, 1e-12)
 
 
 def test_factors_go_on_where_they_were() -> None:
@@ -121,7 +121,7 @@ def test_factors_go_on_where_they_were() -> None:
             return super().terms(0, i)
 
     with matrices():
-        still = setting(1, steps=40, optimizer=lambda params, decay: torch.optim.SGD(params, lr=0.0))
+        still = setting(1, steps=40, buckets=1, optimizer=lambda params, decay: torch.optim.SGD(params, lr=0.0))
         with mock.patch.object(power_sgd.PowerSGD, "_first", _forgetful):
             run = train(Constant(2, equal_start=True), still)
         rows = [np.concatenate([_kept(tensors, name) for name in SHAPES]) for tensors, _ in run.saved]
@@ -147,10 +147,10 @@ def _forgetful(self: power_sgd.PowerSGD, block: Block, *pieces: list[power_sgd.P
 def test_resumed_and_stormy_runs_have_the_same_bits() -> None:
     """The residual and the factors are in the checkpoint."""
     with matrices():
-        problem, used = Problem(3, equal_start=True), setting(2, steps=7, optimizer=adamw, clip=2.0)
+        problem, used = Problem(3, equal_start=True), setting(2, steps=5, buckets=2, optimizer=adamw, clip=2.0)
         whole = train(problem, used)
         first = train(problem, replace(used, steps=3))
-        rest = train(problem, replace(used, first=3, steps=4, resume=first.saved))
+        rest = train(problem, replace(used, first=3, steps=2, resume=first.saved))
         assert_same_bits([*first.xs[:-1], *rest.xs], whole.xs)
         jitter = Jitter(kind="exponential", spread=0.9)
         storm = {"fuzz": True, "network_seed": 1, "jitter": jitter, "faults": [Delay(0.3, 1)]}

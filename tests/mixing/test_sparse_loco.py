@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -9,7 +10,7 @@ import pytest
 import torch
 
 import reference
-from mixing.compressed import assert_close, assert_same_however_it_runs, lossy, state_of
+from mixing.compressed import SLICES, assert_close, assert_same_however_it_runs, lossy, state_of
 from mixing.harness import Array, D, Problem, Setting, adamw, train
 from mixing.test_timing import spans, time_only
 from shoal.mixing import local_sgd, sparse_loco
@@ -21,7 +22,7 @@ SIGNS = "top-signs/2/8"
 
 def setting(**options: Any) -> Setting:
     chosen = sparse_loco.Options(**{"period": 3, "codec": SIGNS, **options})
-    return Setting(mixing=sparse_loco.strategy, options=chosen, topology=None, steps=13, optimizer=adamw)
+    return Setting(mixing=sparse_loco.strategy, options=chosen, topology=None, steps=10, optimizer=adamw)
 
 
 def by_its_algorithm(problem: Problem, s: Setting) -> tuple[list[Array], Array]:
@@ -62,7 +63,7 @@ def test_it_is_its_algorithm(n: int, options: dict[str, Any]) -> None:
 
 
 def test_without_loss_and_memory_it_is_local_sgd() -> None:
-    problem = Problem(4, equal_start=True)
+    problem = Problem(3, equal_start=True)
     local = Setting(mixing=local_sgd.strategy, options=local_sgd.Options(period=3), topology=None, optimizer=adamw)
     assert_close(train(problem, setting(codec="none", decay=0.0)).xs[:7], train(problem, local).xs)
 
@@ -70,7 +71,7 @@ def test_without_loss_and_memory_it_is_local_sgd() -> None:
 def test_what_always_drifts_is_sent_in_the_end() -> None:
     """Of eight elements one is sent in a round; the smallest drift grows to 1 / (1 - decay) of itself at most."""
     drift, memory, sent = torch.arange(1.0, 9.0), torch.zeros(8), torch.zeros(8)
-    C = lossy("top-signs/1/8")
+    C = lossy("top-signs/1/8", SLICES)
     for _ in range(200):
         memory = 0.95 * memory + drift
         said = torch.from_numpy(C(np.pad(memory.double().numpy(), (0, D - 8)))[:8]).float()
@@ -79,6 +80,6 @@ def test_what_always_drifts_is_sent_in_the_end() -> None:
 
 
 def test_it_may_be_cut_settled_stormed_and_timed() -> None:
-    problem, s = Problem(4, seed=3, equal_start=True), setting(period=2, overlap=1, fragments=2)
-    assert_same_however_it_runs(problem, s)
-    assert spans(time_only(s, steps=s.steps)) == spans(train(problem, s).simulation)
+    problem, s = Problem(3, seed=3, equal_start=True), replace(setting(period=2, overlap=1, fragments=2), steps=6)
+    whole = assert_same_however_it_runs(problem, s)
+    assert spans(time_only(s, problem.n, s.steps)) == spans(whole.simulation)

@@ -10,7 +10,7 @@ import pytest
 from torch import nn
 
 from core.state.building import specs_of
-from mixing.harness import CLUSTER, FLOPS, Model, Problem, Setting, adamw, owners_of, topology_of, train
+from mixing.harness import CLUSTER, FLOPS, Problem, Setting, adamw, model_specs, owners_of, topology_of, train
 from runtime.worlds.clusters import flat
 from shoal.core.state import Block, Gate
 from shoal.core.world import Work, World
@@ -29,7 +29,7 @@ N = 4
 
 
 def time_only(setting: Setting, n: int = N, steps: int = 6, model: nn.Module | None = None) -> Simulation:
-    specs = specs_of(model or Model(Problem(1).start(0)), bucket_bytes=setting.bucket_bytes)
+    specs = model_specs(setting.buckets) if model is None else specs_of(model)
     owners, topology = owners_of(n, setting.island_size), topology_of(setting)
 
     async def work(world: World) -> None:
@@ -87,9 +87,9 @@ def of_islands(name: str, **options: object) -> Callable[[Context], Mixing]:
 def test_timing_mode_has_the_same_spans_as_numeric_mode(
     mixing: Callable[[Context], Mixing], topology: str | None, clip: float | None
 ) -> None:
-    setting = Setting(mixing=mixing, topology=topology, island_size=2, clip=clip, cluster=CLUSTER)
+    setting = Setting(mixing=mixing, topology=topology, island_size=2, clip=clip, cluster=CLUSTER, steps=4)
     real = train(Problem(N, equal_start=True), setting).simulation
-    assert spans(time_only(setting)) == spans(real)
+    assert spans(time_only(setting, steps=setting.steps)) == spans(real)
 
 
 COMPRESSED = [
@@ -116,25 +116,26 @@ def test_compressed_mixings_have_the_same_spans_in_timing_mode(
 ) -> None:
     module = load("mixing", name)
     setting = Setting(mixing=module.strategy, options=module.Options(**options), topology=topology, island_size=2)
-    setting = replace(setting, optimizer=adamw)
-    real = train(Problem(N, equal_start=True), setting).simulation
-    assert spans(time_only(setting)) == spans(real)
+    setting = replace(setting, optimizer=adamw, steps=6 if name == "zero-one-adam" else 3)
+    n = 3 if topology is None else N
+    real = train(Problem(n, equal_start=True), setting).simulation
+    assert spans(time_only(setting, n, setting.steps)) == spans(real)
 
 
 def test_bucket_size_changes_messages_not_bytes() -> None:
     setting = Setting(topology="ring")
 
-    def sent(bucket_bytes: int) -> list[int]:
-        simulation = time_only(replace(setting, bucket_bytes=bucket_bytes))
+    def sent(buckets: int) -> list[int]:
+        simulation = time_only(replace(setting, buckets=buckets))
         return [span.args["bytes"] for span in simulation.traces["p0000"].spans if span.lane == "send"]
 
-    parts, whole = sent(1), sent(1 << 20)
-    assert 2 * len(parts) == 3 * len(whole) and sum(parts) == sum(whole)
+    parts, whole = sent(2), sent(1)
+    assert len(parts) == 2 * len(whole) and sum(parts) == sum(whole)
 
 
 def test_gossip_is_one_event_per_exchange() -> None:
     """A thousand workers in timing mode are cheap: moments of the virtual clock grow with the number of exchanges."""
-    moments = {n: time_only(Setting(topology="ring", bucket_bytes=1 << 20), n=n).moments for n in (8, 16)}
+    moments = {n: time_only(Setting(topology="ring", buckets=1), n=n).moments for n in (8, 16)}
     assert moments[16] <= 2.2 * moments[8]
 
 
