@@ -93,6 +93,19 @@ def test_fake_tensors() -> None:
     assert not private.is_fake(real) and real.item() == 1
 
 
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+def test_a_fake_parameter_equals_one_that_is_made_in_its_mode(device: str) -> None:
+    mode = private.FakeTensorMode()
+    with torch.device(device), private.FakeTensorMode():
+        made = private.fake_parameter(mode, [2**20, 3], torch.bfloat16)
+    with torch.device(device), mode:
+        expected = nn.Parameter(torch.empty(2**20, 3, dtype=torch.bfloat16), requires_grad=False)
+    assert isinstance(made, nn.Parameter) and private.maybe_get_fake_mode(made) is mode
+    for name in ("shape", "dtype", "device", "requires_grad", "is_leaf"):
+        assert getattr(made, name) == getattr(expected, name)
+    assert made.requires_grad_().t().grad_fn is not None
+
+
 def test_storages_without_memory_are_told_apart() -> None:
     a, b = torch.empty(4, device="meta"), torch.empty(4, device="meta")
     first, view, other = (private.storage_id(t.untyped_storage()) for t in (a, a[2:], b))

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.utils.tensors import is_base_weight, mark_base_weight
-from shoal.utils.torch_private import FakeTensorMode, own_parameters
+from shoal.utils.torch_private import FakeTensorMode, fake_parameter, own_parameters
 
 Read = Callable[[], Tensor]
 """Returns the values in newly allocated CPU memory."""
@@ -42,8 +42,7 @@ def mode() -> FakeTensorMode:
 
 def placeholder(shape: Sequence[int], dtype: torch.dtype, read: Read, *, requires_grad: bool = False) -> nn.Parameter:
     """A parameter whose values `read` returns when it is materialised."""
-    with mode():
-        made = nn.Parameter(torch.empty(tuple(shape), dtype=dtype), requires_grad=requires_grad)
+    made = fake_parameter(mode(), shape, dtype).requires_grad_(requires_grad)
     made.shoal_read = read  # type: ignore[attr-defined]
     return made
 
