@@ -4,7 +4,9 @@ gradients with those of transformers on one record at a time."""
 from __future__ import annotations
 
 import json
+import tempfile
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -39,6 +41,8 @@ LEARNING_RATE = 64.0
 """Large, so that an update of SGD is exact enough to recover its gradient."""
 
 _HEAD = {"head_dim": 64}
+_LOCAL_AND_GLOBAL = {"num_hidden_layers": 2, "layer_types": ["sliding_attention", "full_attention"], **_HEAD}
+_LINEAR_AND_GLOBAL = {"num_hidden_layers": 2, "layer_types": ["linear_attention", "full_attention"]}
 _INDEXER = {
     "indexer_n_heads": 16,
     "indexer_kv_heads": 1,
@@ -56,19 +60,24 @@ _PUBLISHED: Mapping[str, dict[str, Any]] = {
     "deepseek_v2": {"num_experts_per_tok": 6},
     "dory": {"num_hidden_layers": 12, **{f"n_{part}_layers": 4 for part in ("input", "recurrent", "output")}},
     "dots1": {"n_routed_experts": 8, "num_experts_per_tok": 2, "n_shared_experts": 1},
+    "gemma3": {"text_config": _LOCAL_AND_GLOBAL, "vision_config": {"num_hidden_layers": 1}},
+    "gemma3_text": _LOCAL_AND_GLOBAL,
     "hunyuan_v1_dense": _HEAD,
     "hunyuan_v1_moe": _HEAD,
     "lfm2": {"num_hidden_layers": 2, "layer_types": ["conv", "full_attention"]},
     "lfm2_moe": {"num_hidden_layers": 4, "layer_types": ["conv", "full_attention"] * 2},
     "ministral": _HEAD,
     "nemotron": {"num_key_value_heads": 8},
+    "qwen3_5": {"text_config": _LINEAR_AND_GLOBAL, "vision_config": {"depth": 1}},
+    "qwen3_5_text": _LINEAR_AND_GLOBAL,
     "qwen4_exp": {"text_config": _INDEXER},
     "qwen4_exp_text": _INDEXER,
     "xlm": {"causal": True},
     "xmod": {"default_language": "en_XX"},
 }
 """What published configurations have, and the library's defaults lack; for dory a depth at which a random
-model does not amplify rounding."""
+model does not amplify rounding; for Gemma 3 and Qwen3.5 one layer of each kind."""
+_saved: dict[str, dict[str, bytes]] = {}  # the files of each miniature
 
 
 def kinds() -> list[str]:
@@ -83,11 +92,23 @@ def save_miniature(
     Raises:
         NoMiniature: the library's default configuration gives no model that reads token ids.
     """
+    key = repr((kind, dtype, auto, changes))
+    if key not in _saved:
+        with tempfile.TemporaryDirectory() as first:
+            _build_miniature(kind, Path(first), dtype, auto, changes)
+            _saved[key] = {file.name: file.read_bytes() for file in Path(first).iterdir()}
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, content in _saved[key].items():
+        (folder / name).write_bytes(content)
+    torch.manual_seed(0)  # what a test draws next must not depend on the cache
+
+
+def _build_miniature(kind: str, folder: Path, dtype: torch.dtype, auto: str, changes: dict[str, Any]) -> None:
     build = getattr(transformers, auto).from_config
     torch.manual_seed(0)
     try:
         with hugging_face._no_kernel_downloads(hugging_face._library()):
-            real = transformers.AutoConfig.for_model(kind, **{**_PUBLISHED.get(kind, {}), **changes})
+            real = transformers.AutoConfig.for_model(kind, **deepcopy({**_PUBLISHED.get(kind, {}), **changes}))
             if hasattr(real, "is_decoder") and "is_decoder" not in changes:
                 real.is_decoder = True
             model = build(miniature.configuration(real, build, sequence=10**6))

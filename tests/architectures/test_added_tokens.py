@@ -16,7 +16,7 @@ from shoal.core import loading
 from shoal.utils import placeholders
 
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]
 
 Shoal = Callable[..., Any]
 LORA = {"model__adapt__name": "lora", "optimizer__lr": 0.05}
@@ -24,9 +24,9 @@ TOKENS = ["Herring", " follows"]
 IDS = torch.arange(240, 258)[None]
 
 
-def save_model(kind: str, folder: Path, **changes: Any) -> Any:
-    """A miniature whose embeddings are exactly as large as its tokenizer."""
-    save_miniature(kind, folder / "model", **changes)
+def save_model(kind: str, folder: Path, plan: str = "data-parallel", **changes: Any) -> Any:
+    """A miniature whose embeddings are exactly as large as its tokenizer. Stages of modules need two layers."""
+    save_miniature(kind, folder / "model", num_hidden_layers=2 if plan == "even" else 1, **changes)
     model = transformers.AutoModelForCausalLM.from_pretrained(folder / "model")
     model.resize_token_embeddings(256)
     model.save_pretrained(folder / "model")
@@ -46,7 +46,7 @@ def export(shoal: Shoal, step: Step, out: Path, *options: str) -> Path:
 def test_added_tokens_are_trained_exported_and_trained_further(
     shoal: Shoal, tmp_path: Path, kind: str, tied: bool, keys: dict[str, Any]
 ) -> None:
-    original = save_model(kind, tmp_path, tie_word_embeddings=tied)
+    original = save_model(kind, tmp_path, keys.get("plan__name", "data-parallel"), tie_word_embeddings=tied)
     file = write_job(tmp_path, model__add_tokens=TOKENS, **keys)
     with pytest.warns(match="embeddings grow"):
         skeleton: Any = loading.skeleton(jobs.load(file)).model
@@ -99,7 +99,7 @@ def test_an_adapter_of_peft_is_trained_further(
     shoal: Shoal, tmp_path: Path, kind: str, settings: dict[str, Any], plan: str
 ) -> None:
     config = peft.LoraConfig(r=3, lora_alpha=2, init_lora_weights=False, task_type="CAUSAL_LM", **settings)
-    saved = peft.get_peft_model(save_model(kind, tmp_path), config)
+    saved = peft.get_peft_model(save_model(kind, tmp_path, plan), config)
     for parameter in (p for name, p in saved.named_parameters() if "modules_to_save" in name or "lm_head.base" in name):
         parameter.data.mul_(1.5)
     saved.save_pretrained(tmp_path / "adapter")

@@ -31,7 +31,7 @@ from shoal.models.losses import IGNORE
 from shoal.runtime.launch.preparation import finetuning
 from task_jobs import CASES, FILMS, write_records
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]
 
 Shoal = Callable[..., Any]
 LORA = {"model__adapt__name": "lora"}
@@ -127,7 +127,7 @@ def test_a_model_that_sees_its_targets_is_refused(tmp_path: Path) -> None:
 
 def test_a_wrong_fused_kernel_is_not_used(shoal: Shoal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(gated._ACTIVATIONS, "silu", (torch.nn.functional.silu, gated._ACTIVATIONS["gelu"][1]))
-    save_miniature("llama", tmp_path / "model")
+    save_miniature("llama", tmp_path / "model", num_hidden_layers=1)
     step = simulate(shoal, write_job(tmp_path, **LORA))
     assert 'using model.kernels = "plain"' in step.messages
     assert (step.job.model.kernels, step.job.model.adapt.frozen) == ("plain", "published")
@@ -175,10 +175,10 @@ def test_the_balancing_loss_follows_the_configuration(shoal: Shoal, tmp_path: Pa
     assert_equals_transformers(staged)
 
 
-@pytest.mark.parametrize("execution", ["auto", "graph"])
-def test_phi3_trains_in_stages(shoal: Shoal, tmp_path: Path, execution: str) -> None:
+@pytest.mark.parametrize(("execution", "layers"), [("auto", 2), ("graph", 1)])
+def test_phi3_trains_in_stages(shoal: Shoal, tmp_path: Path, execution: str, layers: int) -> None:
     """Its rotary embedding takes an empty slice."""
-    save_miniature("phi3", tmp_path / "model")
+    save_miniature("phi3", tmp_path / "model", num_hidden_layers=layers)
     assert_equals_transformers(simulate(shoal, write_job(tmp_path, plan__name="even", plan__execution=execution)))
 
 

@@ -19,9 +19,9 @@ from shoal.models.decoding import Decoder, Prompt, batches
 from shoal.models.losses import next_token
 from task_jobs import save_model
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]
 
-PROMPT = Prompt(ids=tuple(range(20, 31)), max_tokens=5, context=64)
+PROMPT = Prompt(ids=tuple(range(20, 31)), max_tokens=3, context=64)
 UNEQUAL = [
     replace(PROMPT, ids=tuple(range(20, 20 + length)), max_tokens=answer)
     for length, answer in ((2, 4), (11, 2), (6, 3))
@@ -108,6 +108,6 @@ def test_an_encoder_decoder_answers_a_batch_as_it_answers_each_prompt(tmp_path: 
 def test_a_batch_is_limited_by_its_cache_and_by_the_context(tmp_path: Path) -> None:
     model = hugging_face.pretrained(save_model(tmp_path, "llama"))
     assert [len(group) for group in batches(model, [PROMPT] * 20, 10**6)] == [16, 4]
-    assert batches(model, [PROMPT] * 3, 2 * (11 + 5)) == [[0, 1], [2]]
+    assert batches(model, [PROMPT] * 3, 2 * (11 + 3)) == [[0, 1], [2]]
     assert batches(model, [PROMPT, replace(PROMPT, base=True), PROMPT], 1000) == [[0, 2], [1]]
     assert batches(model, [PROMPT, replace(PROMPT, max_tokens=60)], 1000) == [[0], [1]]

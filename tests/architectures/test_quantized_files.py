@@ -21,7 +21,7 @@ from shoal.errors import UserError
 from shoal.models import hugging_face, lora, weight_files
 from shoal.utils import placeholders
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]
 
 Tensors = dict[str, Tensor]
 BITSANDBYTES = Path(sys.prefix) / "bitsandbytes"
@@ -142,7 +142,7 @@ def test_other_formats_are_refused(tmp_path: Path, settings: dict[str, Any], sai
 
 
 def with_bitsandbytes(program: str, folder: Path) -> None:
-    """Other libraries import it if they can, so it is installed apart."""
+    """Other libraries import it if they can, so it is installed apart, and needs a new interpreter."""
     if not BITSANDBYTES.is_dir():
         unavailable("needs bitsandbytes, which make test-system installs")
     paths = os.pathsep.join(map(str, (BITSANDBYTES, Path(__file__).parents[1])))
@@ -153,9 +153,7 @@ def with_bitsandbytes(program: str, folder: Path) -> None:
     assert ran.returncode == 0, ran.stderr
 
 
-def test_folders_of_bitsandbytes_are_read_as_it_reads_them(tmp_path: Path) -> None:
-    save_miniature("llama", tmp_path / "plain")
-    program = """
+FOLDERS = """
 import bitsandbytes.functional as library, torch
 from pathlib import Path
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig
@@ -177,11 +175,7 @@ for number, form in enumerate(forms):
             weight = library.int8_vectorwise_dequant(weight.data, weight.SCB)
         torch.testing.assert_close(own[name], weight.float(), rtol=2**-7, atol=0, msg=lambda text: f"{form}: {text}")
 """
-    with_bitsandbytes(program, tmp_path)
-
-
-def test_the_kernel_of_bitsandbytes_gives_the_same_gradients(tmp_path: Path) -> None:
-    program = """
+KERNEL = """
 import torch
 from miniatures import adapted, loss_and_gradients
 from shoal.models import compact, lean, quantize
@@ -199,4 +193,10 @@ for family, legacy in (("llama", False), ("qwen3_moe", False), ("llama", True)):
     assert bool(calls) != legacy
     calls.clear()
 """
-    with_bitsandbytes(program, tmp_path)
+
+
+def test_folders_of_bitsandbytes_are_read_as_it_reads_them_and_its_kernel_gives_the_same_gradients(
+    tmp_path: Path,
+) -> None:
+    save_miniature("llama", tmp_path / "plain")
+    with_bitsandbytes(FOLDERS + KERNEL, tmp_path)

@@ -3,17 +3,22 @@ equals that of transformers, or the job is refused with the cause listed here an
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import soak
 from architectures.sweep import assert_equals_transformers, kinds, save_miniature, simulate, write_job
+from shoal import job as jobs
+from shoal.core.checks import with_checked_model
 from shoal.core.graph import fake_tensors
+from shoal.errors import Notice
 from shoal.models.miniature import NoMiniature
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]
 
 VARIED = (
     "bloom",
@@ -30,6 +35,8 @@ VARIED = (
     "qwen3_moe",
 )
 """These are not slow tests."""
+WHOLE_ELSEWHERE = ("bloom", "gemma3_text", "gpt_oss", "llama", "opt", "qwen3_5_text", "qwen3_moe")
+"""Other tests of this folder compare their data-parallel step with transformers, so CI runs only their stages here."""
 REFUSED = {
     "cpmant": "can see the tokens that it is to predict",
     "prophetnet": "depend on the length of the window",
@@ -47,6 +54,11 @@ WITHOUT_MINIATURE = {
 }
 
 
+def is_packed(file: Path) -> bool:
+    with warnings.catch_warnings(action="ignore", category=Notice):
+        return bool(with_checked_model(jobs.load(file)).data.pack)
+
+
 @pytest.mark.parametrize("kind", [k if k in VARIED else pytest.param(k, marks=pytest.mark.slow) for k in kinds()])
 def test_a_step_equals_that_of_transformers(
     shoal: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
@@ -60,13 +72,16 @@ def test_a_step_equals_that_of_transformers(
     for plan, refused in (("data-parallel", REFUSED), ("even", REFUSED | REFUSED_IN_STAGES)):
         if plan == "even" and kind in NOT_RUN_IN_STAGES:
             pytest.skip(NOT_RUN_IN_STAGES[kind])
-        step = simulate(shoal, write_job(tmp_path, model__adapt__name="lora", plan__name=plan))
+        if plan == "data-parallel" and kind in WHOLE_ELSEWHERE and not soak.thorough:
+            continue
+        file = write_job(tmp_path, model__adapt__name="lora", plan__name=plan)
+        if plan == "even" and kind in VARIED and is_packed(file):  # recurrent layers are too slow on fake tensors
+            monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)  # plan the stages from shapes, as for a large model
+        step = simulate(shoal, file)
         if kind in refused:
             assert step.run is None and refused[kind] in step.messages
         else:
             assert_equals_transformers(step)
-        if kind in VARIED and step.job.data.pack:  # recurrent layers are too slow on fake tensors
-            monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)  # plan the stages from shapes, as for a large model
 
 
 def test_the_exceptions_are_architectures_of_transformers() -> None:

@@ -32,7 +32,7 @@ from shoal.utils import hub
 from soak import some
 from task_jobs import TEMPLATE, tokenizer
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]
 
 Shoal = Callable[..., Any]
 WRAPPERS = ("gemma3", "mistral3", "qwen3_5", "llava", "qwen3_vl")
@@ -43,16 +43,19 @@ def save_wrapper(kind: str, folder: Path) -> None:
     save_miniature(kind, folder, auto="AutoModelForImageTextToText")
 
 
+@pytest.mark.each_value_once
+@pytest.mark.parametrize("plan", ["data-parallel", "even"])
 @pytest.mark.parametrize(
     "kind", [k if k in WRAPPERS[:3] else pytest.param(k, marks=pytest.mark.slow) for k in WRAPPERS]
 )
-def test_a_wrapper_trains_its_language_model_with_checkpointing(shoal: Shoal, tmp_path: Path, kind: str) -> None:
+def test_a_wrapper_trains_its_language_model_with_checkpointing(
+    shoal: Shoal, tmp_path: Path, kind: str, plan: str
+) -> None:
     save_wrapper(kind, tmp_path / "model")
-    for plan in ("data-parallel", "even"):
-        step = simulate(shoal, write_job(tmp_path, **LORA, plan__name=plan, plan__recompute=True))
-        assert_equals_transformers(step)
-        adapters = {name: tensor for name, tensor in step.trained.items() if "lora_B" in name}
-        assert adapters and all("language_model" in name and tensor.any() for name, tensor in adapters.items())
+    step = simulate(shoal, write_job(tmp_path, **LORA, plan__name=plan, plan__recompute=True))
+    assert_equals_transformers(step)
+    adapters = {name: tensor for name, tensor in step.trained.items() if "lora_B" in name}
+    assert adapters and all("language_model" in name and tensor.any() for name, tensor in adapters.items())
 
     for options in ((), ("--merge",)):
         ran = shoal("export", step.run, "--out", tmp_path / f"export{len(options)}", *options)
