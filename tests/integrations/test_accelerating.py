@@ -27,7 +27,7 @@ from shoal.errors import UserError
 from shoal.integrations import wrapping
 from shoal.integrations.hugging_face import decentralized, prepare
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 
 
 def prepared(accelerator: Any, mixing: str | None, *objects: Any) -> Any:

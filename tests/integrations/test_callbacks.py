@@ -20,7 +20,7 @@ from integrations import hf_loops
 from integrations.lifecycles import Settings, lightning_loaders, lightning_trainer
 from integrations.lightning_loops import Module
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 
 GOSSIP = {"mixing": "gossip", "drift_alarm": 9.0, "find_unused_parameters": True}
 ALL_REDUCE = {"mixing": "all-reduce"}

@@ -14,7 +14,7 @@ import forks
 from dropin.loops import Loops, example
 from shoal.data.tokenizer import save_bytes
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 
 ROOT = Path(__file__).parent.parent.parent
 

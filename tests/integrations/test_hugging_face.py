@@ -16,7 +16,7 @@ from dropin.runners import apart
 from integrations import hf_loops
 from integrations.hf_loops import STEPS, Values
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 
 GOSSIP = {"mixing": "gossip", "topology": "one-peer-exponential"}
 

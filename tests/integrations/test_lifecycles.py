@@ -16,7 +16,7 @@ from dropin.oracles import assert_close, distance, mean_of, recorded_warnings, r
 from integrations import lifecycles
 from integrations.lifecycles import BEST, EVERY, STEPS, Record
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 
 MIXINGS: dict[str, dict[str, Any]] = {
     "gossip": {"mixing": "gossip"},

@@ -15,7 +15,7 @@ from dropin.runners import apart
 from integrations import lightning_loops
 from integrations.lightning_loops import EPOCHS, STEPS, Values
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("frameworks")]
 
 GOSSIP = {"mixing": "gossip", "topology": "one-peer-exponential"}
 
