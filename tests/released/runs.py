@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import gc
 import hashlib
+import importlib
 import json
 import os
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
 from contextlib import contextmanager
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.nn.functional as F
@@ -34,6 +37,10 @@ HERE = Path(__file__).parent
 Facts = dict[str, Any]
 STEADY = {"ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE", "ONEDNN_MAX_CPU_ISA": "SSE41"}
 """What torch and its libraries read when they start."""
+LAUNCHES = 3
+"""Stored runs that resume in real processes. Their fork servers are forked before this process has any threads."""
+LAST_REPLAYED = 30
+"""Only the open run is longer. Its replay lacks the friend who joined at step 29, so later steps show nothing."""
 
 
 @contextmanager
@@ -53,14 +60,33 @@ def start_quickly() -> None:
     import forks
     import graphs
     import offline
-    import shortcuts
+    from shoal.core import loading
+    from shoal.simulation.jobs import Recording
 
     offline.stay_offline()
+    importlib.import_module("preloaded")
     graphs.install()
-    shortcuts.install()
+    loading._captured = graphs.KeptGraphs()
+    last_step = Recording.last_step.fget
+    Recording.last_step = property(lambda recording: min(last_step(recording), LAST_REPLAYED))
     forks.preload_everything()
-    forks.ForkServer.start = lambda *_: forks.server()
-    gc.freeze()
+    servers = _fork_servers() if sys.platform == "linux" else []
+    forks.ForkServer.start = lambda *_: servers.pop() if servers else forks.server()
+
+
+def _fork_servers() -> list[Any]:
+    """Servers whose workers start in the folder that this process is in by then."""
+    from shoal.runtime.launch import forkserver
+
+    folder = f"/proc/{os.getpid()}/cwd"
+    run_module = forkserver.run_module
+
+    def run_in_folder(argv: Sequence[str]) -> None:
+        os.chdir(folder)
+        run_module(argv)
+
+    with mock.patch.object(forkserver, "run_module", run_in_folder):
+        return [forkserver.ForkServer.begin() for _ in range(LAUNCHES)]
 
 
 def plan(case: Case) -> Facts:

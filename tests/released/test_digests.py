@@ -24,10 +24,36 @@ EXACT = ("digest", "losses", "sums")
 NEAR = {"float64": 1e-9, "bfloat16": 3e-2, "float32": 1e-4}
 """Relative tolerances elsewhere, by precision."""
 
+REPEATS = {
+    "all-reduce three",
+    "all-reduce sign without feedback",
+    "direct-all-reduce",
+    "gossip ring three",
+    "gossip complete int8",
+    "gossip fp16 before",
+    "hierarchical",
+    "hierarchical local-sgd",
+    "hierarchical gossip int8",
+    "choco",
+    "dcd",
+    "ecd",
+    "deep-squeeze",
+    "one-bit-adam int8",
+    "pipe-sgd",
+    "power-sgd rank 2",
+    "unequal shares gossip",
+    "two routes choco",
+    "two routes local-sgd",
+    "two routes fp16",
+    "pipeline in float64",
+}
+"""Other sizes and combinations of what the remaining cases run."""
+CASES = [pytest.param(name, marks=[pytest.mark.slow] if name in REPEATS else []) for name in WHOLE | PIPED]
+
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("released")]  # they share a process
 
 
-@pytest.mark.parametrize("name", WHOLE | PIPED)
+@pytest.mark.parametrize("name", CASES)
 def test_runs_compute_as_released(name: str, steady: Executor, exact: Mapping[str, bool]) -> None:
     recorded = RECORDED["cases"][name]
     found = json.loads(json.dumps(steady.submit(runs.run, (WHOLE | PIPED)[name], recorded.get("takes")).result()))
