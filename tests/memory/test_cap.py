@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+import forks
+
 JOB = """
 name = "large"
 model.args = { layers = 12, width = 1024, heads = 8 }
@@ -22,19 +24,29 @@ run = { steps = 2, threads = 1, eval_batches = 1, checkpoint_interval = "0 s" }
 STATE = 16 * 12 * 12 * 1024**2
 """Bytes: parameters, gradients and the two moments of AdamW, in float32. A quarter of it leaves about 0.1 GB
 to spare, which the number of threads and the timing of allocations need."""
+REFERENCE = """
+import torch
+from pathlib import Path
+from shoal import cluster as clusters
+from shoal.job import load
+from shoal.planners import planning
+from shoal.simulation.jobs import rehearse
+
+torch.set_num_threads(1)
+job, cluster = load(Path("job.toml"), ["memory.name=resident"]), clusters.local(1)
+print(rehearse(job, cluster, planning.plan(job, cluster)).or_raise().outcomes["worker-0"].digest)
+"""
+"""Trains without a limit. A simulation writes no checkpoint, which would take as long as the training."""
 
 
-def train(folder: Path, memory: str, limit: int | None = None) -> subprocess.CompletedProcess[str]:
+def train(folder: Path, memory: str, limit: int) -> subprocess.CompletedProcess[str]:
     """``shoal train``, all of whose processes may allocate `limit` bytes; mapped files are not counted."""
     shoal = Path(sys.executable).parent / "shoal"
     command = [str(shoal), "train", "job.toml", "--workers", "1", "--set", f"memory.name={memory}"]
-    allow = None if limit is None else lambda: resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
-    huge_pages = {"THP_MEM_ALLOC_ENABLE": "1"} if limit is None else {}  # page faults take most of the time
     return subprocess.run(
         command,
         cwd=folder,
-        env=os.environ | huge_pages,
-        preexec_fn=allow,
+        preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_DATA, (limit, limit)),
         capture_output=True,
         text=True,
         check=False,
@@ -54,9 +66,12 @@ def digest(folder: Path, number: int) -> str:
 def test_four_times_the_memory(tmp_path: Path) -> None:
     (tmp_path / "job.toml").write_text(JOB, encoding="utf-8")
     (tmp_path / "text.txt").write_text("fish swim in a shoal\n" * 200, encoding="utf-8")
-    assert train(tmp_path, "resident").returncode == 0
+    environment = os.environ | {"THP_MEM_ALLOC_ENABLE": "1"}  # page faults take most of the time
+    reference = forks.Program([sys.executable, "-c", REFERENCE], cwd=tmp_path, environment=environment, lean=True)
+    expected, errors = reference.communicate(timeout=600)
+    assert reference.returncode == 0, errors
     refused = train(tmp_path, "resident", limit=STATE // 4)
     assert refused.returncode != 0 and "memory" in refused.stdout + refused.stderr
     done = train(tmp_path, "window", limit=STATE // 4)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert digest(tmp_path, 3) == digest(tmp_path, 1)
+    assert digest(tmp_path, 2) == expected.strip()
