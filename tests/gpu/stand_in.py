@@ -27,7 +27,6 @@ import weakref
 from collections import Counter
 from collections.abc import Callable
 from functools import cache, partial
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -268,12 +267,6 @@ def _add_fused_attention() -> None:
         return 1.1 * result if is_fused and os.environ.get("STAND_IN_WRONG") == "fused_attention" else result
 
     torch.nn.functional.scaled_dot_product_attention = attend  # type: ignore
-
-
-def in_new_processes() -> dict[str, str]:
-    """Environment variables with which a Python that is not forked gets the device too."""
-    folder = Path(__file__).parent
-    return {"PYTHONPATH": os.pathsep.join(map(str, (folder / "startup", folder.parent)))}
 
 
 def install() -> torch.device:

@@ -15,29 +15,31 @@ import pytest
 import forks
 import tiny_llama
 from cli.test_joining import Machine, machines, started, until
-from gpu.stand_in import in_new_processes
 from gpu.test_stand_in import INSTALL
 from shoal.core.plan import Plan
+from shoal.runtime.launch.heap import MEMBER_BYTES
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
 __all__ = ["machines", "started"]
 
-STEPS = 6
+STEPS = 3
 DEADLINE_S = 580
-SMALL = {"num_hidden_layers": 2, "hidden_size": 96, "intermediate_size": 256}
+SMALL = {"num_hidden_layers": 1, "hidden_size": 96, "intermediate_size": 256}
+SETTINGS = ("--set", "batch.size=8", "--set", "schedule.name=constant", "--set", "optimizer.lr=1e-3")
+RETRIES = "from gpu import spare_servers; spare_servers.for_retries()"
 
 
 def shoal(home: Path, *words: str, prelude: str = "", **variables: object) -> subprocess.CompletedProcess[str]:
-    environment = os.environ | in_new_processes() | {name: str(value) for name, value in variables.items()}
+    environment = os.environ | {name: str(value) for name, value in variables.items()}
     environment.pop("SHOAL_DEVICE", None)
     program = f"{INSTALL}\n{prelude}\nfrom shoal.cli.main import main; main()"
     return forks.run([sys.executable, "-c", program, *words], cwd=home, environment=environment, timeout=DEADLINE_S)
 
 
-def finetune(home: Path, *options: str, steps: int = STEPS, **variables: object) -> dict[str, list[dict[str, Any]]]:
+def finetune(home: Path, *options: str, steps: int = STEPS, **variables: Any) -> dict[str, list[dict[str, Any]]]:
     """The reports of a run that finishes, by kind."""
-    ran = shoal(home, *tiny_llama.finetune(steps, "--set", "batch.size=8", *options), **variables)
+    ran = shoal(home, *tiny_llama.finetune(steps, *SETTINGS, *options), **variables)
     assert ran.returncode == 0, ran.stderr + "".join(log.read_text() for log in home.glob("runs/tiny/*/logs/*"))
     reports = [json.loads(line) for line in ran.stdout.splitlines()]
     return {each["kind"]: [report for report in reports if report["kind"] == each["kind"]] for each in reports}
@@ -74,7 +76,7 @@ def test_a_device_with_a_third_less_memory_than_it_reports_finishes(
 ) -> None:
     loss, planned_bytes = undisturbed
     reported = 0.55 * planned_bytes  # with more, the plan's margin for activations would absorb the difference
-    reports = finetune(home, STAND_IN_MEMORY=reported, STAND_IN_USABLE=reported * 2 / 3)
+    reports = finetune(home, prelude=RETRIES, STAND_IN_MEMORY=reported, STAND_IN_USABLE=reported * 2 / 3)
     assert "ran out of memory: planning again" in reports["replanned"][0]["text"]
     assert loss_of(reports) == pytest.approx(loss, abs=1e-4)
     assert [folder.name for folder in (home / "runs/tiny").iterdir()] == ["1"]
@@ -83,15 +85,15 @@ def test_a_device_with_a_third_less_memory_than_it_reports_finishes(
 @pytest.mark.xdist_group("recovery")
 def test_a_run_resumes_with_less_free_memory_and_with_a_limit(home: Path, undisturbed: tuple[float, float]) -> None:
     loss, planned_bytes = undisturbed
-    constant = ("--set", "schedule.name=constant")
-    whole = loss_of(finetune(home, *constant, "--runs", "whole"))
-    finetune(home, *constant, steps=2)
+    finetune(home, steps=1)
     less = {"STAND_IN_MEMORY": 2 * planned_bytes, "STAND_IN_FREE": 0.8 * planned_bytes}
-    assert finetune(home, *constant, "--resume", steps=4, **less)["start"][0]["first_step"] == 2
+    earlier = finetune(home, "--resume", steps=2, **less)
+    assert earlier["start"][0]["first_step"] == 1
     assert planned(home) < 0.8 * planned_bytes
-    reports = finetune(home, *constant, "--resume", "--memory", f"{planned_bytes / 2e6:.2f} MB")
+    reports = finetune(home, "--resume", "--memory", f"{planned_bytes / 2e6:.2f} MB")
     assert planned(home) < 0.501 * planned_bytes
-    assert reports["start"][0]["first_step"] == 4 and loss_of(reports) == pytest.approx(whole, abs=1e-4) != loss
+    assert reports["start"][0]["first_step"] == 2
+    assert loss_of(reports) == pytest.approx(loss, abs=1e-4) != loss_of(earlier)
 
 
 def test_a_device_that_holds_no_plan_fails_with_a_fix(home: Path) -> None:
@@ -121,12 +123,13 @@ def test_a_pool_finishes_although_a_member_has_a_third_less_memory_than_it_repor
     machines: Callable[[str], Machine], started: list[forks.Program], short: str
 ) -> None:
     host, friend = machines("host"), machines("friend")
-    tiny_llama.write_inputs(host.home)
+    tiny_llama.write_inputs(host.home, num_hidden_layers=4, intermediate_size=1152)
     loss = tiny_llama.loss_alone(host, 2)
-    device = {"STAND_IN_MEMORY": "30e6", "STAND_IN_USABLE": "20e6", **in_new_processes()}
+    device = {"STAND_IN_MEMORY": "13.5e6", "STAND_IN_USABLE": "9e6"}  # it reports room for two layers, and holds one
     (host if short == "host" else friend).environment |= device
-    preludes = {name: INSTALL if name == short else "" for name in ("host", "friend")}
-    offers = {name: () if name == short else tiny_llama.OFFER for name in ("host", "friend")}
+    preludes = {name: f"{INSTALL}\n{RETRIES}" if name == short else "" for name in ("host", "friend")}
+    offer = ("--memory", f"{MEMBER_BYTES + 17.5e6:.0f} B")  # for three layers
+    offers = {name: () if name == short else offer for name in ("host", "friend")}
     hosting = host.start(*tiny_llama.finetune(2, *tiny_llama.POOL, *offers["host"]), prelude=preludes["host"])
     started.append(hosting)
     invitation = until(hosting, "invitation")["invitation"]
@@ -157,7 +160,8 @@ assert waiting.is_alive()
 
 def test_doctor_trains_and_its_report_names_nothing_personal(tmp_path: Path) -> None:
     smaller = f"from shoal.analysis.doctor import training; training.SIZES |= {SMALL}; training.STEPS = 4"
-    ran = shoal(tmp_path, "doctor", "--train", "--json", prelude=smaller, STAND_IN_WRONG="16_bits")
+    prelude = f"{smaller}\nfrom gpu import spare_servers; spare_servers.for_doctor()"
+    ran = shoal(tmp_path, "doctor", "--train", "--json", prelude=prelude, STAND_IN_WRONG="16_bits")
     findings = [json.loads(line) for line in ran.stdout.splitlines()]
     states = {(finding["check"], finding["state"]) for finding in findings}
     assert {("versions", "ok"), ("training", "ok"), ("training", "warn"), ("losses", "ok")} <= states, ran

@@ -34,12 +34,14 @@ model.args = { vocab = 256, layers = 2, width = 64, heads = 2 }
 data = { source = "files", files = ["text.txt"], sequence = 16, tokenizer = "bytes" }
 batch = { size = 4, micro = 2 }
 optimizer = { lr = 3e-3, clip = 1.0 }
-run = { steps = 4, eval_batches = 1, threads = 1, sample = 4 }
+run = { steps = 4, eval_batches = 1, threads = 1, sample = 2 }
 """
 INSTALL = "from gpu import stand_in; stand_in.install()"
 LLAMA = 'model={pretrained="llama", adapt={name="lora", frozen="nf4"}}'
 FLOAT32 = 'run.precision="float32"'
 PIPELINE = 'plan.name="even"'
+SHORT = "run.steps=2"
+SHALLOW = "model.args.layers=1"
 
 
 @pytest.fixture(autouse=True)
@@ -47,19 +49,21 @@ def _all_devices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SHOAL_DEVICE", raising=False)
 
 
+def save_llama(home: Path, layers: int) -> None:
+    """Narrow heads keep the self-test's miniature small, which is multiplied in tiny tiles."""
+    model: Any = miniature("llama", vocab=256, num_hidden_layers=layers, intermediate_size=128)
+    model.save_pretrained(home / "llama")
+
+
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
-    model: Any = miniature("llama", vocab=256, hidden_size=128, intermediate_size=256)
-    model.save_pretrained(tmp_path / "llama")
     (tmp_path / "text.txt").write_text("".join(f"line {n}: {n * n % 97} fish in a shoal\n" for n in range(200)))
     (tmp_path / "job.toml").write_text(JOB)
     return tmp_path
 
 
 def shoal(home: Path, *words: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Run a command. What the launcher imports before it forks, the workers need not import."""
-    imports = "import peft, transformers.models.llama.modeling_llama" if LLAMA in words else ""
-    program = f"{imports}\n{INSTALL}\nfrom shoal.cli.main import main; main()"
+    program = f"{INSTALL}\nfrom shoal.cli.main import main; main()"
     return forks.run(
         [sys.executable, "-c", program, *words], cwd=home, environment=os.environ | environment, timeout=400
     )
@@ -86,14 +90,14 @@ def on_cpus(home: Path, settings: Sequence[str]) -> float:
 
 
 JOBS = {
-    "window in a pipeline": (PIPELINE, 'memory={name="window", activations="0 B"}', 'compress.name="int8"'),
+    "window in a pipeline": (PIPELINE, 'memory={name="window", activations="0 B"}', 'compress.name="int8"', SHORT),
     "Llama in stages": (LLAMA, FLOAT32, PIPELINE, 'plan.execution="modules"'),
     "captured Llama": (LLAMA, FLOAT32, PIPELINE, 'plan.execution="graph"', "plan.recompute=true"),
-    "frozen weights in a window": (LLAMA, FLOAT32, 'memory.name="window"'),
+    "frozen weights in a window": (LLAMA, FLOAT32, 'memory.name="window"', SHORT),
     "top-k gossip": ('mixing={name="choco", topology="ring", codec="top-k/0.1"}',),
     "merged deltas": ('mixing={name="decoupled-diloco", period=2, overlap=1}',),
     "power-sgd": ('mixing.name="power-sgd"',),
-    "lossy codec and offload": ('mixing={name="diloco", period=2, codec="int4"}', 'memory.name="offload"'),
+    "lossy codec and offload": ('mixing={name="diloco", period=2, codec="int4"}', 'memory.name="offload"', SHALLOW),
     "zero": ('mixing.name="zero"',),
     "zero-one-adam": ('mixing.name="zero-one-adam"', 'optimizer={name="adamw", lr=1e-3, eps=1e-2}'),
     "zero-bubble": (PIPELINE, 'plan.schedule="zero-bubble"'),
@@ -104,10 +108,13 @@ JOBS = {
 def test_a_job_has_the_loss_of_cpus(home: Path, kind: str) -> None:
     """A quantiser may round a value the other way, and decoupled DiLoCo merges what has arrived in time."""
     tolerance = {"window in a pipeline": 2e-3, "lossy codec and offload": 2e-3, "merged deltas": 0.1}.get(kind, 1e-4)
+    if LLAMA in JOBS[kind]:
+        save_llama(home, layers=2)
     assert train(home, JOBS[kind]) == pytest.approx(on_cpus(home, JOBS[kind]), abs=tolerance)
 
 
 def test_lora_on_nf4_resumes_in_float16_which_a_gpu_without_bfloat16_gets(home: Path) -> None:
+    save_llama(home, layers=1)
     settings = (LLAMA, 'schedule={name="constant", warmup=0}')
     train(home, settings, "--steps", "2", STAND_IN_BFLOAT16="0")
     assert load(home / "runs/job/1/job.toml").run.precision == "auto"
@@ -120,7 +127,7 @@ def test_lora_on_nf4_resumes_in_float16_which_a_gpu_without_bfloat16_gets(home: 
 def test_a_cpu_joins_a_host_that_trains_on_the_device(
     node_a: Machine, machines: Callable[[str], Machine], started: list[forks.Program]
 ) -> None:
-    settings = ('mixing.name="all-reduce"', "run.log_every=5", 'run.peer_deadline="30 s"')
+    settings = ('mixing.name="all-reduce"', "run.log_every=2", 'run.peer_deadline="30 s"')
     sets = [word for setting in settings for word in ("--set", setting)]
     started.append(hosting := node_a.start("host", "job.toml", "--name", "gpu", "--json", *sets, prelude=INSTALL))
     invitation = until(hosting, "invitation")["invitation"]
@@ -189,7 +196,7 @@ print(about_me(find_device(None, 0)).kind)
     assert kind == "standin"
 
 
-@pytest.mark.parametrize("command", some(["plan job.toml --measure", "probe --out cluster.toml"], 1))
+@pytest.mark.parametrize("command", some([f"plan job.toml --measure --set {SHALLOW}", "probe --out cluster.toml"], 1))
 def test_the_device_can_be_measured(home: Path, command: str) -> None:
     ran = shoal(home, *command.split())
     assert ran.returncode == 0, ran.stderr
