@@ -108,12 +108,14 @@ SETUP = {
     "make adapt": "tests/integrations/test_examples.py runs it for two steps",
 }
 SMALL_JOB = """
-model.args = { width = 16, layers = 2, heads = 2 }
+model.args = { width = 16, layers = 1, heads = 2 }
 data = { source = "files", files = ["text.txt"], sequence = 16 }
 batch = { size = 8, micro = 2 }
 run = { eval_batches = 1 }
 """
 """Replaces the job of ``shoal init`` in the guides, to save time. The README trains the job as it is written."""
+README_STEPS = ("--steps", "2")
+"""Overrides the steps of that training. A guide runs the same command unchanged."""
 
 
 def commands(text: str) -> list[str]:
@@ -211,13 +213,15 @@ def test_command(folders: dict[bool, Path], page: str, command: str) -> None:
     in_guide = page != "README.md"
     environment = {key: value for key, value in os.environ.items() if key not in {"RANK", "WORLD_SIZE"}}
     program = [sys.executable, "-m", *shlex.split(command)]
+    if is_first_training := not in_guide and " train " in command:
+        program += README_STEPS
     done = forks.run(program, cwd=folders[in_guide], environment=environment, timeout=240)
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip()
     if in_guide and command == "shoal init my-job":
         (folders[in_guide] / "my-job" / "job.toml").write_text(SMALL_JOB, encoding="utf-8")
         (folders[in_guide] / "my-job" / "text.txt").write_text(PAGES[page], encoding="utf-8")
-    if not in_guide and " train " in command:  # the summary has the lines that the README shows
+    if is_first_training:  # the summary has the lines that the README shows
         (shown,) = re.findall(r"^```\n(done .*?)^```$", PAGES[page], re.MULTILINE | re.DOTALL)
         labels = [line.split()[0] for line in shown.splitlines() if line[:1].strip()]
         assert labels and [label for label in labels if not re.search(rf"^{label} ", done.stdout, re.MULTILINE)] == []

@@ -38,6 +38,9 @@ def names_private_api(text: str) -> bool:
 
 def private_uses(source: str | bytes) -> Iterator[tuple[int, str]]:
     """Line and name of each use. Attributes that the file's own classes define are not torch's."""
+    text = source.decode() if isinstance(source, bytes) else source
+    if not {"torch", "aten", *private_attributes()} & {*re.findall(r"\w+", text)}:  # parsing takes much longer
+        return
     nodes = [*ast.walk(ast.parse(source))]
     from_torch, own = (
         {"aten"},
