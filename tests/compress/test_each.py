@@ -210,7 +210,7 @@ def test_the_mean_of_the_largest_numbers_does_not_overflow() -> None:
 def chosen(values: list[float], k: int) -> list[int]:
     """Sort by magnitude, then index; NaN counts as infinite."""
     size = [math.inf if math.isnan(v) else abs(v) for v in values]
-    return sorted(sorted(range(len(values)), key=lambda i: (-size[i], i))[:k])
+    return sorted(sorted(range(len(values)), key=size.__getitem__, reverse=True)[:k])  # the sort is stable
 
 
 def test_top_k_is_by_magnitude() -> None:

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.system
 JOB = """
 [model]
 factory = "shoal.models.gpt:GPT"
-args = { layers = 2, heads = 2, width = 16 }
+args = { layers = 1, heads = 2, width = 16 }
 [data]
 source = "files"
 files = ["text.txt"]

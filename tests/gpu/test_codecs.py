@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pkgutil
+from functools import cache
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -20,10 +22,14 @@ EVERY = [*NAMES, "low-rank/4"]
 SIZES = [1, 9, 257, 20_000]
 
 
+@cache
+def codec_modules() -> list[ModuleType]:
+    return [import_module(found.name) for found in pkgutil.iter_modules(compress.__path__, "shoal.compress.")]
+
+
 def patch(monkeypatch: pytest.MonkeyPatch, name: str, value: Any) -> None:
     """In every module of codecs that has it."""
-    for found in pkgutil.iter_modules(compress.__path__, "shoal.compress."):
-        module = import_module(found.name)
+    for module in codec_modules():
         if hasattr(module, name):
             monkeypatch.setattr(module, name, value)
 

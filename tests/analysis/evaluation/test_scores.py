@@ -4,14 +4,14 @@ from decimal import Decimal
 
 import numpy as np
 import pytest
-from scipy import stats
-from sklearn import metrics as reference
 
 from shoal.analysis.evaluation import metrics
 
 
 @pytest.mark.parametrize(("seed", "classes", "count"), [(0, 2, 40), (1, 5, 12), (2, 30, 50), (3, 3, 1)])
 def test_class_metrics_equal_those_of_scikit_learn(seed, classes, count):
+    from sklearn import metrics as reference
+
     generator = np.random.default_rng(seed)
     labels = generator.integers(classes, size=count)
     predicted = np.where(generator.random(count) < 0.6, labels, generator.integers(classes, size=count))
@@ -26,6 +26,8 @@ def test_class_metrics_equal_those_of_scikit_learn(seed, classes, count):
 
 @pytest.mark.parametrize(("hits", "count"), [(0, 10), (10, 10), (37, 200)])
 def test_the_interval_of_a_share_is_wilsons(hits, count):
+    from scipy import stats
+
     score = metrics.mean_score([1] * hits + [0] * (count - hits))
     assert (score.low, score.high) == pytest.approx(stats.binomtest(hits, count).proportion_ci(method="wilson"))
 
@@ -53,6 +55,8 @@ def test_final_number(text, number):
 
 
 def test_token_f1_equals_scikit_learns_on_distinct_words_and_counts_repeats():
+    from sklearn import metrics as reference
+
     wanted = reference.f1_score([1, 1, 1, 0, 0], [1, 1, 0, 1, 1])
     assert metrics.token_f1("Cod, eel; oak elm!", "eel cod herring") == pytest.approx(wanted)
     assert metrics.token_f1("cod cod cod", "cod") == 0.5

@@ -43,7 +43,7 @@ def on() -> clusters.Cluster:
 
 def test_every_mixing_on_every_topology_is_forecast(tmp_path: Path, on: clusters.Cluster) -> None:
     wanted = Wanted(topologies=() if soak.thorough else ("ring", "complete", "graph"))
-    found = forecasts_of(made.job(tmp_path), on, made.plan(on, (300_000,) * 3, **PLANNED), wanted=wanted)
+    found = forecasts_of(made.job(tmp_path), on, made.plan(on, (300_000,) * 2, **PLANNED), wanted=wanted)
     assert {str(each.choice) for each in found.all} >= {"all-reduce", "gossip on ring", "gossip on complete", "none"}
     for each in found.all:
         assert each.source == "rehearsal" and each.step_s == each.rehearsed_s

@@ -6,6 +6,7 @@ import os
 
 import pytest
 
+import forks
 from shoal import cluster as clusters
 from shoal.analysis.probe import Progress, Settings, as_text, measure, to_cluster
 from shoal.analysis.probe.measure import Spec
@@ -48,6 +49,7 @@ def test_a_peer_that_cannot_start_is_named() -> None:
             ["a", "b"],
             wrap=lambda peer: ["sh", "-c", "echo no such host >&2; exit 7", "sh"] if peer == "b" else [],
             settings=SMALL,
+            server=forks.server(),
         )
     assert caught.value.exit_status == 3
 

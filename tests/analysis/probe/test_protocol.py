@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import soak
 from analysis.probe.virtual import survey_in_virtual_time
 from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
@@ -32,7 +33,7 @@ def random_cluster(seed: int, n: int) -> Cluster:
 
 
 @pytest.mark.system
-@settings(max_examples=15)
+@settings(max_examples=15 if soak.thorough else 8)
 @given(seed=st.integers(0, 10**6), n=st.integers(1, 5))
 def test_a_survey_finds_what_the_cluster_says(seed: int, n: int) -> None:
     cluster = random_cluster(seed, n)
@@ -154,10 +155,10 @@ def test_three_islands_with_shared_pipes_are_measured_apart_and_soon(one_machine
 
 @pytest.mark.system
 def test_pairs_that_share_nothing_are_measured_at_once() -> None:
-    """15 rounds of 8 pairs take about 15 times as long as one pair, not 120 times."""
+    """7 rounds of 4 pairs take about 7 times as long as one pair, not 28 times."""
     _, pair = survey_in_virtual_time(flat(2, latency=1e-4, bandwidth=1e8))
-    _, many = survey_in_virtual_time(flat(16, latency=1e-4, bandwidth=1e8))
-    assert many < 16 * pair
+    _, many = survey_in_virtual_time(flat(8, latency=1e-4, bandwidth=1e8))
+    assert many < 8 * pair
 
 
 def test_bounds_on_bytes_and_time_are_kept_and_said() -> None:

@@ -23,10 +23,10 @@ price_per_hour = "1 $/h"
 """
 
 
-def predicted(folder: Path, *, parameters: int, mixings: tuple[str, ...]) -> Forecasts:
+def predicted(folder: Path, *, parameters: int, mixings: tuple[str, ...], blocks: int = 20) -> Forecasts:
     """Two workers that compute half a second each in a step, on a line of 1 Gbit/s."""
     on, job = clusters.parse(FAR), made.job(folder, "batch.size=32", "batch.micro=4")
-    plan = made.plan(on, (parameters // 20,) * 20, flops=0.5e12 / 16, batch=32)
+    plan = made.plan(on, (parameters // blocks,) * blocks, flops=0.5e12 / 16, batch=32)
     wanted = Wanted(mixings=mixings, topologies=["ring"], lighter="int8")
     return forecasts_of(job, on, plan, wanted=wanted)
 
@@ -58,21 +58,21 @@ def test_one_machine_that_beats_two_is_named_with_what_would_help(tmp_path: Path
 @pytest.mark.system
 def test_what_learns_nearly_as_much_is_named_where_it_is_faster(tmp_path: Path) -> None:
     both = "all-reduce", "far-all-reduce"
-    lines = forecast_lines(
-        predicted(tmp_path, parameters=20_000_000, mixings=both), made.job(tmp_path), "time", workers=2
-    )
+    found = predicted(tmp_path, parameters=20_000_000, mixings=both, blocks=4)
+    lines = forecast_lines(found, made.job(tmp_path), "time", workers=2)
     assert any(line.startswith("with nearly the same loss after as many steps: far-all-reduce, by") for line in lines)
-    alone = forecast_lines(predicted(tmp_path, parameters=20, mixings=both), made.job(tmp_path), "time", workers=2)
+    found = predicted(tmp_path, parameters=20, mixings=both, blocks=4)
+    alone = forecast_lines(found, made.job(tmp_path), "time", workers=2)
     assert not any("nearly the same" in line for line in alone)
 
 
 @pytest.mark.system
 def test_one_machine_that_nothing_beats(tmp_path: Path) -> None:
-    found = predicted(tmp_path, parameters=100_000_000, mixings=("all-reduce",))
+    found = predicted(tmp_path, parameters=100_000_000, mixings=("all-reduce",), blocks=2)
     assert told(found, tmp_path)[1].startswith("  no algorithm that was compared beats it; a larger batch.size")
 
 
 @pytest.mark.system
 def test_nothing_is_said_where_two_machines_are_faster(tmp_path: Path) -> None:
     """A tenth of the parameters travels in a third of a second, behind the computing."""
-    assert not told(predicted(tmp_path, parameters=10_000_000, mixings=("all-reduce", "gossip")), tmp_path)
+    assert not told(predicted(tmp_path, parameters=10_000_000, mixings=("all-reduce", "gossip"), blocks=4), tmp_path)

@@ -74,13 +74,13 @@ def residual() -> Made:
     return Residual(), losses.classification, lambda n: (torch.randn(n, 1, 6, 6), torch.randint(0, 3, (n,)))
 
 
-def gpt(dropout: float = 0.0) -> Made:
+def gpt(dropout: float = 0.0, layers: int = 2) -> Made:
     def batch(n: int) -> tuple[Tensor, Tensor]:
         targets = torch.randint(0, 30, (n, 6))
         targets[0, :2] = losses.IGNORE
         return torch.randint(0, 30, (n, 6)), targets
 
-    return GPT(vocab=30, sequence=6, layers=2, width=8, heads=2, dropout=dropout), losses.next_token, batch
+    return GPT(vocab=30, sequence=6, layers=layers, width=8, heads=2, dropout=dropout), losses.next_token, batch
 
 
 MODELS: dict[str, Callable[[], Made]] = {"mlp": mlp, "odd": odd, "residual": residual, "gpt": gpt}

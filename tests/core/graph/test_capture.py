@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from core.graph.models import MODELS, Branching, Looping, gpt, mlp, odd
+from core.graph.models import MODELS, Branching, Looping, gpt
 from shoal.core import costs
 from shoal.core.graph import OpGraph
 from shoal.core.graph.operators.capture import capture
@@ -51,8 +51,7 @@ def test_every_operator_is_in_one_layer_and_every_cut_is_valid(name: str) -> Non
 
 
 def test_values_without_a_gradient_are_marked() -> None:
-    model, loss, batch = odd()
-    graph = capture(model, loss, batch(3)).graph
+    graph = graph_of("odd")
     frozen = next(op for op in graph.ops if "frozen.weight" in op.parameters)
     assert not frozen.value.gradient and frozen.trainable_numel == 0 and frozen.parameter_numel == 42
     assert graph.by_name[graph.loss].value.gradient
@@ -61,8 +60,7 @@ def test_values_without_a_gradient_are_marked() -> None:
 
 @pytest.mark.smoke
 def test_flops_and_saved_bytes_match_closed_forms() -> None:
-    model, loss, batch = mlp()
-    graph = capture(model, loss, batch(3)).graph
+    graph = graph_of("mlp")
     linears = [op for op in graph.ops if op.target == "aten.linear.default"]
     assert [op.forward_flops for op in linears] == [2 * 6 * 8, 2 * 8 * 8, 2 * 8 * 2]
     assert [op.backward_flops for op in linears] == [2 * 6 * 8, 4 * 8 * 8, 4 * 8 * 2]  # the batch needs no gradient
@@ -75,7 +73,7 @@ def test_flops_and_saved_bytes_match_closed_forms() -> None:
 @pytest.mark.parametrize("name", ["gpt", "residual"])
 def test_flops_are_those_of_a_real_pass(name: str) -> None:
     model, loss, batch = MODELS[name]()
-    graph = capture(model, loss, batch(3)).graph
+    graph = graph_of(name)
     real = costs.profile(model, loss, batch(3))
     assert sum(op.forward_flops for op in graph.ops) == pytest.approx(real.forward_flops, rel=1e-6)
     assert sum(op.backward_flops for op in graph.ops) == pytest.approx(real.backward_flops, rel=0.1)

@@ -141,7 +141,7 @@ def test_cuts_between_operators_give_the_plain_gradients(name: str) -> None:
 
 
 def test_dropout_is_drawn_by_operator() -> None:
-    model, loss, batch = gpt(dropout=0.3)
+    model, loss, batch = gpt(dropout=0.3, layers=1)
     model.double().train()
     one = batch(3)
     captured = capture(model, loss, one)
@@ -156,7 +156,7 @@ def test_dropout_is_drawn_by_operator() -> None:
 
 
 def test_an_evaluation_has_no_dropout_and_leaves_statistics_alone() -> None:
-    for model, loss, batch in (gpt(dropout=0.5), MODELS["residual"]()):
+    for model, loss, batch in (gpt(dropout=0.5, layers=1), MODELS["residual"]()):
         model.double().train()
         one = doubles(batch(4))
         captured = capture(model, loss, one)

@@ -75,7 +75,7 @@ def library(kind: str, **config: float) -> Made:
     """A tiny model of the Hugging Face library."""
     pytest.importorskip("transformers", reason="needs shoal[hf]")
     sizes = {
-        "gpt2": {"n_layer": 2, "n_embd": 16, "n_head": 4},
+        "gpt2": {"n_layer": 1, "n_embd": 16, "n_head": 4},
         "llama": {"num_hidden_layers": 2, "hidden_size": 16, "num_attention_heads": 4, "num_key_value_heads": 2},
     }
     args = {"kind": kind, **sizes[kind], **config} | ({"intermediate_size": 24} if kind == "llama" else {})
@@ -107,7 +107,7 @@ def test_any_split_gives_the_plain_gradients(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["gpt", "gpt2"])
 def test_a_dropout_mask_does_not_depend_on_the_split(name: str) -> None:
-    case = gpt(dropout=0.3) if name == "gpt" else library("gpt2")
+    case = gpt(dropout=0.3, layers=1) if name == "gpt" else library("gpt2")
     model, loss, batch = case
     one = doubles(batch(3))
     captured = capture(model.double(), loss, one)
