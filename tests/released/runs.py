@@ -70,6 +70,7 @@ def start_quickly() -> None:
     last_step = Recording.last_step.fget
     Recording.last_step = property(lambda recording: min(last_step(recording), LAST_REPLAYED))
     forks.preload_everything()
+    forks.start = lambda: None  # this process stays offline, so its server can wait until it is needed
     servers = _fork_servers() if sys.platform == "linux" else []
     forks.ForkServer.start = lambda *_: servers.pop() if servers else forks.server()
 
