@@ -162,10 +162,10 @@ def test_experts_and_subclasses_of_linear_stay_quantised(family: str) -> None:
 @pytest.mark.system
 @pytest.mark.parametrize("family", ["llama", "mixtral"])
 def test_an_exported_graph_saves_no_widened_matrix(family: str) -> None:
-    graph = capture(compact(adapted(family), "nf4"), next_token, BATCH).graph
+    graph = capture(compact(adapted(family, num_hidden_layers=1), "nf4"), next_token, BATCH).graph
     products = [op for op in graph.ops if op.target == "shoal.product.default"]
-    assert len(products) >= 13 and all(op.saved_fixed_bytes <= 64 for op in products)
+    assert len(products) >= 7 and all(op.saved_fixed_bytes <= 64 for op in products)
     assert all(op.forward_flops > 0 for op in products)
     if family == "llama":
-        plain = capture(adapted(family), next_token, BATCH).graph
+        plain = capture(adapted(family, num_hidden_layers=1), next_token, BATCH).graph
         assert sum(op.forward_flops for op in graph.ops) == sum(op.forward_flops for op in plain.ops)

@@ -225,7 +225,7 @@ def test_keys_are_repeated_where_no_fused_kernel_shares_them(monkeypatch: pytest
 
 @pytest.mark.system
 def test_the_exported_graph_is_the_plain_one() -> None:
-    plain = adapted("llama")
+    plain = adapted("llama", num_hidden_layers=1)
     assert (
         capture(leaner(plain), next_token, PACKED).graph.digest() == capture(plain, next_token, PACKED).graph.digest()
     )

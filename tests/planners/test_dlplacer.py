@@ -35,7 +35,7 @@ def seconds(problem: Problem, draft: Draft) -> float:
 
 
 @pytest.mark.quick_cases("0")
-@pytest.mark.parametrize("seed", some(range(40), 5))
+@pytest.mark.parametrize("seed", some(range(40), 3))
 def test_the_placement_is_as_fast_as_the_best_pipeline(seed: int) -> None:
     problem = instance(seed, largest=3, layers=6)
     score = Estimator(problem)

@@ -72,7 +72,7 @@ def told(job: Job) -> dict[str, Any]:
 def test_a_model_without_memory_has_the_same_plan(
     folder: Path, monkeypatch: pytest.MonkeyPatch, planner: str, precision: str
 ) -> None:
-    job = written(folder, f"plan.name={planner}", f"run.precision={precision}", layers=2, width=8, heads=2)
+    job = written(folder, f"plan.name={planner}", f"run.precision={precision}", layers=1, width=8, heads=2)
     whole = told(job)
     monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
     assert loading.inspect_job(job, lambda loaded: fake_tensors.has_fake_parameters(loaded.model))

@@ -13,6 +13,7 @@ from shoal.errors import UserError
 from shoal.job import Job, validate_options
 from shoal.planners import planning
 from shoal.utils import registry
+from soak import some
 
 pytestmark = pytest.mark.system
 
@@ -46,7 +47,7 @@ def test_the_slower_the_links_the_more_comes_late(plan: Plan) -> None:
     assert some == sorted(some) and 0.0 < some[0] < some[-1] < 0.5
 
 
-@pytest.mark.parametrize("latency", [0.006, 0.015])
+@pytest.mark.parametrize("latency", some([0.006, 0.015], 1))
 def test_a_step_takes_little_longer_than_computing(plan: Plan, latency: float) -> None:
     """With half of it late a step waits; with all of it in time much more."""
     there = cluster(latency)

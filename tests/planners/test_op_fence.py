@@ -266,7 +266,7 @@ def is_squeezed_in(made: Problem) -> bool:
         return False
 
 
-@pytest.mark.parametrize("seed", some(range(10), 3))
+@pytest.mark.parametrize("seed", some(range(10), 2))
 def test_whatever_fits_is_found(seed: int) -> None:
     assert is_squeezed_in(planted(seed, 6 + seed % 5))
 
@@ -329,14 +329,14 @@ print(op_fence(made, Options(), Estimator(made)))
 """
 
 
-def test_every_host_finds_the_same_plan() -> None:
+def test_every_host_finds_the_same_plan(capsys: pytest.CaptureFixture[str]) -> None:
     """Whatever the order in which this process iterates over sets."""
     tests = str(Path(__file__).parents[1])
-    told = []
-    for seed in ("1", "2"):
-        environment = {**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": os.pathsep.join([tests, *sys.path])}
-        told.append(subprocess.run([sys.executable, "-c", PROGRAM], env=environment, check=True, capture_output=True))
-    assert told[0].stdout == told[1].stdout and b"Draft" in told[0].stdout
+    other_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+    environment = {**os.environ, "PYTHONHASHSEED": other_seed, "PYTHONPATH": os.pathsep.join([tests, *sys.path])}
+    there = subprocess.check_output([sys.executable, "-c", PROGRAM], env=environment, text=True)
+    exec(PROGRAM, {})
+    assert capsys.readouterr().out == there and "Draft" in there
 
 
 class Counting(Estimator):

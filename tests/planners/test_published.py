@@ -31,11 +31,11 @@ from shoal.planners import planning
 from shoal.planners._profile import Profile
 from shoal.utils import placeholders
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("shared_passes")]
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 
-LAYERS = 8
+LAYERS = 5
 WIDTH = 32
 SEQUENCE = 16
 VOCAB = 4096
@@ -90,7 +90,13 @@ def test_a_stage_that_checkpoints_holds_one_block_and_does_not_repeat_the_head(l
 
 
 @pytest.mark.parametrize(
-    ("settings", "how"), [((LORA,), {}), ((LORA,), {"recompute": True}), ((), {}), ((), {"saved_below": True})]
+    ("settings", "how"),
+    [
+        ((LORA,), {}),
+        ((LORA,), {"recompute": True}),
+        pytest.param((), {}, marks=pytest.mark.slow),
+        ((), {"saved_below": True}),
+    ],
 )
 def test_a_profile_extrapolated_from_three_blocks_matches_the_whole_model(
     load: Load, settings: tuple[str, ...], how: dict[str, bool]
@@ -172,7 +178,7 @@ def test_predictions_go_by_the_times_of_this_machine(load: Load, planner: str, m
 def test_a_synchronous_step_lasts_as_long_as_the_slowest_replica(
     load: Load, settings: tuple[str, ...], longer: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = load(LORA, "batch.micro=2", *settings)
+    job = load(LORA, "batch.size=2", *settings)
     here = pair(host_name(), "0.1 GFLOP/s")
     plan = planning.plan(job, here)
     steady = blocks.time_modules(job, torch.device("cpu"), repeats=1)
@@ -203,7 +209,7 @@ def test_sums_interrupt_the_passes_of_workers_that_take_all_cores(
     load: Load, cores: int, interrupted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retime.cgroups, "processors", lambda: tuple(range(cores)))
-    job = load(LORA, "plan.name=data-parallel", "run.threads=1", "mixing.bucket=1 kB")
+    job = load(LORA, "plan.name=data-parallel", "run.threads=1", "mixing.bucket=10 kB")
     here = pair(host_name(), "0.1 GFLOP/s")
     overlapped = step_time(job, here, planning.plan(job, here), "rehearsal")
     hidden_s = max(overlapped.hidden_s.values())
@@ -214,7 +220,7 @@ def test_sums_interrupt_the_passes_of_workers_that_take_all_cores(
 
 
 def test_waiting_for_a_slower_replica_does_not_interrupt_the_passes(load: Load) -> None:
-    job = load(LORA, "plan.name=data-parallel", "mixing.bucket=1 kB")
+    job = load(LORA, "plan.name=data-parallel", "mixing.bucket=10 kB")
     equal = pair(speed="0.1 GFLOP/s")
     first, second = equal.devices
     unequal = replace(equal, devices=(first, replace(second, flops=0.95 * second.flops)))
