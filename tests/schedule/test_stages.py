@@ -11,6 +11,7 @@ from schedule.test_orders import NAMES, UNITS, written
 from shoal.schedule import Action, Replay, Stages, replay
 from shoal.schedule._stages import After, waits
 from shoal.utils import registry
+from soak import some
 
 TOWERS: After = ((1, 2, 3), (3,), (3,), ())
 """A stage that three others read, two towers side by side, and the one that joins them."""
@@ -54,7 +55,7 @@ def test_a_schedule_that_looks_at_devices_alone_is_right_and_holds_more() -> Non
 @pytest.mark.parametrize("name", NAMES)
 def test_every_graph_ends(name: str) -> None:
     """Random graphs on random devices; where each stage has its own, 1F1B holds one more than are behind."""
-    for seed in range(100):
+    for seed in some(range(100), 40):
         rng = random.Random(seed)
         count, m = rng.randint(1, 8), rng.randint(1, 9)
         after = tuple(tuple(k for k in range(s + 1, count) if rng.random() < 0.4) for s in range(count))

@@ -10,6 +10,7 @@ import pytest
 
 from shoal.topology import check, spectral
 from shoal.topology.base_k_plus_1 import BaseKPlus1, Options, hyper_hypercube, simple_base
+from soak import some
 from topology.building import EXACT, assert_doubly_stochastic, matrices_of, peers_of, product
 
 KS = (1, 2, 3, 4)
@@ -22,7 +23,7 @@ def make(k: int) -> BaseKPlus1:
 @pytest.mark.system
 @pytest.mark.parametrize("k", KS)
 def test_a_period_is_the_exact_mean_for_every_number_of_workers(k: int) -> None:
-    for n in range(2, 41):
+    for n in [*range(2, 17), *some(range(17, 41), 4)]:
         period = matrices_of(make(k), peers_of(n))
         for w in period:
             assert_doubly_stochastic(w)

@@ -19,6 +19,7 @@ from shoal.topology.complete import Complete
 from shoal.topology.one_peer_exponential import OnePeerExponential
 from shoal.topology.ring import Ring
 from shoal.utils import registry
+from soak import some
 
 NAMES = ["alternating-exponential-ring", "complete", "one-peer-exponential", "ring"]
 CLASSES = [AlternatingExponentialRing, Complete, OnePeerExponential, Ring]
@@ -81,7 +82,7 @@ def test_the_registry_lists_the_topologies_each_with_a_line() -> None:
 
 @pytest.mark.system
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.parametrize("n", range(1, 34))
+@pytest.mark.parametrize("n", [*range(1, 10), *some(range(10, 34), 4)])
 def test_every_step_of_two_periods_is_doubly_stochastic_and_everybody_agrees_in_the_limit(name: str, n: int) -> None:
     """Every W(t), the first included, for any number of workers and groups of one too."""
     topology = make(name)

@@ -31,7 +31,7 @@ def prepared(tmp_path: Path) -> Callable[..., Prepared]:
         held_out = 0.2
         [batch]
         size = 8
-        micro = 2
+        micro = 4
         [run]
         steps = 6
         log_every = 2

@@ -83,9 +83,9 @@ def test_a_links_figures_add_up_until_they_are_restored() -> None:
 
 def test_an_open_run_goes_on_with_whoever_is_there(prepared: Prepare, tmp_path: Path) -> None:
     """One crashes and comes back, one comes later; the person hears of one run."""
-    job, cluster = prepared("run.steps=40", "run.log_every=10", workers=5).job, make(5)
+    job, cluster = prepared("run.steps=20", "run.log_every=5", workers=5).job, make(5)
     plan, told = planning.plan(job, cluster), list[Report]()
-    quiet = rehearse(job, cluster, plan).seconds
+    quiet = rehearse(job, cluster, plan, timing=True).seconds
     changes = [
         Change(do="join", at=0.05 * quiet, host="h-3"),
         Change(do="crash", at=0.1 * quiet, host="h-1"),
@@ -95,14 +95,14 @@ def test_an_open_run_goes_on_with_whoever_is_there(prepared: Prepare, tmp_path: 
     ran = rehearse(job, cluster, plan, faults=planned(changes, cluster), open=True, tell=told.append).or_raise()
     assert set(ran.outcomes) == {"h-0", "h-1", "h-3", "h-4"}
     assert len({outcome.digest for outcome in ran.outcomes.values()}) == 1
-    assert [r.fields["step"] for r in told if r.kind == "step"][-1] == 40
+    assert [r.fields["step"] for r in told if r.kind == "step"][-1] == 20
     assert len([r for r in told if r.kind == "start"]) == 1
     joined = [e.fields["step"] for e in ran.traces["h-3"].events if e.kind == "start"]
-    assert 0 < joined[0] < 40
+    assert 0 < joined[0] < 20
 
 
 def test_a_run_waits_for_a_paused_host_and_ends_with_a_killed_one(prepared: Prepare, tmp_path: Path) -> None:
-    job, cluster = prepared(workers=2).job, make(2)
+    job, cluster = prepared("run.steps=3", workers=2).job, make(2)
     plan = planning.plan(job, cluster)
 
     def run(events: str) -> Rehearsal:

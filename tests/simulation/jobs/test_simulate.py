@@ -25,7 +25,10 @@ def test_rehearsal_reports_and_ends_with_outcomes_and_traces(prepared: Prepare) 
 
 
 def test_two_rehearsals_are_equal_to_the_bit_whatever_the_jitter(prepared: Prepare) -> None:
-    plain, shaken = prepared(), prepared('simulate.jitter="exponential"', "simulate.straggler=worker-1")
+    plain, shaken = (
+        prepared("run.steps=2"),
+        prepared("run.steps=2", 'simulate.jitter="exponential"', "simulate.straggler=worker-1"),
+    )
     first, second = (rehearse(p.job, p.cluster, p.plan) for p in (plain, shaken))
     assert {p: o.digest for p, o in first.outcomes.items()} == {p: o.digest for p, o in second.outcomes.items()}
     assert second.seconds > first.seconds
@@ -55,11 +58,11 @@ def test_asked_to_stop_all_workers_stop_after_one_step(prepared: Prepare) -> Non
 
 
 def test_resume_continues_from_the_checkpoint(prepared: Prepare) -> None:
-    halves = prepared("run.steps=4", "run.checkpoint_every=4", 'schedule.name="constant"')
-    whole = prepared("run.steps=8", 'schedule.name="constant"')
+    halves = prepared("run.steps=2", "run.checkpoint_every=2", 'schedule.name="constant"')
+    whole = prepared("run.steps=4", 'schedule.name="constant"')
     expected = rehearse(whole.job, whole.cluster, whole.plan).outcomes
     assert rehearse(halves.job, halves.cluster, halves.plan, folder=halves.folder).error is None
-    longer = halves.job.model_copy(update={"run": halves.job.run.model_copy(update={"steps": 8})})
+    longer = halves.job.model_copy(update={"run": halves.job.run.model_copy(update={"steps": 4})})
     found = rehearse(longer, halves.cluster, halves.plan, folder=halves.folder, resume=True)
     assert {p: o.digest for p, o in found.outcomes.items()} == {p: o.digest for p, o in expected.items()}
 

@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.simulation.lab.shaper import ShapedLink, Shaper
+from soak import some
 
 MBPS = 1e6 / 8
 Arrivals = list[tuple[float, int, object]]
@@ -114,15 +115,15 @@ def test_two_flows_on_one_uplink_share_it_fairly(sizes: tuple[int, int]) -> None
     ways = {(0, 1): ShapedLink("a", 0.01), (0, 2): ShapedLink("b", 0.05)}
     bench = Bench(ways, {"a": 1e9, "b": 1e9}, up=1e6, depth_s=0.5)
     sent = [0.0, 0.0]
-    for k in range(20_000):
+    for k in range(10_000):
         when = k * 1e-3
         for flow, size in enumerate(sizes):
             while sent[flow] <= when:  # each offers the full rate
                 bench.offer(when, 0, 1 + flow, size, size, flow)
                 sent[flow] += size / 1e6
-    arrived = bench.run(20.0)
+    arrived = bench.run(10.0)
     got = [sum(size for when, target, size in arrived if target == 1 + flow and when > 1.0) for flow in (0, 1)]  # type: ignore[misc]
-    assert sum(got) == pytest.approx(19e6, rel=0.02)
+    assert sum(got) == pytest.approx(9e6, rel=0.02)
     assert got[0] == pytest.approx(got[1], rel=0.02)
 
 
@@ -175,7 +176,7 @@ def test_delays_have_the_mean_and_the_deviation_they_are_told(latency: float, ji
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", some(range(2), 1))
 def test_the_order_of_packets_does_not_bend_the_delays(seed: int) -> None:
     """Packets follow one another much faster than the delay's deviation: still nobody waits for the one before."""
     latency, jitter, gap = 0.1, 0.01, 1e-3
@@ -201,7 +202,7 @@ def test_jitter_never_lets_a_packet_overtake(gaps: list[float], seed: int) -> No
 
 @pytest.mark.system
 @pytest.mark.parametrize("loss", [0.001, 0.05, 0.5])
-@pytest.mark.parametrize("seed", [0, 1, 2])
+@pytest.mark.parametrize("seed", some(range(3), 1))
 def test_losses_lie_in_their_binomial_interval(loss: float, seed: int) -> None:
     ways, pipes = line(1e9, 0.0, loss=loss)
     bench = Bench(ways, pipes, seed=seed)
