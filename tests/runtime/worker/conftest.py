@@ -45,6 +45,7 @@ bucket = "16 KiB"
 [run]
 steps = 20
 log_every = 5
+eval_batches = 3
 threads = 1
 peer_deadline = "20 s"
 wait_deadline = "120 s"

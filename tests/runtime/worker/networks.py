@@ -27,6 +27,16 @@ SPELLER_LAYERS = 'layers=["embed", "blocks.*", "norm", "head"]'
 """Into `[plan]`, since neither can be captured otherwise."""
 
 
+def bigram(**args: float) -> str:
+    """The override of a job that trains a `Bigram`."""
+    values = ", ".join(f"{name}={value}" for name, value in args.items()).lower()
+    return f'model={{factory="runtime.worker.networks:Bigram", args={{{values}}}}}'
+
+
+LIGHT = (bigram(width=32, dropout=0.1), "batch.size=7")
+"""Overrides that keep the small job's dropout, tied weights, unequal shares and accumulation at a third of its cost."""
+
+
 class Net(nn.Module):
     """Residual blocks with BatchNorm and ReLU in place. Parameters whose names begin with `freeze` are not trained."""
 
@@ -210,6 +220,41 @@ class Doubting(nn.Module):
         for _ in range(1 + int(float(x.detach().abs().max()) > 2.5)):
             x = x + self.drop(torch.relu(self.feed(x)))
         return x
+
+
+class Bigram(nn.Module):
+    """Predicts each token from the one before, for tests that are not about the model.
+
+    It has the layers of a GPT and about its parameters and FLOPs, but a fifth of the operators, which take the time.
+    """
+
+    def __init__(self, vocab: int, layers: int = 1, width: int = 16, dropout: float = 0.0, tied: bool = True) -> None:
+        super().__init__()
+        self.embed = nn.Embedding(vocab, width)
+        self.dropout = nn.Dropout(dropout)
+        self.blocks = nn.ModuleList(Feed(width) for _ in range(layers))
+        self.norm = nn.LayerNorm(width, bias=False)
+        self.head = None if tied else nn.Linear(width, vocab, bias=False)
+        for parameter in self.parameters():
+            if parameter.ndim == 2:
+                nn.init.normal_(parameter, std=0.02)
+
+    def forward(self, ids: Tensor) -> Tensor:
+        x = self.dropout(self.embed(ids))
+        for block in self.blocks:
+            x = block(x)
+        output = self.embed if self.head is None else self.head
+        return nn.functional.linear(self.norm(x), output.weight)
+
+
+class Feed(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.up = nn.Linear(width, 7 * width, bias=False)
+        self.down = nn.Linear(7 * width, width, bias=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return x + self.down(self.up(x).relu())
 
 
 class Images:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -43,7 +44,8 @@ class Steps:
     job: Path
     overrides: tuple[str, ...]
     workers: int
-    steps: int = 3
+    steps: int = 2
+    made: Plan | None = None
 
     def loaded(self) -> Job:
         return load(self.job, self.overrides)
@@ -52,7 +54,11 @@ class Steps:
         return clusters.local(self.workers, islands=2 if self.workers > 1 else 1)
 
     def plan(self) -> Plan:
-        return planning.plan(self.loaded(), self.cluster())
+        return self.made or planning.plan(self.loaded(), self.cluster())
+
+    def with_plan(self) -> Self:
+        """Planned once, so that no worker captures the model in order to plan."""
+        return replace(self, made=self.plan())
 
     async def __call__(self, world: World) -> dict[str, Tensor]:
         parts = assemble(world, self.loaded(), self.plan())
@@ -65,6 +71,7 @@ class Steps:
 
 
 def virtual(steps: Steps, **settings: object) -> dict[str, dict[str, Tensor]]:
+    steps = steps.with_plan()
     simulation = Simulation(steps.cluster(), seed=steps.loaded().run.seed, threads=1, **settings)  # type: ignore[arg-type]
     return simulation.run(steps, peers=steps.plan().peers)
 
@@ -78,7 +85,7 @@ def planned(job: Job, workers: int, make: Callable[[int], Draft]) -> Plan:
     return planning.write_out(job, problem, draft, Estimator(problem)(draft), model=loaded.model)
 
 
-def trained(job: Job, plan: Plan, workers: int, steps: int = 3, **settings: object) -> dict[str, dict[str, Tensor]]:
+def trained(job: Job, plan: Plan, workers: int, steps: int = 2, **settings: object) -> dict[str, dict[str, Tensor]]:
     async def program(world: World) -> dict[str, Tensor]:
         parts = assemble(world, job, plan)
         for t in range(steps):
@@ -97,12 +104,25 @@ def route(share: int, devices: list[int], cuts: list[int], count: int) -> tuple[
     return share, tuple(Stage(f"worker-{d}", tuple(range(a, z))) for d, (a, z) in zip(devices, bounds, strict=True))
 
 
-def single_process(job: Job, steps: int, *, micro: Mapping[int, int] | None = None) -> dict[str, Tensor]:
+_references: dict[str, dict[str, Tensor]] = {}
+
+
+def single_process(job: Job, steps: int = 2, *, micro: Mapping[int, int] | None = None) -> dict[str, Tensor]:
     """What plain PyTorch makes of `job` in one process, with the micro-batches of the routes one after another.
 
     Args:
         micro: route → its share of a step's samples; None: one route.
     """
+    if job.model.pretrained is not None:  # its files and kernels are not in the key
+        return _single_process(job, steps, micro)
+    tables = job.model_dump(include={"folder", "model", "data", "batch", "optimizer", "schedule", "run"})
+    key = repr((tables, steps, micro or {0: job.batch.size}))
+    if key not in _references:
+        _references[key] = _single_process(job, steps, micro)
+    return dict(_references[key])
+
+
+def _single_process(job: Job, steps: int, micro: Mapping[int, int] | None) -> dict[str, Tensor]:
     loaded = loading.load(job)
     model = loaded.model
     groups = [

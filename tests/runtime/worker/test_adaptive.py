@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 
+from runtime.worker.networks import bigram
 from runtime.worlds.clusters import flat
 from shoal import optim
 from shoal.cluster import Cluster
@@ -37,8 +38,8 @@ pytestmark = pytest.mark.system
 MakeJob = Callable[..., Job]
 STEPS, BATCH, TOKENS = 24, 12, 16
 RUN = (
-    *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=4", "run.sample=0", "run.eval_batches=12"),
-    *(f"batch.size={BATCH}", "batch.micro=4", "model.args={vocab=256, layers=1, width=16, heads=2}"),
+    *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=4", "run.sample=0", "run.eval_batches=4"),
+    *(f"batch.size={BATCH}", "batch.micro=4", bigram()),
     'mixing={name="adaptive", bucket="16 KiB"}',
 )
 FLOPS, ALONE_S = 3e7, 0.3
@@ -178,7 +179,8 @@ def test_exact_gradients_equal_a_single_process(
 @pytest.mark.quick_cases("adaptive")
 @pytest.mark.parametrize("mixing", ["adaptive", "decoupled-diloco"])
 def test_steps_and_evaluations_do_not_wait_for_a_member_ten_times_slower(make_job: MakeJob, mixing: str) -> None:
-    job = make_job(*RUN, "run.steps=12", "run.eval_every=4", f"mixing.name={mixing}")
+    gpt = "model={args={layers=1, width=16, heads=2}}"
+    job = make_job(*RUN, gpt, "run.steps=12", "run.eval_every=4", "run.eval_batches=12", f"mixing.name={mixing}")
     without = train(job, homes(1, FAR))
     played = train(job, homes(2, FAR), slow=("p0001", 0.0, 1e9))
     assert played.ends[-1] - played.ends[0] < 1.03 * (without.ends[-1] - without.ends[0])
@@ -309,13 +311,13 @@ def test_a_run_changes_to_local_steps_and_back(
     make_job: MakeJob, tmp_path: Path, seed: int, end: Callable[[Peer, float], Fault]
 ) -> None:
     random = Random(seed)
-    job = make_job(*RUN, "run.steps=48", "run.checkpoint_every=10", "run.eval_batches=2")
+    job = make_job(*RUN, "run.steps=40", "run.checkpoint_every=10", "run.eval_batches=2")
     faults = Arrive("p0003", random.uniform(0.2, 0.6)), end("p0003", random.uniform(2.0, 4.0))
     played = train(job, homes(4, FAR), *faults, first=3, folder=RunFolder(tmp_path).make())
     assert played.local == [False, True, False]
     assert len(played.stayed) == 3 and len({outcome.digest for outcome in played.stayed}) == 1
     losses = played.losses(["p0000", "p0001", "p0002"], every=4)  # a mean over changing members is not comparable
-    assert len(losses) == 12
+    assert len(losses) == 10
     assert all(after < before + 0.1 for before, after in pairwise(losses)), losses  # no change sets the model back
 
 

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE, route
 from runtime.worlds.clusters import flat
 from shoal import compress
@@ -28,7 +29,7 @@ from shoal.utils.trace import Event
 pytestmark = pytest.mark.system
 
 FAST, SLOW = 1e8, 1e6
-SETS = ("model.args={layers=2, width=64, heads=2}", "data.sequence=16", "batch={size=8, micro=4}")
+SETS = (bigram(layers=2, width=64), "data.sequence=16", "batch={size=8, micro=4}")
 ADAPTIVE = 'compress={policy="adaptive", factor=20.0, every=2}'
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from runtime.worker.networks import LIGHT
 from runtime.worker.programs import Train
 from runtime.worlds.processes import Crowd
 from shoal import cluster as clusters
@@ -69,8 +70,12 @@ SETTINGS = [case(f"{name}-{n}", mixing, n) for name, mixing in zip(NAMES, MIXING
 
 @pytest.mark.parametrize(("mixing", "n"), SETTINGS)
 def test_equal_to_the_bit(crowd: Crowd, job_file: Path, mixing: str, n: int) -> None:
-    """20 steps in float32 with dropout, micro-batches, unequal shares, tied weights and global clipping."""
-    train = Train(job_file, (mixing, "run.eval_every=10", f"run.seed={SEED}"), n)
+    """Six steps in float32 with dropout, micro-batches, unequal shares, tied weights and global clipping."""
+    train = Train(
+        job_file,
+        (mixing, "model.args.layers=1", "batch.size=10", "run.steps=6", "run.eval_every=3", f"run.seed={SEED}"),
+        n,
+    )
     real, virtual = in_processes(crowd, train), in_virtual_time(train)
     for peer, outcome in real.items():
         assert outcome.digest == virtual[peer].digest
@@ -91,7 +96,7 @@ def test_a_team_is_equal_to_the_bit(crowd: Crowd, job_file: Path) -> None:
 @pytest.mark.parametrize("name", [case(name, name) for name in LOCAL])
 def test_local_and_momentum_methods_are_equal_to_the_bit(crowd: Crowd, job_file: Path, name: str) -> None:
     optimizer = 'optimizer={name="sgd", lr=0.1}' if name == "dmsgd" else "optimizer.clip=0.5"
-    overrides = (f"mixing={{{LOCAL[name]}, {BUCKET}}}", optimizer, "run.steps=8", f"run.seed={SEED}")
+    overrides = (*LIGHT, f"mixing={{{LOCAL[name]}, {BUCKET}}}", optimizer, "run.steps=8", f"run.seed={SEED}")
     train = Train(job_file, overrides, 3)
     real, virtual = in_processes(crowd, train), in_virtual_time(train)
     for peer, outcome in real.items():
@@ -116,9 +121,9 @@ def test_timing_dependent_algorithms_are_replayed_to_the_bit(
     crowd: Crowd, job_file: Path, options: str, batch: str
 ) -> None:
     """In processes the order of arrival is what it is; in virtual time it is what the log says."""
-    overrides = [f"mixing={{{options}, {BUCKET}}}", "run.steps=8", "run.eval_every=4", f"run.seed={SEED}"]
+    overrides = [*LIGHT, f"mixing={{{options}, {BUCKET}}}", "run.steps=8", "run.eval_every=4", f"run.seed={SEED}"]
     if batch:
-        overrides.append(f"batch={{size=13, micro=1, {batch}}}")
+        overrides.append(f"batch={{size=9, micro=1, {batch}}}")
     train = Train(job_file, tuple(overrides), 4)
     cluster = clusters.local(4, islands=train.islands)
     endings = crowd.run(train, cluster.peers)
@@ -130,7 +135,18 @@ def test_timing_dependent_algorithms_are_replayed_to_the_bit(
 
 
 def test_bfloat16_autocast_is_equal_to_the_bit(crowd: Crowd, job_file: Path) -> None:
-    train = Train(job_file, (MIXINGS[2], "run.steps=5", 'run.precision="bfloat16"', f"run.seed={SEED}"), 3)
+    train = Train(
+        job_file,
+        (
+            MIXINGS[2],
+            "model.args.layers=1",
+            "batch.size=7",
+            "run.steps=2",
+            'run.precision="bfloat16"',
+            f"run.seed={SEED}",
+        ),
+        3,
+    )
     real, virtual = in_processes(crowd, train), in_virtual_time(train)
     assert [o.digest for o in real.values()] == [o.digest for o in virtual.values()]
 
@@ -138,7 +154,13 @@ def test_bfloat16_autocast_is_equal_to_the_bit(crowd: Crowd, job_file: Path) -> 
 @pytest.mark.parametrize("options", ['name="all-reduce"', LOCAL["hierarchical"]], ids=["all-reduce", "hierarchical"])
 def test_an_engines_own_collective_is_equal_to_1e_9(crowd: Crowd, job_file: Path, options: str) -> None:
     """Another order of additions: equal in float64 to rounding, not to the bit."""
-    overrides = (f"mixing={{{options}, {BUCKET}}}", "run.steps=10", 'run.precision="float64"', f"run.seed={SEED}")
+    overrides = (
+        *LIGHT,
+        f"mixing={{{options}, {BUCKET}}}",
+        "run.steps=5",
+        'run.precision="float64"',
+        f"run.seed={SEED}",
+    )
     train = Train(job_file, overrides, 3)
     real = in_processes(crowd, train, collective="engine")
     virtual = in_virtual_time(train)

@@ -18,20 +18,20 @@ from shoal.simulation.jobs import judge
 
 pytestmark = pytest.mark.system
 
-SIZES = "layers=4, width={width}, heads=2"
+SIZES = "layers=3, width={width}, heads=2"
 NARROW = 'model={{factory="shoal.models.subspace:SubspaceGPT", args={{rank=4, {sizes}}}}}'
-WIDE = 6  # the layer from which on the whole stream crosses
+WIDE = 5  # the layer from which on the whole stream crosses
 MODEL = NARROW.format(sizes=SIZES.format(width=16))
 
 
-@pytest.mark.parametrize("cuts", [(2, 3), (3, 5), (4, 7)], ids=["early", "late", "in the wide part"])
+@pytest.mark.parametrize("cuts", [(2, 3), (3, 4), (4, 6)], ids=["early", "late", "in the wide part"])
 def test_a_bottleneck_model_trains_like_one_process_at_any_cut(job_file: Path, cuts: Sequence[int]) -> None:
     job = load(job_file, (*BASE, MODEL))
     plan = planned(job, 3, lambda n: Draft(routes=(route(7, [0, 1, 2], [*cuts], n),), micro=2))
     if cuts[-1] < WIDE:
         assert [edge.nbytes(1) for edge in plan.routes[0].edges] == [8 * 4 * 8] * 2  # tokens, rank, bytes of a float64
     actual = trained(job, plan, 3)
-    assert largest_difference(actual, single_process(job, 3)) < 1e-10
+    assert largest_difference(actual, single_process(job)) < 1e-10
     basis = loading.load(job).model.get_buffer("basis")
     assert all(torch.equal(own["basis"], basis) for own in actual.values() if "basis" in own)
 
@@ -46,7 +46,7 @@ def test_a_learned_basis_has_one_owner(job_file: Path) -> None:
         ("matmul", 8 * 4 * 8),
         ("matmul_1", 8 * 4 * 8),
     ]
-    assert largest_difference(trained(job, plan, 3), single_process(job, 3)) < 1e-10
+    assert largest_difference(trained(job, plan, 3), single_process(job)) < 1e-10
 
 
 APART = """
@@ -96,7 +96,7 @@ def test_gradients_have_a_codec_of_their_own(job_file: Path) -> None:
     assert prediction.link_bytes["worker-0", "worker-1"] - prediction.link_bytes[
         "worker-1", "worker-0"
     ] == pytest.approx((7 * 8 * 4 + 4 * 4) - (7 * 8 * 2 + 4 * 4), abs=8)
-    apart = largest_difference(trained(job, plan, 2), single_process(load(job_file, sets), 3))
+    apart = largest_difference(trained(job, plan, 2), single_process(load(job_file, sets)))
     assert 1e-6 < apart < 0.05
 
 

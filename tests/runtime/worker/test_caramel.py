@@ -13,6 +13,7 @@ from torch import Tensor, nn
 import miniature
 from analysis.predict import made
 from runtime.worker.exact import check_exact
+from runtime.worker.networks import LIGHT, bigram
 from runtime.worker.pipelines import BASE, Steps, virtual
 from runtime.worker.programs import Train
 from runtime.worker.test_both_worlds import SEED, in_processes, in_virtual_time
@@ -82,7 +83,7 @@ def test_a_parameter_is_awaited_once_and_before_any_use_outside_its_module() -> 
 
 @pytest.mark.parametrize("clip", [0.05, 2.0, 1e3], ids=["always", "near the norm", "never"])
 def test_caramel_trains_and_clips_like_one_process(job_file: Path, clip: float) -> None:
-    check_exact(load(job_file, (*BASE, CARAMEL, f"optimizer.clip={clip}")), clusters.local(3), steps=3)
+    check_exact(load(job_file, (*BASE, "batch.micro=3", CARAMEL, f"optimizer.clip={clip}")), clusters.local(3), steps=3)
 
 
 def sometimes_infinite(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Tensor, float]:
@@ -90,7 +91,14 @@ def sometimes_infinite(model: nn.Module, batch: tuple[Tensor, ...]) -> tuple[Ten
 
 
 def test_a_gradient_that_is_not_finite_skips_the_step_for_all_buckets(job_file: Path) -> None:
-    settings = (*BASE, UNCLIPPED, f'model.loss="{__name__}:sometimes_infinite"', "run.steps=6", "run.sample=0")
+    settings = (
+        *BASE,
+        bigram(),
+        UNCLIPPED,
+        f'model.loss="{__name__}:sometimes_infinite"',
+        "run.steps=6",
+        "run.sample=0",
+    )
     job = load(job_file, (*settings, CARAMEL))
     steps = Steps(job_file, (*settings, CARAMEL), 2, steps=6)
     events = rehearse(job, steps.cluster(), steps.plan()).or_raise().traces["worker-0"].events
@@ -115,6 +123,7 @@ class Delayed(Train):
 
 def test_real_processes_and_their_checkpoints_equal_an_all_reduce(crowd: Crowd, job_file: Path, tmp_path: Path) -> None:
     settings = (
+        *LIGHT,
         UNCLIPPED,
         f"run.seed={SEED}",
         "run.steps=5",
@@ -135,7 +144,7 @@ def test_real_processes_and_their_checkpoints_equal_an_all_reduce(crowd: Crowd, 
 
 @pytest.mark.parametrize("name", ["caramel", "poseidon"])
 def test_survivors_of_a_failure_hold_the_same_model(job_file: Path, name: str) -> None:
-    sizes = ("model.args={layers=1, width=32, heads=2}", "data.sequence=4", "run.steps=5", "run.sample=0")
+    sizes = (bigram(width=32), "data.sequence=4", "run.steps=5", "run.sample=0")
     job = load(job_file, (*BASE, *sizes, UNCLIPPED, f'mixing={{name="{name}"}}'))
     cluster = clusters.local(3)
     plan = planning.plan(job, cluster)
@@ -154,6 +163,6 @@ def test_survivors_of_a_failure_hold_the_same_model(job_file: Path, name: str) -
 )
 def test_a_pretrained_model_in_real_processes(crowd: Crowd, tmp_path: Path, settings: tuple[str, ...]) -> None:
     settings = ("plan.name=data-parallel", "data.sequence=8", "run.steps=3", f"run.seed={SEED}", *settings)
-    train = Delayed(miniature.write_job(tmp_path), settings, 2)
+    train = Delayed(miniature.write_job(tmp_path, layers=1), settings, 2)
     expected = in_virtual_time(Train(train.job, (*settings, DIRECT), 2))["worker-0"]
     assert in_processes(crowd, train)["worker-0"].eval_loss == pytest.approx(expected.eval_loss, rel=1e-6)

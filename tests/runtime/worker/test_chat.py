@@ -12,7 +12,7 @@ import torch
 
 from runtime.worker.test_best_checkpoint import overfit
 from runtime.worker.test_module_stages import plan_of
-from runtime.worker.test_published_stages import CONFIGS, DECODER, LORA, SMALL, published
+from runtime.worker.test_published_stages import CONFIGS, DECODER, FEW_ADAPTERS, LORA, SMALL, published
 from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.core.world import Peer, World
@@ -31,12 +31,12 @@ from shoal.simulation.virtual.simulation import Simulation
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 peft = pytest.importorskip("peft", reason="needs shoal[hf]")
 
-PROMPT = Prompt(ids=tuple(b"a shoal"), max_tokens=8, context=32)
+PROMPT = Prompt(ids=tuple(b"a shoal"), max_tokens=5, context=32)
 LEARNS = ("run.steps=2", "run.sample=0", 'optimizer={name="adamw", lr=0.05}', "run.eval_batches=1")
 KINDS = {
     **CONFIGS,
     "bloom": ("bloom", {**SMALL, "tie_word_embeddings": False}),
-    "lfm2": ("lfm2", {**DECODER, "layer_types": ["conv", "full_attention"] * 2}),
+    "lfm2": ("lfm2", {**DECODER, "layer_types": ["conv", "full_attention", "conv"]}),
 }
 IN_CI = ("llama", "gemma2", "bloom", "lfm2")
 
@@ -91,12 +91,12 @@ class BatchUser(User):
         return not self.prompts and all(answer and answer[-1].ending for answer in self.answers)
 
 
-def lively(job_file: Path, folder: Path, kind: str, *more: str) -> Job:
+def lively(job_file: Path, folder: Path, kind: str, *more: str, layers: int = 2) -> Job:
     """A job whose model has weights so large that every token depends on its context."""
     name, settings = KINDS[kind]
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(CONFIGS, kind, (name, {**settings, "init_std" if name == "opt" else "initializer_range": 0.5}))
-        return published(job_file, folder / "model", kind, *LEARNS, *more)
+        return published(job_file, folder / "model", kind, *LEARNS, *more, num_hidden_layers=layers)
 
 
 def generated(model: Any, prompt: Prompt = PROMPT) -> list[int]:
@@ -134,7 +134,7 @@ def serve(job: Job, folder: RunFolder, workers: int, user: User) -> Simulation:
 def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
     job_file: Path, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = lively(job_file, tmp_path, kind, LORA)
+    job = lively(job_file, tmp_path, kind, LORA, "batch.size=2", layers=3)
     folder = RunFolder(tmp_path / "run").make()
     decoders = []
 
@@ -151,7 +151,7 @@ def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
     if kind == "lfm2":  # its convolutions have a state, so its stages recompute the context
         return
     held = [[n for n, layer in enumerate(d._cache.layers) if layer.keys.is_floating_point()] for d in decoders[:3]]
-    assert [n for stage in held for n in stage] == [0, 1, 2, 3] and max(map(len, held)) < 4
+    assert [n for stage in held for n in stage] == [0, 1, 2] and max(map(len, held)) < 3
     spans = [span for trace in simulation.traces.values() for span in trace.spans if span.lane == "send"]
     later = [span.args["bytes"] for span in spans if span.name == "chat-pass" and span.args["part"][2]]
     assert max(later) == 4 * SMALL["hidden_size"]  # one token in float32
@@ -178,9 +178,11 @@ def test_a_fully_trained_model_answers_and_bad_prompts_do_not_end_the_run(job_fi
 @pytest.mark.system
 @pytest.mark.parametrize("kind", ["llama", "gemma2", "gpt2", "bloom"])
 def test_stages_answer_a_batch_as_transformers_answers_each_prompt(job_file: Path, tmp_path: Path, kind: str) -> None:
-    job = lively(job_file, tmp_path, kind, LORA, 'run.precision="float64"')
+    target = {"gpt2": "c_attn", "bloom": "query_key_value"}.get(kind, "v_proj")
+    settings = (f'model.adapt.targets=["{target}"]', 'run.precision="float64"', "batch.size=2", "run.steps=1")
+    job = lively(job_file, tmp_path, kind, LORA, *settings)
     folder = RunFolder(tmp_path / "run").make()
-    texts = {b"a": 3, b"a shoal": 8, b"of herring swims": 1, b"cod": 6}
+    texts = {b"a": 3, b"a shoal": 5, b"of herring swims": 1, b"cod": 4}
     prompts = [replace(PROMPT, ids=tuple(text), max_tokens=length) for text, length in texts.items()]
     simulation = serve(job, folder, 3, user := BatchUser([*prompts]))
     model = exported(job, folder).double()
@@ -240,10 +242,11 @@ def pooled(job_file: Path, tmp_path: Path) -> Job:
         tmp_path,
         "llama",
         LORA,
-        "model.adapt.targets=['v_proj']",
+        FEW_ADAPTERS,
         "run.steps=4",
         "run.checkpoint_every=1",
         "run.keep=4",
+        layers=3,
     )
 
 
@@ -295,7 +298,7 @@ def test_a_pool_serves_after_its_last_step_survives_a_failure_and_resumes_to_ser
     hurt = Pool(pooled, tmp_path / "hurt")
     long = replace(PROMPT, max_tokens=200)
     user = User([long, PROMPT], lambda: hurt.serving_since > 0)
-    hurt.run({server: user}, server=server, faults=[Crash(peer=B, at=pool.serving_since + 5)])
+    hurt.run({server: user}, server=server, faults=[Crash(peer=B, at=pool.serving_since + 1)])
     broken, again = user.answers
     assert len(broken) > 1 and broken[-1].error.startswith(f"{B} failed during the answer")
     assert [reply.token for reply in again] == wanted
@@ -305,12 +308,14 @@ def test_a_pool_serves_after_its_last_step_survives_a_failure_and_resumes_to_ser
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("adapter", [LORA, 'model.adapt={name="none"}'])
+@pytest.mark.parametrize("adapter", [(LORA, FEW_ADAPTERS), ('model.adapt={name="none"}',)], ids=["lora", "full"])
 def test_a_pool_that_has_stopped_early_answers_with_its_best_model(
-    job_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, adapter: str
+    job_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, adapter: tuple[str, ...]
 ) -> None:
     overfit(monkeypatch, after=1)
-    job = lively(job_file, tmp_path, "llama", adapter, "run.steps=9", "run.eval_every=1", "run.patience=2")
+    job = lively(
+        job_file, tmp_path, "llama", *adapter, "run.steps=9", "batch.size=2", "run.eval_every=1", "run.patience=2"
+    )
     pool = Pool(job, tmp_path / "pool")
     pool.run({D: (user := User([PROMPT], lambda: pool.serving_since > 0))}, server=D)
     assert {(outcome.step, outcome.stopped) for outcome in pool.outcomes.values()} == {(3, False)}
@@ -322,11 +327,11 @@ def test_a_pool_that_has_stopped_early_answers_with_its_best_model(
 
 @pytest.mark.system
 def test_a_failed_stage_of_a_fixed_run_is_named(job_file: Path, tmp_path: Path) -> None:
-    job = lively(job_file, tmp_path, "llama", LORA)
+    job = lively(job_file, tmp_path, "llama", LORA, FEW_ADAPTERS)
     cluster = replace(CLUSTER, devices=CLUSTER.devices[:2])
     user = User([replace(PROMPT, max_tokens=10**6)])
     plan = placement.planned(job, cluster)
-    simulation = Simulation(cluster, faults=[Crash(peer=B, at=5.0)], seed=0, threads=1)
+    simulation = Simulation(cluster, faults=[Crash(peer=B, at=1.0)], seed=0, threads=1)
     with pytest.raises(ShoalError):
         simulation.run(lambda w: work(w, job, plan, mailbox=user if w.me == A else User(), last_step=-1, serve=True))
     assert user.answers[0][-1].error.startswith(f"{B} failed during the answer")

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import miniature
+from runtime.worker.networks import bigram
 from shoal import cluster as clusters
 from shoal.compress import parse
 from shoal.core import loading
@@ -20,6 +21,7 @@ from shoal.simulation.jobs import Rehearsal, rehearse
 pytestmark = pytest.mark.system
 
 CUT = 'plan={name="manual", devices=["pc-0", "pc-1"], cuts=["base_model.model.model.layers.1"]}'
+CHEAP = ('plan.execution="modules"', 'model.adapt.targets=["v_proj"]')
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +31,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def run(path: Path, *overrides: str, open: bool = False) -> tuple[list[dict[str, Any]], Rehearsal]:
     """What the run reports about compression, and the run."""
-    job = load(path, [CUT, *overrides])
+    job = load(path, [CUT, *CHEAP, *overrides])
     cluster = clusters.load(path.with_name("cluster.toml"))
     reports: list[Report] = []
     done = rehearse(job, cluster, planning.plan(job, cluster), tell=reports.append, open=open).or_raise()
@@ -92,7 +94,7 @@ def test_the_check_changes_no_weight_and_costs_one_compressed_message(
 
 
 def test_an_elastic_run_checks_its_codecs(job: Path) -> None:
-    scratch = "model={args={layers=2, width=64, heads=2, tied=false}}"
+    scratch = bigram(layers=2, width=64, tied=False)
     report, done = run(job, scratch, 'plan={name="pools", schedule="gpipe"}', "compress.name=int8", open=True)
     assert report and all(each["exact"] != each["compressed"] and not each["harmful"] for each in report)
     assert {outcome.step for outcome in done.outcomes.values()} == {2}

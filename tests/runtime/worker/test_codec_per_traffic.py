@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from runtime.worker.exact import check_exact, plan_of
+from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE, Steps, largest_difference, trained, virtual
 from runtime.worker.test_tensor_parallel import FOUR_HEADS, stages
 from shoal import cluster as clusters
@@ -59,7 +60,7 @@ def test_lossless_codecs_per_traffic_train_like_one_process(job_file: Path) -> N
 
 @pytest.mark.parametrize("mixing", ['"zero"', '"all-reduce"', '"local-sgd", period=1', '"gossip", topology="ring"'])
 def test_a_lossless_codec_saves_bytes_and_changes_nothing(job_file: Path, sent: Sent, mixing: str) -> None:
-    sets = (*BASE, "plan.name=data-parallel", f"mixing={{name={mixing}}}")
+    sets = (*BASE, bigram(), "plan.name=data-parallel", f"mixing={{name={mixing}}}")
     plain = virtual(Steps(job_file, sets, 2, steps=2))
     sent.clear()
     actual = virtual(Steps(job_file, (*sets, "mixing.codec=zstd"), 2, steps=2))
@@ -75,7 +76,7 @@ def test_zero_refuses_codecs_that_it_cannot_correct(job_file: Path, key: str, co
 
 @pytest.mark.parametrize("mixing", ['"hi-top-k-comm"', '"homomorphic"', '"zero", codec="int8", gather_codec="zstd"'])
 def test_timing_mode_counts_the_bytes_that_are_sent_or_their_bound(job_file: Path, mixing: str) -> None:
-    steps = Steps(job_file, (*BASE, "run.steps=1", "plan.name=data-parallel", f"mixing={{name={mixing}}}"), 3)
+    steps = Steps(job_file, (*BASE, bigram(), "run.steps=1", "plan.name=data-parallel", f"mixing={{name={mixing}}}"), 3)
     job = steps.loaded()
     plan = steps.plan()
     totals = list[int]()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from runtime.worker.networks import LIGHT
 from runtime.worker.programs import Train
 from runtime.worlds.processes import Crowd
 from shoal import cluster as clusters
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.system
 MakeJob = Callable[..., Job]
 SEED = 1234
 OPTIMIZER = 'optimizer={name="adamw", lr=3e-3, weight_decay=0.1, clip=0.5}'
-SMALL = (OPTIMIZER, "model.args.layers=1", "run.log_every=1", "batch.micro=4", "run.eval_batches=1")
+SMALL = (*LIGHT, OPTIMIZER, "run.log_every=1", "run.eval_batches=1")
 MIXINGS = {
     "choco": 'name="choco", topology="ring", codec="top-k/0.1", gamma=0.3',
     "dcd": 'name="dcd", topology="ring", codec="int8"',
@@ -62,16 +63,23 @@ def run(job: Job, folder: Path | None = None, *, resume: bool = False) -> dict[s
 @pytest.mark.parametrize("mixing", MIXINGS)
 def test_a_resumed_compressed_run_equals_the_uninterrupted_one(make_job: MakeJob, tmp_path: Path, mixing: str) -> None:
     """Estimates and error memories are in the checkpoint."""
-    both = [*SMALL, "schedule.name='constant'", "schedule.warmup=0", f"mixing={{{MIXINGS[mixing]}}}"]
-    whole = run(make_job("run.steps=6", *both))
+    both = [
+        *SMALL,
+        "batch.micro=3",
+        "run.log_every=5",
+        "schedule.name='constant'",
+        "schedule.warmup=0",
+        f"mixing={{{MIXINGS[mixing]}}}",
+    ]
+    whole = run(make_job("run.steps=5", *both))
     run(make_job("run.steps=3", *both), tmp_path)
-    rest = run(make_job("run.steps=6", *both), tmp_path, resume=True)
+    rest = run(make_job("run.steps=5", *both), tmp_path, resume=True)
     assert [o.digest for o in rest.values()] == [o.digest for o in whole.values()]
 
 
 def sent(make_job: MakeJob, mixing: str) -> int:
-    """Bytes that a worker sends in 20 steps, in timing mode."""
-    job = make_job(*SMALL, "run.steps=20", f"mixing={{{mixing}}}")
+    """Bytes that a worker sends in 10 steps, in timing mode."""
+    job = make_job(*SMALL, "run.steps=10", f"mixing={{{mixing}}}")
     cluster = clusters.local(3, islands=2)
     plan = planning.plan(job, cluster)
     outcomes: dict[str, Outcome] = Simulation(cluster, numeric=False).run(lambda w: work(w, job, plan))

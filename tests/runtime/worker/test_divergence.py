@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
+from runtime.worker.networks import bigram
 from runtime.worker.test_federated_run import simulate
 from shoal import cluster as clusters
 from shoal.errors import Diverged, UserError
@@ -16,7 +17,7 @@ from shoal.runtime.loop.divergence import DivergenceCheck, likely_cause
 from shoal.runtime.step.meter import Tally
 
 MakeJob = Callable[..., Job]
-RUN = ("run.steps=30", "run.eval_every=0", "run.sample=0", "batch={size=4, micro=2}", "schedule.warmup=0")
+RUN = (bigram(), "run.steps=24", "run.eval_every=0", "run.sample=0", "batch={size=4, micro=2}", "schedule.warmup=0")
 
 
 @pytest.mark.parametrize(
@@ -63,7 +64,7 @@ def test_a_learning_rate_that_is_far_too_high_is_named(make_job: MakeJob, elasti
     with pytest.raises(Diverged, match=r"the loss began at 5\.\d+ .* the likely cause is optimizer\.lr = 30,"):
         simulate(make_job(*settings), 2, open=elastic)[0].or_raise()
     done, _ = simulate(make_job(*settings, "run.divergence_limit=0"), 2, open=elastic)
-    assert {outcome.step for outcome in done.or_raise().outcomes.values()} == {30}
+    assert {outcome.step for outcome in done.or_raise().outcomes.values()} == {24}
 
 
 @pytest.mark.system
@@ -78,7 +79,7 @@ def test_a_learning_rate_that_is_far_too_high_is_named(make_job: MakeJob, elasti
     ids=["gradients", "activations", "local steps", "noise"],
 )
 def test_an_inexact_method_is_named_as_the_likely_cause(make_job: MakeJob, settings: list[str], cause: str) -> None:
-    job = make_job('optimizer={name="adamw"}', *settings)
+    job = make_job(bigram(), 'optimizer={name="adamw"}', *settings)
     assert cause in likely_cause(job, planning.plan(job, clusters.local(2)))
 
 

@@ -9,6 +9,7 @@ import pytest
 import safetensors.torch
 import torch
 
+from runtime.worker.networks import bigram
 from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import planning
@@ -17,7 +18,7 @@ from shoal.simulation.jobs import rehearse
 
 pytestmark = pytest.mark.system
 
-BASE = ("model.args={layers=1, width=16, heads=2}", "run.steps=4", "run.eval_every=2", "run.eval_batches=1")
+BASE = (bigram(), "batch.size=7", "run.steps=4", "run.eval_every=2", "run.eval_batches=1")
 GOSSIP = 'mixing={name="gossip", topology="ring"}'
 
 

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 
+from runtime.worker.networks import LIGHT, bigram
 from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
@@ -32,7 +33,7 @@ pytestmark = pytest.mark.system
 MakeJob = Callable[..., Job]
 PLAIN = (
     'run.precision="float64"',
-    "model.args.dropout=0.0",
+    bigram(),
     'optimizer={name="sgd", lr=0.1}',
     'schedule.name="constant"',
     "schedule.warmup=0",
@@ -57,7 +58,7 @@ def micro_seconds(job: Job, n: int) -> float:
 
 @pytest.mark.parametrize("mixing", ['{name="all-reduce"}', '{name="gossip", topology="ring"}', '{name="local-sgd"}'])
 def test_an_unreached_threshold_changes_nothing(make_job: MakeJob, mixing: str) -> None:
-    overrides = (f"mixing={mixing}", "run.steps=5")
+    overrides = (*LIGHT, f"mixing={mixing}", "run.steps=5")
     plain, limited = (run(make_job(*overrides, *more), 3) for more in ((), ('batch.drop_after="1000 s"',)))
     a, b = (simulation.outcomes for simulation in (plain, limited))  # type: ignore[attr-defined]
     assert [o.digest for o in a.values()] == [o.digest for o in b.values()]
@@ -124,7 +125,7 @@ def test_all_choose_the_same_threshold_and_steps_become_shorter(
 ) -> None:
     monkeypatch.setattr(drop_compute, "WARM_UP", 2)
     monkeypatch.setattr(drop_compute, "MEASURED", 10)
-    job = make_job(*PLAIN, "run.steps=32", "model.args={vocab=256, layers=1, width=8, heads=1, dropout=0.0}")
+    job = make_job(*PLAIN, "run.steps=24")
     jitter = Jitter(kind="exponential", spread=0.8, seed=3)
     auto = job.model_copy(update={"batch": job.batch.model_copy(update={"drop_after": "auto"})})
     quick = flat(4, flops=1e8, bandwidth=1e12)
@@ -141,7 +142,7 @@ def test_all_choose_the_same_threshold_and_steps_become_shorter(
 
     def pace(simulation: Simulation) -> float:
         at = {e.fields["step"]: e.at for e in simulation.traces["p0000"].events if e.kind == "step"}
-        return (at[31] - at[11]) / 20
+        return (at[23] - at[11]) / 12
 
     assert pace(limited) < pace(free)
 
@@ -155,9 +156,7 @@ def test_a_resumed_run_keeps_the_measured_threshold(
     place = RunFolder(tmp_path).make()
 
     def events(steps: int, *, resume: bool) -> list[str]:
-        job = make_job(
-            *PLAIN, 'batch.drop_after="auto"', f"run.steps={steps}", "model.args={layers=1, width=8, heads=1}"
-        )
+        job = make_job(*PLAIN, 'batch.drop_after="auto"', f"run.steps={steps}")
         jitter = Jitter(kind="exponential", spread=0.8, seed=3)
         simulation = Simulation(cluster, seed=job.run.seed, threads=1, jitter=jitter)
         plan = planning.plan(job, cluster)
@@ -165,7 +164,7 @@ def test_a_resumed_run_keeps_the_measured_threshold(
         return [e.kind for trace in simulation.traces.values() for e in trace.events]
 
     assert "drop-threshold" in events(13, resume=False)
-    after = events(33, resume=True)
+    after = events(25, resume=True)
     assert "drop-threshold" not in after  # it is known
     assert "drop" in after
 
@@ -217,6 +216,6 @@ def test_drop_after_is_refused_where_nothing_can_be_dropped(make_job: MakeJob) -
         run(make_job('batch={size=6, micro=2, drop_after="1 s"}'), 3)
     with pytest.raises(UserError, match=r"batch.drop_after: oscars lets workers skip steps"):
         run(make_job('batch.drop_after="auto"', 'mixing={name="oscars"}'), 3)
-    job = make_job('batch.drop_after="1 s"', 'plan={name="even"}', "model.args.dropout=0.0")
+    job = make_job('batch.drop_after="1 s"', 'plan={name="even"}', bigram())
     with pytest.raises(UserError, match=r"batch.drop_after: in a pipeline other stages wait"):
         planning.plan(job, clusters.local(2))

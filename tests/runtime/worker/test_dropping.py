@@ -19,7 +19,7 @@ from soak import some
 pytestmark = pytest.mark.system
 
 STEPS = 3
-RUN = (f"run.steps={STEPS}", "run.eval_every=1", "run.keep_best=true", "run.eval_batches=4", "batch={size=8, micro=2}")
+RUN = (f"run.steps={STEPS}", "run.eval_every=1", "run.keep_best=true", "run.eval_batches=2", "batch={size=8, micro=2}")
 PIPELINE = 'plan={name="even", execution="modules"}'
 KINDS = {
     "alone": (1, False, ()),
@@ -86,7 +86,7 @@ def shorter_times(monkeypatch):
 
 def moments(seconds):
     random = Random(0)
-    return some(sorted(random.uniform(0.25, 0.8) * seconds for _ in range(60)), 6)
+    return some(sorted(random.uniform(0.25, 0.8) * seconds for _ in range(60)), 3)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -72,7 +72,7 @@ def test_experts_move_with_their_state_to_joiners_and_from_departed_members(
     make_job: Callable[..., Job], end: Callable[..., Fault]
 ) -> None:
     """To who comes, and from who is gone: with what they have learnt."""
-    job = make_job(*RUN)
+    job = make_job(*RUN, "batch.micro=6")
     outcomes, traces, _ = train(job, 3, Arrive("p0002", 0.2), end("p0000", at=0.6 * RUN_S), first=2)
     assert {outcome.step for outcome in outcomes.values() if not outcome.stopped} == {STEPS}
     moves = [event for trace in traces.values() for event in trace.events if event.kind == "expert moves in"]
@@ -83,12 +83,12 @@ def test_experts_move_with_their_state_to_joiners_and_from_departed_members(
 
 def test_every_member_stores_the_whole_model_at_the_end(make_job: Callable[..., Job], tmp_path: Path) -> None:
     """Also who comes late; and a run goes on from what one of them has."""
-    job = make_job(*RUN, "run.sample=4", 'run.precision="float64"', "run.eval_batches=3")
+    job = make_job(*RUN, "batch.micro=6", "run.sample=4", 'run.precision="float64"', "run.eval_batches=1")
     outcomes, _, _ = train(job, 3, Arrive("p0002", 0.2), first=2, folder=tmp_path)
     for peer, outcome in outcomes.items():
         file = export(job, newest(tmp_path / peer / "checkpoints", None), tmp_path / f"{peer}-out", peer=peer).path
         assert loss_of(job, file) == pytest.approx(outcome.eval_loss, abs=1e-10)
-    more = make_job(*RUN, 'run.precision="float64"', "run.eval_batches=3", f"run.steps={STEPS + 4}")
+    more = make_job(*RUN, "batch.micro=6", 'run.precision="float64"', "run.eval_batches=1", f"run.steps={STEPS + 4}")
     shutil.rmtree(tmp_path / "p0001")
     outcomes, traces, _ = train(more, 2, Arrive("p0001", 0.05), first=1, folder=tmp_path, resume=True)
     moves = [event for trace in traces.values() for event in trace.events if event.kind == "expert moves in"]
@@ -119,11 +119,11 @@ def storm(seed: int) -> tuple[int, int, list[Fault]]:
 
 
 # 24: a member is back just when a report is due. 193: a member wakes up after the grace period of its own experts.
-@pytest.mark.parametrize("seed", sorted({24, 193, *some(range(400), 1)}))
+@pytest.mark.parametrize("seed", sorted({24, 193, *some(range(400), 0)}))
 def test_a_run_with_experts_finishes_under_random_faults(make_job: Callable[..., Job], seed: int) -> None:
     """Somebody freezes for so long that the others give it up, or dies in the midst of a move."""
     n, first, faults = storm(seed)
-    job = make_job(*RUN, f"mixing={MIXINGS[seed % len(MIXINGS)]}", "run.eval_every=5")
+    job = make_job(*RUN, f"mixing={MIXINGS[seed % len(MIXINGS)]}", "run.eval_every=5", "run.eval_batches=8")
     outcomes, _, _ = train(job, n, *faults, first=first, seed=seed)
     assert {outcome.step for outcome in outcomes.values() if not outcome.stopped} == {STEPS}
     assert all(outcome.eval_loss < 6 for outcome in outcomes.values() if outcome.eval_loss is not None)

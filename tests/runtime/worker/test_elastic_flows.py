@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from runtime.worker.networks import bigram
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.world import Peer, World
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.system
 STEPS = 3
 RUN = (
     *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=1", "run.sample=0", "batch={size=12, micro=2}"),
-    "model.args={vocab=256, layers=2, width=16, heads=2}",
+    bigram(layers=2),
     'mixing={name="all-reduce", bucket="16 KiB"}',
     'plan={name="pools", stages=2}',
     'run.precision="float64"',

@@ -14,6 +14,7 @@ from typing import Any, cast
 import pytest
 import torch
 
+from runtime.worker.networks import bigram
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.loading import load as load_ingredients
@@ -34,13 +35,16 @@ from soak import some
 
 pytestmark = pytest.mark.system
 
-STEPS, BATCH = 20, 12
+STEPS, BATCH = 12, 12
 RUN_S = 1.2
 """About so long take the steps."""
 RUN = (
     *(f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=4", "run.sample=0", f"batch.size={BATCH}"),
-    "model.args={vocab=256, layers=1, width=16, heads=2}",
+    *("batch.micro=4", "data.sequence=28"),
+    bigram(),
 )
+WITH_GPT = ("model={args={layers=1, width=16, heads=2}}", "data.sequence=16", "batch.micro=2")
+"""For tests whose faults are timed for this model."""
 ALL_REDUCE = 'mixing={name="all-reduce", bucket="4 KiB"}'
 MIXINGS = {
     "all-reduce": ALL_REDUCE,
@@ -71,7 +75,7 @@ def crowd(n: int) -> Cluster:
 
 def planned(job: Job, n: int) -> Plan:
     """Planning takes longer than training, and makes the same of all these jobs but for the mixing."""
-    key = repr((n, job.model, job.run.precision, job.mixing.bucket))
+    key = repr((n, job.model, job.data, job.batch, job.run.precision, job.mixing.bucket))
     if key not in PLANS:
         PLANS[key] = planning.plan(job, crowd(n))
     (sync,) = PLANS[key].sync
@@ -166,11 +170,12 @@ def test_shared_state_stays_equal_under_random_faults(
 def test_a_member_that_leaves_between_the_last_step_and_the_final_model_has_stopped(
     make_job: Callable[..., Job], tmp_path: Path
 ) -> None:
-    job = make_job(*RUN, "run.checkpoint_every=3", "run.eval_every=5", MIXINGS["gossip"])
+    periodic = ("run.checkpoint_every=3", "run.eval_every=5", "run.eval_batches=8")
+    job = make_job(*RUN, *WITH_GPT, "run.steps=20", *periodic, MIXINGS["gossip"])
     n, first, faults = storm(20)
     outcomes, _ = train(job, n, *faults, first=first, seed=20, folder=tmp_path)
-    assert (outcomes["p0003"].step, outcomes["p0003"].stopped) == (STEPS, True)
-    assert (outcomes["p0000"].step, outcomes["p0000"].stopped) == (STEPS, False)
+    assert (outcomes["p0003"].step, outcomes["p0003"].stopped) == (20, True)
+    assert (outcomes["p0000"].step, outcomes["p0000"].stopped) == (20, False)
 
 
 @pytest.mark.parametrize(("seed", "mixing"), some([(seed, name) for seed in range(20) for name in MIXINGS], 3))
@@ -231,7 +236,7 @@ def test_a_run_resumes_after_all_members_have_left(
 
 def test_checkpoints_do_not_wait_for_a_slow_worker(make_job: Callable[..., Job], tmp_path: Path) -> None:
     """And when all are lost, they go on from it, whatever was under way."""
-    job = make_job(*RUN, "run.checkpoint_every=5", MIXINGS["decoupled"])
+    job = make_job(*RUN, "run.steps=20", "data.sequence=16", "run.checkpoint_every=5", MIXINGS["decoupled"])
     cluster = crowd(3)
     plan = planned(job, 3)
     folder = RunFolder(tmp_path).make()
@@ -246,9 +251,9 @@ def test_checkpoints_do_not_wait_for_a_slow_worker(make_job: Callable[..., Job],
     steps = [event.at for event in simulation.traces["p0000"].events if event.kind == "step"]
     assert len(steps) > 12
     assert max(b - a for a, b in pairwise(steps)) < 1.5 * median(b - a for a, b in pairwise(steps))
-    assert 5 <= checkpoint.committed(tmp_path / "checkpoints")[-1] < STEPS
+    assert 5 <= checkpoint.committed(tmp_path / "checkpoints")[-1] < 20
     outcomes, _ = train(job, 3, folder=tmp_path, resume=True)
-    assert {outcome.step for outcome in outcomes.values()} == {STEPS}
+    assert {outcome.step for outcome in outcomes.values()} == {20}
 
 
 def test_a_sender_of_malformed_state_is_not_asked_again(

@@ -61,7 +61,14 @@ def test_one_trainer_with_experts_anywhere_trains_like_one_process(job_file: Pat
     assert largest_difference(results, single_process(load(job_file, ONE_BATCH), 3)) < 1e-10
 
 
-SHORT = (MIXTURE, "plan.name=experts", "batch={size=6, micro=2}", "run.eval_batches=3", "run.sample=0")
+SHORT = (
+    MIXTURE,
+    "model.args.layers=1",
+    "plan.name=experts",
+    "batch={size=6, micro=2}",
+    "run.eval_batches=3",
+    "run.sample=0",
+)
 
 
 def test_the_exported_model_has_the_reported_loss(job_file: Path, tmp_path: Path) -> None:
@@ -142,7 +149,7 @@ def test_invalid_expert_settings_are_refused(job_file: Path, settings: tuple[str
 
 def test_the_plan_gives_each_expert_a_host(job_file: Path) -> None:
     """Who computes faster has more of them, and a rehearsal of timing needs nothing but the plan."""
-    job = load(job_file, (*BASE, *SHORT))
+    job = load(job_file, (*BASE, *SHORT, MIXTURE))
     cluster = flat(3, speed={1: 2.0})
     plan = planning.plan(job, cluster)
     assert Plan.from_json(plan.to_json()) == plan

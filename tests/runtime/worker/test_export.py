@@ -9,7 +9,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from runtime.worker.networks import NET
+from runtime.worker.networks import NET, bigram
 from runtime.worker.pipelines import BASE, planned, route
 from shoal import cluster as clusters
 from shoal.core import loading
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.system
 
 SETS = ("run.eval_batches=3", "batch={size=6, micro=2}", 'run.precision="float64"', "run.steps=3")
 GOSSIP = 'mixing={name="gossip", topology="ring"}'
-GPT = "model.args={vocab=256, layers=2, width=16, heads=2, dropout=0.1}"
+TIED = bigram(layers=2, dropout=0.1)
 
 
 def ran(job: Job, plan: Plan, folder: Path, workers: int) -> float:
@@ -55,17 +55,17 @@ def loss_of(job: Job, file: Path) -> float:
 
 @pytest.mark.parametrize("mixing", [GOSSIP, 'mixing={name="all-reduce"}'])
 def test_replicas_are_averaged(job_file: Path, tmp_path: Path, mixing: str) -> None:
-    job = load(job_file, (*SETS, GPT, mixing))
+    job = load(job_file, (*SETS, TIED, mixing))
     outcomes = ran(job, planning.plan(job, clusters.local(3)), tmp_path / "run", 3)
     done = export(job, newest(tmp_path / "run" / "checkpoints", None), tmp_path / "out")
     assert (done.step, done.peers) == (3, ("worker-0", "worker-1", "worker-2"))
     assert loss_of(job, done.path) == pytest.approx(outcomes, abs=1e-10)
 
 
-@pytest.mark.parametrize("kind", ["gpt", "residual"])
+@pytest.mark.parametrize("kind", ["tied", "residual"])
 def test_stages_are_put_together(job_file: Path, tmp_path: Path, kind: str) -> None:
     """Tied embeddings have both their names; running statistics are there."""
-    job = load(job_file, (*BASE, *((GPT,) if kind == "gpt" else NET), *SETS))
+    job = load(job_file, (*BASE, *((TIED,) if kind == "tied" else NET), *SETS))
     plan = planned(job, 3, lambda n: Draft(routes=(route(6, [0, 1, 0, 2], [1, 2, 4], n),), micro=2))
     outcomes = ran(job, plan, tmp_path / "run", 3)
     done = export(job, newest(tmp_path / "run" / "checkpoints", 3), tmp_path / "out")
@@ -75,7 +75,7 @@ def test_stages_are_put_together(job_file: Path, tmp_path: Path, kind: str) -> N
 
 def test_a_pipeline_generates_the_same_sample_as_its_export(job_file: Path, tmp_path: Path) -> None:
     """Two routes that are cut differently under gossip: the mean over both, put together at the leader for its text."""
-    job = load(job_file, (*BASE, GPT, *SETS, "batch={size=6, micro=3}", "run.sample=20", GOSSIP))
+    job = load(job_file, (*BASE, TIED, *SETS, "batch={size=6, micro=3}", "run.sample=20", GOSSIP))
     plan = planned(
         job, 5, lambda n: Draft(routes=(route(3, [0, 1, 0, 2], [1, 2, 4], n), route(3, [3, 4], [3], n)), micro=3)
     )
@@ -99,7 +99,7 @@ def test_a_pipeline_generates_the_same_sample_as_its_export(job_file: Path, tmp_
 
 def test_a_stage_that_keeps_a_part_back_is_named(job_file: Path) -> None:
     """What it left out would be random weights in the model that writes."""
-    job = load(job_file, (*BASE, GPT, *SETS))
+    job = load(job_file, (*BASE, TIED, *SETS))
     plan = planned(job, 2, lambda n: Draft(routes=(route(6, [0, 1], [2], n),), micro=2))
 
     async def program(world: World) -> None:
@@ -114,7 +114,7 @@ def test_a_stage_that_keeps_a_part_back_is_named(job_file: Path) -> None:
 
 
 def test_models_that_do_not_agree_are_not_averaged(job_file: Path, tmp_path: Path) -> None:
-    job = load(job_file, (*SETS, GPT, 'mixing={name="none"}'))
+    job = load(job_file, (*SETS, TIED, 'mixing={name="none"}'))
     ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)
     saved = newest(tmp_path / "checkpoints", None)
     with pytest.raises(UserError, match=r"--peer: .* their mean is meaningless.*worker-0, worker-1"):
@@ -126,16 +126,16 @@ def test_models_that_do_not_agree_are_not_averaged(job_file: Path, tmp_path: Pat
 
 
 def test_invalid_export_requests_are_refused(job_file: Path, tmp_path: Path) -> None:
-    job = load(job_file, (*SETS, GPT, GOSSIP, "run.steps=1"))
+    job = load(job_file, (*SETS, TIED, GOSSIP, "run.steps=1"))
     with pytest.raises(UserError, match="no checkpoint was ever finished"):
         newest(tmp_path, None)
     ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)
     saved = newest(tmp_path / "checkpoints", None)
-    with pytest.raises(UserError, match="GPT is not a Hugging Face model"):
+    with pytest.raises(UserError, match="Bigram is not a Hugging Face model"):
         export(job, saved, tmp_path / "out", layout="huggingface")
     with pytest.raises(UserError, match=r"no worker of that name.*worker-0, worker-1"):
         export(job, saved, tmp_path / "out", peer="w")
-    other = load(job_file, (*SETS, GPT.replace("width=16", "width=24")))
+    other = load(job_file, (*SETS, bigram(layers=2, width=24)))
     with pytest.raises(UserError, match="another model: blocks"):
         export(other, saved, tmp_path / "out")
     shard = next(saved.path.glob("*.safetensors"))
@@ -162,7 +162,7 @@ def test_a_hugging_face_export_loads_with_from_pretrained(job_file: Path, tmp_pa
 
 
 def test_a_machine_exports_without_the_shards_of_other_machines(make_job: Callable[..., Job], tmp_path: Path) -> None:
-    job = make_job(*SETS, GPT)
+    job = make_job(*SETS, TIED)
     loss = ran(job, planning.plan(job, clusters.local(2)), tmp_path, 2)
     saved = newest(RunFolder(tmp_path).checkpoints, None)
     elsewhere, here = sorted(saved.shards)
@@ -170,4 +170,4 @@ def test_a_machine_exports_without_the_shards_of_other_machines(make_job: Callab
     done = export(job, saved, tmp_path / "out")
     assert done.peers == (here,) and loss_of(job, done.path) == pytest.approx(loss, abs=1e-12)
     with pytest.warns(Notice, match=f"the shards of {elsewhere} are not on this disk"):
-        export(make_job(*SETS, GPT, GOSSIP), saved, tmp_path / "out")
+        export(make_job(*SETS, TIED, GOSSIP), saved, tmp_path / "out")

@@ -154,7 +154,7 @@ def test_no_message_holds_a_local_value(make_job: MakeJob, wire: Wire, tmp_path:
     """With a joiner, a partition and a failure, and evaluation and checkpoints within rounds. Without secure
     aggregation the updates are found, which shows that the search works."""
     options = federated(f'secure={str(secure).lower()}, personal=["head.*"], server="adam"')
-    often = ("run.eval_every=3", "run.checkpoint_every=5", 'run.peer_deadline="0.15 s"', "run.eval_batches=4")
+    often = ("run.eval_every=3", "run.checkpoint_every=5", 'run.peer_deadline="0.15 s"', "run.eval_batches=2")
     job = make_job(*RUN[:-1], *NET, FLOAT64, options, *often, "run.steps=40" if secure else "run.steps=4")
     faults = (Arrive("p0003", 0.15), Partition((("p0000", "p0002"),), 0.4, 0.3), Crash("p0001", step=34))
     done, reports = simulate(job, 4, tmp_path, *faults[: 3 * secure], flops=5e6, open=True)
@@ -186,7 +186,14 @@ def test_each_member_exports_its_personal_parameters(make_job: MakeJob, tmp_path
 
 
 def test_a_checkpoint_within_a_round_exports_and_resumes_the_global_model(make_job: MakeJob, tmp_path: Path) -> None:
-    often = ("run.steps=8", "run.eval_every=2", "run.checkpoint_every=6", "run.eval_batches=3", FLOAT64)
+    often = (
+        "run.steps=8",
+        "run.eval_every=2",
+        "run.checkpoint_every=6",
+        "batch.micro=2",
+        "run.eval_batches=3",
+        FLOAT64,
+    )
     job = make_job(*RUN, *often, federated('clients=2, server="adam"'))
     whole, reports = simulate(job, 3, tmp_path / "whole")
     losses = {report.fields["step"]: report.fields["loss"] for report in reports if report.kind == "eval"}
@@ -212,7 +219,9 @@ def test_a_checkpoint_within_a_round_exports_and_resumes_the_global_model(make_j
 def test_the_privacy_budget_ends_the_run_and_stays_spent(
     make_job: MakeJob, wire: Wire, tmp_path: Path, elastic: bool
 ) -> None:
-    job = make_job(*RUN, federated("secure=true, privacy={clip=0.1, noise=2.0, epsilon=3.5}"))  # for two rounds
+    job = make_job(
+        *RUN, "run.steps=20", federated("secure=true, privacy={clip=0.1, noise=2.0, epsilon=3.5}")
+    )  # for two rounds
     for resume, end in ((False, 12), (True, 16)):
         done, reports = simulate(job, 2, tmp_path, open=elastic, resume=resume)
         assert {(outcome.step, outcome.stopped) for outcome in done.or_raise().outcomes.values()} == {(end, False)}
@@ -291,10 +300,10 @@ def test_secure_rounds_survive_any_mix_of_faults(make_job: MakeJob, seed: int) -
         random.choice([Part(second, random.uniform(0.1, 0.9)), Partition(((second,),), random.uniform(0.1, 0.4), 0.3)]),
     ]
     options = random.choice(["secure=true", 'secure=true, clients=3, server="adam", broadcast_codec="int8"'])
-    outcomes, reports = train(make_job(*RUN, "run.steps=30", federated(options)), 5, *faults, first=4, seed=seed)
+    outcomes, reports = train(make_job(*RUN, "run.steps=18", federated(options)), 5, *faults, first=4, seed=seed)
     last_members = {peer: report.fields["peers"] for peer, report in reports if report.kind in ("start", "members")}
     together = max(last_members.values(), key=lambda peers: sum(peers == last_members[peer] for peer in outcomes))
     stayed = [outcomes[peer] for peer in together]  # the run may end before a partitioned member is back
-    assert len(stayed) >= 3 and {(outcome.step, outcome.digest) for outcome in stayed} == {(30, stayed[0].digest)}
+    assert len(stayed) >= 3 and {(outcome.step, outcome.digest) for outcome in stayed} == {(18, stayed[0].digest)}
     assert stayed[0].eval_loss is not None and stayed[0].eval_loss < 5.4
     assert max(outcome.seconds for outcome in stayed) < 10  # nobody has waited for a deadline

@@ -55,7 +55,9 @@ def job_of(make_job: MakeJob, tmp_path_factory: pytest.TempPathFactory) -> MakeJ
 
     def job_of(name: str, *more: str) -> Job:
         settings = (*recipes.load(name).overrides, *SHORT[name], *more)
-        return load(folder / "job.toml", settings) if name == "feddtl" else make_job(*RUN, *settings)
+        return (
+            load(folder / "job.toml", settings) if name == "feddtl" else make_job(*RUN, "data.sequence=16", *settings)
+        )
 
     return job_of
 

@@ -12,6 +12,7 @@ import torch
 
 from miniatures import miniature
 from runtime.worker import test_pooled_faults as pool
+from runtime.worker.networks import bigram
 from runtime.worlds.clusters import flat
 from shoal.core import loading
 from shoal.core.state import checkpoint, loss_scale
@@ -33,7 +34,7 @@ STEPS = 14
 INITIAL = 2.0**21
 GROWTH_STEPS = 3
 FLOAT16 = (
-    "model.args={vocab=256, layers=2, width=16, heads=2}",
+    bigram(layers=2),
     "data.sequence=8",
     "batch={size=4, micro=2}",
     'optimizer={name="sgd", lr=0.3, weight_decay=0.0, clip=0.5}',

@@ -48,7 +48,7 @@ def test_flows_train_like_one_process(job_file: Path, pools: str) -> None:
     job = load(job_file, BASE)
     workers = 1 + max(device for devices, _ in routes for device in devices)
     plan = planned(job, workers, lambda n: drafted(routes, n))
-    assert largest_difference(trained(job, plan, workers), single_process(job, 3)) < 1e-10
+    assert largest_difference(trained(job, plan, workers), single_process(job)) < 1e-10
 
 
 SPARE = [([0, 2, 5, 0], 6), ([1, 3, 6, 1], 5), ([1, 4, 7, 1], 5)]

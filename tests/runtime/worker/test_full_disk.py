@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from runtime.worker.networks import LIGHT
 from shoal import cluster as clusters
 from shoal.core.state import checkpoint
 from shoal.errors import UserError
@@ -40,7 +41,7 @@ def run(
             return real(folder, step, peer, *more)
 
         monkeypatch.setattr(checkpoint, "write_shard", write_shard)
-        job = make_job("run.steps=8", "run.checkpoint_every=2", "model.args.layers=1")
+        job = make_job(*LIGHT, "run.steps=8", "run.checkpoint_every=2")
         cluster = clusters.local(2)
         plan = planning.plan(job, cluster)
         reports = list[Report]()

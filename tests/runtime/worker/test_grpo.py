@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import math
 import runpy
+from contextlib import contextmanager
 from dataclasses import replace
+from unittest.mock import patch
 
 import peft
 import pytest
@@ -32,13 +34,20 @@ pytestmark = pytest.mark.system
 
 SGD = {"optimizer__name": "sgd", "optimizer__lr": 1.0, "optimizer__momentum": 0.0, "optimizer__weight_decay": 0.0}
 SGD |= {"optimizer__clip": 1e9, "schedule__name": "constant"}
+FEW_ADAPTERS = {"model__adapt__targets": ["v_proj"]}
 HOST = "p0000"
 FRIEND = "p0001"
 
 
 @pytest.fixture
-def seen(monkeypatch):
-    """The groups of each call of `Grpo.micro_batches`."""
+def seen():
+    with recorded_groups() as calls:
+        yield calls
+
+
+@contextmanager
+def recorded_groups():
+    """The groups of each call of `Grpo.micro_batches`. No capture runs it, so graphs may still be shared."""
     calls = []
     original = Grpo.micro_batches
 
@@ -46,8 +55,8 @@ def seen(monkeypatch):
         calls.append(groups)
         return original(task, groups, most_positions)
 
-    monkeypatch.setattr(Grpo, "micro_batches", recording)
-    return calls
+    with patch.object(Grpo, "micro_batches", recording):
+        yield calls
 
 
 @pytest.mark.parametrize("shares", [True, False], ids=["prefix trees", "padded rows"])
@@ -109,20 +118,29 @@ def test_a_step_has_the_loss_and_the_gradients_of_trl(tmp_path, seen, shares):
     )
 
 
+def trained_weights(job, workers):
+    return trained(job, planning.plan(job, clusters.local(workers)), workers, steps=4).values()
+
+
+@pytest.fixture(scope="module")
+def one_worker(tmp_path_factory):
+    """A job, and the weights that one worker ends with. With this seed, steps have every number of constant groups."""
+    keys = {"batch__size": 2, "batch__micro": 1, "run__precision": "float64", "run__seed": 2}
+    file = reward_jobs.write(tmp_path_factory.mktemp("letters"), "letters", **SGD, **FEW_ADAPTERS, **keys)
+    with recorded_groups() as seen:
+        (weights,) = trained_weights(jobs.load(file), 1)
+    assert {sum(group.is_constant for group in groups) for groups in seen} == {0, 1, 2}
+    return file, weights
+
+
 @pytest.mark.parametrize(
     ("workers", "settings"),
     [(2, []), (2, ["plan.name=even", "plan.recompute=true"]), (4, ["plan={name='megatron', pipeline=2, tensor=1}"])],
     ids=["replicas", "stages", "replicas of stages"],
 )
-def test_several_workers_equal_one(tmp_path, seen, workers, settings):
-    file = reward_jobs.write(tmp_path, "letters", **SGD, batch__size=2, batch__micro=1, run__precision="float64")
-
-    def weights(job, workers):
-        return trained(job, planning.plan(job, clusters.local(workers)), workers, steps=8).values()
-
-    (expected,) = weights(jobs.load(file), 1)
-    assert {sum(group.is_constant for group in groups) for groups in seen} == {0, 1, 2}
-    for own in weights(jobs.load(file, settings), workers):
+def test_several_workers_equal_one(one_worker, workers, settings):
+    file, expected = one_worker
+    for own in trained_weights(jobs.load(file, settings), workers):
         torch.testing.assert_close(own, {name: expected[name] for name in own}, atol=1e-6, rtol=0)
 
 
@@ -145,7 +163,9 @@ def test_stale_tokens_are_weighted_or_left_out_and_constant_groups_need_no_pass(
 
 @pytest.mark.parametrize("stages", [1, 2])
 def test_plans_leave_room_for_the_key_value_cache(tmp_path, monkeypatch, stages):
-    job = jobs.load(reward_jobs.write(tmp_path, "brief", plan__name="even" if stages > 1 else "data-parallel"))
+    job = jobs.load(
+        reward_jobs.write(tmp_path, "brief", **FEW_ADAPTERS, plan__name="even" if stages > 1 else "data-parallel")
+    )
 
     def planned_bytes():
         plan = planning.plan(job, clusters.local(stages))
@@ -164,20 +184,20 @@ def homes(*speeds):
     return replace(cluster, devices=tuple(devices))
 
 
-@pytest.mark.parametrize("planner", ["data-parallel", "even"])
-def test_a_member_without_the_function_sends_its_answers_and_waits_for_the_owner(tmp_path, monkeypatch, planner):
-    keys = {"run__steps": 6, "run__precision": "float64", "run__checkpoint_every": 1, "data__held_out": 0.2}
-    job = jobs.load(reward_jobs.write(tmp_path, "brief", **SGD, **keys, plan__name=planner))
+@pytest.mark.parametrize(("planner", "crash_s"), [("data-parallel", 0.8), ("even", 1.5)])
+def test_a_member_without_the_function_sends_its_answers_and_waits_for_the_owner(tmp_path, planner, crash_s):
+    keys = {"run__steps": 4, "run__precision": "float64", "run__checkpoint_every": 1, "data__held_out": 0.2}
+    job = jobs.load(reward_jobs.write(tmp_path, "brief", **SGD, **FEW_ADAPTERS, **keys, plan__name=planner))
     cluster = homes(10, 10)
     own = {FRIEND: job.with_values({"grpo.run_functions": False})}
     members = Members(job, planning.plan(job, cluster), cluster, tmp_path / "pair", own_jobs=own)
     callers = set()
     load = RewardFunctions.load
-    monkeypatch.setattr(RewardFunctions, "load", lambda self, name: callers.add(self) or load(self, name))
-    session = members.run(cluster.peers, Crash(peer=HOST, at=2.5), Arrive(peer=HOST, at=15.0))
+    with patch.object(RewardFunctions, "load", lambda self, name: callers.add(self) or load(self, name)):
+        session = members.run(cluster.peers, Crash(peer=HOST, at=crash_s), Arrive(peer=HOST, at=15.0))
     assert len(callers) == 2  # the host, before and after its crash
     (waiting, *_) = [each for each in session.fields(FRIEND, "waiting") if "--allow scores:brief" in each["text"]]
-    assert 0 < waiting["step"] < 6
+    assert 0 < waiting["step"] < 4
     alone = Members(job, planning.plan(job, homes(10)), homes(10), tmp_path / "alone")
     expected = alone.run([HOST]).outcomes[HOST]
     assert session.outcomes[FRIEND].eval_loss == pytest.approx(expected.eval_loss)
@@ -185,8 +205,9 @@ def test_a_member_without_the_function_sends_its_answers_and_waits_for_the_owner
 
 
 def test_similar_members_keep_equal_shares_and_claim_no_speed_up(tmp_path):
-    job = jobs.load(reward_jobs.write(tmp_path, "brief", run__steps=5, batch__size=8, mixing__name="adaptive"))
-    cluster = homes(4, 3)
+    keys = {"run__steps": 5, "batch__size": 8, "mixing__name": "adaptive"}
+    job = jobs.load(reward_jobs.write(tmp_path, "brief", layers=1, **FEW_ADAPTERS, **keys))
+    cluster = homes(2.4, 1.8)
     events = rehearse(job, cluster, planning.plan(job, homes(1, 1)), open=True).or_raise().traces[HOST].events
     last_choice = [event.fields for event in events if event.kind == "synchronisation"][-1]
     assert last_choice["speeds"][HOST] > 1.2 * last_choice["speeds"][FRIEND] > 0
@@ -196,8 +217,8 @@ def test_similar_members_keep_equal_shares_and_claim_no_speed_up(tmp_path):
 
 def test_shares_follow_speed_and_a_spare_only_generates(tmp_path, seen):
     keys = {"run__steps": 12, "batch__size": 8, "mixing__name": "adaptive", "mixing__late": False}
-    job = jobs.load(reward_jobs.write(tmp_path, "brief", **keys))
-    cluster = homes(3, 1.5, 0.25)
+    job = jobs.load(reward_jobs.write(tmp_path, "brief", layers=1, **FEW_ADAPTERS, **keys))
+    cluster = homes(1.8, 0.9, 0.15)
     result = rehearse(job, cluster, planning.plan(job, homes(1, 1, 1)), open=True).or_raise()
     events = result.traces[HOST].events
     last_choice = [event.fields for event in events if event.kind == "synchronisation"][-1]

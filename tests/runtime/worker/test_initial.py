@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 import torch
 
+import forks
+from runtime.worker.networks import bigram
 from runtime.worlds.clusters import flat
 from shoal.core import assembly, loading
 from shoal.core.world import World
@@ -27,7 +29,7 @@ from shoal.simulation.virtual.simulation import Simulation
 
 pytestmark = pytest.mark.system
 
-SMALL = ("run.steps=4", "run.eval_every=0", "run.sample=0", "model.args={vocab=256, layers=2, width=8, heads=2}")
+SMALL = ("run.steps=4", "run.eval_every=0", "run.sample=0", "batch.size=4", bigram(layers=2, width=8))
 Change = Callable[[torch.Tensor], torch.Tensor]
 
 
@@ -130,20 +132,14 @@ def test_real_processes_with_different_kernels_train_together(job_file: Path, tm
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         place = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1])}
-    argv = [sys.executable, "-m", "shoal", "train", str(job_file), "--json", "--runs", str(tmp_path), "--steps", "5"]
-    ranks = [
-        subprocess.Popen(
-            argv,
-            env=os.environ | place | {"RANK": str(rank), "LOCAL_RANK": str(rank), "ATEN_CPU_CAPABILITY": kernels},
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        for rank, kernels in enumerate(("avx2", "default"))
-    ]
-    try:
-        out, _ = (rank.communicate(timeout=120)[0] for rank in ranks)
-    finally:
-        for rank in ranks:
-            rank.kill()
+    argv = [sys.executable, "-m", "shoal", "train", str(job_file), "--json", "--runs", str(tmp_path), "--steps", "2"]
+    first, second = (os.environ | place | {"RANK": rank, "LOCAL_RANK": rank} for rank in "01")
+    # Only a new interpreter selects other kernels.
+    with subprocess.Popen(argv, env=second | {"ATEN_CPU_CAPABILITY": "default"}, stdout=subprocess.DEVNULL) as other:
+        try:
+            out = forks.run(argv, environment=first).stdout
+            other.wait(timeout=120)
+        finally:
+            other.kill()
     assert json.loads(out.splitlines()[-1])["status"] == "done"
     assert '"initial-values"' in (tmp_path / "small" / "1" / "events" / "worker-1.jsonl").read_text()

@@ -39,10 +39,11 @@ LORA = {"adapt": {"name": "lora", "rank": 2}}
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     path = tmp_path_factory.mktemp("llama")
     sizes = {"hidden_size": 16, "intermediate_size": 24, "num_attention_heads": 2, "max_position_embeddings": 16}
-    config = transformers.LlamaConfig(vocab_size=256, num_hidden_layers=2, tie_word_embeddings=True, **sizes)
-    torch.manual_seed(1)
-    transformers.LlamaForCausalLM(config).bfloat16().save_pretrained(path / "trained")
-    save_bytes(path / "trained")
+    for name, layers in (("trained", 1), ("deeper", 2)):
+        config = transformers.LlamaConfig(vocab_size=256, num_hidden_layers=layers, tie_word_embeddings=True, **sizes)
+        torch.manual_seed(1)
+        transformers.LlamaForCausalLM(config).bfloat16().save_pretrained(path / name)
+        save_bytes(path / name)
     (path / "text.txt").write_text("".join(f"{n} fish, {n * n % 97} shoals\n" for n in range(300)))
     return path
 
@@ -74,13 +75,14 @@ def trained(job: Job, out: Path, workers: int) -> dict[str, Tensor]:
 def test_stages_read_each_weight_once_and_train_like_one_worker(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: dict[str, Any]
 ) -> None:
+    model = {"pretrained": "deeper", **model}
     whole = trained(job_of(folder, model), tmp_path / "whole", 1)
     reads = Counter[weight_files.Stored]()
     read = weight_files.Stored.read
     monkeypatch.setattr(weight_files.Stored, "read", lambda self, *args: reads.update([self]) or read(self, *args))
     monkeypatch.setattr(fake_tensors, "LARGE_BYTES", 0)
     staged = trained(job_of(folder, model, plan={"name": "even"}), tmp_path / "staged", 2)
-    counts = {name: reads[stored] for name, stored in weight_files.index(folder / "trained/model.safetensors").items()}
+    counts = {name: reads[stored] for name, stored in weight_files.index(folder / "deeper/model.safetensors").items()}
     assert counts.pop("model.embed_tokens.weight") <= 2, "it is tied, so both ends may hold it"
     assert set(counts.values()) == {1}
     torch.testing.assert_close(staged, whole, rtol=1e-4, atol=1e-6)
@@ -88,7 +90,7 @@ def test_stages_read_each_weight_once_and_train_like_one_worker(
 
 @pytest.mark.parametrize(
     ("model", "tables"),
-    [(LORA, {"memory": {"name": "window"}}), ({"local": {"parts": 2}}, {})],
+    [(LORA, {"memory": {"name": "window"}}), ({"pretrained": "deeper", "local": {"parts": 2}}, {})],
     ids=["window", "local losses"],
 )
 def test_a_model_planned_without_weights_trains_alike(
@@ -166,7 +168,7 @@ def test_merged_experts_are_written_as_transformers_writes_them(tmp_path: Path) 
 def test_a_large_model_from_scratch_is_built_in_files_and_trains_the_same(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    model = {"pretrained": None, "args": {"layers": 2, "width": 16, "heads": 2}}
+    model = {"pretrained": None, "factory": "runtime.worker.networks:Bigram", "args": {"layers": 2}}
     job = job_of(folder, model, plan={"name": "even"}, data={"source": "files", "files": ["text.txt"], "sequence": 8})
     expected = trained(job, tmp_path / "in memory", 2)
     drawn = loading.describe(loading.load(job).model)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from runtime.worker.networks import PERCEPTRON
+from runtime.worker.networks import PERCEPTRON, bigram
 from runtime.worker.pipelines import BASE, largest_difference, planned, route, single_process, trained
 from runtime.worker.programs import Counted
 from runtime.worlds.processes import Crowd
@@ -24,7 +24,7 @@ from shoal.simulation.virtual.simulation import Simulation
 
 pytestmark = pytest.mark.system
 
-PARTS = ("model.args={layers=4, width=16, heads=2}", "model.local.parts=3")
+PARTS = (bigram(layers=4), "model.local.parts=3")
 STEADY = 'optimizer={name="adamw", lr=1e-2, weight_decay=0.1, betas=[0.9, 0.95]}'
 """Without clipping, which is by the norm of a part in a pipeline and by that of all in one process."""
 LAYERS = 9  # embed, dropout, four blocks, norm, output, loss
@@ -36,37 +36,36 @@ LAYERS = 9  # embed, dropout, four blocks, norm, output, loss
 def test_any_cuts_train_like_one_process(job_file: Path, schedule: str, cuts: Sequence[int]) -> None:
     job = load(job_file, (*BASE, *PARTS, STEADY, f'plan.schedule="{schedule}"'))
     plan = planned(job, 3, lambda n: Draft(routes=(route(7, [0, 1, 2], [*cuts], n),), micro=2))
-    assert largest_difference(trained(job, plan, 3), single_process(job, 3)) < 1e-10
+    assert largest_difference(trained(job, plan, 3), single_process(job)) < 1e-10
 
 
 def test_a_parameter_shared_by_two_parts_gets_both_gradients(job_file: Path) -> None:
     """A table that the model's own code uses twice: it comes and goes once a step, and nothing waits in a circle."""
-    tied = "model.args={layers=4, width=16, heads=2, tied=true}", "model.local.parts=3", "plan.queue=1"
+    tied = bigram(layers=4, tied=True), "model.local.parts=3", "plan.queue=1"
     job = load(job_file, (*BASE, *tied, STEADY))
     plan = planned(job, 3, lambda n: Draft(routes=(route(7, [0, 1, 2], [3, 4], n),), micro=2))
     assert plan.routes[0].part_of("worker-0") == (0, 2)
-    assert largest_difference(trained(job, plan, 3), single_process(job, 3)) < 1e-10
+    assert largest_difference(trained(job, plan, 3), single_process(job)) < 1e-10
 
 
 @pytest.mark.parametrize("schedule", ["gpipe", "interleaved"])
 def test_a_device_with_several_stages_does_not_deadlock_on_its_queues(job_file: Path, schedule: str) -> None:
     job = load(job_file, (*BASE, *PARTS, STEADY, f'plan={{schedule="{schedule}", queue=1}}'))
     plan = planned(job, 2, lambda n: Draft(routes=(route(7, [0, 1, 0], [3, 4], n),), micro=1))
-    assert largest_difference(trained(job, plan, 2), single_process(job, 3)) < 1e-10
+    assert largest_difference(trained(job, plan, 2), single_process(job)) < 1e-10
 
 
 def test_two_pipelines_agree_on_parts_and_heads(job_file: Path) -> None:
     job = load(job_file, (*BASE, *PARTS, STEADY))
     routes = route(4, [0, 1], [3], LAYERS), route(3, [2, 3], [4], LAYERS)
     plan = planned(job, 4, lambda n: Draft(routes=routes, micro=2))
-    assert largest_difference(trained(job, plan, 4), single_process(job, 3, micro={0: 4, 1: 3})) < 1e-10
+    assert largest_difference(trained(job, plan, 4), single_process(job, micro={0: 4, 1: 3})) < 1e-10
 
 
 def test_no_gradient_crosses_in_either_world(job_file: Path, crowd: Crowd) -> None:
     """Neither does the number of targets, nor a norm. And both worlds are equal to the bit."""
     cuts = 'plan={name="manual", devices=["worker-0", "worker-1", "worker-2"], cuts=["blocks.1", "blocks.2"]}'
-    small = "model.args={layers=3, width=16, heads=2}"  # each process captures it
-    steps = Counted(job_file, (*BASE, *PARTS, small, cuts, 'run.precision="float32"'), 3)
+    steps = Counted(job_file, (*BASE, *PARTS, cuts, 'run.precision="float32"'), 3, steps=3).with_plan()
     expected = Simulation(steps.cluster(), seed=steps.loaded().run.seed, threads=1).run(steps, peers=steps.plan().peers)
     endings = crowd.run(steps, list(steps.plan().peers))
     assert [ending.error for ending in endings.values()] == [None] * 3
@@ -108,7 +107,7 @@ speed = "%s GFLOP/s"
 memory = "8 GiB"
 """
 LARGE = (
-    "model.args={layers=3, width=256, heads=4}",
+    bigram(layers=3, width=256),
     "model.local.parts=3",
     "data.sequence=128",
     "batch={size=32, micro=2}",
@@ -184,7 +183,7 @@ def test_a_classifier_and_coded_values(job_file: Path) -> None:
     plan = planned(job, 2, lambda n: Draft(routes=(route(7, [0, 1], [1], n),), micro=2))
     assert plan.codecs == {"worker-0>worker-1": "int8/256"}
     actual = trained(job, plan, 2)
-    assert 0 < largest_difference(actual, single_process(job, 3)) < 0.1
+    assert 0 < largest_difference(actual, single_process(job)) < 0.1
 
 
 def test_auxiliary_heads_are_not_computed_in_evaluation(job_file: Path) -> None:

@@ -65,7 +65,13 @@ def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     return path
 
 
-def job_of(folder: Path, mixing: Mapping[str, Any], steps: int = 6, **adapt: Any) -> Job:
+one_architecture = pytest.mark.parametrize(
+    "folder", ["llama", pytest.param("gpt2", marks=pytest.mark.slow)], indirect=True
+)
+"""For tests of what does not depend on the kind of layer."""
+
+
+def job_of(folder: Path, mixing: Mapping[str, Any], steps: int = 3, **adapt: Any) -> Job:
     return Job.model_validate(
         {
             "folder": str(folder),
@@ -75,7 +81,7 @@ def job_of(folder: Path, mixing: Mapping[str, Any], steps: int = 6, **adapt: Any
                 "adapt": {"name": "lora", "rank": 2, **adapt},
             },
             "data": {"source": "files", "files": ["text.txt"], "sequence": 8},
-            "batch": {"size": 6, "micro": 2},
+            "batch": {"size": 6, "micro": 3},
             "optimizer": {"name": "adamw", "lr": 0.02, "weight_decay": 0.1},
             "schedule": {"name": "constant"},
             "mixing": dict(mixing),
@@ -122,13 +128,13 @@ def test_averaged_gradients_train_like_one_process(folder: Path, tmp_path: Path)
 def test_an_open_run_trains_both_factors_unless_it_takes_local_steps(
     folder: Path, tmp_path: Path, bandwidth: float
 ) -> None:
-    job = job_of(folder, {"name": "adaptive"})
+    job = job_of(folder, {"name": "adaptive"}, 6)
     cluster = flat(3, bandwidth=bandwidth, flops=1e6)
     job = job.model_copy(update={"run": job.run.model_copy(update={"wait_deadline": 1e6, "peer_deadline": 1e6})})
     rehearse(job, cluster, planning.plan(job, cluster), folder=RunFolder(tmp_path).make(), open=True).or_raise()
     saved = checkpoint.read_shard(newest(tmp_path / "checkpoints", None), "p0001").tensors
     if bandwidth > 1e6:
-        wanted = trained(job_of(folder, {"name": "all-reduce"}), tmp_path / "one", 1)["worker-0"]
+        wanted = trained(job_of(folder, {"name": "all-reduce"}, 6), tmp_path / "one", 1)["worker-0"]
     else:
         begun = loading.load(job).model.named_parameters()
         wanted = {name: p.detach() for name, p in begun if "lora_A" in name}
@@ -162,6 +168,7 @@ def test_the_mean_of_adapters_is_the_mean_of_models(
     assert plain > 1e-8, "with both factors it is not exact"
 
 
+@one_architecture
 def test_a_phase_trains_one_factor(folder: Path, tmp_path: Path) -> None:
     """Neither weight decay nor momentum moves the other one."""
     job = job_of(folder, LOCAL, 2, turn=2)
@@ -174,6 +181,7 @@ def test_a_phase_trains_one_factor(folder: Path, tmp_path: Path) -> None:
         assert torch.equal(second[name], rests) == ("lora_B" in name)
 
 
+@one_architecture
 def test_only_the_adapter_is_sent(folder: Path) -> None:
     sizes = dict[str, int]()
     for average in ("alternate", "frozen-a"):
@@ -189,8 +197,8 @@ def test_only_the_adapter_is_sent(folder: Path) -> None:
 
 
 def test_peft_and_transformers_load_the_export(folder: Path, tmp_path: Path) -> None:
-    job = job_of(folder, GOSSIP)
-    trained(job, tmp_path / "run", 3)
+    job = job_of(folder, GOSSIP, 6)
+    trained(job, tmp_path / "run", 2)
     stored = newest(tmp_path / "run" / "checkpoints", None)
     adapter = export(job, stored, tmp_path / "adapter", layout="huggingface").path
     merged = export(job, stored, tmp_path / "merged", layout="huggingface", merge_adapter=True).path
@@ -220,6 +228,7 @@ def test_an_adapter_on_quantised_weights_is_merged_into_the_original_weights(fol
     assert sum(each > 1e-4 for each in moved) == len(products(job, state)), "all others are as they were"
 
 
+@one_architecture
 def test_frozen_weights_that_have_changed_are_noticed(folder: Path, tmp_path: Path) -> None:
     """Whoever goes on, or exports, would have an adapter for another model. What they are kept in may change."""
     job = job_of(folder, GOSSIP, 2)
@@ -279,6 +288,7 @@ def test_unknown_target_modules_are_refused(folder: Path) -> None:
         loading.load(job_of(folder, GOSSIP, targets=["nothing"]))
 
 
+@one_architecture
 def test_a_joiner_with_other_base_weights_is_refused(folder: Path) -> None:
     """Frozen weights are handed over by nobody, so a newcomer's must be the same, whenever it comes."""
     job = job_of(folder, GOSSIP)

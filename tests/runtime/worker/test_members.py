@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from torch import Tensor
 
+from runtime.worker.networks import bigram
 from shoal import cluster as clusters
 from shoal.core.loading import digest_of
 from shoal.core.state import checkpoint, snapshot
@@ -25,7 +26,14 @@ from shoal.simulation.virtual.simulation import Simulation
 pytestmark = pytest.mark.system
 
 N, AT, STEPS = 4, 2, 5
-RUN = (f"run.steps={STEPS}", "run.eval_every=0", "run.log_every=1", "run.sample=0", "batch.size=12")
+RUN = (
+    f"run.steps={STEPS}",
+    "run.eval_every=0",
+    "run.log_every=1",
+    "run.sample=0",
+    "batch.size=9",
+    bigram(layers=2, dropout=0.1),
+)
 GOSSIP = 'mixing={name="gossip", topology="ring", bucket="16 KiB"}'
 State = tuple[Mapping[str, Tensor], Mapping[str, Any]]
 

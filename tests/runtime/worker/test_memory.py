@@ -24,9 +24,11 @@ pytestmark = pytest.mark.system
 
 GPT = ("model.args={layers=8, width=64, heads=4}", "data.sequence=64", "batch={size=16, micro=2}", "run.threads=1",
        'optimizer={name="adamw", clip=1.0}', 'mixing={name="all-reduce"}')  # fmt: skip
+SHALLOW = (*GPT, "model.args.layers=4", "batch.size=10")
 FOUR = ", ".join(f'"worker-{k}"' for k in range(4))
 LAYOUT = f'plan={{name="manual", devices=[{FOUR}], cuts=["blocks.1", "blocks.3", "blocks.5"]%s}}'
 """A block, two, two, and three with the head."""
+SHALLOW_LAYOUT = f'plan={{name="manual", devices=[{FOUR}], cuts=["blocks.1", "blocks.2", "blocks.3"]%s}}'
 TWICE = f'plan={{name="manual", devices=[{FOUR}, {FOUR}], cuts=["blocks.{{}}"], schedule="interleaved"}}'.replace(
     '"blocks.{}"', ", ".join(f'"blocks.{k}"' for k in range(1, 8))
 )
@@ -35,10 +37,12 @@ WIDE = ('model={factory="runtime.worker.networks:Net", args={width=24}, loss="sh
         NET[1], "batch={size=64, micro=8}")  # fmt: skip
 
 
-def measured(job_file: Path, overrides: tuple[str, ...], steps: int = 3) -> tuple[Plan, dict[Peer, list[int]], dict]:
+def measured(
+    job_file: Path, overrides: tuple[str, ...], steps: int = 3, workers: int = 4
+) -> tuple[Plan, dict[Peer, list[int]], dict]:
     """The plan; of each device the bytes that it holds after every step, and the most that it held in the last."""
     job = load(job_file, overrides)
-    cluster = clusters.local(4)
+    cluster = clusters.local(workers)
     plan = planning.plan(job, cluster)
     allocations = Allocations()
 
@@ -60,17 +64,17 @@ def measured(job_file: Path, overrides: tuple[str, ...], steps: int = 3) -> tupl
 
 WHOLE = {
     "all-reduce": GPT,
-    "gossip": (*GPT, 'mixing={name="gossip", topology="one-peer-exponential"}'),
+    "gossip": (*SHALLOW, "batch.size=8", 'mixing={name="gossip", topology="one-peer-exponential"}'),
     "bfloat16": (*GPT, 'run.precision="bfloat16"'),
     "dropout": (*GPT, "model.args={layers=8, width=64, heads=4, dropout=0.1}"),
     "large micro-batches": (*GPT, "batch={size=64, micro=16}"),
-    "convolutions": (*GPT, *WIDE),
+    "convolutions": (*GPT, *WIDE, "batch.size=32"),
 }
 CASES = {
-    "1f1b": (*GPT, LAYOUT % ""),
+    "1f1b": (*SHALLOW, SHALLOW_LAYOUT % ""),
     "gpipe": (*GPT, LAYOUT % ', schedule="gpipe"'),
-    "recomputed": (*GPT, LAYOUT % ", recompute=true"),
-    "zero-bubble": (*GPT, LAYOUT % ', schedule="zero-bubble"'),
+    "recomputed": (*SHALLOW, SHALLOW_LAYOUT % ", recompute=true"),
+    "zero-bubble": (*SHALLOW, SHALLOW_LAYOUT % ', schedule="zero-bubble"'),
     "zero-bubble, recomputed": (*GPT, LAYOUT % ', schedule="zero-bubble", recompute=true'),
     "interleaved": (*GPT, TWICE),
     "unequal last micro-batch": (*GPT, LAYOUT % "", "batch={size=13, micro=2}"),
@@ -85,7 +89,7 @@ CASES = {
         'plan={name="manual", devices=[["worker-0", "worker-1", "worker-2"], "worker-3"], cuts=["blocks.5"]}',
     ),
     "whole modules": (
-        *GPT,
+        *SHALLOW,
         SPELLER.format(dropout=0.1),
         f'plan={{name="even", {SPELLER_LAYERS}}}',
     ),
@@ -98,7 +102,7 @@ def some_slow(cases: Iterable[str], *slow: str) -> list[object]:
 
 @pytest.mark.parametrize("case", some_slow(WHOLE, "all-reduce", "bfloat16", "dropout", "large micro-batches"))
 def test_a_whole_model_uses_the_planned_memory(job_file: Path, case: str) -> None:
-    plan, held, peak = measured(job_file, WHOLE[case])
+    plan, held, peak = measured(job_file, WHOLE[case], workers=2)
     for device in plan.peers:
         assert plan.costs.memory_bytes == pytest.approx(peak[device], rel=0.1, abs=40e3), device
         assert held[device][1:] == [held[device][1]] * (len(held[device]) - 1), device
@@ -106,8 +110,8 @@ def test_a_whole_model_uses_the_planned_memory(job_file: Path, case: str) -> Non
 
 def test_recomputation_reduces_the_memory_of_a_whole_model(job_file: Path) -> None:
     """Of eight layers one has anything saved at a time."""
-    large = (*GPT, "batch={size=16, micro=4}")
-    result = [measured(job_file, (*large, f"plan.recompute={variant}"), 2) for variant in ("false", "true")]
+    large = (*GPT, "batch={size=4, micro=4}")
+    result = [measured(job_file, (*large, f"plan.recompute={variant}"), 2, workers=1) for variant in ("false", "true")]
     kept, recomputed = (max(peak.values()) for *_, peak in result)
     assert recomputed < 0.6 * kept
     assert result[1][0].costs.memory_bytes == pytest.approx(recomputed, rel=0.1)

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.system
 EXACT = 1e-10
 SENTENCES = (
     'data={source="runtime.worker.eager_models:sentences", collate="runtime.worker.eager_models:padded"}',
-    "model.args={vocab=32, layers=4, width=16, heads=2}",
+    "model.args={vocab=32, layers=2, width=16, heads=2}",
 )
 
 
@@ -57,7 +57,7 @@ def test_three_stages_train_like_one_process(job_file: Path, quirk: str, schedul
     job = stack(job_file, quirk, f'plan.schedule="{schedule}"', 'plan.execution="modules"')
     plan = plan_of(job, 3)
     assert runs_modules(plan) and len(plan.routes[0].segments) == 3
-    assert largest_difference(trained(job, plan, 3), single_process(job, 3)) < EXACT
+    assert largest_difference(trained(job, plan, 3), single_process(job)) < EXACT
 
 
 @pytest.mark.parametrize("quirk", ["own backward", "hook", "assigned buffer", "counter", "training branch"])
@@ -72,20 +72,20 @@ def test_cuts_of_the_operator_graph_between_layers_run_modules_too(job_file: Pat
     assert not loading.capture(job, loading.load(job)).graph.of_modules
     plan = plan_of(job, 2)
     assert runs_modules(plan)
-    assert largest_difference(trained(job, plan, 2), single_process(job, 3)) < EXACT
+    assert largest_difference(trained(job, plan, 2), single_process(job)) < EXACT
 
 
 @pytest.mark.parametrize("variant", ['plan.execution="graph"', 'plan.layers=["enter", "layers.*", "head"]'])
 def test_parametrized_weights_work_without_spans_too(job_file: Path, variant: str) -> None:
     job = stack(job_file, "weight norm", variant)
-    assert largest_difference(trained(job, plan_of(job, 2), 2), single_process(job, 3)) < EXACT
+    assert largest_difference(trained(job, plan_of(job, 2), 2), single_process(job)) < EXACT
 
 
 def test_a_skip_connection_past_the_cut_needs_the_operator_graph(job_file: Path) -> None:
     job = stack(job_file, "long skip")
     plan = plan_of(job, 2)
     assert not runs_modules(plan)
-    assert largest_difference(trained(job, plan, 2), single_process(job, 3)) < EXACT
+    assert largest_difference(trained(job, plan, 2), single_process(job)) < EXACT
 
 
 def test_a_graph_that_would_train_another_model_is_refused_with_the_cause(job_file: Path) -> None:
@@ -99,7 +99,7 @@ def test_a_model_with_few_cuts_is_cut_only_there(job_file: Path) -> None:
     job = stack(job_file, "long skip with own backward")
     plan = plan_of(job, 3)
     assert [segment.layers for segment in plan.routes[0].segments] == [("enter",), ("layers.0",), ("head",)]
-    assert largest_difference(trained(job, plan, 3), single_process(job, 3)) < EXACT
+    assert largest_difference(trained(job, plan, 3), single_process(job)) < EXACT
 
 
 def test_a_micro_batch_of_one_sample_is_refused_for_batch_norm(job_file: Path) -> None:
@@ -133,7 +133,7 @@ def test_evaluation_takes_the_branches_of_evaluation(job_file: Path) -> None:
 @pytest.mark.parametrize("more", ["run.seed=0", "plan.recompute=true"])
 def test_batches_may_have_any_length(job_file: Path, more: str) -> None:
     job = load(job_file, (*BASE, *SENTENCES, 'plan={name="even"}', more))
-    assert largest_difference(trained(job, plan_of(job, 2), 2), single_process(job, 3)) < EXACT
+    assert largest_difference(trained(job, plan_of(job, 2), 2), single_process(job)) < EXACT
 
 
 def test_compressed_activations_may_have_any_length_too(job_file: Path) -> None:
@@ -159,10 +159,10 @@ def cut_at(job: Job, devices: list[int], cuts: list[int]) -> dict[str, dict[str,
 
 @pytest.mark.parametrize("recompute", ["false", "true"])
 def test_dropout_depends_neither_on_the_cuts_nor_on_recomputation(job_file: Path, recompute: str) -> None:
-    base = (*BASE, "model.args={layers=4, width=16, heads=2, dropout=0.3}", 'plan={execution="modules"}')
+    base = (*BASE, "model.args={layers=3, width=16, heads=2, dropout=0.3}", 'plan={execution="modules"}')
     (whole,) = cut_at(load(job_file, base), [0], []).values()
     job = load(job_file, (*base, f"plan.recompute={recompute}"))
-    assert largest_difference(cut_at(job, [0, 1, 0, 1], [1, 3, 5]), whole) < EXACT
+    assert largest_difference(cut_at(job, [0, 1, 0, 1], [1, 3, 4]), whole) < EXACT
 
 
 def test_layer_drop_works_at_the_cuts(job_file: Path) -> None:

@@ -69,7 +69,7 @@ def test_recomputation_of_a_whole_model_is_bit_identical(job_file: Path, choice:
 @pytest.mark.parametrize("choice", ["window and offload"])
 def test_overlapped_transfers_are_bit_identical(job_file: Path, crowd: Crowd, choice: str) -> None:
     """In real processes others carry them, while a virtual worker does one thing after another."""
-    steps = Steps(job_file, (*PLAIN, DROPOUT, CHOICES[choice], "run.seed=1234"), 2)
+    steps = Steps(job_file, (*PLAIN, DROPOUT, CHOICES[choice], "run.seed=1234"), 2).with_plan()
     expected = virtual(steps)
     for peer, ending in crowd.run(steps, list(steps.plan().peers)).items():
         assert ending.error is None, ending.trace
@@ -80,7 +80,7 @@ def test_the_timeline_shows_transfers_that_overlap_computation(job_file: Path) -
     """Parameters come and gradients go while a pass computes, and nothing moves between two passes."""
     trace = Trace()
     alone = ["worker-0"]
-    steps = Steps(job_file, (*PLAIN, CHOICES["window"]), 1, steps=2)
+    steps = Steps(job_file, (*PLAIN, CHOICES["window"]), 1)
     run_process(steps, me=alone[0], peers=alone, seed=0, threads=1, trace=trace)
     passes = [span for span in trace.spans if span.lane == "compute"]
     moves = [span for span in trace.spans if span.lane in ("to_device", "to_host")]

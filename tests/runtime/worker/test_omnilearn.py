@@ -10,6 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from runtime.worker.networks import bigram
 from runtime.worker.pipelines import single_process
 from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
@@ -27,9 +28,9 @@ pytestmark = pytest.mark.system
 MakeJob = Callable[..., Job]
 PLAIN = (
     'run.precision="float64"',
-    "model.args.dropout=0.0",
+    bigram(),
     'optimizer={name="adamw", lr=1e-2, weight_decay=0.1, betas=[0.9, 0.95], clip=0.5}',
-    "batch={size=24, micro=2, adapt_every=2}",
+    "batch={size=24, micro=6, adapt_every=2}",
 )
 
 
@@ -136,6 +137,6 @@ def test_adaptive_shares_are_refused_with_dropping_or_pipelines(make_job: MakeJo
         make_job('batch={size=8, micro=1, adapt_every=2, drop_after="1 s"}')
     with pytest.raises(UserError, match=r"batch.adapt_every: oscars lets workers skip steps"):
         seconds_of(make_job("batch.adapt_every=2", 'mixing={name="oscars"}'))
-    job = make_job("batch.adapt_every=2", 'plan={name="even"}', "model.args.dropout=0.0")
+    job = make_job("batch.adapt_every=2", 'plan={name="even"}', bigram())
     with pytest.raises(UserError, match=r"batch.adapt_every: the stages of a pipeline"):
         planning.plan(job, clusters.local(2))

@@ -11,7 +11,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from runtime.worker.networks import NET
+from runtime.worker.networks import NET, bigram
 from runtime.worker.pipelines import BASE, planned, route
 from shoal import cluster as clusters
 from shoal.core.state import checkpoint, merge
@@ -23,8 +23,8 @@ from shoal.simulation.jobs import rehearse
 
 pytestmark = pytest.mark.system
 
-GPT = "model.args={layers=2, width=16, heads=2}"
-MODELS = {"gpt": (*BASE, GPT), "residual": (*BASE, *NET)}
+TIED = bigram(layers=2)
+MODELS = {"tied": (*BASE, TIED), "residual": (*BASE, *NET)}
 SETS = ("batch={size=6, micro=2}", 'schedule={name="constant", warmup=0}', "run.eval_batches=3", "run.eval_every=1")
 CUTS = [
     pytest.param((1, 3, 4), (0, 1, 0, 2), id="other", marks=pytest.mark.slow),
@@ -94,7 +94,7 @@ def test_a_run_resumes_with_fewer_and_then_more_workers(job_file: Path, tmp_path
     planned_mixing = (
         'mixing={name="all-reduce"}' if mixing == "all-reduce" else 'mixing={name="gossip", topology="ring"}'
     )
-    sets = (*BASE, GPT, *SETS, planned_mixing)
+    sets = (*BASE, TIED, *SETS, planned_mixing)
     alone = copied(job_file, tmp_path / "alone", (*sets, 'mixing={name="all-reduce"}', "run.steps=6"), 1, resume=False)
     reported = []
     distance = []
@@ -114,7 +114,7 @@ def test_a_run_resumes_with_fewer_and_then_more_workers(job_file: Path, tmp_path
 
 
 def test_resuming_with_another_batch_or_rate_is_refused(job_file: Path, tmp_path: Path) -> None:
-    base = (*BASE, GPT, *SETS)
+    base = (*BASE, TIED, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="gossip", topology="ring"}', "run.steps=1"), 3, resume=False)
     other = ('mixing={name="all-reduce"}', "run.steps=2", "optimizer.lr=0.5")
     with pytest.raises(UserError, match=r"optimizer\.lr"):
@@ -123,7 +123,7 @@ def test_resuming_with_another_batch_or_rate_is_refused(job_file: Path, tmp_path
 
 def test_rate_and_betas_may_change_from_all_reduce_to_gossip_alone(job_file: Path, tmp_path: Path) -> None:
     """The new rate counts: with next to none the parameters stay where they were."""
-    base = (*BASE, GPT, *SETS)
+    base = (*BASE, TIED, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="all-reduce"}', "run.steps=2"), 3, resume=False)
     merged_state = joined(tmp_path, 2)
     gossip = ('mixing={name="gossip", topology="ring"}', "run.steps=3")
@@ -144,7 +144,7 @@ def test_rate_and_betas_may_change_from_all_reduce_to_gossip_alone(job_file: Pat
 
 def test_resuming_with_another_mixing_resets_its_state(job_file: Path, tmp_path: Path) -> None:
     """DiLoCo's anchor is where the run goes on, not where it began; then on with gossip and with all-reduce."""
-    base = (*BASE, GPT, *SETS)
+    base = (*BASE, TIED, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="all-reduce"}', "run.steps=2"), 3, resume=False)
     merged_state = joined(tmp_path, 2)
     copied(job_file, tmp_path, (*base, 'mixing={name="diloco", period=50}', "run.steps=3"), 3, resume=True)
@@ -157,7 +157,7 @@ def test_resuming_with_another_mixing_resets_its_state(job_file: Path, tmp_path:
 
 
 def test_islands_may_resume_with_another_mixing_between_them(job_file: Path, tmp_path: Path) -> None:
-    base = (*BASE, GPT, *SETS)
+    base = (*BASE, TIED, *SETS)
     gossip, diloco = (
         f'mixing={{name="hierarchical", {variant}}}'
         for variant in ('topology="ring"', 'between={name="diloco", period=9}')
@@ -169,7 +169,7 @@ def test_islands_may_resume_with_another_mixing_between_them(job_file: Path, tmp
 
 def test_replicas_are_averaged_when_shards_are_merged(job_file: Path, tmp_path: Path) -> None:
     """Parameters and moments of replicas that differ, in float64; another topology begins from there."""
-    base = (*BASE, GPT, *SETS)
+    base = (*BASE, TIED, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="gossip", topology="ring"}', "run.steps=2"), 3, resume=False)
     before = states(tmp_path, 2)
     tensors, _ = merge.merged(checkpoint.find(tmp_path / "checkpoints", 2))
@@ -182,14 +182,14 @@ def test_replicas_are_averaged_when_shards_are_merged(job_file: Path, tmp_path: 
 
 
 def test_a_mixing_with_an_optimizer_of_its_own_cannot_begin_in_mid_run(job_file: Path, tmp_path: Path) -> None:
-    base = (*BASE, GPT, *SETS)
+    base = (*BASE, TIED, *SETS)
     copied(job_file, tmp_path, (*base, 'mixing={name="all-reduce"}', "run.steps=1"), 2, resume=False)
     with pytest.raises(UserError, match=r"mixing\.name: it has its own optimizer, so it cannot start"):
         copied(job_file, tmp_path, (*base, 'mixing={name="one-bit-adam", freeze=1}', "run.steps=2"), 2, resume=True)
 
 
 def test_a_missing_shard_is_named(job_file: Path, tmp_path: Path) -> None:
-    base = (*BASE, GPT, *SETS, 'mixing={name="all-reduce"}')
+    base = (*BASE, TIED, *SETS, 'mixing={name="all-reduce"}')
     copied(job_file, tmp_path, (*base, "run.steps=1"), 3, resume=False)
     next((tmp_path / "checkpoints" / "step-00000001").glob("worker-2*")).unlink()
     with pytest.raises(UserError, match="no complete checkpoint"):

@@ -16,29 +16,23 @@ from runtime.worlds.processes import Crowd
 from runtime.worlds.strict import Strictly, check_across
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
-from shoal.core.plan import Plan
 from shoal.job import load
 from shoal.planners import planning
 from shoal.runtime.worlds.fast_links import Site
 
 pytestmark = pytest.mark.system
 
-SIX_HEADS = "model.args={layers=2, width=24, heads=6}"
+SIX_HEADS = "model.args={layers=1, width=24, heads=6}"
 PATIENT = {"peer_deadline": 80.0, "wait_deadline": 80.0}
 """`Steps` captures the model on the event loop, which sends no heartbeats meanwhile."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Planned(Steps):
     """Planned once, for workers on one host."""
 
-    made: Plan
-
     def cluster(self) -> Cluster:
         return clusters.local(self.workers)
-
-    def plan(self) -> Plan:
-        return self.made
 
 
 @dataclass(frozen=True)

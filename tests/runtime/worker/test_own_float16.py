@@ -37,7 +37,7 @@ def notes(played: Played) -> list[str]:
 def test_an_overflow_is_repeated_locally_and_no_step_is_skipped(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = records(*SETTINGS)
+    job = records(*SETTINGS, layers=1)
     exact = train(job, homes(2))
     with_an_old_gpu(monkeypatch)
     monkeypatch.setattr(loss_scale, "INITIAL", 2.0**26)
@@ -61,7 +61,7 @@ def test_a_model_that_overflows_in_the_forward_pass_goes_on_in_float32(
         return tuple(part + 0 * large for part in forward(module, x, position_ids))
 
     monkeypatch.setattr(modeling_llama.LlamaRotaryEmbedding, "forward", overflowing)
-    job = records(*SETTINGS, f"data.held_out={held_out}")
+    job = records(*SETTINGS, f"data.held_out={held_out}", layers=1)
     exact = train(job, homes(2))
     with_an_old_gpu(monkeypatch)
     mixed = train(job, homes(2))

@@ -37,19 +37,19 @@ PLANS = [
 def test_a_pipeline_trains_like_one_process(job_file: Path, plan: str) -> None:
     """Tied embedding across stages, a last micro-batch of one sample, clipping by the norm over all stages."""
     steps = Steps(job_file, (*BASE, plan), 3)
-    assert largest_difference(virtual(steps), single_process(steps.loaded(), 3)) < 1e-10
+    assert largest_difference(virtual(steps), single_process(steps.loaded())) < 1e-10
 
 
 def test_offloaded_stages_of_one_device_train_like_one_process(job_file: Path) -> None:
     plan = ABA.replace("worker-2", "worker-0").replace("manual", 'manual", schedule="ministages')
     steps = Steps(job_file, (*BASE, plan, 'memory={name="window", activations="0 B"}'), 3)
-    assert largest_difference(virtual(steps), single_process(steps.loaded(), 3)) < 1e-10
+    assert largest_difference(virtual(steps), single_process(steps.loaded())) < 1e-10
 
 
 @pytest.mark.parametrize("micro", [1, 2, 3, 7])
 def test_any_number_of_micro_batches_trains_like_one_process(job_file: Path, micro: int) -> None:
     steps = Steps(job_file, (*BASE, PLANS[0], f"batch.micro={micro}"), 3)
-    assert largest_difference(virtual(steps), single_process(steps.loaded(), 3)) < 1e-10
+    assert largest_difference(virtual(steps), single_process(steps.loaded())) < 1e-10
 
 
 DROPOUT = "model.args={layers=2, width=16, heads=2, dropout=0.2}"
@@ -58,6 +58,7 @@ DROPOUT = "model.args={layers=2, width=16, heads=2, dropout=0.2}"
 @pytest.mark.parametrize("plan", [PLANS[0], PLANS[1], PLANS[3], ABA], ids=["1f1b", "gpipe", "zero-bubble", "aba"])
 def test_a_pipeline_is_bit_identical_in_both_worlds(job_file: Path, crowd: Crowd, plan: str) -> None:
     steps = Steps(job_file, (*BASE, plan, DROPOUT, 'run.precision="float32"', "run.seed=1234"), 3)
+    steps = steps.with_plan()
     endings = crowd.run(steps, list(steps.plan().peers))
     expected = virtual(steps)
     for peer, ending in endings.items():
@@ -70,6 +71,7 @@ def test_whole_modules_are_equal_to_the_bit_in_both_worlds(job_file: Path, crowd
     """With dropout, in float32, where nothing could be captured."""
     plan = f'plan={{name="even", schedule="{schedule}", {SPELLER_LAYERS}}}'
     steps = Steps(job_file, (*BASE, SPELLER.format(dropout=0.2), plan, 'run.precision="float32"', "run.seed=1234"), 3)
+    steps = steps.with_plan()
     endings = crowd.run(steps, list(steps.plan().peers))
     expected = virtual(steps)
     for peer, ending in endings.items():
@@ -81,6 +83,7 @@ def test_whole_modules_are_equal_to_the_bit_in_both_worlds(job_file: Path, crowd
 def test_autocast_is_equal_to_the_bit_in_both_worlds(job_file: Path, crowd: Crowd, compress: str) -> None:
     """bfloat16 between stages, as it is and encoded."""
     steps = Steps(job_file, (*BASE, *PERCEPTRON, PLANS[0], 'run.precision="bfloat16"', f"compress={compress}"), 3)
+    steps = steps.with_plan()
     endings = crowd.run(steps, list(steps.plan().peers))
     expected = virtual(steps)
     assert {edge.dtype for edge in steps.plan().routes[0].edges} == {"bfloat16"}

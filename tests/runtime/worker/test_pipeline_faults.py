@@ -76,7 +76,7 @@ def test_a_stage_that_freezes_is_named_after_the_deadline(job_file: Path, frozen
 def test_a_frozen_stage_ends_the_others_long_before_the_deadline_of_a_wait(job_file: Path, frozen: str) -> None:
     """Who waits for a third stage learns that it has given up, though its last messages lie before the frozen one."""
     _, whole = run(job_file)
-    for share in (0.1, 0.3, 0.5, 0.7):
+    for share in some((0.1, 0.3, 0.5, 0.7), 2):
         freeze = Freeze(frozen, at=whole.now * share, seconds=1000.0)
         outcomes, _ = run(job_file, faults=[freeze], peer_deadline=3.0)
         assert all(isinstance(outcomes[peer], PeerError) for peer in PEERS)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from runtime.worker.networks import NET
+from runtime.worker.networks import NET, bigram
 from runtime.worker.pipelines import BASE, largest_difference, planned, route, single_process, trained
 from shoal import cluster as clusters
 from shoal.core.plan import Plan
@@ -38,7 +38,7 @@ def test_two_routes_equal_one_process_on_the_joined_batch(job_file: Path, first:
         return Draft(routes=(one, two), micro=2)
 
     actual = trained(job, planned(job, a + b, make), a + b)
-    assert largest_difference(actual, single_process(job, 3, micro={0: 4, 1: 3})) < 1e-10
+    assert largest_difference(actual, single_process(job, micro={0: 4, 1: 3})) < 1e-10
 
 
 def test_gossip_between_pipelines_keeps_their_mean_near(job_file: Path) -> None:
@@ -64,7 +64,7 @@ def test_gossip_between_pipelines_keeps_their_mean_near(job_file: Path) -> None:
 )
 def test_averaging_after_every_step_of_sgd_is_all_reduce(job_file: Path, mixing: str) -> None:
     """Pipelines with equal shares, cut unlike: each block is averaged by those who hold it."""
-    sgd = (*BASE, "optimizer={name='sgd', lr=0.1}", "batch={size=8, micro=2}")
+    sgd = (*BASE, bigram(layers=2), "optimizer={name='sgd', lr=0.1}", "batch={size=8, micro=2}")
     job = load(job_file, (*sgd, f'mixing={{{mixing}, bucket="2 KiB"}}'))
     plain = load(job_file, sgd)
 
@@ -84,7 +84,7 @@ def test_running_statistics_are_those_of_one_process(job_file: Path, schedule: s
     plan_text = f'plan={{schedule="{schedule}", recompute={recompute}}}'
     job = load(job_file, (*BASE[3:], *NET, "batch={size=8, micro=2}", plan_text))
     plan = planned(job, 3, lambda n: Draft(routes=(route(8, [0, 1, 0, 2], [1, 2, 3], n),), micro=2))
-    assert largest_difference(trained(job, plan, 3), single_process(job, 3)) < 1e-10
+    assert largest_difference(trained(job, plan, 3), single_process(job)) < 1e-10
 
 
 @pytest.mark.parametrize("frozen", ["stem", "blocks.1", "head"])
@@ -92,7 +92,7 @@ def test_a_stage_may_have_nothing_to_train(job_file: Path, frozen: str) -> None:
     """No gradient goes beyond the first trainable stage."""
     job = load(job_file, (*BASE[3:], *NET, f'model.args={{freeze="{frozen}"}}', "batch={size=8, micro=2}"))
     plan = planned(job, 4, lambda n: Draft(routes=(route(8, [0, 1, 2, 3], [1, 2, 3], n),), micro=2))
-    assert largest_difference(trained(job, plan, 4), single_process(job, 3)) < 1e-10
+    assert largest_difference(trained(job, plan, 4), single_process(job)) < 1e-10
     assert plan.routes[0].edges[0].gradient == (frozen != "stem")
 
 
@@ -135,7 +135,7 @@ def test_a_gradient_that_is_not_finite_is_left_out_at_all_stages(job_file: Path)
 
 def test_evaluation_is_that_of_the_whole_model(job_file: Path) -> None:
     """The loss that is told is the real one."""
-    job = load(job_file, (*BASE, "model.args={layers=2, width=16, heads=2, dropout=0.3}", "run.eval_batches=3"))
+    job = load(job_file, (*BASE, bigram(layers=2, dropout=0.3), "run.eval_batches=3"))
     reported = {}
     for workers in (1, 3):
         cuts = [2, 4] if workers == 3 else []
@@ -158,7 +158,7 @@ def unlucky(seed: int, job_file: Path) -> None:
     size = draw.randint(1, 8)
     micro = draw.randint(1, 3)
     sets = (f"batch={{size={size}, micro={min(size, micro)}}}", f'plan={{schedule="{schedule}"}}', "run.steps=2")
-    job = load(job_file, (*BASE, *sets, 'run.precision="float32"'))
+    job = load(job_file, (*BASE, *sets))
     workers = draw.randint(1, 4)
 
     def make(count: int) -> Draft:
@@ -196,9 +196,9 @@ def test_no_order_of_messages_deadlocks_in_thousands_of_tries(job_file: Path) ->
 
 
 def test_a_plan_of_another_graph_is_refused(job_file: Path) -> None:
-    job = load(job_file, BASE)
+    job = load(job_file, (*BASE, bigram(layers=2)))
     plan = planned(job, 2, lambda n: Draft(routes=(route(7, [0, 1], [3], n),), micro=2))
-    other = load(job_file, (*BASE, "model.args={layers=2, width=24, heads=2}"))
+    other = load(job_file, (*BASE, bigram(layers=2, width=24)))
     with pytest.raises(UserError, match="not the one that was planned"):
         trained(other, plan, 2, 1)
 

@@ -10,7 +10,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from runtime.worker.networks import NET
+from runtime.worker.networks import NET, bigram
 from runtime.worker.pipelines import BASE, planned, route
 from shoal import cluster as clusters
 from shoal.core import loading
@@ -21,9 +21,9 @@ from shoal.simulation.jobs import rehearse
 
 pytestmark = pytest.mark.system
 
-GPT = "model.args={layers=2, width=16, heads=2, dropout=0.1}"
+TIED = bigram(layers=2, dropout=0.1)
 STEADY = 'schedule={name="constant", warmup=0}'
-MODELS = {"gpt": (*BASE, GPT), "residual": (*BASE, *NET)}
+MODELS = {"tied": (*BASE, TIED), "residual": (*BASE, *NET)}
 SETS = ("batch={size=6, micro=2}", STEADY, 'run.precision="float64"', "run.eval_batches=3")
 
 
@@ -49,18 +49,18 @@ def shards(folder: Path, step: int) -> dict[str, dict[str, Tensor]]:
     return {file.stem: safetensors.torch.load_file(file) for file in result}
 
 
-@pytest.mark.parametrize(("model", "schedule"), [("gpt", "zero-bubble"), ("residual", "1f1b")])
+@pytest.mark.parametrize(("model", "schedule"), [("tied", "zero-bubble"), ("residual", "1f1b")])
 def test_a_resumed_pipeline_equals_the_uninterrupted_one(
     job_file: Path, tmp_path: Path, model: str, schedule: str
 ) -> None:
     """Parameters, optimizer and running statistics, to the bit, with dropout."""
     sets = (*MODELS[model], *SETS, f'plan={{schedule="{schedule}"}}')
-    run(load(job_file, (*sets, "run.steps=6")), tmp_path / "whole")
+    run(load(job_file, (*sets, "run.steps=5")), tmp_path / "whole")
     run(load(job_file, (*sets, "run.steps=3")), tmp_path / "cut")
-    reports = run(load(job_file, (*sets, "run.steps=6")), tmp_path / "cut", resume=True)
+    reports = run(load(job_file, (*sets, "run.steps=5")), tmp_path / "cut", resume=True)
     assert reports[0].fields["first_step"] == 3
-    whole = shards(tmp_path / "whole", 6)
-    cut = shards(tmp_path / "cut", 6)
+    whole = shards(tmp_path / "whole", 5)
+    cut = shards(tmp_path / "cut", 5)
     assert len(whole) == 3 and {k: set(v) for k, v in whole.items()} == {k: set(v) for k, v in cut.items()}
     assert all(torch.equal(value, cut[peer][name]) for peer, own in whole.items() for name, value in own.items())
     assert any(name.startswith("optimizer.exp_avg/") for own in whole.values() for name in own)

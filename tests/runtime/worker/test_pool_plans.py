@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE
 from shoal.core.world import Link
 from shoal.job import load
@@ -29,7 +30,7 @@ def machines(*hosts: tuple[str, ...]) -> dict[str, Machine]:
 def test_micro_batches_shrink_until_stages_overlap_but_keep_enough_tokens(
     job_file: Path, sequence: int, micro: int
 ) -> None:
-    settings = ("batch={size=8, micro=8}", f"data.sequence={sequence}", 'plan={name="even"}')
+    settings = (bigram(layers=2), "batch={size=8, micro=8}", f"data.sequence={sequence}", 'plan={name="even"}')
     cluster = cluster_of(machines(("a",), ("b",)))
     cluster = replace(cluster, devices=tuple(replace(device, flops=1e8) for device in cluster.devices))
     assert planned(load(job_file, (*BASE, *settings)), cluster).micro == micro

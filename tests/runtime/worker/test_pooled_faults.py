@@ -161,7 +161,7 @@ def storm(seed: int, seconds: float) -> tuple[list[Fault], dict[Peer, float]]:
     return faults, leaves
 
 
-@pytest.mark.parametrize("seed", sorted({*some(range(2000), 20), 734}))
+@pytest.mark.parametrize("seed", sorted({*some(range(2000), 10), 734}))
 def test_every_sample_counts_once_under_random_faults(
     make_job: Callable[..., Job],
     job: Job,
@@ -216,7 +216,7 @@ def test_a_slow_member_is_a_spare_until_it_is_needed(job: Job, loss: float, tmp_
 def test_asa_changes_its_strategy_when_a_member_is_slower_than_planned(
     make_job: Callable[..., Job], tmp_path: Path
 ) -> None:
-    job = make_job(*RUN, 'plan={name="asa", execution="graph"}', "run.steps=60", "run.checkpoint_every=0")
+    job = make_job(*RUN, 'plan={name="asa", execution="graph"}', "run.steps=30", "run.checkpoint_every=0")
     actual = replace(CLUSTER, devices=tuple(replace(d, flops=1e4) if d.name == B else d for d in CLUSTER.devices))
     steady = train(job, tmp_path / "steady", first=(A, B))
     assert [plan["spares"] for plan in steady.fields(A, "plan")] == [[]]

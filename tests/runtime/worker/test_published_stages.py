@@ -37,6 +37,7 @@ CONFIGS: dict[str, tuple[str, dict[str, Any]]] = {
     "opt": ("opt", {**SMALL, "ffn_dim": 24, "word_embed_proj_dim": 16, "dropout": 0.0}),
 }
 LORA = 'model.adapt={name="lora", rank=2}'
+FEW_ADAPTERS = 'model.adapt.targets=["v_proj"]'
 
 
 def published(job_file: Path, folder: Path, kind: str, *more: str, **sizes: int) -> Job:
@@ -44,7 +45,7 @@ def published(job_file: Path, folder: Path, kind: str, *more: str, **sizes: int)
     torch.manual_seed(0)
     config = transformers.AutoConfig.for_model(name, **settings | sizes)
     transformers.AutoModelForCausalLM.from_config(config).to(torch.bfloat16).save_pretrained(folder)
-    own = (f'model={{pretrained="{folder}"}}', 'data.tokenizer="bytes"', 'run.precision="float32"')
+    own = (f'model={{pretrained="{folder}"}}', 'data.tokenizer="bytes"', 'run.precision="float32"', "batch.size=3")
     return load(job_file, (*BASE, *own, 'plan={name="even"}', 'compress.name="none"', *more))
 
 
@@ -73,19 +74,21 @@ def test_lora_in_three_stages_equals_one_process(job_file: Path, tmp_path: Path,
 
 @pytest.mark.parametrize("more", ["plan.recompute=true", 'plan.schedule="zero-bubble"'])
 def test_full_fine_tuning_with_a_tied_embedding_equals_one_process(job_file: Path, tmp_path: Path, more: str) -> None:
-    assert difference(published(job_file, tmp_path, "llama", more), 2) < 1e-4
+    assert difference(published(job_file, tmp_path, "llama", more, num_hidden_layers=2), 2) < 1e-4
 
 
 @pytest.mark.parametrize("execution", ["modules", "graph"])
 def test_a_frozen_tied_embedding_never_travels(job_file: Path, tmp_path: Path, execution: str) -> None:
-    job = published(job_file, tmp_path, "llama", LORA, f'plan.execution="{execution}"', num_hidden_layers=2)
+    job = published(
+        job_file, tmp_path, "llama", LORA, FEW_ADAPTERS, f'plan.execution="{execution}"', num_hidden_layers=2
+    )
     plan = plan_of(job, 2)
     assert not any(edge.per_step for edge in plan.routes[0].edges)
     assert apart(job, plan) < 1e-4
 
 
 def test_a_middle_stage_holds_only_its_own_blocks(job_file: Path, tmp_path: Path) -> None:
-    job = published(job_file, tmp_path, "llama", LORA)
+    job = published(job_file, tmp_path, "llama", LORA, FEW_ADAPTERS)
     plan = plan_of(job, 3)
     middle = plan.routes[0].segments[1]
     model = loading.load(job).model
@@ -97,14 +100,23 @@ def test_a_middle_stage_holds_only_its_own_blocks(job_file: Path, tmp_path: Path
 
 @pytest.mark.parametrize("execution", ["modules", "graph"])
 def test_lora_in_bfloat16_evaluates_like_the_whole_model(job_file: Path, tmp_path: Path, execution: str) -> None:
-    job = published(job_file, tmp_path, "llama", LORA, 'run.precision="bfloat16"', f'plan.execution="{execution}"')
+    job = published(
+        job_file,
+        tmp_path,
+        "llama",
+        LORA,
+        FEW_ADAPTERS,
+        'run.precision="bfloat16"',
+        f'plan.execution="{execution}"',
+        num_hidden_layers=2,
+    )
     whole = job.model_copy(update={"plan": job.plan.model_copy(update={"name": "data-parallel"})})
     assert held_out_loss(job, 2) == pytest.approx(held_out_loss(whole, 1), abs=5e-3)
 
 
 def test_an_empty_slice_is_no_region(job_file: Path, tmp_path: Path) -> None:
     """Phi-3 slices off the channels that it does not rotate, and by default there are none."""
-    job = published(job_file, tmp_path, "phi3", 'plan.execution="graph"')
+    job = published(job_file, tmp_path, "phi3", 'plan.execution="graph"', num_hidden_layers=1)
     assert loading.capture(job, loading.load(job)).graph.regions
     assert apart(job, plan_of(job, 2)) < 1e-4
 
@@ -113,7 +125,9 @@ def test_an_empty_slice_is_no_region(job_file: Path, tmp_path: Path) -> None:
 def test_the_sample_before_training_equals_that_of_transformers(
     job_file: Path, tmp_path: Path, workers: int, more: str
 ) -> None:
-    job = published(job_file, tmp_path, "llama", "run.sample=6", "run.steps=1", "data.sequence=32", more)
+    job = published(
+        job_file, tmp_path, "llama", "run.sample=6", "run.steps=1", "data.sequence=32", more, num_hidden_layers=2
+    )
     plan = plan_of(job, workers)
     reports = []
     cluster = clusters.local(workers, islands=2 if workers > 1 else 1)
@@ -132,5 +146,5 @@ def test_a_table_of_positions_needs_no_row_for_every_token(job_file: Path, tmp_p
     records = tmp_path / "records.jsonl"
     records.write_text("".join(f'{{"text": "zz {n}"}}\n' for n in range(200)))
     data = f'data={{source="records", files=["{records}"], tokenizer="bytes", sequence=16}}'
-    job = published(job_file, tmp_path, "gpt2", data, f'plan.name="{planner}"')
+    job = published(job_file, tmp_path, "gpt2", data, f'plan.name="{planner}"', num_hidden_layers=2)
     assert len(plan_of(job, 2).peers) == 2

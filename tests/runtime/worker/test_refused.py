@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from mixing.harness import Lying
+from runtime.worker.networks import LIGHT
 from shoal import cluster as clusters
 from shoal.analysis.report import Progress
 from shoal.analysis.report.progress import _line
@@ -26,9 +27,7 @@ def nonsense(tag: Tag, body: Payload) -> Payload:
 
 
 def test_a_sender_of_invalid_contributions_is_named_once(make_job: Callable[..., Job]) -> None:
-    job = make_job(
-        "run.steps=6", "model.args.layers=1", 'mixing={name="gossip", topology="random-matching", mean="guarded"}'
-    )
+    job = make_job(*LIGHT, "run.steps=6", 'mixing={name="gossip", topology="random-matching", mean="guarded"}')
     cluster = clusters.local(4)
     reports = list[Report]()
     plan = planning.plan(job, cluster)

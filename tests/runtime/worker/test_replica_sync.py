@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE, planned, route, trained
 from shoal import cluster as clusters
 from shoal.job import load
@@ -56,7 +57,7 @@ WITHOUT_TOPOLOGY = (
 
 def two_routes(count: int) -> Draft:
     """Two devices each, cut in the middle; names take turns, so that each block's owners are of both routes."""
-    return Draft(routes=(route(4, [0, 2], [count // 2], count), route(4, [1, 3], [count // 2], count)), micro=2)
+    return Draft(routes=(route(4, [0, 2], [count // 2], count), route(4, [1, 3], [count // 2], count)), micro=4)
 
 
 def settings(mixing: str, optimizer: str) -> tuple[str, ...]:
@@ -64,15 +65,21 @@ def settings(mixing: str, optimizer: str) -> tuple[str, ...]:
     more = "" if mixing.startswith(WITHOUT_TOPOLOGY) else ', topology="ring"'
     more += f', codec="{codec}"' if codec else ""
     # Blocks of one parameter each, since a cut ends a block, and many codecs look at a block as a whole.
-    return (*BASE, f'mixing={{name="{name}", bucket="8 B"{more}}}', optimizer, "batch={size=8, micro=2}")
+    return (
+        *BASE,
+        bigram(layers=2),
+        f'mixing={{name="{name}", bucket="8 B"{more}}}',
+        optimizer,
+        "batch={size=8, micro=4}",
+    )
 
 
 @pytest.mark.parametrize("mixing", MIXINGS)
 def test_routes_mix_like_whole_models(job_file: Path, mixing: str) -> None:
     """To 1e-12 after three steps, although every stage averages with its own counterpart only."""
     job = load(job_file, settings(mixing, MIXINGS[mixing]))
-    cut = trained(job, planned(job, 4, two_routes), 4)
-    whole = trained(job, planning.plan(job, clusters.local(2, islands=2)), 2)
+    cut = trained(job, planned(job, 4, two_routes), 4, 3)
+    whole = trained(job, planning.plan(job, clusters.local(2, islands=2)), 2, 3)
     for n, stages in enumerate((("worker-0", "worker-2"), ("worker-1", "worker-3"))):
         result = {name: value for stage in stages for name, value in cut[stage].items()}
         for name, expected in whole[f"worker-{n}"].items():

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from runtime.worker.networks import LIGHT
 from shoal import cluster as clusters
 from shoal.errors import UserError
 from shoal.job import Job
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.system
 
 MakeJob = Callable[..., Job]
 OFFERS = {"a": (10, 20), "b": ()}
-SHORT = ["schedule.name='constant'", "schedule.warmup=0", "model.args.layers=1"]
+SHORT = [*LIGHT, "schedule.name='constant'", "schedule.warmup=0", "batch.micro=3"]
 
 
 def run(

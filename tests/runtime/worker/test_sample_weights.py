@@ -10,7 +10,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from runtime.worker.pipelines import GPT, planned, route
+from runtime.worker.networks import bigram
+from runtime.worker.pipelines import planned, route
 from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
 from shoal.cluster import Cluster
@@ -36,7 +37,7 @@ ADAMW = f'{{name="adamw", lr={LR}, betas=[0.9, 0.95]}}'
 
 
 def job_with(make_job: MakeJob, mixing: str, optimizer: str, *more: str) -> Job:
-    plain = (GPT, "data.sequence=8", 'schedule.name="constant"', "schedule.warmup=0", 'run.precision="float64"')
+    plain = (bigram(), "data.sequence=8", 'schedule.name="constant"', "schedule.warmup=0", 'run.precision="float64"')
     return make_job(*plain, f"run.steps={STEPS}", f"mixing={mixing}", f"optimizer={optimizer}", *more)
 
 

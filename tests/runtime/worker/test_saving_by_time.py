@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from runtime.worker.networks import LIGHT
 from runtime.worker.programs import Train
 from runtime.worlds.processes import SETTINGS, Crowd
 from shoal import cluster as clusters
@@ -23,7 +24,7 @@ pytestmark = pytest.mark.system
 
 MakeJob = Callable[..., Job]
 STEPS = 12
-RUN = (f"run.steps={STEPS}", "run.keep=100", "model.args.layers=1", "schedule={name='constant', warmup=0}")
+RUN = (*LIGHT, f"run.steps={STEPS}", "run.keep=100", "schedule={name='constant', warmup=0}")
 NEVER = "run.checkpoint_interval='0 s'"
 UNEVEN = Jitter(kind="exponential", spread=1.0, straggler="worker-2", slowdown=3)
 """Under which gossiping workers are steps apart."""

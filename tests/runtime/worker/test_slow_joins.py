@@ -16,6 +16,7 @@ import pytest
 from runtime.worker import test_elastic_experts as experts
 from runtime.worker import test_elastic_run as replicas
 from runtime.worker.allocations import Allocations, watched
+from runtime.worker.networks import bigram
 from runtime.worlds.clusters import flat
 from shoal.core.state import packing
 from shoal.core.world import Peer, Tag, World
@@ -38,7 +39,7 @@ FIRST, SECOND, JOINER = "p0000", "p0001", "p0002"
 DEADLINE_S, SLOW_S, ARRIVAL_S = 2.0, 8.0, 0.25
 RUN = (
     *("run.steps=10", "run.eval_every=0", "run.log_every=2", "run.sample=0", "run.eval_batches=1"),
-    *("batch={size=6, micro=1}", "data.sequence=4", "model.args={vocab=256, layers=3, width=32, heads=2}"),
+    *("batch={size=6, micro=3}", "data.sequence=4", bigram(layers=3, width=32)),
 )
 JOBS = {
     "all-reduce": RUN,
@@ -141,7 +142,7 @@ def test_a_joiner_behind_a_slow_link_is_admitted_within_planned_memory(
 ) -> None:
     """Plans of miniature models are accurate to a tenth. They omit the backups of experts, and the room to average
     the shards of one bucket, which here is an eighth of the model; a second copy of the state would add 70 %."""
-    job = make_job(*JOBS[name])
+    job = make_job(*JOBS[name], "batch.micro=1")
     result = join(job, tmp_path, slow_link(), measure=True)
     check_admitted(result, job)
     limits = {"pool": 1.3 * result.planned_bytes, "experts": 1.1 * result.training_bytes}
@@ -256,7 +257,7 @@ def test_a_joiner_that_loses_its_contacts_before_its_first_plan_makes_none_of_it
 
 def test_a_receiver_keeps_its_whole_state_if_its_sender_fails_halfway(make_job: MakeJob) -> None:
     """It has slept, and goes on from where it was; so it ends like one process."""
-    job = make_job(*replicas.RUN, replicas.ALL_REDUCE, "run.steps=40")
+    job = make_job(*replicas.RUN, *replicas.WITH_GPT, replicas.ALL_REDUCE, "run.steps=40")
     faults = (
         Freeze(SECOND, 0.3, 1.0),
         Partition(((SECOND,),), 0.3, 1.0),

@@ -63,7 +63,7 @@ def test_parts_anywhere_train_as_one_process(job_file: Path, seed: int) -> None:
     plan = scattered(job, 3, random.Random(seed))
     assert plan.splits and Plan.from_json(plan.to_json()) == plan
     actual = put_together(trained(job, plan, 3))
-    expected = single_process(job, 3)
+    expected = single_process(job)
     assert actual.keys() == expected.keys()
     for name, value in expected.items():
         assert torch.allclose(actual[name], value, rtol=0, atol=1e-10), name
@@ -75,7 +75,7 @@ def test_layers_split_between_neighbours_train_like_one_process(job_file: Path, 
     plan = planning.plan(job, clusters.local(workers, islands=2))
     assert plan.splits and len(plan.routes[0].segments) == workers
     actual = put_together(trained(job, plan, workers))
-    expected = single_process(job, 3)
+    expected = single_process(job)
     assert all(float((actual[name] - value).abs().max()) < 1e-10 for name, value in expected.items())
 
 

@@ -34,9 +34,18 @@ def tied(job_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mak
     settings = {**DECODER, "vocab_size": 1024, "tie_word_embeddings": True, "pad_token_id": SPACE}
     monkeypatch.setitem(test_published_stages.CONFIGS, "tied", ("llama", settings))
 
-    def make(*more: str, hops: int = 2) -> Job:
+    def make(*more: str, hops: int = 2, layers: int = 1) -> Job:
         mixing = f'mixing={{name="adaptive", codec="none", late=false, hops={hops}, bucket="2 KiB"}}'
-        return published(job_file, tmp_path / "model", "tied", 'plan={name="data-parallel"}', mixing, *more)
+        return published(
+            job_file,
+            tmp_path / "model",
+            "tied",
+            'plan={name="data-parallel"}',
+            mixing,
+            "batch.size=7",
+            *more,
+            num_hidden_layers=layers,
+        )
 
     return make
 
@@ -68,7 +77,7 @@ def test_it_equals_one_process(tied: MakeJob, additions: list[int], workers: int
 
 
 def test_a_step_waits_less_for_the_network(tied: MakeJob) -> None:
-    job = tied("batch.size=4")
+    job = tied("batch.size=4", layers=4)
     plan = plan_of(job, 2)
     compute_s = 2 * (plan.costs.forward_flops + plan.costs.backward_flops) / 1e6
     nbytes = 4 * sum(piece.numel for block in plan.blocks for piece in block.slices)

@@ -37,7 +37,7 @@ def test_towers_are_trained_side_by_side(job_file: Path, schedule: str) -> None:
     plan = side_by_side(job)
     (route,) = plan.routes
     assert route.after == ((1, 2, 3), (3,), (3,), ())
-    assert largest_difference(trained(job, plan, 4), single_process(job, 3)) < 1e-10
+    assert largest_difference(trained(job, plan, 4), single_process(job)) < 1e-10
     cluster = clusters.local(4)
     slow = replace(cluster, devices=tuple(replace(device, flops=1e4) for device in cluster.devices))
     picture = [line for line in plan_lines(plan, slow) if ">" in line]

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import miniature
+from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE
 from runtime.worlds.clusters import flat
 from shoal import cluster as clusters
@@ -33,7 +34,7 @@ SETTINGS = {
 
 def test_exact_systems_equal_an_all_reduce_although_members_join_and_fail(job_file: Path) -> None:
     first, cluster = (flat(n, latency=1e-3, bandwidth=1e7, flops=7e7, memory_bandwidth=2e8) for n in (2, 3))
-    sizes = ("model.args={layers=1, width=32, heads=2}", "data.sequence=2", "run.steps=14", 'mixing.bucket="1 MiB"')
+    sizes = (bigram(width=32), "data.sequence=2", "run.steps=14", 'mixing.bucket="1 MiB"')
 
     def outcomes(setting: str) -> list[Outcome]:
         job = load(job_file, (*BASE, *SHORT, *sizes, setting))

@@ -18,7 +18,7 @@ import torch
 from runtime.worker.pipelines import trained
 from runtime.worker.test_adaptive import Played
 from runtime.worker.test_module_stages import held_out_loss, plan_of
-from runtime.worker.test_published_stages import LORA, apart, published
+from runtime.worker.test_published_stages import FEW_ADAPTERS, LORA, apart, published
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.graph.modules import eager, recomputing
@@ -46,9 +46,8 @@ MakeJob = Callable[..., Job]
 A = "p0000"
 B = "p0001"
 WHOLE = 'plan={name="data-parallel"}'
-ADAPTIVE = (WHOLE, 'mixing={name="adaptive", codec="none", late=false}')
-FEW_ADAPTERS = 'model.adapt.targets=["v_proj"]'
-POOLED = ('plan={name="op-fence", replicas=1}', 'memory.name="resident"')
+ADAPTIVE = (WHOLE, 'mixing={name="adaptive", codec="none", late=false}', FEW_ADAPTERS)
+POOLED = ('plan={name="op-fence", replicas=1}', 'memory.name="resident"', FEW_ADAPTERS)
 
 
 @pytest.fixture(autouse=True)
@@ -112,7 +111,7 @@ def samples_of(played: Played) -> list[tuple[int, str]]:
 def test_the_base_models_sample_is_generated_at_the_end(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch, settings: tuple[str, ...]
 ) -> None:
-    job = records(*settings, "run.steps=3", "run.sample=6", "optimizer.lr=0.3", layers=4)
+    job = records(*settings, "run.steps=3", "run.sample=4", "optimizer.lr=0.3")
     deferred = train(job, homes(2))
     monkeypatch.setattr(samples, "keeps_base_model", lambda job: False)
     first = train(job, homes(2))
@@ -124,7 +123,7 @@ def test_the_base_models_sample_is_generated_at_the_end(
 
 
 def test_the_passes_of_a_sample_are_labelled_as_such(records: MakeJob) -> None:
-    played = train(records(*ADAPTIVE, "run.steps=1", "run.sample=3"), homes(1))
+    played = train(records(*ADAPTIVE, "run.steps=1", "run.sample=3", layers=1), homes(1))
     labels = [span.name for span in played.simulation.traces[A].spans if span.lane == "compute"]
     assert labels[-7:] == ["evaluate", *["sample"] * 6]
 
@@ -133,7 +132,7 @@ def test_stages_generate_both_samples_in_the_round_trips_of_one(records: MakeJob
     tokens = 8
     latency_s = 0.05
     cluster = flat(2, latency=latency_s, bandwidth=1e9, flops=4e6, memory_bandwidth=1e12)
-    played = train(records('plan={name="even"}', "run.steps=1", f"run.sample={tokens}"), cluster)
+    played = train(records('plan={name="even"}', FEW_ADAPTERS, "run.steps=1", f"run.sample={tokens}"), cluster)
     interludes = [event.fields for event in played.simulation.traces[A].events if event.kind == "interlude"]
     seconds = sum(fields["seconds"] for fields in interludes if fields["activity"] == "samples")
     assert len(samples_of(played)) == 2
@@ -152,7 +151,7 @@ def test_a_friend_generates_one_of_the_samples_unless_it_is_slow(
         return generate(pipeline, model, prompts, *arguments, **named)
 
     monkeypatch.setattr(samples, "generate", recording)
-    played = train(records(*ADAPTIVE, "run.steps=2", "run.sample=2"), homes(2, p1=speed))
+    played = train(records(*ADAPTIVE, "run.steps=2", "run.sample=2", layers=1), homes(2, p1=speed))
     assert sorted(generated) == [(A, False), (B if helps else A, True)]
     assert [step for step, _ in samples_of(played)] == [0, 2]
 
@@ -177,16 +176,18 @@ def test_joined_records_train_like_padded_ones_in_one_process(
 
 
 def test_an_operator_graph_pads_the_records(records: MakeJob) -> None:
-    job = records('plan.execution="graph"', "batch.micro=2")
+    job = records('plan.execution="graph"', "batch.micro=4", FEW_ADAPTERS, layers=1)
     plan = plan_of(job, 2)
     assert plan.tokens_per_sample == 32
     assert apart(job, plan) < 1e-4
 
 
 def test_the_held_out_loss_does_not_depend_on_the_division(records: MakeJob) -> None:
-    padded = held_out_loss(records(WHOLE, "data.pack=false"), 1)
-    assert held_out_loss(records(WHOLE), 3) == pytest.approx(padded, rel=1e-5)
-    assert held_out_loss(records("batch.micro=1", "run.eval_batches=64"), 2) == pytest.approx(padded, rel=1e-5)
+    padded = held_out_loss(records(WHOLE, FEW_ADAPTERS, "data.pack=false"), 1)
+    assert held_out_loss(records(WHOLE, FEW_ADAPTERS), 3) == pytest.approx(padded, rel=1e-5)
+    assert held_out_loss(records(FEW_ADAPTERS, "batch.micro=1", "run.eval_batches=64"), 2) == pytest.approx(
+        padded, rel=1e-5
+    )
 
 
 def test_a_plan_has_the_time_of_an_average_record(records: MakeJob) -> None:
@@ -211,10 +212,11 @@ def test_a_friend_adds_nearly_all_of_its_speed(records: MakeJob, speed: float, s
     assert last["flops"][B] / last["flops"][A] == pytest.approx(speed / slower, rel=0.06)
 
 
-@pytest.mark.parametrize("seed", some(range(40), 4))
+@pytest.mark.parametrize("seed", some(range(40), 2))
+@pytest.mark.usefixtures("brief_measurement")
 def test_every_record_counts_once_although_members_come_and_fail(records: MakeJob, seed: int) -> None:
     random = Random(seed)
-    job = records(*ADAPTIVE, "run.steps=8")
+    job = records(*ADAPTIVE, "run.steps=8", layers=1)
     alone = train(job, homes(1))
     faults = Arrive("p0002", random.uniform(0, 0.3 * alone.seconds)), Crash(B, random.uniform(0.3, 0.5) * alone.seconds)
     together = train(job, homes(3, p2=0.6), *faults, first=2)
@@ -227,13 +229,13 @@ def test_every_record_counts_once_although_members_come_and_fail(records: MakeJo
 def test_a_member_that_comes_during_the_first_evaluation_takes_part_in_the_first_step(
     records: MakeJob, layout: tuple[str, ...]
 ) -> None:
-    job = records(*layout, "run.steps=6")
+    job = records(*layout, "run.steps=3")
     cluster = flat(2, latency=1e-4, bandwidth=1e9, flops=2e5, memory_bandwidth=1e12)
     alone = train(job, replace(cluster, devices=cluster.devices[:1]))
     together = train(job, cluster, Arrive(B, 0.1), first=1)
     steps = [event.fields["step"] for event in together.simulation.traces[B].events if event.kind == "step"]
-    assert steps == list(range(6))
-    assert [fields["step"] for fields in together.reports("eval")] == [0, 6]
+    assert steps == list(range(3))
+    assert [fields["step"] for fields in together.reports("eval")] == [0, 3]
     assert together.outcomes[A].eval_loss == pytest.approx(alone.outcomes[A].eval_loss, rel=1e-5)
 
 
@@ -289,7 +291,7 @@ def test_a_pool_moves_its_cut_when_a_stage_is_slower_than_estimated(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stage_speeds, "PLANNING_S", 0.1)
-    job = records(*POOLED, "run.steps=14", "run.log_every=2", FEW_ADAPTERS, layers=4)
+    job = records(*POOLED, "run.steps=14", "run.log_every=2", layers=4)
     corrected = train(job, homes(2), slower=3.0)
     monkeypatch.setattr(stage_speeds, "MOST_CORRECTIONS", 0)
     estimated = train(job, homes(2), slower=3.0)
@@ -308,7 +310,7 @@ def with_kept_bytes(plan: Plan, share: float) -> Plan:
 def test_only_the_blocks_that_lack_memory_are_recomputed(records: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
     calls = Counter[float]()
     checkpointed = recomputing._checkpointed
-    job = records("plan.recompute=true", "batch.micro=1", layers=4)
+    job = records("plan.recompute=true", "batch={size=4, micro=1}", FEW_ADAPTERS, layers=4)
     plan = plan_of(job, 2)
     for share in (0.0, 0.5, 2.0):
 
@@ -318,7 +320,7 @@ def test_only_the_blocks_that_lack_memory_are_recomputed(records: MakeJob, monke
 
         monkeypatch.setattr(recomputing, "_checkpointed", counted)
         assert apart(job, with_kept_bytes(plan, share)) < 1e-4
-    assert calls[0.0] == 2 * 8 * 4  # steps, records, blocks
+    assert calls[0.0] == 2 * 4 * 4  # steps, records, blocks
     assert 0 == calls[2.0] < calls[0.5] < calls[0.0]
 
 
@@ -359,7 +361,7 @@ def test_stages_beside_lossy_links_recompute_less(records: MakeJob, monkeypatch:
             calls[codec] += any(parameter.requires_grad for parameter in args[0].parameters())
             return checkpointed(*args, **named)
 
-        job = records("plan.recompute=true", "batch.micro=1", f'compress.name="{codec}"')
+        job = records("plan.recompute=true", "batch.micro=1", FEW_ADAPTERS, f'compress.name="{codec}"')
         plan = with_kept_bytes(plan_of(job, 2), 0.5)
         monkeypatch.setattr(recomputing, "_checkpointed", counted)
         trained(job, plan, 2, 2)
@@ -368,7 +370,7 @@ def test_stages_beside_lossy_links_recompute_less(records: MakeJob, monkeypatch:
 
 
 def test_a_pool_gives_its_unused_memory_to_activations(records: MakeJob) -> None:
-    job = records(*POOLED, "batch.micro=1")
+    job = records(*POOLED, LORA, "batch.micro=1")
     needs = [
         max(load.memory_bytes for load in planned(each, homes(2)).prediction.loads.values())
         for each in (job.with_values({"plan.recompute": True}), job)
@@ -459,7 +461,7 @@ def test_a_later_stage_does_not_trace_the_earlier_blocks_for_every_length(
         traced[type(module).__name__] += 1
         return output_like(module, *args)
 
-    job = records("batch.micro=1")
+    job = records("batch.micro=1", FEW_ADAPTERS)
     plan = plan_of(job, 2)
     monkeypatch.setattr(eager, "_output_like", counted)
     assert apart(job, plan) < 1e-4

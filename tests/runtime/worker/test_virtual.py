@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 
+from runtime.worker.networks import LIGHT
 from shoal import cluster as clusters
 from shoal import optim
 from shoal.core import loading
@@ -45,7 +46,7 @@ def bits(outcomes: dict[str, Outcome]) -> list[tuple[str, float | None, float | 
 @pytest.mark.parametrize("mixing", some(MIXINGS, 2))
 def test_random_delays_do_not_change_the_result(make_job: MakeJob, mixing: str) -> None:
     """Jitter, random execution points, delayed messages, rings of messages: the same parameters to the bit."""
-    job = make_job("run.steps=6", mixing)
+    job = make_job(*LIGHT, "run.steps=6", mixing)
     still = bits(rehearse(job, 3))
     assert bits(rehearse(job, 3)) == still
     assert bits(rehearse(job, 3, network_seed=7, fuzz=True)) == still
@@ -59,7 +60,13 @@ def test_random_delays_do_not_change_the_result(make_job: MakeJob, mixing: str) 
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
 def test_all_reduce_is_single_process_training_on_the_joined_batch(make_job: MakeJob, n: int, mixing: str) -> None:
     """The batch is global, so the number of workers does not change what is computed."""
-    overrides = ["run.steps=8", 'run.precision="float64"', "model.args.dropout=0.0", 'optimizer.name="adamw"']
+    overrides = [
+        "run.steps=4",
+        "model.args.layers=1",
+        'run.precision="float64"',
+        "model.args.dropout=0.0",
+        'optimizer.name="adamw"',
+    ]
     job = make_job(*overrides, f'mixing={{name="{mixing}", bucket=["3 KiB", "1 KiB", "16 KiB"]}}')
     want = single_process(job)
     kept: dict[str, torch.nn.Module] = {}
@@ -74,7 +81,7 @@ def test_bucket_sizes_do_not_change_the_result(make_job: MakeJob, mixing: str, n
     """Where sums are in one order: a ring of more than two begins each chunk elsewhere."""
     digests = set()
     for bucket in ('"4 MiB"', '["1 KiB", "9 KiB", "30 KiB", "5 KiB"]'):
-        job = make_job("run.steps=4", "optimizer={lr=3e-3}", f'mixing={{name="{mixing}", bucket={bucket}}}')
+        job = make_job(*LIGHT, "run.steps=4", "optimizer={lr=3e-3}", f'mixing={{name="{mixing}", bucket={bucket}}}')
         digests |= {outcome.digest for outcome in rehearse(job, n).values()}
     assert len(digests) == 1
 
@@ -134,13 +141,13 @@ def run_keeping_models(job: Job, n: int, kept: dict[str, torch.nn.Module]) -> No
 def test_evaluation_leaves_training_untouched(make_job: MakeJob) -> None:
     """Evaluating after every step changes no bit of training (T.7 defects 9 and 10)."""
     mixing = MIXINGS[2]
-    never = rehearse(make_job("run.steps=6", "run.eval_every=0", mixing), 3)
-    always = rehearse(make_job("run.steps=6", "run.eval_every=1", mixing), 3)
+    never = rehearse(make_job(*LIGHT, "run.steps=6", "run.eval_every=0", mixing), 3)
+    always = rehearse(make_job(*LIGHT, "run.steps=6", "run.eval_every=1", mixing), 3)
     assert [o.digest for o in never.values()] == [o.digest for o in always.values()]
 
 
 def test_the_leader_reports_progress_and_losses(make_job: MakeJob) -> None:
-    job = make_job("run.steps=10", "run.eval_every=5", "run.sample=8")
+    job = make_job(*LIGHT, "run.steps=10", "run.eval_every=5", "run.sample=8")
     cluster = clusters.local(2)
     plan = planning.plan(job, cluster)
     reports: list[Report] = []
@@ -155,7 +162,7 @@ def test_the_leader_reports_progress_and_losses(make_job: MakeJob) -> None:
 def test_one_peer_asked_to_stop_stops_all_after_the_same_step(make_job: MakeJob) -> None:
     """For every peer asked and every topology: no worker waits for one that has left."""
     for mixing in some(MIXINGS, 2):
-        job = make_job("run.steps=12", "model.args.layers=1", mixing)
+        job = make_job(*LIGHT, "run.steps=12", mixing)
         cluster = clusters.local(4, islands=2)
         plan = planning.plan(job, cluster)
         for stopped_peer in cluster.peers:
@@ -181,7 +188,7 @@ def test_one_peer_asked_to_stop_stops_all_after_the_same_step(make_job: MakeJob)
 
 def test_an_agreement_that_comes_too_late_ends_with_the_run(make_job: MakeJob) -> None:
     """The last step may be done before the question has travelled: everybody still leaves, and nobody is lost."""
-    job = make_job("run.steps=6", MIXINGS[2])
+    job = make_job(*LIGHT, "run.steps=6", MIXINGS[2])
     cluster = clusters.local(3)
     plan = planning.plan(job, cluster)
     for seed in some(range(4), 2):
@@ -197,7 +204,7 @@ def test_an_agreement_that_comes_too_late_ends_with_the_run(make_job: MakeJob) -
 def test_timing_mode_takes_the_same_virtual_time(make_job: MakeJob) -> None:
     """What numbers are computed does not change how long it takes."""
     for mixing in some(MIXINGS, 2):
-        job = make_job("run.steps=6", mixing)
+        job = make_job(*LIGHT, "run.steps=6", mixing)
         cluster = clusters.local(4, islands=2)
         plan = planning.plan(job, cluster)
         took = []

@@ -297,7 +297,7 @@ def test_lossless_codecs_change_no_bit_and_lossy_ones_change_little(job_file: Pa
 
     def ends(codec: str) -> dict[str, dict[str, Tensor]]:
         job = load(job_file, (*base, f"compress={codec}"))
-        return trained(job, chain(job), 3)
+        return trained(job, chain(job), 3, steps=3)
 
     plain, none, half, tenth = (
         ends(codec) for codec in ("{}", '{name="none"}', '{name="fp16"}', '{name="top-k", ratio=0.1}')

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from runtime.worker.exact import check_exact
+from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE, Steps
 from runtime.worker.test_other_plan import SETS, copied, joined, losses, states
 from runtime.worlds.processes import Crowd
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.system
 
 ZERO, DIRECT = "mixing.name=zero", "mixing.name=direct-all-reduce"
 SHARDED = 'mixing={name="zero", shard_parameters=true, bucket="2 KiB"}'
-DEEP = "model.args={layers=6, width=16, heads=2}"
+DEEP = bigram(layers=6)
 
 
 def moments(folder: Path, step: int) -> list[int]:
@@ -42,7 +43,7 @@ def test_zero_trains_like_one_process(job_file: Path, workers: int) -> None:
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muon"])
 def test_zero_is_bit_identical_to_direct_all_reduce(job_file: Path, tmp_path: Path, optimizer: str) -> None:
-    sets = (*BASE, *SETS, f'optimizer={{name="{optimizer}", clip=0.5}}', "run.precision=float32")
+    sets = (*BASE, *SETS, bigram(layers=2), f'optimizer={{name="{optimizer}", clip=0.5}}', "run.precision=float32")
     for name, mixing in (("zero", ZERO), ("direct", DIRECT)):
         copied(job_file, tmp_path / name, (*sets, mixing), 3, resume=False)
     one = joined(tmp_path / "zero", 3)
@@ -60,10 +61,10 @@ def test_the_plan_does_not_overstate_the_memory_saved(job_file: Path, tmp_path: 
 
 
 def test_other_workers_and_mixings_resume_with_the_whole_optimizer_state(job_file: Path, tmp_path: Path) -> None:
-    alone = copied(job_file, tmp_path / "alone", (*BASE, *SETS, "run.steps=5"), 1, resume=False)
+    alone = copied(job_file, tmp_path / "alone", (*BASE, *SETS, bigram(layers=2), "run.steps=5"), 1, resume=False)
     reports = []
     for steps, (workers, mixing) in enumerate([(3, DIRECT), (3, ZERO), (3, ZERO), (2, ZERO), (2, DIRECT)], start=1):
-        sets = (*BASE, *SETS, mixing, f"run.steps={steps}")
+        sets = (*BASE, *SETS, bigram(layers=2), mixing, f"run.steps={steps}")
         reports += copied(job_file, tmp_path / "run", sets, workers, resume=steps > 1)
         copies = 1 if mixing == ZERO else workers
         assert sum(moments(tmp_path / "run", steps)) == copies * sum(moments(tmp_path / "alone", 5))
@@ -114,7 +115,7 @@ class Borrowing(Steps):
 
 
 def test_real_processes_free_the_buckets_of_others(crowd: Crowd, job_file: Path) -> None:
-    program = Borrowing(job_file, (*BASE, DEEP, SHARDED, ministages(3)), 4)
+    program = Borrowing(job_file, (*BASE, DEEP, SHARDED, ministages(3)), 4, steps=3).with_plan()
     endings = crowd.run(program, program.plan().peers)
     assert [ending.trace for ending in endings.values() if ending.error] == []
     assert all(ending.value[0] == [0, 0, 0] and ending.value[1] > 0 for ending in endings.values())
