@@ -17,7 +17,7 @@ JOB = """
 name = "large"
 model.args = { layers = 12, width = 1024, heads = 8 }
 data = { source = "files", files = ["text.txt"], sequence = 4 }
-batch = { size = 2, micro = 1 }
+batch = { size = 1, micro = 1 }
 optimizer.clip = 1.0
 run = { steps = 2, threads = 1, eval_batches = 1, checkpoint_interval = "0 s" }
 """
