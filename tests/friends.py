@@ -144,7 +144,13 @@ def with_members(count: int) -> Callable[[Line], bool]:
 
 
 def scenario(
-    start: Callable[..., Member], job: Path, *, suspend_s: float, flags: Sequence[str] = (), prefetch: bool = True
+    start: Callable[..., Member],
+    job: Path,
+    *,
+    suspend_s: float,
+    flags: Sequence[str] = (),
+    prefetch: bool = True,
+    on_failure: Callable[[], object] = lambda: None,
 ) -> tuple[Member, float]:
     """Four members train; the first host is killed, a fifth member joins, and the third is suspended and returns.
 
@@ -153,6 +159,7 @@ def scenario(
     Args:
         flags: for ``host`` and ``join``.
         prefetch: kill the host only when the others have downloaded their neighbours' layers, since no Hub is in reach.
+        on_failure: called after the kill, and after the suspension.
     """
     relay = start("relay", "relay").until(None)["invitation"]
     first = start("first", "host", str(job), "--relay", relay, *flags, hub=True)
@@ -165,12 +172,14 @@ def scenario(
 
     first.signal(signal.SIGKILL)
     say("the first host is killed")
+    on_failure()
     fifth = start("fifth", "join", invitation, *flags)
     fifth.until("plan", with_members(4))
     fifth.until("step")
 
     third.signal(signal.SIGSTOP)
     say("the third is suspended")
+    on_failure()
     time.sleep(suspend_s)
     third.from_now().signal(signal.SIGCONT)
     say("the third returns")

@@ -20,7 +20,7 @@ def write_cluster(folder: Path, bandwidth: str, *, count: int = 2, speed: str = 
     return folder / "cluster.toml"
 
 
-def write_job(folder: Path, *, outliers: bool = False) -> Path:
+def write_job(folder: Path, *, outliers: bool = False, layers: int = 2) -> Path:
     """Two stages behind a link of 1 Mbit/s.
 
     Args:
@@ -28,7 +28,7 @@ def write_job(folder: Path, *, outliers: bool = False) -> Path:
             carries no information, as in published models.
     """
     transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
-    sizes = {"num_hidden_layers": 2, "hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 2}
+    sizes = {"num_hidden_layers": layers, "hidden_size": 64, "intermediate_size": 64, "num_attention_heads": 2}
     torch.manual_seed(0)
     model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=256, **sizes))
     if outliers:

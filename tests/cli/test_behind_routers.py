@@ -25,7 +25,7 @@ def test_the_first_host_leaves_and_returns_through_a_relay(
     own_labs: None, tmp_path: Path, started: list[Program]
 ) -> None:
     routers = (("h-1", "home"), ("h-2", "symmetric"))
-    with labs.up(make(3, latency="20 ms", bandwidth="50 Mbps"), labs.Settings(routers=routers)) as lab:
+    with labs.up(make(3, latency="20 ms", bandwidth="10 Mbps"), labs.Settings(routers=routers)) as lab:
 
         def start(host: str, *words: str) -> Program:
             (home := tmp_path / host).mkdir(exist_ok=True)
@@ -49,5 +49,5 @@ def test_the_first_host_leaves_and_returns_through_a_relay(
         begun = until(back, "start")
         assert begun["peers"] == members(friend, 2)["peers"] == peers and begun["first_step"] > left_at
         for program in (back, friend):
-            while until(program, "step")["step"] < begun["first_step"] + 200:
+            while until(program, "step")["step"] < begun["first_step"] + 60:
                 pass

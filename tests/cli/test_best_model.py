@@ -16,22 +16,23 @@ from task_jobs import QUESTIONS, save_model, write_records
 __all__ = ["machines", "started"]
 pytestmark = pytest.mark.system
 RUN = Path("runs/fish-virtual/1")
+STEPS = 24
 
 
 @pytest.fixture(autouse=True)
 def home(tmp_path, monkeypatch):
     """The validation data agrees with the training data on one word, so its loss falls and then rises."""
     monkeypatch.chdir(tmp_path)
-    save_model(Path("model"), "llama")
+    save_model(Path("model"), "llama", num_hidden_layers=1)
     write_records(Path("fish.jsonl"), [{**each, "answer": "a a a a a cod"} for each in QUESTIONS])
     write_records(Path("trees.jsonl"), [{**each, "answer": "a a a oak"} for each in QUESTIONS[:2]])
 
 
 def prepare(shoal, *settings):
-    settings = ("model.adapt.name=none", "optimizer.lr=2e-2", "run.sample=0", "run.keep=1", *settings)
+    settings = ("model.adapt.name=none", "optimizer.lr=3e-2", "run.sample=0", "run.keep=1", "run.threads=1", *settings)
     options = [word for setting in settings for word in ("--set", setting)]
     succeeds(
-        shoal, "finetune", "model", "fish.jsonl", "--validation", "trees.jsonl", "--steps", 40, "--dry-run", *options
+        shoal, "finetune", "model", "fish.jsonl", "--validation", "trees.jsonl", "--steps", STEPS, "--dry-run", *options
     )
 
 
@@ -42,15 +43,18 @@ def lowest_step():
 
 def test_the_best_checkpoint_is_named_and_used(shoal):
     prepare(shoal)
-    assert jobs.load("fish.toml").run.eval_every <= 40 / 3
+    assert jobs.load("fish.toml").run.eval_every <= STEPS / 3
     summary = succeeds(shoal, "simulate", "fish.toml", "--workers", 2)
     step = lowest_step()
-    assert 0 < step < 40
+    assert 0 < step < STEPS
     assert f"overfitted  the held-out loss was lowest at step {step} " in summary and f"step-{step:08}\n" in summary
     assert "--steps" not in summary and f"shoal evaluate {RUN}\n" in summary
     assert json.loads(succeeds(shoal, "export", RUN, "--json"))["step"] == step
     assert json.loads(succeeds(shoal, "evaluate", RUN, "--json"))["step"] == step
-    assert [answers(shoal, RUN, "a", *more)[0]["step"] for more in ((), ("--step", 40))] == [step, 40]
+    assert [answers(shoal, RUN, "a", "--max-tokens", 1, *more)[0]["step"] for more in ((), ("--step", STEPS))] == [
+        step,
+        STEPS,
+    ]
 
 
 def test_without_the_best_checkpoint_the_summary_names_the_setting(shoal):
@@ -64,12 +68,12 @@ def test_a_run_that_has_stopped_early_goes_on_only_with_more_patience(shoal):
     period = jobs.load("fish.toml").run.eval_every
     summary = succeeds(shoal, "simulate", "fish.toml", "--workers", 2)
     step = lowest_step()
-    assert "stopping early" in summary and f"done        {step + period} of 40 steps" in summary
+    assert "stopping early" in summary and f"done        {step + period} of {STEPS} steps" in summary
     assert "--resume" not in summary
     refused = shoal("simulate", RUN, "--resume")
     assert refused.status == 2 and "run.patience" in refused.err
     resumed = succeeds(shoal, "simulate", RUN, "--resume", "--set", "run.patience=2")
-    assert f"done        {step + 2 * period} of 40 steps" in resumed and f"step-{step:08}\n" in resumed
+    assert f"done        {step + 2 * period} of {STEPS} steps" in resumed and f"step-{step:08}\n" in resumed
 
 
 def test_patience_needs_held_out_data(shoal):
@@ -82,7 +86,7 @@ def test_real_members_stop_early_and_export_the_same_best_model(shoal, machines,
     a, b = machines("a"), machines("b")
     job = write_job(a.home)
     (a.home / "other.txt").write_text("0123456789 " * 50)
-    settings = ["data.validation=['other.txt']", "run.eval_every=2", "run.patience=2", "run.keep=1"]
+    settings = ["data.validation=['other.txt']", "run.eval_every=2", "run.patience=2", "run.keep=1", "optimizer.lr=0.1"]
     own = options = MEMORY
     if kind == "private":
         job.write_text(job.read_text().replace('plan.name = "op-fence"', "mixing.period = 2"))

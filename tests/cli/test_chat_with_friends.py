@@ -38,14 +38,14 @@ optimizer.lr = 0.01
 plan.name = "op-fence"
 run = { steps = 3, log_every = 1, eval_batches = 1, threads = 1, precision = "float32", peer_deadline = "8 s" }
 """
-MEMORY = ("--memory", f"{MEMBER_BYTES + 560e3:.0f} B")
+MEMORY = ("--memory", f"{MEMBER_BYTES + 600e3:.0f} B")
 """Two members with this much can hold the model, and one cannot."""
 ASK = ("a shoal", "--max-tokens", 10)
 ENDLESS = Prompt(ids=(1,), max_tokens=2000, context=2048)
 
 
 def write_job(folder: Path) -> Path:
-    sizes = {"num_hidden_layers": 4, "hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2}
+    sizes = {"num_hidden_layers": 2, "hidden_size": 32, "intermediate_size": 256, "num_attention_heads": 2}
     torch.manual_seed(0)
     config = transformers.LlamaConfig(vocab_size=256, eos_token_id=0, initializer_range=0.3, **sizes)
     transformers.LlamaForCausalLM(config).save_pretrained(folder / "model")
@@ -104,7 +104,7 @@ def test_a_friend_behind_a_router_answers_and_is_named_when_it_fails(
     shoal: Callable[..., Any], own_labs: None, tmp_path: Path
 ) -> None:
     job = write_job(tmp_path)
-    with friends.homes(tmp_path, "50 Mbps", forked=True) as start:
+    with friends.homes(tmp_path, "10 Mbps", forked=True) as start:
         host = start("first", "host", str(job), "--serve", *MEMORY)
         friend = start("second", "join", host.until("invitation")["invitation"], *MEMORY)
         assert len(friend.until("plan")["layers"]) == 2 and friend.until("serving")

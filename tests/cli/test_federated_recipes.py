@@ -47,7 +47,7 @@ def test_it_trains_adapters_and_exports(shoal: Callable[..., Ran], tmp_path: Pat
         miniature.write_cluster(tmp_path, "10 Mbps")
         (job := tmp_path / "job.toml").write_text(f'cluster = "cluster.toml"{IMAGES}')
     else:
-        job = miniature.write_job(tmp_path)
+        job = miniature.write_job(tmp_path, layers=1)
     settings = arguments(name, "plan.name=data-parallel", "run.steps=8", "schedule.warmup=0")
     ran = shoal("train", job, *settings, "--runs", tmp_path / "out")
     assert ran.status == 0, ran.err

@@ -21,7 +21,7 @@ __all__ = ["machines", "node_a", "started"]
 
 
 def test_train_shows_the_budget_and_ends_when_it_is_spent(shoal: Callable[..., Ran], tmp_path: Path) -> None:
-    job = miniature.write_job(tmp_path)
+    job = miniature.write_job(tmp_path, layers=1)
     settings = (
         *("plan.name=data-parallel", "run.steps=20", "mixing.period=2", "mixing.secure=true"),
         *("mixing.privacy={clip=0.01, noise=2.0, epsilon=3.5}", "model.adapt.average=alternate", "model.adapt.turn=1"),
@@ -45,7 +45,7 @@ def test_noise_that_overwhelms_the_updates_is_named(
 ) -> None:
     settings = ("plan.name=data-parallel", f"mixing.privacy={{clip=0.01, noise={noise}, epsilon=1000.0}}")
     arguments = [word for setting in settings for word in ("--set", setting)]
-    job, runs = miniature.write_job(tmp_path), tmp_path / "out"
+    job, runs = miniature.write_job(tmp_path, layers=1), tmp_path / "out"
     ran = shoal("simulate", job, "--recipe", "fedavg", "--steps", 1, *arguments, "--runs", runs)
     assert ran.status == 0 and ("with 2 members, a round's noise is" in ran.out) == warned
 
@@ -53,7 +53,7 @@ def test_noise_that_overwhelms_the_updates_is_named(
 def test_a_host_waits_for_a_second_member_and_each_keeps_its_own_ledger(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    mixing = 'name = "federated", period = 5, secure = true, privacy = { clip = 0.01, noise = 2.0, epsilon = 3.5 }'
+    mixing = 'name = "federated", period = 2, secure = true, privacy = { clip = 0.01, noise = 2.0, epsilon = 3.5 }'
     (node_a.home / "job.toml").write_text(f"mixing = {{ {mixing} }}{JOB}")
     started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json"))
     invitation, other = until(host, "invitation")["invitation"], machines("b")
@@ -72,9 +72,9 @@ def test_a_host_waits_for_a_second_member_and_each_keeps_its_own_ledger(
 def test_a_member_that_joins_again_with_another_runs_folder_keeps_its_spent_budget(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    mixing = 'name = "federated", period = 50, privacy = { clip = 0.01, noise = 50.0, epsilon = 1e6 }'
+    mixing = 'name = "federated", period = 2, privacy = { clip = 0.01, noise = 50.0, epsilon = 1e6 }'
     (node_a.home / "job.toml").write_text(f"mixing = {{ {mixing} }}{JOB}")
-    started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json", "--set", "run.log_every=1000"))
+    started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json"))
     invitation, other = until(host, "invitation")["invitation"], machines("b")
     started.append(friend := other.start("join", invitation, "--name", "b", "--json"))
     assert until(friend, "privacy")["own"] == 0

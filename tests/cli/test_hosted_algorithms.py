@@ -7,26 +7,13 @@ from collections.abc import Callable
 
 import pytest
 
-from cli.test_joining import JOB, Machine, machines, node_a, started, until
+from cli.test_joining import JOB, Machine, gate, machines, node_a, started, until
 from forks import Program
+from pacing import Gate
 
 pytestmark = pytest.mark.system
 
-__all__ = ["machines", "node_a", "started"]
-
-GATED = """
-import time
-from pathlib import Path
-
-from shoal.models.gpt import GPT
-
-
-class Gated(GPT):
-    def forward(self, ids, position_ids=None):
-        time.sleep(0.0 if Path({flag!r}).exists() else 0.2)
-        return super().forward(ids, position_ids)
-"""
-"""Slow until the test creates a file, so that the run cannot end before the friend has joined."""
+__all__ = ["gate", "machines", "node_a", "started"]
 
 
 @pytest.mark.parametrize("mixing", ['name = "far-all-reduce"', 'name = "hierarchical", topology = "ring"'])
@@ -43,19 +30,16 @@ def test_two_members_train_with_an_algorithm_for_fixed_workers(
 
 
 def test_a_joiner_explains_the_whole_run(
-    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:
-    other, flag = machines("b"), node_a.home / "joined"
-    for machine in (node_a, other):
-        (machine.home / "gated.py").write_text(GATED.format(flag=str(flag)))
-        machine.environment["PYTHONPATH"] = f"{machine.home}:{machine.environment.get('PYTHONPATH', '')}"
-    job = JOB.replace("1000000", "200").replace("[model]", '[model]\nfactory = "gated:Gated"')
-    (node_a.home / "job.toml").write_text(job)
+    other = machines("b")
+    (node_a.home / "job.toml").write_text(JOB.replace("1000000", "16"))
+    gate.hold(2)
     started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json"))
     invitation = until(host, "invitation")["invitation"]
-    started.append(friend := other.start("join", invitation, "--allow", "gated:Gated", "--name", "b", "--json"))
+    started.append(friend := other.start("join", invitation, "--name", "b", "--json"))
     peers = until(friend, "start")["peers"]
-    flag.touch()
+    gate.open()
 
     losses = [until(program, "summary")["held_out_loss"] for program in (host, friend)]
     assert len(peers) == 2 and losses[0] == losses[1]

@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
-from cli.test_joining import JOB, Machine, machines, node_a, started, until
-from cli.test_pooling import alone, plan_of
+from cli.test_joining import JOB, Machine, gate, machines, node_a, started, until
+from cli.test_pooling import BY_MODULES, alone, plan_of
 from forks import Program
+from pacing import Gate
 from shoal.cli.members import machines_of, peer_lines
 from shoal.core.world import Members
 from shoal.runtime.launch.credentials import MemberView, View
@@ -23,10 +24,10 @@ from shoal.runtime.worlds.membership.peer_view import PeerView
 
 pytestmark = pytest.mark.system
 
-__all__ = ["machines", "node_a", "started"]
+__all__ = ["gate", "machines", "node_a", "started"]
 
-TWO_HEADS = JOB.replace("width = 8, layers = 1, heads = 1", "width = 16, layers = 2, heads = 2")
-EXACT = TWO_HEADS + 'precision = "float64"\ncheckpoint_every = 10\nsample = 0\npeer_deadline = "15 s"\n'
+TWO_HEADS = JOB.replace("width = 8, layers = 1, heads = 1", "width = 16, layers = 1, heads = 2")
+EXACT = TWO_HEADS + 'precision = "float64"\ncheckpoint_every = 2\nsample = 0\npeer_deadline = "15 s"\n'
 GLOO = ("--set", "run.fast_links=always")
 TWO_WAY = ("--set", 'plan={name="megatron", tensor=2, pipeline=1}')
 
@@ -91,7 +92,7 @@ def test_a_machine_is_admitted_once_all_its_workers_ask() -> None:
 
 
 def test_train_prints_its_path_and_keeps_it_on_resuming(node_a: Machine) -> None:
-    (node_a.home / "job.toml").write_text(EXACT.replace("1000000", "4"))
+    (node_a.home / "job.toml").write_text(EXACT.replace("1000000", "4") + BY_MODULES)
     train = ("train", "job.toml", "--workers", 2, "--set", "plan.name=even")
     assert "\nlinks: Gloo between worker-0, worker-1\n" in node_a.run(*train, *GLOO)
     lines = [json.loads(line) for line in node_a.run(*train, "--resume", "--steps", 6, "--json").splitlines()]
@@ -101,9 +102,10 @@ def test_train_prints_its_path_and_keeps_it_on_resuming(node_a: Machine) -> None
 
 
 def test_tensor_parallel_hosts_join_and_fail_as_units(
-    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:
-    (node_a.home / "job.toml").write_text(EXACT.replace("1000000", "60").replace("log_every = 20", "log_every = 2"))
+    (node_a.home / "job.toml").write_text(EXACT.replace("1000000", "8"))
+    gate.hold(0)
     options = ("--workers", 2, "--json")
     started.append(host := node_a.start("host", "job.toml", "--name", "a", *GLOO, *TWO_WAY, *options))
     invitation = until(host, "invitation")["invitation"]
@@ -114,8 +116,10 @@ def test_tensor_parallel_hosts_join_and_fail_as_units(
     rows = rows_when(node_b, lambda rows: len(rows) == 2)
     assert [row[0] for row in rows] == ["b", "a"] and all("(2 devices)" in row for row in rows)
 
+    gate.hold(plan["step"] + 3)
     until(friend, "step")
     os.kill(workers_of(host)[1], signal.SIGKILL)
+    gate.open()
     assert until(host, "summary")["status"] == "failed"
     assert sorted(peer[0] for peer in plan_of(friend, 2)["layers"]) == ["b", "b"]
     assert until(friend, "summary")["held_out_loss"] == pytest.approx(alone(node_a), abs=1e-8)

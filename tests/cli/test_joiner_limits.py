@@ -9,9 +9,10 @@ from collections.abc import Callable
 
 import pytest
 
-from cli.test_joining import INSIDE, JOB, Machine, machines, node_a, started, until  # noqa: F401 - fixtures
+from cli.test_joining import INSIDE, JOB, Machine, gate, machines, node_a, started, until  # noqa: F401 - fixtures
 from forks import Program
 from offline import CLONE_NEWNET
+from pacing import Gate
 from shoal.data.tokenizer import save_bytes
 from shoal.runtime.launch.logs import read_events
 from shoal.utils.installation import install_command
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.system
 # ruff: noqa: F811 - fixtures
 
 
-RESTING = "import preloaded, pacing; pacing.PAUSE_ALONE_S = 3.0"
+GATED = "import pacing; pacing.install()\n"
 
 
 def join(machine: Machine, invitation: str, prelude: str) -> Program:
@@ -34,19 +35,23 @@ def data_limit(nbytes: float) -> str:
 
 
 def test_a_friend_with_less_memory_takes_smaller_micro_batches_or_is_told_its_need(
-    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:
     """The logits of the host's micro-batch, with their gradients, take about 1 GB."""
     job = JOB.replace("heads = 1", "heads = 1, vocab = 160000").replace("size = 8\nmicro = 4", "size = 32\nmicro = 32")
-    (node_a.home / "job.toml").write_text(job.replace("log_every = 20", "log_every = 1\neval_every = 2"))
-    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json", prelude=RESTING))
+    (node_a.home / "job.toml").write_text(job.replace("log_every = 2", "log_every = 1\neval_every = 2"))
+    gate.hold(0)
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
     invitation = until(hosting, "invitation")["invitation"]
 
     node_b = machines("node-b")
-    started.append(joining := join(node_b, invitation, data_limit(1e9)))
-    assert len(until(joining, "start")["peers"]) == 2
+    started.append(joining := join(node_b, invitation, GATED + data_limit(1e9)))
+    start = until(joining, "start")
+    assert len(start["peers"]) == 2
     hosting.kill()  # now it computes the whole batch, and evaluates
-    for kind in ("members", "step", "eval"):
+    until(joining, "members")
+    gate.hold(start["first_step"] // 2 * 2 + 2)
+    for kind in ("step", "eval"):
         until(joining, kind)
     assert 0 < json.loads((node_b.home / "runs/tiny-open/1/plan.json").read_text())["micro"] < 32
     events = read_events(next((node_b.home / "runs/tiny-open/1/events").iterdir()))

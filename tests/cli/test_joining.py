@@ -18,6 +18,7 @@ import pytest
 
 from forks import Program
 from offline import CLONE_NEWNET, offline, unavailable
+from pacing import Gate
 from shoal.cli.joining import _read_invitation
 from shoal.cli.members import invitation_text
 from shoal.transport.peering.invitation import RunCredentials
@@ -33,6 +34,8 @@ sys.argv[1:] = sys.argv[2:]
 from shoal.cli.main import main
 main()
 """
+SHORT_BURSTS = "from shoal.runtime.elastic import links; links.BURST_BYTES = links.BURST_BYTES[:-1]\n"
+"""Members time their links with at most a megabyte, as on a slow link."""
 JOB = """
 name = "tiny"
 [model]
@@ -44,10 +47,12 @@ sequence = 16
 [batch]
 size = 8
 micro = 4
+[optimizer]
+lr = 0.02
 [run]
 steps = 1000000
 threads = 1
-log_every = 20
+log_every = 2
 eval_batches = 1
 """
 
@@ -73,7 +78,7 @@ class Machine:
         argv = [
             sys.executable,
             "-c",
-            prelude + INSIDE.format(flag=CLONE_NEWNET),
+            SHORT_BURSTS + prelude + INSIDE.format(flag=CLONE_NEWNET),
             self._network,
             *map(str, words),
         ]
@@ -121,6 +126,12 @@ def node_a(machines: Callable[[str], Machine]) -> Machine:
     )
     (node_a.home / "job.toml").write_text(JOB)
     return node_a
+
+
+@pytest.fixture
+def gate(tmp_path: Path) -> Gate:
+    """Holds the runs of all machines."""
+    return Gate(tmp_path)
 
 
 @pytest.fixture
@@ -269,7 +280,7 @@ def test_after_all_have_crashed_they_return_in_any_order(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], at_once: bool
 ) -> None:
     """The friend first, which then goes on alone; or both at once, so that each begins alone and they merge."""
-    node_b, often = machines("node-b"), ("--set", "run.checkpoint_every=100")
+    node_b, often = machines("node-b"), ("--set", "run.checkpoint_every=4")
     started.append(hosting := node_a.start("host", "job.toml", *often, "--name", "node-a", "--json"))
     started.append(
         joining := node_b.start("join", until(hosting, "invitation")["invitation"], "--name", "node-b", "--json")

@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from cli.test_joining import machines, node_a, started, until
-from cli.test_pooling import SMALL, STEPS
+from cli.test_pooling import BY_MODULES, OFFER, SMALL, STEPS
 from cli.test_stalls import wait_for
 
 pytestmark = pytest.mark.system
@@ -15,7 +15,11 @@ __all__ = ["machines", "node_a", "started"]
 
 FINISHED = 3
 PROMPT_S = 25
-JOB = SMALL.replace(f"steps = {STEPS}", "steps = 5") + '[mixing]\nname = "all-reduce"\n'
+JOB = (
+    SMALL.replace(f"steps = {STEPS}", "steps = 5").replace("checkpoint_every = 2", "checkpoint_every = 10")
+    + BY_MODULES
+    + '[mixing]\nname = "all-reduce"\n'
+)
 SLOW = """
 import time
 import torch
@@ -41,7 +45,7 @@ epoch_loop.Training.advance = advance_slowly
 
 
 def slow(*, workers=1, backward=False, delay_s=4.0):
-    """A prelude that waits for `workers`, and after the `FINISHED` steps delays each of the 17 products of a pass."""
+    """A prelude that waits for `workers`, and after the `FINISHED` steps delays each of the 9 products of a pass."""
     return SLOW.format(step=FINISHED, workers=workers, backward=backward, delay_s=delay_s)
 
 
@@ -83,7 +87,7 @@ def test_one_machine(node_a, started, command, backward):
     assert [*resumed.values()] == [*summary_of(node_a.run(*words))["digests"].values()]
 
 
-@pytest.mark.parametrize("offer", [(), ("--memory", "1.6 MB")], ids=["friend", "pool"])
+@pytest.mark.parametrize("offer", [(), OFFER], ids=["friend", "pool"])
 def test_two_members(node_a, machines, started, offer):
     """The host stops first. Its friend drops the step too, and is stopped while it repeats the step or waits."""
     node_b = machines("node-b")
@@ -105,7 +109,7 @@ def test_two_members(node_a, machines, started, offer):
 
 def test_a_step_that_cannot_be_dropped_may_outlast_the_grace_period(node_a, started):
     settings = ("--set=mixing.name=local-sgd", "--set=run.stop_grace=3 s")
-    started.append(run := node_a.start("train", "job.toml", "--json", *settings, prelude=slow(delay_s=0.3)))
+    started.append(run := node_a.start("train", "job.toml", "--json", *settings, prelude=slow(delay_s=0.57)))
     wait_for((node_a.home / "slow").exists)
     run.send_signal(signal.SIGINT)
     assert "still stopping" in until(run, "waiting")["text"]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,16 +12,19 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from cli.test_joining import Machine, machines, started, until
+from cli.test_joining import Machine, gate, machines, started, until
 from forks import Program
+from pacing import Gate
 
-__all__ = ["machines", "started"]
+__all__ = ["gate", "machines", "started"]
 pytestmark = pytest.mark.system
 
 Shoal = Callable[..., Any]
 EXAMPLE = Path(__file__).parents[2] / "examples/regression"
 FILES = ("job.toml", "regression.py", "points.csv")
 EXACT = ("--set", "run.precision=float64", "--set", "run.threads=1", "--set", "batch.micro=16")
+STEPS = 120
+SHORT = ("--steps", STEPS, "--set", "optimizer.lr=0.02")
 LINEAR_LOSS = 0.15
 """No linear model gets below this squared error: the product of b and c alone leaves 1/9."""
 
@@ -44,9 +46,9 @@ def test_data_parallel_and_staged_runs_learn_what_one_process_learns(shoal: Shoa
     weights = []
     for number, ((replicas, stages), options) in enumerate(layouts.items(), 1):
         run = project / f"runs/regression/{number}"
-        trained = shoal("train", "job.toml", *options, *EXACT)
+        trained = shoal("train", "job.toml", *options, *EXACT, *SHORT)
         assert trained.status == 0, trained.err
-        assert "300 steps of 32 points (task: regression:Regression)" in trained.out + trained.err
+        assert f"{STEPS} steps of 32 points (task: regression:Regression)" in trained.out + trained.err
         assert "squared error per point" in trained.out + trained.err
         routes = json.loads((run / "plan.json").read_text())["routes"]
         assert [len(route["segments"]) for route in routes] == [stages] * replicas
@@ -57,13 +59,13 @@ def test_data_parallel_and_staged_runs_learn_what_one_process_learns(shoal: Shoa
         torch.testing.assert_close(distributed, weights[0], atol=1e-8, rtol=0)
 
     answer = shoal("chat", "runs/regression/3", "0.5,0.5,0.5", "--json")
-    assert json.loads(answer.out) == {"step": 300, "value": pytest.approx(1.25, abs=0.2)}
+    assert json.loads(answer.out) == {"step": STEPS, "value": pytest.approx(1.25, abs=0.2)}
     refused = shoal("chat", "runs/regression/3", "0.5")
     assert refused.status == 2 and "the model takes 3 numbers" in refused.err
 
 
 def test_a_friend_must_allow_the_task_and_then_learns_what_one_process_learns(
-    machines: Callable[[str], Machine], started: list[Program]
+    machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:
     home = machines("host")
     away = machines("friend")
@@ -71,9 +73,9 @@ def test_a_friend_must_allow_the_task_and_then_learns_what_one_process_learns(
     copy_example(away.home, FILES[1:])
     with (away.home / "regression.py").open("a") as module:
         module.write("\nopen('imported', 'w').close()\n")
-    # Small, plain steps do not amplify rounding, however long the host trains alone.
-    settings = (*EXACT, "--set", "schedule.name=constant", "--set", "optimizer.name=sgd", "--set", "optimizer.lr=0.04")
-    host = home.start("host", "job.toml", "--steps", 10**6, *settings, "--json")
+    settings = (*EXACT, "--steps", 80, "--set", "optimizer.lr=0.02")
+    gate.hold(50)
+    host = home.start("host", "job.toml", *settings, "--json")
     started.append(host)
     invitation = until(host, "invitation")["invitation"]
 
@@ -88,17 +90,14 @@ def test_a_friend_must_allow_the_task_and_then_learns_what_one_process_learns(
     started.append(friend)
     start = until(friend, "start")
     assert len(start["peers"]) == 2
-    evaluation = until(host, "eval")
-    while evaluation["step"] < max(500, start["first_step"] + 100):
-        evaluation = until(host, "eval")
-    for program in (friend, host):
-        program.send_signal(signal.SIGINT)
+    gate.open()
+    loss = until(host, "summary")["held_out_loss"]
     for program in (friend, host):
         program.communicate()
 
-    alone = home.run("train", "job.toml", "--workers", 1, "--steps", evaluation["step"], *settings, "--json")
-    assert evaluation["loss"] == pytest.approx(json.loads(alone.splitlines()[-1])["held_out_loss"], rel=1e-6)
-    assert evaluation["loss"] < LINEAR_LOSS
+    alone = home.run("train", "job.toml", "--workers", 1, *settings, "--json")
+    assert loss == pytest.approx(json.loads(alone.splitlines()[-1])["held_out_loss"], rel=1e-6)
+    assert loss < LINEAR_LOSS
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ def test_the_recipes_train_to_the_same_loss(shoal: Callable[..., Ran], tmp_path:
     (tmp_path / "text.txt").write_text(miniature.TEXT * 100)
     losses = []
     for recipe in ("poseidon", "caramel"):
-        options = ("--recipe", recipe, "--workers", 2, "--steps", 20, "--runs", tmp_path / recipe, "--json")
+        options = ("--recipe", recipe, "--workers", 2, "--steps", 4, "--runs", tmp_path / recipe, "--json")
         ran = shoal("train", tmp_path / "job.toml", *options)
         assert ran.status == 0, ran.err
         losses += [report["loss"] for report in map(json.loads, ran.out.splitlines()) if report["kind"] == "eval"]

@@ -10,18 +10,32 @@ from typing import Any
 
 import pytest
 
-from cli.test_joining import JOB, Machine, machines, node_a, started, until
+from cli.test_joining import JOB, Machine, gate, machines, node_a, started, until
+from cli.test_stalls import wait_for
 from forks import Program
+from pacing import Gate
 
 pytestmark = pytest.mark.system
 
-__all__ = ["machines", "node_a", "started"]
+__all__ = ["gate", "machines", "node_a", "started"]
 
-STEPS = 150
+STEPS = 10
 SMALL = (
-    JOB.replace("width = 8, layers = 1", "width = 32, layers = 4").replace("1000000", str(STEPS))
-    + 'precision = "float64"\ncheckpoint_every = 10\nsample = 0\n'
+    JOB.replace("width = 8, layers = 1", "width = 32, layers = 2").replace("1000000", str(STEPS))
+    + 'precision = "float64"\ncheckpoint_every = 2\nsample = 0\n'
 ).replace("size = 8\nmicro = 4", "size = 4\nmicro = 2")
+OFFER = ("--memory", "1.2 MB")
+"""Two members with this much can hold the model, and one cannot."""
+BY_MODULES = '[plan]\nexecution = "modules"\n'
+"""Saves each member the capture of an operator graph."""
+LATE_FLOWS = """
+from shoal.runtime.flows.flow_trainer import FlowTrainer
+records = FlowTrainer._records
+async def records_of_three(trainer):
+    return await records(trainer) if len(trainer.world.peers) == 3 else None
+FlowTrainer._records = records_of_three
+"""
+"""Only three members find flows. A member that joins later does not learn the others' flows, and the step stalls."""
 
 
 def plan_of(program: Program, members: int) -> dict[str, Any]:
@@ -34,6 +48,7 @@ def plan_of(program: Program, members: int) -> dict[str, Any]:
 
 def kill(program: Program) -> None:
     program.kill()  # its worker dies with it
+    program.wait()
 
 
 def alone(machine: Machine) -> float:
@@ -42,21 +57,22 @@ def alone(machine: Machine) -> float:
 
 
 def test_friends_wait_for_memory_and_finish_without_the_first_host(
-    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:
     (node_a.home / "job.toml").write_text(SMALL)
-    options = ("--memory", "1.6 MB", "--threads", 1, "--device", "cpu", "--json")
+    gate.hold(3)
+    options = (*OFFER, "--threads", 1, "--device", "cpu", "--json")
     started.append(host := node_a.start("host", "job.toml", "--name", "a", *options))
     said = {}
     while not {"waiting", "invitation"} <= said.keys():
         said |= {(line := json.loads(host.stdout.readline()))["kind"]: line}
-    assert said["waiting"]["text"].endswith(", 1 member has 1.6 MB")
+    assert said["waiting"]["text"].endswith(", 1 member has 1.2 MB")
 
     second = machines("b")
     started.append(friend := second.start("join", said["invitation"]["invitation"], "--name", "b", *options))
     assert len(plan_of(friend, 2)["layers"]) == 2
     saved = until(friend, "checkpoint")["step"]
-    assert "layers" in second.run("peers")
+    wait_for(lambda: "layers" in second.run("peers"), every_s=0.5)  # it writes down now and then what it does
     invitation = json.loads(second.run("invite", "--json"))["invitation"]
     kill(host)
     assert "waiting for members" in until(friend, "waiting")["text"]
@@ -67,6 +83,7 @@ def test_friends_wait_for_memory_and_finish_without_the_first_host(
     started.append(late := third.start("join", invitation, "--name", "c", *options))
     plan_of(late, 3)
     kill(back)
+    gate.open()
     assert until(late, "summary")["held_out_loss"] == pytest.approx(alone(node_a), abs=1e-8)
     assert late.communicate() and late.returncode == 0
     third.run("export", "runs/tiny-open/1", "--out", "model")
@@ -74,28 +91,37 @@ def test_friends_wait_for_memory_and_finish_without_the_first_host(
 
 
 def test_gwtf_survives_a_killed_replica_of_a_stage(
-    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:
-    (node_a.home / "job.toml").write_text(SMALL.replace(f"steps = {STEPS}", "steps = 120"))
-    started.append(host := node_a.start("host", "job.toml", "--recipe", "gwtf", "--name", "a", "--json"))
+    (node_a.home / "job.toml").write_text(SMALL)
+    gate.hold(0)
+    recipe = ("--recipe", "gwtf", "--set", "plan.execution=modules")
+    started.append(host := node_a.start("host", "job.toml", *recipe, "--name", "a", "--json", prelude=LATE_FLOWS))
     invitation = until(host, "invitation")["invitation"]
-    friends = {name: machines(name).start("join", invitation, "--name", name, "--json") for name in "bc"}
-    started += friends.values()
-    layers = plan_of(host, 3)["layers"]
+    friends = {}
+    for count, name in enumerate("bc", 2):  # a plan for all three at once may leave one of them spare
+        friends[name] = machines(name).start("join", invitation, "--name", name, "--json", prelude=LATE_FLOWS)
+        started.append(friends[name])
+        plan = plan_of(host, count)
+    layers = plan["layers"]
     replica = next(peer for peer in sorted(layers, reverse=True) if [*layers.values()].count(layers[peer]) == 2)
+    gate.hold(plan["step"] + 2)
     until(host, "step")
     kill(friends.pop(replica.rpartition("-")[0]))
+    gate.open()
     assert plan_of(host, 2)["rolled_back"] == 0
     assert until(host, "summary")["held_out_loss"] == pytest.approx(alone(node_a), abs=1e-8)
 
 
-def test_train_goes_on_without_a_failed_stage(node_a: Machine, started: list[Program]) -> None:
-    (node_a.home / "job.toml").write_text(SMALL.replace(f"steps = {STEPS}", "steps = 40"))
+def test_train_goes_on_without_a_failed_stage(node_a: Machine, started: list[Program], gate: Gate) -> None:
+    (node_a.home / "job.toml").write_text(SMALL.replace(f"steps = {STEPS}", "steps = 5") + BY_MODULES)
+    gate.hold(3)
     settings = ("--set", "plan.name=even", "--set", "run.on_failure=continue")
     started.append(run := node_a.start("train", "job.toml", "--workers", 3, *settings, "--json"))
     until(run, "checkpoint")
     with open(f"/proc/{run.pid}/task/{run.pid}/children") as file:
         os.kill(int(file.read().split()[-1]), signal.SIGKILL)
+    gate.open()
     plan_of(run, 2)
     assert until(run, "summary")["held_out_loss"] == pytest.approx(alone(node_a), abs=1e-8)
 

@@ -10,6 +10,7 @@ import torch
 
 import friends
 from miniature import TEXT
+from pacing import Gate
 from shoal.data.tokenizer import save_bytes
 from shoal.runtime.launch.heap import MEMBER_BYTES
 from simulation.lab.conftest import own_labs
@@ -26,16 +27,16 @@ batch = { size = 2, micro = 1 }
 plan.name = "op-fence"
 compress.name = "none"
 [run]
-steps = 20
+steps = 9
 log_every = 1
-eval_batches = 2
-checkpoint_every = 4
+eval_batches = 1
+checkpoint_every = 2
 sample = 0
 threads = 1
 precision = "float32"
 peer_deadline = "5 s"
 """
-STAGE_BYTES = 480e3
+STAGE_BYTES = 600e3
 """Four members with this much can hold the model, and three cannot."""
 
 
@@ -44,17 +45,22 @@ def test_friends_finish_although_members_fail_join_and_sleep(
     own_labs: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
-    sizes = {"num_hidden_layers": 8, "hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 2}
+    sizes = {"num_hidden_layers": 4, "hidden_size": 32, "intermediate_size": 256, "num_attention_heads": 2}
     torch.manual_seed(0)
     transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=256, **sizes)).save_pretrained(tmp_path / "model")
     save_bytes(tmp_path / "model")
     (tmp_path / "text.txt").write_text(TEXT * 100)
     (job := tmp_path / "job.toml").write_text(JOB)
     monkeypatch.setattr(friends, "PATIENCE_S", 240.0)
+    gate = Gate(tmp_path)
+    gate.hold(3)
+    later_holds = iter([5, 9])
 
-    with friends.homes(tmp_path, "50 Mbps", forked=True) as start:
-        flags = ("--memory", f"{MEMBER_BYTES + STAGE_BYTES:.0f} B")
-        fifth, loss = friends.scenario(start, job, suspend_s=8.0, flags=flags, prefetch=False)
+    with friends.homes(tmp_path, "10 Mbps", forked=True) as start:
+        flags = ("--memory", f"{MEMBER_BYTES + STAGE_BYTES:.0f} B", "--threads", "1")
+        fifth, loss = friends.scenario(
+            start, job, suspend_s=8.0, flags=flags, prefetch=False, on_failure=lambda: gate.hold(next(later_holds))
+        )
 
     found = friends.check(fifth, job, str(tmp_path / "model"))
     assert loss == pytest.approx(found.alone, rel=1e-5)

@@ -40,7 +40,7 @@ RUN = "runs/private-open/1"
 TINY = """
 name = "private"
 model.args = { vocab = 256, width = 8, layers = 1, heads = 1 }
-run = { steps = 1000000, threads = 1, checkpoint_every = 10 }
+run = { steps = 1000000, threads = 1, log_every = 1, checkpoint_every = 2 }
 """
 
 
@@ -82,7 +82,7 @@ class Sites:
 
 @pytest.fixture
 def sites(own_labs: None, tmp_path: Path, started: list[Program]) -> Iterator[Sites]:
-    with labs.up(make(3, latency="5 ms", bandwidth="500 Mbps"), labs.Settings()) as lab:
+    with labs.up(make(3, latency="5 ms", bandwidth="20 Mbps"), labs.Settings()) as lab:
         yield Sites(lab, tmp_path, started)
 
 
@@ -102,7 +102,7 @@ def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(
 
         snapshot_download(SMOL, allow_patterns=["*.json", "*.txt", "model.safetensors"])  # the lab has no way out
     else:
-        model = str(save_model(sites.root / "model", "llama"))
+        model = str(save_model(sites.root / "model", "llama", num_hidden_layers=1))
     chosen = settings(mixing__secure="true", mixing__period=3, data__min_members=3, run__steps=9)
     monkeypatch.setenv("PRELOAD", " ".join(pretrained_modules()))
     host = sites.start("a", "finetune", model, sites.file("a"), "--host", "--private", *chosen)

@@ -15,32 +15,25 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from cli.test_joining import JOB, Machine, machines, node_a, started, until
+from cli.test_joining import JOB, Machine, gate, machines, node_a, started, until
 from forks import Program
 from offline import unavailable
+from pacing import Gate
 
-__all__ = ["machines", "node_a", "started"]
+__all__ = ["gate", "machines", "node_a", "started"]
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 
 RUN = "runs/tiny-open/1"
+STEPS = 14
 ENTER = """
 import ctypes, os
 home = os.getcwd()
 assert not ctypes.CDLL(None).setns(os.open("/proc/{pid}/ns/mnt", os.O_RDONLY), 0)
 os.chdir(home)
+from shoal.runtime.launch import monitors
+monitors.DISK_EVERY_S = 0  # with every report
 """
-MODEL = '''
-import os, time
-from shoal.models.gpt import GPT
-
-def build(**arguments):
-    """Trains slowly until the file ../go exists."""
-    model = GPT(**arguments)
-    for block in [module for name, module in model.named_modules() if name.endswith("blocks.0")]:
-        block.register_forward_hook(lambda *_: None if os.path.exists("../go") else time.sleep(0.2))
-    return model
-'''
 
 
 class Disk:
@@ -94,19 +87,11 @@ def exported(machine: Machine, prelude: str = "") -> dict[str, torch.Tensor]:
     return {name: value.clone() for name, value in load_file(machine.home / "exported/model.safetensors").items()}
 
 
-def paced(host: Machine, friend: Machine, settings: str = "") -> None:
-    """Give both the job's model, which is slow until `hurry`."""
-    job = JOB.replace("[model]", '[model]\nfactory = "paced:build"').replace("steps = 1000000", "steps = 200")
-    (host.home / "job.toml").write_text(job.replace("log_every = 20", "log_every = 2\nsample = 0") + settings)
-    for machine in (host, friend):
-        (machine.home / "paced.py").write_text(MODEL)
+def write_job(host: Machine, settings: str) -> None:
+    (host.home / "job.toml").write_text(JOB.replace("steps = 1000000", f"steps = {STEPS}") + settings)
 
 
-def hurry(machine: Machine) -> None:
-    (machine.home.parent / "go").touch()
-
-
-JOIN = ("--allow", "paced:build", "--name", "b", "--json")
+JOIN = ("--name", "b", "--json")
 
 
 @pytest.mark.parametrize(
@@ -117,18 +102,22 @@ def test_friend_with_a_full_disk_fails_alone_and_fetches_the_model_later(
     machines: Callable[[str], Machine],
     started: list[Program],
     disk_at: Callable[[Path], Disk],
+    gate: Gate,
     settings: str,
 ) -> None:
     node_b = machines("node-b")
     disk = disk_at(node_b.home / "runs")
-    paced(node_a, node_b, settings)
+    write_job(node_a, settings)
+    gate.hold(0)
     started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json"))
     started.append(friend := node_b.start("join", until(host, "invitation")["invitation"], *JOIN, prelude=disk.prelude))
+    gate.hold(until(host, "members")["step"] + 2)
     until(friend, "step")
     disk.fill()
+    gate.hold(STEPS - 1)
     warning = until(friend, "unsaved")
-    assert warning["step"] < 200 and "free some disk space" in warning["text"]
-    hurry(node_a)
+    assert warning["step"] < STEPS and "free some disk space" in warning["text"]
+    gate.open()
 
     reports, err = ending(friend)
     assert friend.returncode == 2 and "the last checkpoint could not be saved" in err
@@ -140,7 +129,7 @@ def test_friend_with_a_full_disk_fails_alone_and_fetches_the_model_later(
     assert "unsaved" not in [report["kind"] for report in reports]
     final = exported(node_a)
 
-    started.append(host := node_a.start("join", RUN, "--serve", "--allow", "paced:build", "--json"))
+    started.append(host := node_a.start("join", RUN, "--serve", "--json"))
     until(host, "serving")
     started.append(friend := node_b.start("join", RUN, *JOIN, prelude=disk.prelude))
     assert "No space left on device" in ending(friend)[1] and friend.returncode == 2
@@ -154,10 +143,11 @@ def test_friend_with_a_full_disk_fails_alone_and_fetches_the_model_later(
 
 
 def test_resumed_private_run_waits_and_a_site_that_left_gets_the_model(
-    node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:
     node_b = machines("node-b")
-    paced(node_a, node_b, "[mixing]\nperiod = 2\n")
+    write_job(node_a, "[mixing]\nperiod = 2\n")
+    gate.hold(4)
     (node_b.home / "own.txt").write_text("a stitch in time saves nine, and haste makes waste. " * 60)
     started.append(host := node_a.start("host", "job.toml", "--set", "data.private=true", "--name", "a", "--json"))
     started.append(site := node_b.start("join", until(host, "invitation")["invitation"], "--data", "own.txt", *JOIN))
@@ -166,7 +156,7 @@ def test_resumed_private_run_waits_and_a_site_that_left_gets_the_model(
     for program in (host, site):
         program.send_signal(signal.SIGINT)
     stopped = [ending(program)[0][-1] for program in (host, site)]
-    hurry(node_a)
+    gate.open()
 
     started.append(site := node_b.start("join", RUN, *JOIN))
     waiting = until(site, "waiting")
@@ -174,12 +164,12 @@ def test_resumed_private_run_waits_and_a_site_that_left_gets_the_model(
     site.send_signal(signal.SIGINT)
     assert ending(site)[0][-1]["step"] == stopped[1]["step"]
     started.append(site := node_b.start("join", RUN, "--min-members", 1, "--serve", *JOIN))
-    assert until(site, "serving")["step"] == 200
+    assert until(site, "serving")["step"] == STEPS
 
-    started.append(host := node_a.start("join", RUN, "--allow", "paced:build", "--json"))
+    started.append(host := node_a.start("join", RUN, "--json"))
     summary = ending(host)[0][-1]
-    assert (host.returncode, summary["status"], summary["rounds"]) == (0, "done", 100)
-    assert [*summary["member_rounds"].values()] == [stopped[0]["step"] // 2, 100]
+    assert (host.returncode, summary["status"], summary["rounds"]) == (0, "done", STEPS // 2)
+    assert [*summary["member_rounds"].values()] == [stopped[0]["step"] // 2, STEPS // 2]
     site.send_signal(signal.SIGINT)
     assert ending(site)[0][-1]["member_rounds"] == summary["member_rounds"]
     torch.testing.assert_close(exported(node_a), exported(node_b), rtol=0, atol=0)

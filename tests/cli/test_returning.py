@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from cli.test_joining import JOB, Machine, machines, node_a, started, until
-from cli.test_pooling import plan_of
+from cli.test_pooling import BY_MODULES, OFFER, SMALL, STEPS, plan_of
 from forks import Program
 from task_jobs import QUESTIONS, save_model, write_records
 
@@ -22,10 +22,7 @@ pytestmark = pytest.mark.system
 __all__ = ["machines", "node_a", "started"]
 
 PATIENT = 'peer_deadline = "30 s"\n'
-POOL = (
-    JOB.replace("width = 8, layers = 1", "width = 32, layers = 4").replace("size = 8\nmicro = 4", "size = 4\nmicro = 2")
-    + f'{PATIENT}precision = "float64"\ncheckpoint_every = 10\nsample = 0\n'
-)
+POOL = SMALL.replace(f"steps = {STEPS}", "steps = 1000000") + PATIENT + BY_MODULES
 
 
 def invitation_of(program: Program) -> str:
@@ -51,7 +48,7 @@ def test_every_member_of_a_pool_resumes_whichever_name_sorts_first(
 ) -> None:
     (node_a.home / "job.toml").write_text(POOL)
     node_b = machines("node-b")
-    options = ("--memory", "1.6 MB", "--json")
+    options = (*OFFER, "--json")
     started.append(host := node_a.start("host", "job.toml", "--name", host_name, *options))
     started.append(friend := node_b.start("join", invitation_of(host), "--name", friend_name, *options))
     saved = until(friend, "checkpoint")["step"]
@@ -73,9 +70,9 @@ def test_friends_need_only_their_run_folders(machines: Callable[[str], Machine],
     """The caches are cleared, the data is deleted and the folders are moved, during and between sessions."""
     node_a, node_b = machines("node-a"), machines("node-b")
     project = node_a.home = node_a.home / "project"
-    save_model(project / "model", "llama")
+    save_model(project / "model", "llama", num_hidden_layers=1)
     write_records(project / "fish.jsonl", QUESTIONS * 4)
-    settings = ["run.threads=1", "run.sample=0", 'run.peer_deadline="30 s"', "data.held_out=0"]
+    settings = ["run.threads=1", "run.sample=0", "run.log_every=1", 'run.peer_deadline="30 s"', "data.held_out=0"]
     options = ["--host", "--steps", 10**6, "--runs", "my runs", "--json", *(f"--set={text}" for text in settings)]
     started.append(host := node_a.start("finetune", "model", "fish.jsonl", *options))
     invitation = invitation_of(host)

@@ -14,7 +14,7 @@ import torch
 import transformers
 
 import reward_jobs
-from cli.test_joining import started, until
+from cli.test_joining import gate, started, until
 from forks import Program
 from runtime.launch.test_manifest import hand_over
 from shoal import job as jobs
@@ -26,13 +26,14 @@ from shoal.runtime.launch.preparation.prepare import prepare
 from shoal.simulation import lab as labs
 from simulation.lab.conftest import own_labs
 from simulation.lab.hosts import make
-from task_jobs import write_records
+from task_jobs import save_model, write_records
 
 pytestmark = pytest.mark.system
 
-__all__ = ["own_labs", "started"]
+__all__ = ["gate", "own_labs", "started"]
 
 SMALL = ("--set", "grpo.max_tokens=5", "--set", "run.threads=1", "--set", "optimizer.lr=0.02")
+HOSTED_STEPS = 14
 
 
 @pytest.fixture(autouse=True)
@@ -137,13 +138,6 @@ def test_a_joiner_runs_a_reward_only_if_its_user_names_it(tmp_path, monkeypatch)
     assert hand_over(hosted, tmp_path, monkeypatch, allowed=["scores:brief"]).job.grpo.run_functions
 
 
-SLOW = f"""import time{reward_jobs.REWARDS}
-def slow(completion_ids):
-    time.sleep(0 if os.path.exists('../hurry') else 1)
-    return brief(completion_ids)
-"""
-
-
 @pytest.fixture
 def start(own_labs, tmp_path, started):
     """Starts a command on a host of the lab, in a home of its own. h-1 and h-2 are behind routers."""
@@ -161,39 +155,42 @@ def start(own_labs, tmp_path, started):
         yield start
 
 
-def friend_of_a_killed_host(start, *options):
-    """They have trained together. Steps are slow until the file `hurry` exists."""
-    Path("h-1/scores.py").write_text(SLOW)
+def friend_of_a_killed_host(start, gate, *options):
+    """They have trained together. The gate is open afterwards."""
+    save_model(Path("model"), "llama", num_hidden_layers=1)
+    Path("h-1/scores.py").write_text(reward_jobs.REWARDS)
+    gate.hold(0)
     relay = json.loads(start("h-0", "relay").stdout.readline())["invitation"]
-    job = ("../model", "../data.jsonl", "--reward", "scores:slow", "--steps", "30", *SMALL)
+    job = ("../model", "../data.jsonl", "--reward", "scores:brief", "--steps", str(HOSTED_STEPS), *SMALL)
     job += ("--set", "run.log_every=1", "--set", "batch.size=4")
     host = start("h-1", "finetune", *job, "--host", "--name", "host", "--relay", relay)
     invitation = until(host, "invitation")["invitation"]
     friend = start("h-2", "join", invitation, "--name", "friend", "--threads", "1", *options)
+    gate.hold(until(friend, "start")["first_step"] + 2)
     assert all(until(friend, "step")["flops"].values())
     host.send_signal(signal.SIGKILL)
+    host.wait()
+    gate.open()
     return friend
 
 
-def test_two_members_behind_routers_finish_although_one_is_killed(start):
+def test_two_members_behind_routers_finish_although_one_is_killed(start, gate):
     """The friend has a file of the same name, which it has not named."""
     Path("h-2/scores.py").write_text("open('ran', 'w')")
-    friend = friend_of_a_killed_host(start)
-    assert any("--allow scores:slow" in until(friend, "waiting")["text"] for _ in range(5))
-    Path("hurry").touch()
+    friend = friend_of_a_killed_host(start, gate)
+    assert any("--allow scores:brief" in until(friend, "waiting")["text"] for _ in range(5))
     back = start("h-1", "join", "runs/data-open/1")
     summaries = [until(program, "summary") for program in (back, friend)]
     assert [program.wait() for program in (back, friend)] == [0, 0]
-    assert [summary["step"] for summary in summaries] == [30, 30]
+    assert [summary["step"] for summary in summaries] == [HOSTED_STEPS] * 2
     assert len({digest for summary in summaries for digest in summary["digests"].values()}) == 1
     assert summaries[1]["task_metrics"]["after"]["length"] < 3
     assert not Path("h-2/ran").exists()
 
 
-def test_a_friend_who_allows_the_function_finishes_without_the_host(start):
-    Path("h-2/scores.py").write_text(SLOW)
-    friend = friend_of_a_killed_host(start, "--allow", "scores.py:slow")
-    Path("hurry").touch()
+def test_a_friend_who_allows_the_function_finishes_without_the_host(start, gate):
+    Path("h-2/scores.py").write_text(reward_jobs.REWARDS)
+    friend = friend_of_a_killed_host(start, gate, "--allow", "scores.py:brief")
     summary = until(friend, "summary")
-    assert (friend.wait(), summary["step"]) == (0, 30)
+    assert (friend.wait(), summary["step"]) == (0, HOSTED_STEPS)
     assert summary["task_metrics"]["after"]["length"] < 3

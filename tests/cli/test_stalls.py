@@ -79,11 +79,11 @@ def test_the_cause_names_the_awaited_member(doing: dict[str, Any], others: list[
     assert stall_cause(view, ["a", "b"]) == cause
 
 
-def wait_for(condition: Callable[[], object]) -> None:
+def wait_for(condition: Callable[[], object], *, every_s: float = 0.02) -> None:
     deadline = time.monotonic() + 60
     while not condition():
         assert time.monotonic() < deadline
-        time.sleep(0.02)
+        time.sleep(every_s)
 
 
 def read_until(program: Program, text: str) -> None:

@@ -12,16 +12,18 @@ from typing import Any
 
 import pytest
 
-from cli.test_joining import INSIDE, Machine, machines, node_a, started, until  # noqa: F401 - fixtures
+from cli.test_joining import INSIDE, Machine, gate, machines, node_a, started, until  # noqa: F401 - fixtures
+from cli.test_stalls import wait_for
 from forks import Program
 from offline import CLONE_NEWNET
+from pacing import Gate
 from shoal.analysis.report.summary import Summary
 from shoal.runtime.worker import RunFolder
 
 pytestmark = pytest.mark.system
 # ruff: noqa: F811 - fixtures
 
-STEPS = 200
+STEPS = 8
 TRAIN = ("train", "job.toml", "--steps", STEPS, "--set", "run.precision=float64", "--json")
 CONTINUE = ("--set", "run.on_failure=continue")
 IROH = ("--set", "run.transport=iroh")
@@ -55,14 +57,22 @@ def rank(machine: Machine, number: int, size: int, *words: object) -> Program:
     return Program(argv, cwd=machine.home, environment=environment)
 
 
-def test_the_others_finish_without_a_killed_and_a_suspended_worker(node_a: Machine, started: list[Program]) -> None:
+def test_the_others_finish_without_a_killed_and_a_suspended_worker(
+    node_a: Machine, started: list[Program], gate: Gate
+) -> None:
+    gate.hold(2)
     started.append(run := node_a.start(*TRAIN, *CONTINUE, "--set", "run.peer_deadline=4 s", "--workers", 3))
     until(run, "step")
     os.kill(worker(run, "worker-2"), signal.SIGKILL)
     assert until(run, "members")["peers"] == ["worker-0", "worker-1"]
+    gate.hold(4)
+    until(run, "step")
     os.kill(sleeper := worker(run, "worker-0"), signal.SIGSTOP)
+    gate.hold(6)
     assert until(run, "members")["peers"] == ["worker-1"]
     os.kill(sleeper, signal.SIGCONT)
+    wait_for(lambda: not Path(f"/proc/{sleeper}").exists())
+    gate.open()
     summary = summary_of(run)
     assert (summary["status"], summary["exit_status"], summary["step"]) == ("done", 0, STEPS)
     said = {failure["peer"]: failure["text"] for failure in summary["failures"]}
@@ -75,18 +85,21 @@ def test_the_others_finish_without_a_killed_and_a_suspended_worker(node_a: Machi
     assert json.loads(node_a.run("export", "runs/tiny/1", "--json"))["step"] == STEPS
 
 
-def test_a_tolerant_run_stops_and_resumes(node_a: Machine, started: list[Program]) -> None:
+def test_a_tolerant_run_stops_and_resumes(node_a: Machine, started: list[Program], gate: Gate) -> None:
+    gate.hold(2)
     started.append(run := node_a.start(*TRAIN, *CONTINUE, "--workers", 2))
     until(run, "step")
     run.send_signal(signal.SIGINT)
     stopped = summary_of(run)
     assert (stopped["status"], stopped["failures"]) == ("stopped", [])
+    gate.open()
     started.append(run := node_a.start(*TRAIN, *CONTINUE, "--workers", 2, "--resume"))
     assert until(run, "start")["first_step"] == stopped["step"] > 0
     assert summary_of(run)["held_out_loss"] == alone(node_a)
 
 
-def test_ranks_on_encrypted_links_finish_without_the_first(node_a: Machine, started: list[Program]) -> None:
+def test_ranks_on_encrypted_links_finish_without_the_first(node_a: Machine, started: list[Program], gate: Gate) -> None:
+    gate.hold(2)
     started += (
         ranks := [
             rank(node_a, number, 2, *TRAIN, *CONTINUE, *IROH, "--set", "run.peer_deadline=4 s") for number in range(2)
@@ -94,6 +107,8 @@ def test_ranks_on_encrypted_links_finish_without_the_first(node_a: Machine, star
     )
     until(ranks[0], "step")
     ranks[0].kill()
+    ranks[0].wait()
+    gate.open()
     summary = summary_of(ranks[1])
     assert (summary["status"], summary["exit_status"], summary["step"]) == ("done", 0, STEPS)
     assert [failure["peer"] for failure in summary["failures"]] == ["worker-0"]
@@ -101,7 +116,7 @@ def test_ranks_on_encrypted_links_finish_without_the_first(node_a: Machine, star
 
 
 def test_a_pipeline_on_encrypted_links_has_the_bits_of_one_on_tcp(node_a: Machine) -> None:
-    pipeline = ("--workers", 2, "--steps", 5, "--set", "model.args.layers=2", "--set", "plan.name=even")
+    pipeline = ("--workers", 2, "--steps", 5, "--set", "plan.execution=modules", "--set", "plan.name=even")
     tcp, quic = (summary_of(node_a.start("train", "job.toml", *pipeline, "--json", *how)) for how in ((), IROH))
     assert tcp["status"] == quic["status"] == "done" and tcp["digests"] == quic["digests"]
     assert len({*tcp["digests"].values()}) == 2

@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from cli.test_joining import Machine, machines, started, until
+from cli.test_joining import Machine, gate, machines, started, until
 from cli.test_pooling import plan_of
 from forks import Program
+from pacing import Gate
 from runtime.launch.test_manifest import hand_over
 from shoal import cluster as clusters
 from shoal import job as jobs
@@ -23,7 +24,7 @@ from shoal.runtime.launch.heap import MEMBER_BYTES
 from shoal.runtime.launch.preparation.prepare import prepare
 from task_jobs import CASES, save_model
 
-__all__ = ["machines", "started"]
+__all__ = ["gate", "machines", "started"]
 pytestmark = pytest.mark.system
 
 
@@ -32,7 +33,7 @@ def test_a_member_gets_the_same_samples_and_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     (home := tmp_path / "host").mkdir()
-    file = CASES[name].write(home, data__held_out=0.3, model__adapt__name="lora", model__kernels="plain")
+    file = CASES[name].write(home, layers=1, data__held_out=0.3, model__adapt__name="lora", model__kernels="plain")
     prepared = prepare(file, workers=1, runs=home / "runs")
     host = loading.load(prepared.job)
     batches = [part.batch(range(len(part))) for part in (host.corpus.train, host.corpus.held_out)]
@@ -56,15 +57,15 @@ def test_a_member_gets_the_same_samples_and_the_same_model(
     ],
 )
 def test_a_friend_trains_along(
-    machines: Callable[[str], Machine], started: list[Program], name: str, pooled: bool
+    machines: Callable[[str], Machine], started: list[Program], gate: Gate, name: str, pooled: bool
 ) -> None:
     """If `pooled`, neither has memory for the whole model."""
     a = machines("a")
     b = machines("b")
     options = ["--json"]
-    keys = {"run__steps": 10**6, "run__log_every": 2, "run__checkpoint_every": 4, "optimizer__lr": 0.003}
+    keys = {"run__steps": 10**6, "run__log_every": 2, "run__checkpoint_every": 2, "optimizer__lr": 0.003}
     keys |= {"plan__name": "even", "plan__recompute": True, "batch__micro": 1} if pooled else {}
-    file = CASES[name].write(a.home, model__adapt__name="lora", **keys)
+    file = CASES[name].write(a.home, layers=1, model__adapt__name="lora", **keys)
     if pooled:
         save_model(
             a.home / "model",
@@ -80,7 +81,9 @@ def test_a_friend_trains_along(
     started.append(host := a.start("host", "job.toml", "--name", "a", *options))
     started.append(friend := b.start("join", until(host, "invitation")["invitation"], "--name", "b", *options))
     assert len(plan_of(friend, 2)["layers"] if pooled else until(friend, "start")["peers"]) == 2
+    gate.hold(10**6)
     assert any(until(friend, "step")["accuracy"] == 1 for _ in range(200))
+    gate.open()
     until(friend, "checkpoint")
     for program in (friend, host):
         program.send_signal(signal.SIGINT)

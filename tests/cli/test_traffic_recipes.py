@@ -33,9 +33,10 @@ PLANS = {
 
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_train_equals_its_simulation(shoal: Callable[..., Ran], tmp_path: Path, recipe: str) -> None:
-    job = miniature.write_job(tmp_path)
-    miniature.write_cluster(tmp_path, "1 Gbps", count=2 if "data-parallel" in PLANS[recipe][0] else 4)
-    settings, losses = [word for setting in PLANS[recipe] for word in ("--set", setting)], []
+    stages = 1 if "data-parallel" in PLANS[recipe][0] else 2
+    job = miniature.write_job(tmp_path, layers=stages)
+    miniature.write_cluster(tmp_path, "1 Gbps", count=2 * stages)
+    settings, losses = [word for setting in [*PLANS[recipe], "run.eval_batches=1"] for word in ("--set", setting)], []
     for command in ("train", "simulate"):
         ran = shoal(command, job, "--recipe", recipe, *settings, "--runs", tmp_path / command, "--json")
         assert ran.status == 0, ran.err
@@ -49,10 +50,10 @@ def test_train_equals_its_simulation(shoal: Callable[..., Ran], tmp_path: Path, 
 def test_two_members_train(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], recipe: str
 ) -> None:
-    job = JOB.replace("size = 8", "size = 16").replace("log_every = 20", "log_every = 5")
+    job = JOB.replace("size = 8", "size = 16")
     if recipe == "poseidon":  # wide layers and few tokens, so that factors are sent
         job = job.replace("width = 8", "width = 48").replace("sequence = 16", "sequence = 2")
-    (node_a.home / "job.toml").write_text(job.replace("layers = 1", "layers = 2"))
+    (node_a.home / "job.toml").write_text(job.replace("layers = 1", "layers = 2") if recipe == "mzhybrid" else job)
     stages = ["--set", "plan.pipeline=2"] if recipe == "mzhybrid" else []  # or its planner would use one machine
     started.append(host := node_a.start("host", "job.toml", "--recipe", recipe, *stages, "--name", "a", "--json"))
     invitation = until(host, "invitation")["invitation"]
