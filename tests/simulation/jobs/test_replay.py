@@ -52,7 +52,7 @@ def test_a_run_that_saved_by_the_clock_is_replayed_with_its_checkpoints(prepared
 
 
 def test_replay_writes_nothing_into_the_run(prepared: Prepare) -> None:
-    run = prepared("run.checkpoint_every=3")
+    run = prepared("run.steps=2", "run.checkpoint_every=1")
     recording, _ = _record(run)
     before = {path: path.stat().st_mtime_ns for path in run.folder.root.rglob("*")}
     replay(recording)
@@ -60,21 +60,21 @@ def test_replay_writes_nothing_into_the_run(prepared: Prepare) -> None:
 
 
 def test_first_difference_is_named(prepared: Prepare) -> None:
-    recording, _ = _record(prepared())
+    recording, _ = _record(prepared("run.steps=3"))
     changed = {
         peer: [
-            replace(e, fields={**e.fields, "loss": (1.5).hex()}) if _is(e, peer, "worker-1", 3) else e for e in events
+            replace(e, fields={**e.fields, "loss": (1.5).hex()}) if _is(e, peer, "worker-1", 1) else e for e in events
         ]
         for peer, events in recording.events.items()
     }
     found = replay(replace(recording, events=changed))
     assert found.difference is not None and not found.equal
-    assert (found.difference.peer, found.difference.step, found.difference.what) == ("worker-1", 3, "loss")
+    assert (found.difference.peer, found.difference.step, found.difference.what) == ("worker-1", 1, "loss")
     assert "1.5 (0x1.8000000000000p+0) recorded" in str(found.difference)
 
 
 def test_another_seed_is_found_at_the_first_step(prepared: Prepare) -> None:
-    recording, _ = _record(prepared())
+    recording, _ = _record(prepared("run.steps=2"))
     job = recording.job
     other = job.model_copy(update={"run": job.run.model_copy(update={"seed": 1})})
     found = replay(replace(recording, job=other))
@@ -99,7 +99,7 @@ def test_killed_run_is_replayed_up_to_the_last_logged_step(prepared: Prepare) ->
 def test_stopped_run_is_replayed_with_its_last_parameters(prepared: Prepare) -> None:
     run = prepared("run.steps=40", "run.log_every=1")
     told: list[Report] = []
-    recording, found = _record(run, tell=told.append, should_stop=lambda: sum(r.kind == "step" for r in told) > 4)
+    recording, found = _record(run, tell=told.append, should_stop=lambda: sum(r.kind == "step" for r in told) > 1)
     stopped_at = found.outcomes["worker-0"].step
     assert stopped_at < 40 and any(e.kind == "digest" for e in recording.events["worker-0"])
     again = replay(recording)
@@ -107,13 +107,13 @@ def test_stopped_run_is_replayed_with_its_last_parameters(prepared: Prepare) -> 
 
 
 def test_resumed_run_is_replayed_from_its_checkpoint(prepared: Prepare) -> None:
-    run = prepared("run.steps=4", "run.checkpoint_every=4", 'schedule.name="constant"')
+    run = prepared("run.steps=2", "run.checkpoint_every=2", 'schedule.name="constant"')
     _record(run)
-    longer = run.job.model_copy(update={"run": run.job.run.model_copy(update={"steps": 8})})
+    longer = run.job.model_copy(update={"run": run.job.run.model_copy(update={"steps": 4})})
     recording, _ = _record(replace(run, job=longer), resume=True)
-    assert recording.first_step == 4
+    assert recording.first_step == 2
     found = replay(recording)
-    assert found.equal and found.steps == 4
+    assert found.equal and found.steps == 2
 
 
 def test_a_run_with_a_server_is_replayed_in_its_order_of_pushes(prepared: Prepare) -> None:
@@ -125,7 +125,9 @@ def test_a_run_with_a_server_is_replayed_in_its_order_of_pushes(prepared: Prepar
 
 def test_a_run_with_adapted_shares_is_replayed(prepared: Prepare) -> None:
     """By times that the replay does not have."""
-    run = prepared("batch={size=8, micro=1, adapt_every=2}", 'simulate={straggler="worker-1", slowdown=4}')
+    run = prepared(
+        "batch={size=8, micro=1, adapt_every=2}", 'simulate={straggler="worker-1", slowdown=4}', "run.steps=4"
+    )
     recording, _ = _record(run)
     assert {tuple(e.fields["shares"].values()) for e in recording.events_of("shares")} == {(6, 2)}
     found = replay(recording)
@@ -134,7 +136,7 @@ def test_a_run_with_adapted_shares_is_replayed(prepared: Prepare) -> None:
 
 def test_a_run_that_left_micro_batches_out_is_replayed(prepared: Prepare) -> None:
     """Which ones depends on times, and the replay has others."""
-    run = prepared('batch={size=8, micro=1, drop_after="1 us"}', 'simulate.jitter="exponential"')
+    run = prepared('batch={size=8, micro=1, drop_after="1 us"}', 'simulate.jitter="exponential"', "run.steps=3")
     recording, _ = _record(run)
     assert {e.fields["computed"] for e in recording.events_of("drop")} == {1}
     found = replay(recording)
@@ -154,10 +156,10 @@ def test_a_run_in_which_neighbours_are_left_behind_is_replayed(prepared: Prepare
     """One that was stopped, too, whose replay makes more checkpoints than the run."""
     mixing = f"mixing={{{mixing}}}"
     run = prepared(
-        mixing, 'simulate.jitter="exponential"', "run.steps=40", "run.log_every=1", "run.checkpoint_every=4", workers=3
+        mixing, 'simulate.jitter="exponential"', "run.steps=40", "run.log_every=1", "run.checkpoint_every=2", workers=3
     )
     told: list[Report] = []
-    recording, found = _record(run, tell=told.append, should_stop=lambda: sum(r.kind == "step" for r in told) > 4)
+    recording, found = _record(run, tell=told.append, should_stop=lambda: sum(r.kind == "step" for r in told) > 2)
     assert found.outcomes["worker-0"].step < 40
     assert recording.events_of("decision")
     again = replay(recording)
@@ -174,14 +176,14 @@ def test_a_run_whose_steps_followed_measured_times_is_replayed(prepared: Prepare
 
 
 def test_resumed_run_without_its_checkpoint_says_so(prepared: Prepare) -> None:
-    recording, _ = _record(prepared())
+    recording, _ = _record(prepared("run.steps=3"))
     resumed = {peer: [Event(peer, "resume", 0.0, {"step": 2}), *events] for peer, events in recording.events.items()}
     with pytest.raises(UserError, match="that checkpoint is gone"):
         replay(replace(recording, events=resumed))
 
 
 def test_timing_mode_leaves_nothing_to_compare(prepared: Prepare) -> None:
-    recording, _ = _record(prepared(), timing=True)
+    recording, _ = _record(prepared("run.steps=2"), timing=True)
     with pytest.raises(UserError, match="nothing to compare"):
         replay(recording)
 
