@@ -20,7 +20,7 @@ from shoal.planners import planning
 from shoal.planners._fit import DeviceDemand, cheapest
 from shoal.simulation.jobs import judge
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("shared_passes")]
 
 SMALL = ("model.args={layers=4, width=128, heads=4}", "data.sequence=64", "batch={size=8, micro=4}",
          'mixing={name="all-reduce", bucket="300 kB"}')  # fmt: skip

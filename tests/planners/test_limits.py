@@ -20,10 +20,10 @@ from shoal.job import Job
 from shoal.planners import _overhead, planning
 from shoal.runtime.launch.preparation.prepare import prepare
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("shared_passes")]
 
-SMALL = ("model.args={layers=8, width=128, heads=4}", "data.sequence=64", "batch.size=8", 'mixing.bucket="300 kB"')
-LARGE = ("model.args={layers=2, width=1024, heads=4}", "data.sequence=16", "batch={size=2, micro=1}")
+SMALL = ("model.args={layers=4, width=176, heads=4}", "data.sequence=80", "batch.size=8", 'mixing.bucket="300 kB"')
+LARGE = ("model.args={layers=1, width=1448, heads=4}", "data.sequence=16", "batch={size=2, micro=1}")
 STATE = 4
 """Vectors of AdamW training: weights, gradients and two moments."""
 
@@ -59,11 +59,11 @@ def state_on(plan: Plan, device: str) -> float:
 
 @pytest.mark.parametrize("planner", ['"tag", playouts=20', '"asa"', '"zorse"', '"even"'])
 def test_offloading_activations_never_promises_less_than_the_state(folder: Path, planner: str) -> None:
-    """Two devices of 11 MB cannot hold 26 MB of state, whatever happens to activations."""
+    """Two devices of 11 MB cannot hold 24 MB of state, whatever happens to activations."""
     job = job_of(folder, *SMALL, "batch.micro=1", f"plan={{name={planner}}}", "memory.name=offload")
     with pytest.raises(UserError, match="would hold"):
         planning.plan(job, cluster_of("11 MB", "11 MB"))
-    plan = planning.plan(job, cluster_of("20 MB", "20 MB"))
+    plan = planning.plan(job, cluster_of("22 MB", "22 MB"))
     assert plan.prediction is not None
     assert all(load.memory_bytes > state_on(plan, device) for device, load in plan.prediction.loads.items())
 

@@ -15,6 +15,7 @@ from shoal.errors import UserError
 from shoal.topology import Category, Underlay, check, make, separate, settle, spectral
 from shoal.topology._weights import OWN, best_constant, matrix_of, metropolis, optimise, rho
 from shoal.topology.fmmd import Design, design, designs, select
+from soak import some
 from topology.building import EXACT, assert_doubly_stochastic, matrices_of, peers_of
 
 pytestmark = pytest.mark.system
@@ -67,7 +68,9 @@ def test_on_a_path_of_three_the_optimum_is_a_half() -> None:
     assert rho(matrix_of(3, [(0, 1), (1, 2)], optimise(3, [(0, 1), (1, 2)]))) == pytest.approx(0.5 + OWN / 2, abs=1e-6)
 
 
-@pytest.mark.parametrize(("n", "limits"), [(10, {9: 0.996, 20: 0.915, 34: 0.856}), (16, {})])
+@pytest.mark.parametrize(
+    ("n", "limits"), [(10, {9: 0.996, 20: 0.915, 34: 0.856}), pytest.param(16, {}, marks=pytest.mark.slow)]
+)
 def test_more_links_never_agree_more_slowly_and_stay_below_the_known_figures(n: int, limits: dict[int, float]) -> None:
     """The limits are the plain Frank-Wolfe iterate's figures, whose weights are not optimised."""
     found = designs(peers_of(n), separate(peers_of(n)))
@@ -163,6 +166,6 @@ def test_a_design_does_not_depend_on_rounding(n: int, links: int | None, monkeyp
 
     monkeypatch.setattr(np.linalg, "eigh", perturbed)
     monkeypatch.setattr(np.linalg, "eigvalsh", lambda w: perturbed(w)[0])
-    for _ in range(2):
+    for _ in some(range(2), 1):
         found = design(peers, separate(peers), links=links)
         assert (found.pairs, found.weights) == (expected.pairs, expected.weights)
