@@ -249,7 +249,7 @@ def test_a_worker_whose_parameters_are_not_finite_names_itself(topology: str) ->
     """Before it spreads, if no gate has skipped the gradient."""
     problem = Problem(4, broken={3: 2})
     with pytest.raises(Diverged, match="peer 'p0002' at step 4") as caught:
-        train(problem, Setting(topology=topology, refuse_nonfinite=False))
+        train(problem, Setting(topology=topology, refuse_nonfinite=False, buckets=3))
     assert "p0002" in str(caught.value)
 
 
