@@ -28,14 +28,6 @@ OFFER = ("--memory", "1.2 MB")
 """Two members with this much can hold the model, and one cannot."""
 BY_MODULES = '[plan]\nexecution = "modules"\n'
 """Saves each member the capture of an operator graph."""
-LATE_FLOWS = """
-from shoal.runtime.flows.flow_trainer import FlowTrainer
-records = FlowTrainer._records
-async def records_of_three(trainer):
-    return await records(trainer) if len(trainer.world.peers) == 3 else None
-FlowTrainer._records = records_of_three
-"""
-"""Only three members find flows. A member that joins later does not learn the others' flows, and the step stalls."""
 
 
 def plan_of(program: Program, members: int) -> dict[str, Any]:
@@ -96,11 +88,11 @@ def test_gwtf_survives_a_killed_replica_of_a_stage(
     (node_a.home / "job.toml").write_text(SMALL)
     gate.hold(0)
     recipe = ("--recipe", "gwtf", "--set", "plan.execution=modules")
-    started.append(host := node_a.start("host", "job.toml", *recipe, "--name", "a", "--json", prelude=LATE_FLOWS))
+    started.append(host := node_a.start("host", "job.toml", *recipe, "--name", "a", "--json"))
     invitation = until(host, "invitation")["invitation"]
     friends = {}
     for count, name in enumerate("bc", 2):  # a plan for all three at once may leave one of them spare
-        friends[name] = machines(name).start("join", invitation, "--name", name, "--json", prelude=LATE_FLOWS)
+        friends[name] = machines(name).start("join", invitation, "--name", name, "--json")
         started.append(friends[name])
         plan = plan_of(host, count)
     layers = plan["layers"]

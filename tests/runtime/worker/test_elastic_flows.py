@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.flows import finding
+from shoal.runtime.flows.flow_trainer import FlowTrainer
 from shoal.runtime.worker import Outcome, Report, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Partition
 from shoal.simulation.virtual.simulation import Simulation
@@ -92,6 +94,20 @@ def test_failures_and_joins_do_not_change_the_result(
     outcomes, _ = train(*faults(seed, seconds), seed=seed)
     for outcome in outcomes.values():
         assert outcome.step == STEPS and outcome.eval_loss == pytest.approx(loss, abs=1e-9)
+
+
+def test_a_peer_joins_after_the_others_have_found_their_flows(
+    train: Callable[..., tuple[dict[Peer, Outcome], float]], undisturbed: tuple[float, float]
+) -> None:
+    reported: Reports = defaultdict(list)
+    with (
+        mock.patch.object(finding, "ROUNDS", 24),
+        mock.patch.object(FlowTrainer, "take_over", autospec=True, side_effect=FlowTrainer.take_over) as take_over,
+    ):
+        outcomes, _ = train(Arrive("p0007", 0.5 * undisturbed[1]), steps=5, reports=reported, wait_deadline=20.0)
+    assert any(before and before.flows for _, before, *_ in (call.args for call in take_over.call_args_list))
+    assert [outcome.step for outcome in outcomes.values()] == [5] * (FOUNDERS + 1)
+    assert any(report.kind == "step" for report in reported["p0007"])
 
 
 def test_the_sides_of_a_network_partition_reunite(train: Callable[..., tuple[dict[Peer, Outcome], float]]) -> None:

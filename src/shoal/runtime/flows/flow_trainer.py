@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import contains
 from typing import Any
 
 from shoal.core.plan import Plan
@@ -81,10 +80,10 @@ class FlowTrainer(Trainer):
         await self.world.run(lambda: [block.drop() for block in self.blocks], RECOVER)
 
     def take_over(self, before: Trainer | None, t: int, unfinished: FlowPaths | None) -> None:
+        """Flows are searched anew: a newcomer has none, and a failure may have kept the last result from some peers."""
         begun = None
         if isinstance(before, FlowTrainer):
             self._micro_batch_s = before._micro_batch_s
-            self.flows = [flow for flow in before.flows if all(map(contains, self._pools, flow))]
             begun = before._begun
         if unfinished is not None:
             self._step_log = begun if begun is not None and begun.t == t else StepLog(t, unfinished, self._micros(t))
