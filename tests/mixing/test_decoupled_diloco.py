@@ -65,11 +65,12 @@ def test_who_weighs_nothing_is_not_there() -> None:
 # ---------------------------------------------------------------------------------------------------------- values
 
 
+@pytest.mark.parametrize("buckets", [2, 3])
 @pytest.mark.parametrize(("n", "bits"), [(1, True), (2, True), (5, False)])
-def test_with_all_and_without_overlap_it_is_diloco(n: int, bits: bool) -> None:
+def test_with_all_and_without_overlap_it_is_diloco(n: int, bits: bool, buckets: int) -> None:
     """To the bit where the order of additions, which is a ring's there, cannot differ."""
     problem = Problem(n, seed=n, equal_start=True)
-    s = replace(setting(9, overlap=0, fragments=1, quorum=n), buckets=3)
+    s = replace(setting(9, overlap=0, fragments=1, quorum=n), buckets=buckets)
     plain = replace(s, mixing=diloco.strategy, options=diloco.Options(period=4, outer_momentum=0.5))
     (assert_same_bits if bits else assert_close)(train(problem, s).xs, train(problem, plain).xs)
 

@@ -242,8 +242,10 @@ class DecoupledDiLoCo(diloco.DiLoCo):
                 await self._apply_rounds(block)
             if own.pending is None and (own.missed or self._is_time(block, t)):
                 self._contribute(block, t)
-        for block in self.blocks if not self._rounds.overlap else ():
-            if self._requests_round(block, t):
+        if not self._rounds.overlap:
+            # Listed first, because a bucket's result may arrive during the wait for another's.
+            requested = [block for block in self.blocks if self._requests_round(block, t)]
+            for block in requested:
                 await self._wait_for(block, block.met + 1)
                 await self._apply_rounds(block)
 
