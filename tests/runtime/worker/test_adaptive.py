@@ -48,7 +48,7 @@ FAST = (1e-4, 1e8)
 FAR = (0.03, 2e6)
 SLOW = (0.05, 8e3)
 """Latency and bandwidth at which four members take exact gradients, late ones, and local steps."""
-PLANS: list[Plan] = []
+PLANS: dict[str, Plan] = {}
 
 
 def homes(n: int, link: tuple[float, float], **more: Any) -> Cluster:
@@ -109,9 +109,10 @@ def train(
     **more: Any,
 ) -> Played:
     """`slow`: who computes ten times slower, from when and until when."""
-    if not PLANS:  # planning takes longer than training; every member's route is made from the first one's
-        PLANS.append(planning.plan(job, homes(1, FAST)))
-    plan = replace(PLANS[0], sync=(replace(PLANS[0].sync[0], mixing=job.mixing.name),))
+    model = repr(job.model)
+    if model not in PLANS:  # planning takes longer than training; every member's route is made from the first one's
+        PLANS[model] = planning.plan(job, homes(1, FAST))
+    plan = replace(PLANS[model], sync=(replace(PLANS[model].sync[0], mixing=job.mixing.name),))
     reports = list[tuple[Peer, Report]]()
 
     async def program(world: World) -> Outcome:
