@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import logging
 import os
 import signal
 import sys
@@ -23,6 +24,7 @@ from shoal.compress import _fused
 from shoal.runtime.worlds.process_addresses import ask_again_soon
 
 ask_again_soon()
+logging.getLogger().addHandler(logging.NullHandler())  # libraries do not log into a command's captured errors
 atexit.register(gc.unfreeze)  # Triton would report the frozen objects as leaks
 os.environ["SHOAL_CPU_BFLOAT16"] = "0"  # pretrained models get the same default precision on every CPU
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # in new processes; a spinning thread takes another test's core

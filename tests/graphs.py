@@ -8,6 +8,7 @@ import hashlib
 import inspect
 import re
 import warnings
+from functools import partial
 
 import pytest
 import torch
@@ -32,7 +33,7 @@ UNRELATED = (
     "huggingface_hub",
 )
 """Packages whose patches leave the cache on."""
-KNOWN = ("shoal.", "torch.", "transformers.", "peft.")
+KNOWN = ("shoal.", "torch.", "transformers.", "peft.", "runtime.worker.networks")
 """Other models may depend on anything."""
 MOST_ELEMENTS = 2e6
 _graph_of = choice.graph_of
@@ -41,6 +42,8 @@ _graph_key = loading._graph_key
 _graphs = {}
 _outputs = {}
 _patches = []
+_runner = eager.Runner(span=None)
+"""Remembers for all stages of this process which layers preserve their shapes."""
 
 
 def is_patched():
@@ -97,9 +100,11 @@ def output_like(module, forward, leaves, layout):
     parts = [(settings_of(part), part.extra_repr()) for part in module.modules()]
     dtypes = [weight.dtype for part in module.modules() for weight in eager._weights(part).values()]
     autocast = torch.is_autocast_enabled("cpu") and torch.get_autocast_dtype("cpu")
-    key = repr([parts, dtypes, autocast]), tuple(map(eager._described, leaves))
+    layer = repr([parts, dtypes, autocast])
+    key = layer, tuple(map(eager._described, leaves))
     if key not in _outputs:
-        _outputs[key] = _output_like(module, forward, leaves, layout)
+        kind = layer, tuple(eager._described(leaf, shape=False) for leaf in leaves)
+        _outputs[key] = _runner._output(kind, leaves, partial(_output_like, module, forward, leaves, layout))
     return _outputs[key]
 
 
