@@ -37,6 +37,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 import cpu_time  # noqa: E402 - it is in tests/
 import forks  # noqa: E402
 import graphs  # noqa: E402
+import scheduling  # noqa: E402
 import shortcuts  # noqa: E402
 import soak  # noqa: E402
 import tiers  # noqa: E402
@@ -46,6 +47,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(tiers)
     config.pluginmanager.register(cpu_time)
     config.pluginmanager.register(graphs)
+    config.pluginmanager.register(scheduling)
     graphs.install()
     shortcuts.install()
     if config.option.markexpr != tiers.QUICK:  # whose real runs have no pretrained model
@@ -55,14 +57,6 @@ def pytest_configure(config: pytest.Config) -> None:
     # A busy machine is not a failure, and the same examples every time leave nothing to chance.
     settings.register_profile("shoal", deadline=None, derandomize=True, database=None, max_examples=examples)
     settings.load_profile("shoal")
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give all tests of a file to one process, or each process would build their fixtures and graphs."""
-    for item in items:
-        if item.get_closest_marker("xdist_group") is None:
-            item.add_marker(pytest.mark.xdist_group(f"{item.path.parent.name} {item.path.stem}"))
 
 
 @pytest.hookimpl(wrapper=True)

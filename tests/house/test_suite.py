@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import cpu_time
+import scheduling
 import slowest
 import tiers
 from offline import unavailable
@@ -87,6 +88,12 @@ def test_only_files_without_quick_tests_are_not_imported(tmp_path: Path, text: s
     file = tmp_path / "test_a.py"
     file.write_text(text)
     assert tiers.has_no_quick_test(file) == skipped
+
+
+def test_the_files_of_each_folder_are_spread_over_the_run() -> None:
+    files = [Path(name) for name in ("a/1", "a/1", "a/2", "a/3", "a/4", "b/1", "b/2")]
+    position = scheduling.positions(files)
+    assert [str(file) for file in sorted(position, key=position.get)] == ["a/1", "b/1", "a/2", "a/3", "b/2", "a/4"]
 
 
 def test_slowest_adds_up_cases_and_lists_the_slowest_first(tmp_path: Path) -> None:
