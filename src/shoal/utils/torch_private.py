@@ -21,7 +21,6 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 from torch._ops import OpOverload as OpOverload
-from torch._subclasses.fake_tensor import FakeTensor
 from torch._subclasses.fake_tensor import FakeTensorMode as FakeTensorMode
 from torch._subclasses.fake_tensor import is_fake as is_fake
 from torch._subclasses.fake_tensor import maybe_get_fake_mode as maybe_get_fake_mode
@@ -124,10 +123,9 @@ def converting_in_place() -> Iterator[None]:
 
 
 def fake_parameter(mode: FakeTensorMode, shape: Sequence[int], dtype: torch.dtype) -> nn.Parameter:
-    """A frozen parameter of `mode` on the default device. It bypasses fake dispatch, which takes ten times as long."""
-    with _C._DisableTorchDispatch():
-        device = torch.empty(0).device
-        fake: Any = FakeTensor(mode, torch.empty(tuple(shape), dtype=dtype, device="meta"), device)
+    """A frozen parameter of `mode`. `nn.Parameter` would take two more of its slow dispatches."""
+    with mode:
+        fake: Any = torch.empty(tuple(shape), dtype=dtype)
     fake._is_param = True
     return fake
 
