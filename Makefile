@@ -98,7 +98,7 @@ test: $(READY) ## style checks, unit and simulated tests, a few real runs
 	@$(call timed,$(MAKE) --no-print-directory -j2 style quick,100)
 
 test-system: $(MANAGERS) setup-apart ## whole runs, real processes and networks, published models; CI runs it after make test
-	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu and not windows',$(SYSTEM_WORKERS)),1900)
+	@$(call timed,$(call tier,system,'system and not quick and not slow and not gpu and not windows',$(SYSTEM_WORKERS)),1500)
 
 test-windows: $(WINDOWS) ## the commands under Wine, alone and with a Linux host; needs root and micromamba
 	@$(call timed,CI=true $(call tier,windows,windows,2) tests/windows,750)
