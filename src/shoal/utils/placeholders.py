@@ -42,7 +42,8 @@ def mode() -> FakeTensorMode:
 
 def placeholder(shape: Sequence[int], dtype: torch.dtype, read: Read, *, requires_grad: bool = False) -> nn.Parameter:
     """A parameter whose values `read` returns when it is materialised."""
-    made = fake_parameter(mode(), shape, dtype).requires_grad_(requires_grad)
+    made = fake_parameter(mode(), shape, dtype)
+    made.requires_grad_(requires_grad)
     made.shoal_read = read  # type: ignore[attr-defined]
     return made
 
