@@ -11,8 +11,9 @@ from safetensors.torch import load_file
 from runtime.worker.pipelines import BASE, largest_difference, planned, route, single_process, trained
 from shoal import cluster as clusters
 from shoal.core import loading
+from shoal.core.graph.modules.module_graph import ModuleGraph
 from shoal.core.plan import Plan
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.job import Job, load
 from shoal.planners import Draft, planning
 from shoal.runtime.export.export import export, newest
@@ -123,6 +124,13 @@ def test_a_buffer_that_nothing_uses_is_exported(job_file: Path, tmp_path: Path, 
     Simulation(clusters.local(2, islands=2), threads=1).run(lambda world: work(world, job, plan, folder=folder))
     written = load_file(export(job, newest(folder.checkpoints, None), tmp_path / "out").path)
     assert largest_difference({"": written}, single_process(job, 3)) < EXACT
+
+
+def test_a_planner_that_cuts_inside_layers_warns_if_it_cannot(job_file: Path) -> None:
+    job = stack(job_file, "own backward", 'plan={name="dlplacer"}')
+    with pytest.warns(Notice, match="cut between its layers only: the model has a custom backward pass"):
+        graph = loading.capture(job, loading.load(job))
+    assert isinstance(graph, ModuleGraph)
 
 
 def test_evaluation_takes_the_branches_of_evaluation(job_file: Path) -> None:
