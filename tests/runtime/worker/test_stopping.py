@@ -38,6 +38,20 @@ def test_peers_that_leave_once_released_are_not_lost(n: int) -> None:
     assert set(Simulation(clusters.local(n)).run(program).values()) == {None}
 
 
+@pytest.mark.parametrize("leader_step_s", [59.0, 61.0])
+def test_no_peer_begins_a_step_after_all_were_asked_to_stop(leader_step_s: float) -> None:
+    async def program(world: World) -> int:
+        stopping = Stopping(world, should_stop=lambda: world.now() > 30.0)
+        done = 0
+        while await stopping.may_begin(done):
+            await world.sleep(leader_step_s if world.me == world.peers[0] else 60.0)
+            done += 1
+        await stopping.finish()
+        return done
+
+    assert list(Simulation(clusters.local(3)).run(program).values()) == [1, 1, 1]
+
+
 def test_a_second_pause_does_not_replace_one_that_a_slow_peer_has_not_reached() -> None:
     async def program(world: World) -> list[int]:
         leads = world.me == world.peers[0]
