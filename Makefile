@@ -16,6 +16,14 @@ TRACKERS := $(VENV)/trackers/.ready
 BITSANDBYTES := $(VENV)/bitsandbytes/.ready
 WINDOWS := $(VENV)/windows/.ready
 
+# pip is the default, because uv does not read the mirrors in pip's configuration.
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-warn-conflicts
+ifeq ($(INSTALLER),uv)
+INSTALL := $(BIN)/uv pip install --quiet --python $(BIN)/python
+else
+INSTALL := $(PIP_INSTALL)
+endif
+
 # Cache bytecode even where a container has turned that off, because setup does not precompile the libraries.
 export PYTHONDONTWRITEBYTECODE :=
 
@@ -29,9 +37,14 @@ $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit("Shoal needs Python 3.11 or newer; say which with: make PYTHON=python3.11" if sys.version_info < (3, 11) else 0)'
 	@$(PYTHON) -m venv $(VENV) || { rm -f $@; exit 1; }
 
-$(READY): pyproject.toml constraints.txt | $(BIN)/python
+# pip's configuration may name a build of torch without CUDA, so pip installs torch in any case.
+$(BIN)/uv: constraints.txt | $(BIN)/python
+	@$(PIP_INSTALL) --constraint constraints.txt --no-deps uv torch
+	@touch $@
+
+$(READY): pyproject.toml constraints.txt | $(firstword $(INSTALL))
 	@echo "Installing Shoal into $(VENV) (a few minutes the first time)"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt \
+	@$(INSTALL) --constraint constraints.txt \
 		--editable '.[dev,hf,lightning,tensorboard,open,parquet,excel,exact,privacy,zstd,serve]'
 	@$(BIN)/python -c 'import torch._dynamo'
 	@touch $@
@@ -42,19 +55,17 @@ $(READY): pyproject.toml constraints.txt | $(BIN)/python
 
 $(MANAGERS): $(READY)
 	@echo "Installing Spark and Ray into $(VENV)"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt \
-		--editable '.[spark,ray]'
+	@$(INSTALL) --constraint constraints.txt --editable '.[spark,ray]'
 	@touch $@
 
-$(TRACKERS): | $(BIN)/python
+$(TRACKERS): | $(firstword $(INSTALL))
 	@echo "Installing Weights & Biases, Trackio and MLflow into $(@D)"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-warn-conflicts --upgrade \
-		--target $(@D) wandb trackio mlflow
+	@$(INSTALL) --upgrade --target $(@D) wandb trackio mlflow
 	@touch $@
 
-$(BITSANDBYTES): | $(BIN)/python
+$(BITSANDBYTES): | $(firstword $(INSTALL))
 	@echo "Installing bitsandbytes into $(@D)"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps --upgrade --target $(@D) bitsandbytes
+	@$(INSTALL) --no-deps --upgrade --target $(@D) bitsandbytes
 	@touch $@
 
 $(WINDOWS): $(READY) tests/windows/install.py
