@@ -4,6 +4,9 @@ from collections import defaultdict
 
 import pytest
 
+LAST = ("planners", "schedule", "topology", "utils")
+"""Folders of short files. They keep the other cores busy while the last long file ends."""
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
@@ -23,4 +26,5 @@ def positions(files):
     folders = defaultdict(list)
     for file in dict.fromkeys(files):
         folders[file.parent].append(file)
-    return {file: index / len(folder) for folder in folders.values() for index, file in enumerate(folder)}
+    spread = {file: index / len(folder) for folder in folders.values() for index, file in enumerate(folder)}
+    return spread | {file: 1 for file in files if file.parent.name in LAST}

@@ -96,6 +96,11 @@ def test_the_files_of_each_folder_are_spread_over_the_run() -> None:
     assert [str(file) for file in sorted(position, key=position.get)] == ["a/1", "b/1", "a/2", "a/3", "b/2", "a/4"]
 
 
+def test_short_files_end_the_run() -> None:
+    position = scheduling.positions([Path(name) for name in ("planners/1", "worker/1", "worker/2")])
+    assert [str(file) for file in sorted(position, key=position.get)] == ["worker/1", "worker/2", "planners/1"]
+
+
 def test_slowest_adds_up_cases_and_lists_the_slowest_first(tmp_path: Path) -> None:
     report = tmp_path / "quick.xml"
     report.write_text("""<testsuites><testsuite>
