@@ -23,7 +23,8 @@ JOB = (
 SLOW = """
 import time
 import torch
-from shoal.runtime.loop import dropping, epoch_loop
+from shoal.runtime.loop import dropping, epoch_loop, run
+enter = run.Run._enter
 advance = epoch_loop.Training.advance
 linear = torch.nn.functional.linear
 def delay(*_):
@@ -40,7 +41,11 @@ async def advance_slowly(training):
         dropping.DROP_AFTER_S = 0.1
         torch.nn.functional.linear = slow_linear
     await advance(training)
+async def enter_quickly(self):  # planning traces the model
+    torch.nn.functional.linear = linear
+    return await enter(self)
 epoch_loop.Training.advance = advance_slowly
+run.Run._enter = enter_quickly
 """
 
 
