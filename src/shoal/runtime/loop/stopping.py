@@ -76,7 +76,7 @@ class Stopping:
             else:
                 await self._world.send(self._leader, Tag(ASK), _number(step))
                 if self._server is not None:  # it ends with the answer; all would have to do a step begun before that
-                    await asyncio.wait([self._server])
+                    await self._server
         elif leads and not self._saving and self._world.now() >= self._due:
             await self._agree(SAVE)
         async with self._agreeing:
