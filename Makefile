@@ -17,11 +17,12 @@ BITSANDBYTES := $(VENV)/bitsandbytes/.ready
 WINDOWS := $(VENV)/windows/.ready
 
 # pip is the default, because uv does not read the mirrors in pip's configuration.
-PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --no-warn-conflicts
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 ifeq ($(INSTALLER),uv)
 INSTALL := $(BIN)/uv pip install --quiet --python $(BIN)/python
 else
 INSTALL := $(PIP_INSTALL)
+IGNORE_CONFLICTS := --no-warn-conflicts
 endif
 
 # Cache bytecode even where a container has turned that off, because setup does not precompile the libraries.
@@ -60,7 +61,7 @@ $(MANAGERS): $(READY)
 
 $(TRACKERS): | $(firstword $(INSTALL))
 	@echo "Installing Weights & Biases, Trackio and MLflow into $(@D)"
-	@$(INSTALL) --upgrade --target $(@D) wandb trackio mlflow
+	@$(INSTALL) $(IGNORE_CONFLICTS) --upgrade --target $(@D) wandb trackio mlflow
 	@touch $@
 
 $(BITSANDBYTES): | $(firstword $(INSTALL))
