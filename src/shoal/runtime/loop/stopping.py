@@ -75,7 +75,7 @@ class Stopping:
                 await self._agree(STOP)
             else:
                 await self._world.send(self._leader, Tag(ASK), _number(step))
-                if self._server is not None:  # it ends with the answer; all would have to do a step begun before that
+                if self._server is not None:  # wait for the answer, or all peers would have to do one more step
                     await self._server
         elif leads and not self._saving and self._world.now() >= self._due:
             await self._agree(SAVE)
