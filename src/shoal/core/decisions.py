@@ -12,6 +12,7 @@ The other peers wait for the leader for as long as it may wait for them, so a la
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -34,6 +35,7 @@ T = TypeVar("T")
 LONG_WAIT_S = 6 * 3600.0
 """Deadline for a live member that is planning or downloading weights. A failed member is detected much earlier, by
 ``run.peer_deadline``."""
+LARGEST_OBJECT_BYTES = 1 << 28
 
 _adapter = cache(TypeAdapter[Any])
 
@@ -137,16 +139,39 @@ async def all_gather(world: World, tag: Tag, report: T, *, within: float | None 
 
 
 async def _send_object(world: World, tag: Tag, to: Peer, value: Mapping[str, Any]) -> None:
-    if world.numeric:
-        await world.send(to, tag, to_payload(value))
-    else:  # in timing mode a message has no tensors
-        text = json.dumps(value)
-        await world.send(to, tag, only_bytes(len(text), text))
+    await world.send(to, tag, pack_object(world, value))
 
 
 async def _receive_object(world: World, tag: Tag, source: Peer, within: float | None) -> dict[str, Any]:
-    message = await world.recv(tag, source=source, within=within)
-    return read(message, {}) if world.numeric else json.loads(message.body.codec)
+    return unpack_object(world, await world.recv(tag, source=source, within=within))
+
+
+def pack_object(world: World, value: Mapping[str, Any], *, counted: bool = True) -> Payload:
+    """A JSON object that arrives in timing mode too. It is compressed, since its link may have become very slow."""
+    text = json.dumps(value)
+    packed = zlib.compress(text.encode())
+    nbytes = len(packed) if counted else 0
+    if not world.numeric:  # a message has no tensors then
+        return only_bytes(nbytes, text)
+    return Payload((torch.frombuffer(bytearray(packed), dtype=torch.uint8),), nbytes)
+
+
+def unpack_object(world: World, message: Message) -> dict[str, Any]:
+    """The inverse of `pack_object`.
+
+    Raises:
+        BadMessage: the message holds anything else.
+    """
+    if not world.numeric:
+        return json.loads(message.body.codec)
+    try:
+        (packed,) = message.body.tensors
+        value = json.loads(zlib.decompressobj().decompress(packed.cpu().numpy().tobytes(), LARGEST_OBJECT_BYTES))
+    except (ValueError, TypeError, zlib.error) as error:
+        raise BadMessage(message.source, message.tag.step, f"{message.tag.kind}: not readable") from error
+    if not isinstance(value, dict):
+        raise BadMessage(message.source, message.tag.step, f"{message.tag.kind}: not an object")
+    return value
 
 
 def validated(peer: Peer, tag: Tag, kind: type[T], raw: object) -> T:

@@ -73,6 +73,8 @@ class Traits:
     reforms: bool = False  # can be rebuilt among the survivors after a failure in mid-step
     forgets: bool = False  # its `Block.mixing_state` is reset at every membership change of an elastic run
     weighs: bool = False  # its mean of parameters weights each worker by its samples
+    corrects_lr: bool = False  # an adaptive optimizer's learning rate makes up for the noise of a worker's small batch
+    agreed: str = ""  # the key of `Block.mixing_state` that holds the run's model, equal on all workers without traffic
     lags: bool = False  # a step's update is completed during the next step, or by `settle`; see `Lagging`
     early_head: bool = False  # sums the dense gradient of a tied embedding before the lookups'; see `EarlyHead`
     federated: bool = False  # a `Federated`: local parameters, optimizer state and buffers never leave a worker

@@ -1,9 +1,9 @@
-"""What `mixing.policy` runs under `shoal host`: gradient sums that adapt to the measured links.
+"""What `mixing.policy` runs under `shoal host`: exact gradients down to a fraction of a bit, as the links allow.
 
-There is no need to name it; set the policy. Whenever its members or their speeds change, an elastic run chooses this
-algorithm's options or switches to local steps (`decoupled-diloco`). An option that the job sets is fixed, and rules out
-local steps. Members without samples are not waited for. With fixed membership the defaults apply: exact gradients,
-summed in two hops.
+There is no need to name it; set the policy. Whenever its members, their speeds or their links change, an elastic run
+chooses this algorithm's options. An option that the job sets is fixed, and `codec`, `hops` or `late` rule out a
+`period`. Members without samples are not waited for. With fixed membership the defaults apply: exact gradients, summed
+in two hops.
 
 The dense gradient of a large tied embedding is sent as soon as the output head has computed it, and the few rows of the
 lookups follow uncompressed.
@@ -15,28 +15,40 @@ With `late`, the sum of step t is sent while step t + 1 is computed, as in `dela
 
 Evaluations, checkpoints and membership changes wait for the sum in flight, and a failure returns to y and repeats the
 step. They therefore see equal replicas, and every sample counts once.
+
+With a `period` H, members take local steps and stream their deltas, at 1.06 / H bits per parameter and step. All hold
+the same agreed weights a, which are the run's model. After each step a member sends the signs of one H-th of its
+difference from them. Two steps later the messages are applied, weighted by the members' samples:
+
+    s_i = sign(x_i - a);  m = sum_i (b_i / B) s_i;  a <- a + m;  x_i <- x_i + m - s_i
+
+What the signs miss stays in x_i - a, and is sent later. Each member keeps its own optimizer state. Adam divides by the
+gradient's magnitude, which has more noise on b_i samples than on all B. Its learning rate is therefore multiplied by
+√(1/3 + 2/3 B / b_i), but at most by 2. SGD needs no such correction.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Literal
+from typing import Literal, Self
 
 import torch
-from pydantic import Field
+from pydantic import Field, model_validator
 from torch import Tensor
 
 from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Key, Task
 from shoal.mixing._base import Base, chosen
+from shoal.mixing._deltas import OVERLAP, StreamedDeltas
 from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._lookups import add_lookups, sends_head_early
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._spares import Spares, window_of
 from shoal.mixing._two_hops import CodedSum, OneHopSum
 from shoal.utils.finite import finite
+from shoal.utils.units import WrongValueError
 
 
 class Options(FeedbackOptions):
@@ -55,6 +67,18 @@ class Options(FeedbackOptions):
         description="Apply the mean gradient one step late, overlapping its transfer with the next step. If unset, an"
         " elastic run does so when steps would otherwise wait for the network.",
     )
+    period: int = Field(
+        default=0,
+        ge=0,
+        description="H: take local steps, and send the signs of one H-th of the deltas after each. 0 sums gradients"
+        " instead. If unset, an elastic run chooses the shortest period that its links carry.",
+    )
+
+    @model_validator(mode="after")
+    def _has_one_method(self) -> Self:
+        if self.period and (self.codec != "none" or self.late):
+            raise WrongValueError("codec and late apply only to gradients", "leave them out, or write 0", key="period")
+        return self
 
 
 class Adaptive(Base):
@@ -195,4 +219,17 @@ class Adaptive(Base):
         block.try_step(self._scale if finite(block.wire) else 0.0)
 
 
-strategy = Adaptive
+def traits(options: Options | None) -> Traits:
+    return StreamedDeltas.traits if options is not None and options.period else Adaptive.traits
+
+
+def rhythm(options: Options) -> tuple[int, int]:
+    return OVERLAP if options.period else 0, 1
+
+
+def build(context: Context) -> Adaptive | StreamedDeltas:
+    period = chosen(context, Options).period
+    return StreamedDeltas(context, period) if period else Adaptive(context)
+
+
+strategy = build

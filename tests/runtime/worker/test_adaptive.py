@@ -25,7 +25,7 @@ from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic.group import Group
-from shoal.runtime.elastic.tuning import Tuner
+from shoal.runtime.elastic.tuning import Choice, Tuner
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part, Partition
@@ -68,7 +68,7 @@ class Played:
 
     @property
     def local(self) -> list[bool]:
-        return [choice["mixing"] == "decoupled-diloco" for choice in self.choices]
+        return ["period" in choice["mixing"] for choice in self.choices]
 
     @property
     def ends(self) -> list[float]:
@@ -149,17 +149,16 @@ def test_four_far_members_reach_the_loss_of_one_three_times_sooner(make_job: Mak
         (FAST, {"codec": "none", "late": False}),
         ((1e-4, 2e6), {"codec": "int8", "late": False}),
         ((0.03, 1e8), {"codec": "none", "late": True}),
-        ((0.03, 1.2e5), {"codec": "int4", "late": True}),
-        (SLOW, None),
+        ((0.03, 2e5), {"codec": "int4", "late": True}),
+        ((0.03, 6e4), {"period": 1}),
+        (SLOW, {"period": 6}),
     ],
 )
-def test_the_choice_follows_the_links(
-    make_job: MakeJob, link: tuple[float, float], wanted: dict[str, Any] | None
-) -> None:
+def test_the_choice_follows_the_links(make_job: MakeJob, link: tuple[float, float], wanted: dict[str, Any]) -> None:
     played = train(make_job(*RUN), homes(4, link), numeric=False)
     (choice,) = played.choices
     mixing = choice["mixing"]
-    assert mixing == "decoupled-diloco" if wanted is None else mixing.items() >= wanted.items(), choice
+    assert mixing.items() >= wanted.items(), choice
     assert set(choice["shares"].values()) == {3}
     assert (played.ends[-1] - played.ends[3]) / (STEPS - 4) <= 1.05 * choice["step_s"]
 
@@ -303,7 +302,11 @@ def linear(model: torch.nn.Module, batch: Sequence[torch.Tensor]) -> tuple[torch
 def four_take_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on very slow links, over which these tests would take many times longer."""
     choose = Tuner.choose
-    monkeypatch.setattr(Tuner, "choose", lambda self: choose(replace(self, fixed=None if len(self.speeds) > 3 else {})))
+
+    def choose_by_count(tuner: Tuner) -> Choice:
+        return choose(replace(tuner, fixed={"period": 2 if len(tuner.speeds) > 3 else 0}))
+
+    monkeypatch.setattr(Tuner, "choose", choose_by_count)
 
 
 @pytest.mark.usefixtures("four_take_local_steps")
@@ -315,7 +318,7 @@ def test_a_run_changes_to_local_steps_and_back(
     job = make_job(*RUN, "run.steps=40", "run.checkpoint_every=10", "run.eval_batches=2")
     faults = Arrive("p0003", random.uniform(0.2, 0.6)), end("p0003", random.uniform(2.0, 4.0))
     played = train(job, homes(4, FAR), *faults, first=3, folder=RunFolder(tmp_path).make())
-    assert played.local == [False, True, False]
+    assert played.local == [False, False, True, False]  # the joiner first catches up
     assert len(played.stayed) == 3 and len({outcome.digest for outcome in played.stayed}) == 1
     losses = played.losses(["p0000", "p0001", "p0002"], every=4)  # a mean over changing members is not comparable
     assert len(losses) == 10
@@ -341,7 +344,7 @@ def test_a_checkpoint_of_local_steps_resumes_with_either_synchronisation(
 def test_halves_with_different_synchronisations_merge(make_job: MakeJob, seed: int) -> None:
     random = Random(seed)
     cut = Partition((("p0000",),), random.uniform(0.5, 1.0), random.uniform(1.0, 1.5))
-    played = train(make_job(*RUN, "run.steps=48"), homes(5, FAR), cut)
+    played = train(make_job(*RUN, "run.steps=48", "batch.size=20"), homes(5, FAR), cut)
     assert played.local[0] and not all(played.local) and played.local[-1]
     assert {outcome.step for outcome in played.outcomes.values()} == {48}
     assert len({outcome.twice for outcome in played.outcomes.values()}) == 1

@@ -34,7 +34,8 @@ from shoal.planners import planning, sync
 from shoal.planners._bytes import state_bytes_per_element
 from shoal.planners._collectives import DirectAllReduce, per_byte_s
 from shoal.planners._links import LinkCosts
-from shoal.runtime.elastic.tuning import ADAPTIVE, CODECS, steps_per_exact_step
+from shoal.runtime.elastic.loss_costs import CODECS, gradient_steps
+from shoal.runtime.elastic.tuning import ADAPTIVE
 from shoal.simulation.jobs.evaluator import rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
 from shoal.utils.units import show_seconds
@@ -141,7 +142,7 @@ class Search:
     def steps(self, policy: Policy) -> float:
         """The steps that `policy` needs for the progress of one exact step."""
         methods = ((policy.method_of(name), numel) for name, numel in self._numel.items())
-        return sum(numel * steps_per_exact_step(m.codec, late=m.late) for m, numel in methods) / self._total
+        return sum(numel * gradient_steps(m.codec, late=m.late) for m, numel in methods) / self._total
 
     def plan_of(self, policy: Policy) -> Plan:
         job = policy.job(self._job)

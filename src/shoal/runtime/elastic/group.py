@@ -2,7 +2,8 @@
 
 After a membership change all members report their state, and the reports determine the transfers
 (`shoal.runtime.elastic.member_state`). If the next step needs every member, all wait for the transfers. With local
-steps the others train on until their next exchange, so a joiner starts at the step that they have reached.
+steps the others train on until their next exchange, so a joiner starts at the step that they have reached. Members
+on standby (`shoal.runtime.elastic.assignment`) are hidden from those that train.
 
 **Failure during a step.** No bucket is updated before the `Gate` has checked the gradients of all buckets. After that
 check the step needs no more communication: the remaining buckets are updated, and the step counts. Before it nothing
@@ -11,7 +12,8 @@ has changed: the gradients are discarded, and the step's samples are drawn again
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, cast
@@ -26,23 +28,20 @@ from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, NotAdmitted, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, mixing_of, traits_of, unfit
+from shoal.mixing._deltas import AGREED, OVERLAP, StreamedDeltas, agree_on_parameters
 from shoal.mixing._protocol import Lagging
+from shoal.runtime.elastic.assignment import Assignment, assign
+from shoal.runtime.elastic.catch_up import CatchUp
 from shoal.runtime.elastic.late_joiners import first_step
+from shoal.runtime.elastic.link_monitor import LinkMonitor
 from shoal.runtime.elastic.links import LinkMeter
-from shoal.runtime.elastic.member_state import (
-    NEW,
-    MemberState,
-    RecoveryPlan,
-    owed,
-    plan_recovery,
-    sides_of,
-    uses_local_steps,
-)
+from shoal.runtime.elastic.member_state import NEW, MemberState, RecoveryPlan, owed, sides_of
 from shoal.runtime.elastic.pace import SpeedMonitor
 from shoal.runtime.elastic.pending_transfers import PendingTransfers
 from shoal.runtime.elastic.replica_transfer import ReplicaTransfer, state_digest
-from shoal.runtime.elastic.tuning import ADAPTIVE, LOCAL, Choice, Tuner, is_adaptive, planned
-from shoal.runtime.hooks.lora_phases import freeze_a, phases_of
+from shoal.runtime.elastic.spares import among
+from shoal.runtime.elastic.tuning import Choice, Tuner, is_adaptive, planned
+from shoal.runtime.hooks.lora_phases import phases_of
 from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.replanning import remaining
@@ -55,10 +54,11 @@ from shoal.utils import registry
 MEMBER_STATE = "standing"
 RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
-LAST_RESORT_LINK = (1e9, 1.0)
-"""(latency in s, bandwidth in B/s) that makes a link the last resort."""
 GENERATING_DEAD_BAND = 0.35
 """The time for a prompt depends on its answers, and on how many are decoded together, so such speeds are rough."""
+HANDOVER_S = 30.0
+HANDOVER_SHARE = 0.04
+"""Members on standby get the final model if that takes no longer than these seconds, or this share of the run."""
 MAX_ANCESTORS = 64
 """The number of ancestor lineages that a state records."""
 _MEMBER_STATES = TypeAdapter(MemberState)
@@ -69,7 +69,7 @@ class Group:
 
     Args:
         plan: the run's initial plan.
-        pace: a hook of all this member's trainers.
+        pace, monitor: hooks of all this member's trainers.
 
     Raises:
         UserError: the job uses a feature that cannot survive a failure.
@@ -78,19 +78,30 @@ class Group:
     _tunes = True
     """Whether members measure their speeds, and choose shares and synchronisation from them."""
 
-    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, pace: SpeedMonitor) -> None:
+    def __init__(
+        self, world: World, job: Job, plan: Plan, run_options: RunOptions, pace: SpeedMonitor, monitor: LinkMonitor
+    ) -> None:
         _refuse_inelastic(job, plan)
         self._world = world
         self._job = job
         self._first_plan = plan
         self._pace = pace
+        self._monitor = monitor
+        self._catch_up = CatchUp(world)
         self._executor = run_options.executor
         self._tell = run_options.tell
         self._byte_s = run_options.byte_s
         self._folder = None if run_options.folder is None else run_options.folder.root
         self._pending = PendingTransfers(world)
         self.world = self._pending.world
-        """The world to train in. Its deadlines allow for members that are still receiving their state."""
+        """The world of all members. Its deadlines allow for members that are still receiving their state."""
+        self.training_world = self.world
+        """The same without the members on standby."""
+        self.standby: tuple[Peer, ...] = ()
+        self.progress = 1.0
+        """As in `Choice`."""
+        self.hands_over = False
+        """Whether the members on standby can be given the final model without a long wait."""
         self._needs_all_at = 0
         """The first step that waits for pending transfers."""
         self._training_on = False
@@ -139,6 +150,10 @@ class Group:
         if self._tunes:
             await self._pace.measure_alone(parts.trainer)
 
+    async def probe(self, parts: Parts, t: int) -> None:
+        """On standby, when the others have done `t` steps: measure this member's speed, if that is due."""
+        await self._pace.probe_on_standby(parts.trainer, t)
+
     def distrust(self, peer: Peer) -> None:
         """Take state from `peer` only if no other member has it."""
         self._distrusted.add(peer)
@@ -156,6 +171,20 @@ class Group:
         self._cut_short = done > t and not parts.mixing.traits.replicas_equal
         return done
 
+    @contextmanager
+    def watching(self) -> Generator[None]:
+        """Entered for each attempt."""
+        with self._monitor.watching() if self._adaptive else nullcontext():
+            try:
+                yield
+            finally:
+                self._catch_up.stop()
+
+    def leave(self) -> None:
+        """The epoch has ended."""
+        self._monitor.end()
+        self._catch_up.stop()
+
     async def enter(self, parts: Parts, done: int, *, earliest: int = 0, **fields: Any) -> tuple[Parts, int]:
         """Enter a new membership epoch.
 
@@ -166,31 +195,65 @@ class Group:
             fields: further fields of `MemberState`.
 
         Returns:
-            The new parts, and this worker's first step. It skips the steps from `since` up to that one.
+            The new parts, and this worker's first step. It skips the steps from `since` up to that one. A member on
+            `standby` keeps its parts.
 
         Raises:
             UserError: the others train a different job.
             NotAdmitted: no present member has the model.
         """
         world = self._world
-        members = self._world.members
+        members = world.members
         self._training_on = False
-        if not self._pace.speed and len(members.peers) > 1 and self._tunes:
+        reports = await self._gather_states(parts, done, await self._measurements(parts, done) | fields)
+        sizes = [block.nbytes for block in parts.blocks]
+        host = self._first_plan.peers[0]
+        assignment = assign(reports, self._tuner(parts, reports), sizes, steps=self._job.run.steps, host=host)
+        choice = assignment.choice
+        recovery = assignment.recovery
+        self._resume_from(assignment.reports, earliest if assignment.reports.keys() == reports.keys() else 0)
+        if not recovery.lines and world.numeric and (self.since or not any(each.founder for each in reports.values())):
+            raise NotAdmitted
+        await self._compare_jobs(parts, reports, recovery)
+        self._assign_roles(assignment)
+        if world.me in self.standby:
+            self._is_joiner = self._is_joiner or self._state.line == NEW
+            self._monitor.is_outdated = False
+            self._pace.begin(assignment.tuner, choice)
+            if world.me in assignment.catching_up:
+                self._catch_up.receive(parts, assignment.sender, ProgressText(world, "the model", self._show_waiting))
+            return parts, done
+        receivers = await self._take_state(parts, assignment)
+        self.plan = self._remaining({peer: report.speed for peer, report in reports.items() if report.speed})
+        if self._tunes:
+            self._apply_choice(parts, assignment)
+        new = self._executor(self.training_world, self._job, self.plan).assemble(before=parts)
+        shares = {route.name: route.share for route in self.plan.routes}
+        new.trainer.drawn = Drawn(leases=recovery.leases, since=self.since, shares=((self.since, shares),))
+        new.trainer.speeds = assignment.tuner.estimated_speeds() if self._tunes else {}
+        if world.me in assignment.promoted:
+            cast(StreamedDeltas, new.mixing).hold_back()
+        self.doing = self.since
+        first = await self._begin(new, recovery, receivers)
+        self._start_lineage(members, recovery, local=bool(choice.period))  # last: a joiner may still be interrupted
+        return new, first
+
+    async def _measurements(self, parts: Parts, done: int) -> dict[str, Any]:
+        """Measure this member's speed if it is unknown. Returns the fields of its report that take a computation."""
+        world = self._world
+        if len(world.peers) == 1:
+            return {}
+        if not self._pace.speed and self._tunes:
             await self._pace.measure_briefly(parts.trainer)
-        if not done and len(members.peers) > 1 and world.numeric and parts.mixing.traits.replicas_equal:
-            work = Work("digest", lane="update", slow=True)
-            fields["initial"] = await world.run(partial(state_digest, parts.blocks), work)
-        reports = await self._gather_states(parts, done, fields)
+        if done or not world.numeric or not (self._adaptive or parts.mixing.traits.replicas_equal):
+            return {}
+        work = Work("digest", lane="update", slow=True)
+        return {"initial": await world.run(partial(state_digest, parts.blocks), work)}
+
+    def _resume_from(self, reports: Mapping[Peer, MemberState], earliest: int) -> None:
+        """Find the first step, and the work before it that these members still owe."""
         earliest -= max(report.ahead for report in reports.values())
         self.since = since = max(earliest, *(report.done for report in reports.values()))
-        tuner = self._tuner(parts, reports)
-        choice = tuner.choose()
-        local = self._adaptive and choice.options is None
-        continues = local and uses_local_steps(reports)
-        recovery = plan_recovery(reports, [block.nbytes for block in parts.blocks], local=local)
-        if self._adaptive:
-            transfers = (replace(transfer, mixing=LOCAL if continues else ADAPTIVE) for transfer in recovery.transfers)
-            recovery = replace(recovery, transfers=tuple(transfers))
         # A member that returns from an earlier lineage is behind, and is not counted.
         lines = {report.line for report in reports.values() if report.line != NEW and report.done == since}
         partitions = [[report for report in reports.values() if report.line == line] for line in lines]
@@ -198,38 +261,59 @@ class Group:
             [report.done == since > report.seen_to for report in partition] for partition in partitions
         )
         self.checkpoint_pending = owed([report.unsaved for report in partition] for partition in partitions)
-        if not recovery.lines and world.numeric and (since or not any(report.founder for report in reports.values())):
-            raise NotAdmitted
-        example = min((peer for peer, report in reports.items() if report.line != NEW), default=members.leader)
+        self.baseline_from = max(report.baseline_batches for report in reports.values())
+
+    async def _compare_jobs(self, parts: Parts, reports: Mapping[Peer, MemberState], recovery: RecoveryPlan) -> None:
+        world = self._world
+        example = min((peer for peer, report in reports.items() if report.line != NEW), default=world.members.leader)
         refuse_mismatch(reports[world.me].hello, reports[example].hello, example)
         briefs = {peer: report.hello for peer, report in reports.items()}
         aligns = not (parts.mixing.traits.federated and recovery.lines)  # used buffers may hold private data
         if aligns and await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
             self._brief = {}
-        if continues and not self._state.local:
-            for block in parts.blocks:
-                block.mixing_state.clear()
-        receivers = await self._transfer(parts, recovery, reports, choice)
+
+    async def _take_state(self, parts: Parts, assignment: Assignment) -> dict[Peer, Task[None]]:
+        """Make this member's buckets fit those of the others. Returns as `ReplicaTransfer.run`."""
+        world = self._world
+        choice = assignment.choice
+        if assignment.version is not None and world.me in assignment.reports:
+            rounds_ahead = parts.blocks[0].met - assignment.version
+            if rounds_ahead:
+                await cast(StreamedDeltas, parts.mixing).undo(rounds_ahead)
+        receivers = await self._transfer(parts, assignment.recovery, assignment.reports, choice)
         for block in parts.blocks:
-            forgets = not continues if self._adaptive else mixing_of(parts.mixing, block).traits.forgets
-            if forgets:
+            if assignment.version is None if self._adaptive else mixing_of(parts.mixing, block).traits.forgets:
                 block.mixing_state.clear()
-            if local and not continues:  # more than any earlier state has
-                block.met = max(since, *(max(report.met) for report in reports.values())) + 1
-                block.merged = {}
-        self.fresh = not recovery.lines
-        self.baseline_from = max(report.baseline_batches for report in reports.values())
-        self.plan = self._remaining({peer: report.speed for peer, report in reports.items() if report.speed})
-        if self._tunes:
-            self._apply_choice(parts, tuner, choice)
-        new = self._executor(self.world, self._job, self.plan).assemble(before=parts)
-        shares = {route.name: route.share for route in self.plan.routes}
-        new.trainer.drawn = Drawn(leases=recovery.leases, since=since, shares=((since, shares),))
-        new.trainer.speeds = tuner.estimated_speeds() if self._tunes else {}
-        self.doing = since
-        first = await self._begin(new, recovery, receivers)
-        self._start_lineage(members, recovery, local=local)  # last, since a joiner may still be interrupted until here
-        return new, first
+        if choice.period and (assignment.version is None or assignment.promoted):
+            await self._agree_on_weights(parts, assignment)
+        self._catch_up.discard()
+        if assignment.catching_up:
+            await self._catch_up.take(parts)
+            self._catch_up.send(parts, assignment.catching_up if world.me == assignment.sender else ())
+        self.fresh = not assignment.recovery.lines
+        return receivers
+
+    async def _agree_on_weights(self, parts: Parts, assignment: Assignment) -> None:
+        """Begin new agreed weights: the snapshot if members have caught up with it, or else the common parameters."""
+        world = self._world
+        is_promoted = world.me in assignment.promoted
+        self._is_joiner = self._is_joiner or (is_promoted and self._state.line == NEW)
+        version = max(max(report.met) for report in assignment.reports.values()) + OVERLAP + 1  # beyond any `undo`
+
+        def set_version() -> None:
+            for block in parts.blocks:
+                block.met = version
+
+        def agree() -> None:
+            if assignment.promoted:
+                self._catch_up.install(parts, is_newcomer=is_promoted)
+            else:
+                agree_on_parameters(parts.blocks)
+            set_version()
+
+        touched = 2.0 * sum(block.nbytes for block in parts.blocks)
+        await world.run(agree, Work("copy", touched_bytes=touched, lane="update", slow=True))
+        set_version()  # timing mode skips the computation
 
     async def _transfer(
         self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], choice: Choice
@@ -241,9 +325,9 @@ class Group:
         compact = _sends_compactly(recovery, reports, choice)
         if compact:
             self._state = replace(self._state, rounded_at=self.since)
-        receivers = await ReplicaTransfer(self._world, parts, reports, self._folder, compact=compact).run(
+        receivers = await ReplicaTransfer(self._among(self._world), parts, reports, self._folder, compact=compact).run(
             recovery.transfers,
-            keep_training=choice.options is None if self._adaptive else keep_training,
+            keep_training=keep_training and not self._adaptive,
             on_progress=ProgressText(self._world, "the model", self._show_waiting),
         )
         self._pending.add(receivers)
@@ -266,14 +350,16 @@ class Group:
         self._state = replace(self._state, durations=self._durations())
         self._clocked_at = self._world.now()
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
-        reports = await self._exchange(
-            parts, replace(self._own_state(parts, done), starts={}, unmeasured=unmeasured, **fields), 0
-        )
+        requests = {"unmeasured": unmeasured, "remeasures": self._monitor.is_outdated}
+        reports = await self._exchange(parts, replace(self._own_state(parts, done), starts={}, **requests, **fields), 0)
         wanted = {peer: report.unmeasured for peer, report in reports.items() if report.unmeasured}
-        if not wanted and len(sides_of(reports)) < 2:
+        again = any(report.remeasures for report in reports.values())
+        if not wanted and not again and len(sides_of(reports)) < 2:
             return reports
-        await self._links.measure(wanted)
-        return await self._exchange(parts, replace(self._own_state(parts, done), **fields), 1)
+        await self._links.measure(dict.fromkeys(reports, tuple(reports)) if again else wanted, again=again)
+        reports = await self._exchange(parts, replace(self._own_state(parts, done), **fields), 1)
+        self._monitor.measured(self._world.now() - self._clocked_at)
+        return reports
 
     async def _exchange(self, parts: Parts, own: MemberState, turn: int) -> dict[Peer, MemberState]:
         members = self._world.members
@@ -297,27 +383,45 @@ class Group:
             everyone=self._job.data.private,
             byte_s={peer: report.byte_s for peer, report in reports.items()},
         )
-        if parts.trainer.pipeline.generates:
-            tuner = replace(tuner, dead_band=GENERATING_DEAD_BAND)
-        return tuner.after_local_steps(self._job.run.steps - self.since) if uses_local_steps(reports) else tuner
+        return replace(tuner, dead_band=GENERATING_DEAD_BAND) if parts.trainer.pipeline.generates else tuner
 
-    def _apply_choice(self, parts: Parts, tuner: Tuner, choice: Choice) -> None:
-        """Apply `choice`."""
-        self.plan = planned(self.plan, choice, adaptive=self._adaptive)
+    def _assign_roles(self, assignment: Assignment) -> None:
+        """Hide the members on standby from the others, and word a note if the roles have changed."""
+        tuner = assignment.tuner
+        choice = assignment.choice
+        self.standby = tuple(peer for peer in self._world.peers if peer not in choice.shares)
+        self.training_world = self._among(self.world)
+        self.progress = choice.progress
+        if not self._tunes:
+            return
+        if self.standby:
+            handover_s = assignment.handover_s
+            self.hands_over = handover_s <= max(HANDOVER_S, HANDOVER_SHARE * self._job.run.steps * choice.step_s)
+        chosen = choice.shares, choice.options, self.standby, assignment.catching_up
+        notes = [tuner.describe(choice)]
+        if assignment.catching_up:
+            notes.append(f"training goes on while the model is sent to {', '.join(assignment.catching_up)}")
+        self.note = "" if chosen == self._chosen else "; ".join(filter(None, notes))
+        self._chosen = chosen
+
+    def _among(self, world: World) -> World:
+        return among(world, tuple(peer for peer in world.peers if peer not in self.standby)) if self.standby else world
+
+    def _apply_choice(self, parts: Parts, assignment: Assignment) -> None:
+        tuner = assignment.tuner
+        choice = assignment.choice
+        self.plan = planned(self.plan, choice)
         pipeline = parts.trainer.pipeline
         provisional = pipeline.generates and not self._pace.speed
         self._pace.begin(tuner, choice, learns=pipeline.costs is not None or provisional, provisional=provisional)
         if self._adaptive:
-            freeze_a(self._job, parts, rests=choice.options is None)
-        chosen = choice.shares, choice.options
-        self.note = "" if chosen == self._chosen else tuner.describe(choice)
-        self._chosen = chosen
+            self._monitor.begin(tuner, choice, is_catching_up=bool(assignment.catching_up))
         fields = {"mixing": self.plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
-        self._world.event("synchronisation", step=self.since, step_s=choice.step_s, **fields)
+        self._world.event("synchronisation", step=self.since, step_s=choice.step_s, standby=self.standby, **fields)
 
     def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
-        """The plan for the current members."""
-        return remaining(self._first_plan, self._world.members, partial(by_speed, speeds=speeds))
+        """The plan for the current members, except those on standby."""
+        return remaining(self._first_plan, self.training_world.members, partial(by_speed, speeds=speeds))
 
     def kept(self, parts: Parts, done: int) -> dict[str, Any]:
         """This member's state as checkpoint metadata."""
@@ -346,13 +450,14 @@ class Group:
     def _own_state(self, parts: Parts, done: int) -> MemberState:
         links = self._links.links()
         near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in links.items()}
-        near |= dict.fromkeys(self._distrusted & near.keys(), LAST_RESORT_LINK)
         if not self._brief and parts.loaded is not None:
             self._brief = brief(hello(self._first_plan.with_memory_settings(), parts, []))
             self._brief["number of steps"] = str(self._job.run.steps)
         drawn = None if self._state.line == NEW else parts.trainer.drawn
         workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
-        resumed = self._state.local and parts.mixing.traits.replicas_equal  # its rounds are not known
+        merged = {peer: parts.mixing.merged(done - self._cut_short, peer) for peer in sorted(workers)}
+        if self._state.local and parts.mixing.traits.replicas_equal:  # it has resumed
+            merged = {peer: self._state.merged.get(peer, 0) for peer in merged}
         compared = {
             name: digest for name, digest in self._brief.items() if name != "weights" or self._state.line == NEW
         }
@@ -360,9 +465,7 @@ class Group:
             self._state,
             founder=not self._is_joiner,
             done=done,
-            merged={
-                peer: 0 if resumed else parts.mixing.merged(done - self._cut_short, peer) for peer in sorted(workers)
-            },
+            merged=merged,
             rested=parts.trainer.rested,
             met=tuple(self._met(parts, block, done) for block in parts.blocks),
             drawn=drawn,
@@ -371,8 +474,16 @@ class Group:
             micro=parts.trainer.pipeline.micro,
             byte_s=self._byte_s,
             near=near,
+            distrusted=tuple(sorted(self._distrusted & near.keys())),
+            undoable=self._undoable_rounds(parts),
+            snapshot=self._catch_up.snapshot,
             hello=compared,
         )
+
+    def _undoable_rounds(self, parts: Parts) -> int:
+        if not self._state.local or (self._world.numeric and AGREED not in parts.blocks[0].mixing_state):
+            return -1
+        return parts.mixing.undoable_rounds if isinstance(parts.mixing, StreamedDeltas) else 0
 
     def _durations(self) -> Mapping[str, float]:
         """`MemberState.durations` up to now."""
@@ -415,7 +526,7 @@ class Group:
 
     async def _begin(self, parts: Parts, recovery: RecoveryPlan, receivers: Mapping[Peer, Task[None]]) -> int:
         """This worker's first step. The others may have advanced while a joiner waited for the model."""
-        world = self.world
+        world = self.training_world
         since = self.since
         self._first = {}
         ahead = parts.mixing.awaited(since)

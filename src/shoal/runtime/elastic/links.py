@@ -7,7 +7,7 @@ round k every member sends to its k-th successor, so no uplink or downlink carri
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 import torch
 
@@ -18,6 +18,8 @@ BURST = "link-burst"
 ACK = "link-ack"
 BURST_BYTES = (1, 1 << 16, 1 << 18, 1 << 20, 1 << 22)
 """The first one gives the round-trip time."""
+SMALL_BURST_BYTES = (1 << 10, 1 << 12, 1 << 14)
+"""Tried before the others on a link that may have become very slow."""
 LONG_ENOUGH_S = 0.25
 """The least duration of a burst that is timed."""
 LONG_ENOUGH_ROUND_TRIPS = 6
@@ -38,13 +40,14 @@ class LinkMeter:
     def unmeasured(self) -> list[Peer]:
         """The members whose links `measure` should time."""
         world = self._world
+        self._measured = {peer: link for peer, link in self._measured.items() if peer in world.peers}
         position = world.peers.index(world.me)
         count = len(world.peers)
         successors = [world.peers[(position + k) % count] for k in range(1, min(count, 1 + ROUNDS))]
         return [p for p in successors if p not in self._measured and math.isinf(world.link(p).bandwidth_bytes_per_s)]
 
-    async def measure(self, wanted: Mapping[Peer, Collection[Peer]]) -> None:
-        """A collective call; `wanted` is every member's result of `unmeasured`."""
+    async def measure(self, wanted: Mapping[Peer, Collection[Peer]], *, again: bool = False) -> None:
+        """A collective call; `wanted` is every member's result of `unmeasured`, or any links to measure `again`."""
         world = self._world
         position = world.peers.index(world.me)
         count = len(world.peers)
@@ -53,7 +56,7 @@ class LinkMeter:
             source = world.peers[(position - k) % count]
             echo = world.spawn(self._echo(source), ACK) if world.me in wanted.get(source, ()) else None
             if to in wanted.get(world.me, ()):
-                link = await self._time(to)
+                link = await self._time(to, SMALL_BURST_BYTES if again else ())
                 self._measured[to] = link
                 world.event("link", to=to, latency_s=link.latency_s, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s)
             if echo is not None:
@@ -69,16 +72,17 @@ class LinkMeter:
             for peer, link in known.items()
         }
 
-    async def _time(self, to: Peer) -> Link:
+    async def _time(self, to: Peer, small_sizes: Sequence[int] = ()) -> Link:
+        sizes = [BURST_BYTES[0], *small_sizes, *BURST_BYTES[1:]]
         await self._burst(to, 1)  # waits until the receiver has begun this round
         seconds: list[float] = []
-        for size in BURST_BYTES:
+        for size in sizes:
             seconds.append(await self._burst(to, size))
             if seconds[-1] - seconds[0] >= max(LONG_ENOUGH_S, LONG_ENOUGH_ROUND_TRIPS * min(seconds)):
                 break
         await self._world.send(to, self._tag(BURST), Payload((), 0))
         round_trip = min(seconds)
-        return Link(round_trip / 2, BURST_BYTES[len(seconds) - 1] / max(seconds[-1] - round_trip, 1e-3))
+        return Link(round_trip / 2, sizes[len(seconds) - 1] / max(seconds[-1] - round_trip, 1e-3))
 
     async def _burst(self, to: Peer, size: int) -> float:
         world = self._world

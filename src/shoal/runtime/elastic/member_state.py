@@ -47,7 +47,7 @@ class MemberState:
         durations: those lineages → the seconds for which each has run, where known.
         starts: lineage → the samples done when it began, where known. Sent only when partitions merge.
         trunk: the lineage that began with the last merge, or the first lineage.
-        local: whether this lineage takes local steps, in a run with adaptive synchronisation.
+        local: whether this lineage takes local steps and streams deltas, in a run with adaptive synchronisation.
         founder: whether this member began the run.
         done: completed steps.
         ahead: by how much its clock for `World.regroup` is ahead of its steps.
@@ -65,7 +65,11 @@ class MemberState:
         micro: micro-batch size.
         byte_s: the computing time that it loses for each byte that it sends or receives.
         near: peer → (latency in seconds, bytes per second).
+        distrusted: the members from which it takes state only if no other has it.
         unmeasured: the members whose links it wants to measure.
+        remeasures: it wants all members to measure their links again.
+        undoable: with `local`, the rounds that it can take back from its agreed weights; -1 if it has none.
+        snapshot: identifies the snapshot that it has taken or received; see `CatchUp`.
         hello: name → digest of its job, data and model.
         alone, again, twice: as in `RecoveryPlan`.
     """
@@ -93,7 +97,11 @@ class MemberState:
     micro: int = 1
     byte_s: float = 0.0
     near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
+    distrusted: tuple[Peer, ...] = ()
     unmeasured: tuple[Peer, ...] = ()
+    remeasures: bool = False
+    undoable: int = -1
+    snapshot: str = ""
     hello: Mapping[str, str] = field(default_factory=dict)
     alone: Mapping[Peer, SampleRanges] = field(default_factory=dict)
     again: int = 0
@@ -380,6 +388,7 @@ def _transfers(
         """The holder whose copy would arrive first, given its queued transfers."""
         if to in holders:
             return to
+        holders = [peer for peer in holders if peer not in reports[to].distrusted] or holders
         links = {peer: reports[to].near.get(peer, UNMEASURED_LINK) for peer in holders}
         sender = min(holders, key=lambda peer: (links[peer][0] + busy[peer] + size / links[peer][1], peer))
         busy[sender] += size / links[sender][1]

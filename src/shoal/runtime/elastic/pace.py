@@ -1,8 +1,8 @@
 """How fast a member of an elastic run computes, and when that calls for new shares.
 
 Shares are fixed for a membership epoch. A member whose speed has changed asks the world for a new epoch with the same
-members: at once if one step takes several times too long, and otherwise when the rest of the run repays it. A spare
-computes a few samples now and then, to notice that it has become faster.
+members: at once if one step takes several times too long, and otherwise when the rest of the run repays it. A member
+without samples computes a few now and then, to notice that it has become faster.
 """
 
 from __future__ import annotations
@@ -118,7 +118,8 @@ class SpeedMonitor(StepHook):
         self._change_s = CHANGE_S + CHANGE_LATENCIES * latency_s
         self._alarmed = False
         self._began = self._probe_at = self._world.now()
-        self._epoch = (tuner, choice) if len(choice.shares) > 1 and (self._recent or learns) else None
+        is_compared = len(tuner.speeds) > 1 and self._world.me in tuner.speeds
+        self._epoch = (tuner, choice) if is_compared and (self._recent or learns) else None
 
     async def admits(self, trainer: Trainer, t: int) -> bool:
         traits = trainer.mixing.traits
@@ -154,7 +155,7 @@ class SpeedMonitor(StepHook):
         if self._epoch is None or self._world.now() < self._probe_at:
             return 0
         tuner, choice = self._epoch
-        if choice.options is None:
+        if choice.options is None or choice.period:
             return 0
         received = tuner.step_bytes(choice.options["codec"]) * len(choice.shares)
         if not self._recent:
@@ -163,12 +164,22 @@ class SpeedMonitor(StepHook):
             return 0
         return max(1, min(micro, int(PROBE_STEPS * choice.step_s * self.speed)))
 
+    async def probe_on_standby(self, trainer: Trainer, t: int) -> None:
+        """Call now and then instead of a step, when the others have done `t`."""
+        if self._epoch is not None and self._world.now() >= self._probe_at:
+            await self.measure(trainer, [max(1, self._quick_size(trainer, trainer.pipeline.micro))])
+            self._renew_if_changed(t)
+
     async def after_step(self, t: int, clock: Sequence[float]) -> None:
-        """Ask for a new epoch if this worker's speed has changed enough."""
         if self._epoch is not None and self._is_provisional and self._recent:
             self._epoch = None
             self._world.renew()
-        if self._epoch is None or t % 3 or self._world.now() - self._began < PATIENCE * self._change_s:
+        if t % 3 == 0:
+            self._renew_if_changed(t)
+
+    def _renew_if_changed(self, t: int) -> None:
+        """Ask for a new epoch if this worker's speed has changed enough."""
+        if self._epoch is None or self._world.now() - self._began < PATIENCE * self._change_s:
             return
         (tuner, choice) = self._epoch
         me = self._world.me

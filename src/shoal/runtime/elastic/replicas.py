@@ -1,7 +1,7 @@
 """The membership of an elastic run in which every member holds the whole model.
 
 `shoal.runtime.elastic.group` makes the members' models agree after a change. This module decides what they do then:
-train, wait until a private run has enough sites, or give the final model to members that have come late.
+train, stand by, wait until a private run has enough sites, or give the final model to members that lack it.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from shoal.core.world import Members, Peer, Tag, World
 from shoal.errors import PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.elastic.group import Group
+from shoal.runtime.elastic.spares import Notices
 from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance
@@ -35,6 +36,10 @@ ROLL_CALL = "roll-call"
 MEMBERS_WAIT_S = 24 * 3600.0
 POLL_S = 0.2
 """How long a run with private data waits for members, and how often it looks."""
+LEFT_OUT = (
+    "the run has ended without sending its model here; to get it, have a member that trained run `shoal join` with its"
+    " folder and --serve, and join again"
+)
 GRACE_SHARE = 1 / 3
 """The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
 
@@ -88,6 +93,7 @@ class Replicas(Membership):
         self._awaits_final_model = self._restored = False
         self._finished_with: tuple[Peer, ...] = ()
         self._waiting_since: float | None = None
+        self._notices = Notices(world, world.me, ())
 
     async def prepare(self) -> None:
         world = self._world
@@ -143,7 +149,8 @@ class Replicas(Membership):
         hosted = self._run_options.local_workers is not None
         task = self._world.spawn(self._leave_in_time(), "leaving") if hosted else None
         try:
-            yield
+            with self._group.watching():
+                yield
         finally:
             if task is not None:
                 task.cancel()
@@ -195,7 +202,9 @@ class Replicas(Membership):
             return self._stops_all()
 
         with history.untimed(world):
-            return await self._await_change(stopped)
+            has_changed = await self._await_change(stopped)
+        await self._end_epoch(over=not has_changed)
+        return has_changed
 
     def _waiting_text(self) -> str:
         if self._missing_code:
@@ -214,7 +223,23 @@ class Replicas(Membership):
 
     async def leave(self, parts: Parts, *, over: bool) -> None:
         if over and self._history.finished:
-            self._finished_with = self._world.peers
+            self._finished_with = self._group.training_world.peers
+        await self._end_epoch(over=over)
+
+    async def _end_epoch(self, *, over: bool) -> None:
+        done = self._history.done
+        self._group.leave()
+        await self._notices.end(done + self._ahead, done, over=over)
+
+    def reported(self, report: Report) -> None:
+        if report.kind in ("step", "eval"):
+            self._notices.forward(report)
+
+    async def admits_standby(self) -> bool:
+        if not (self._group.standby and self._group.hands_over and self._history.finished):
+            return False
+        self._world.renew()
+        return await self._await_change(lambda: False)  # the roster excludes members that do not answer
 
     def serves(self) -> bool:
         return False  # a whole model answers prompts from its checkpoint
@@ -237,7 +262,33 @@ class Replicas(Membership):
             self._ahead += 1
         return True
 
-    async def enter(self, last: Parts | None) -> Epoch:
+    async def enter(self, last: Parts | None) -> Epoch | None:
+        while (epoch := await self._enter(last)) is None:
+            if await self._stand_by(last or self._first):
+                return None
+        return epoch
+
+    async def _stand_by(self, parts: Parts) -> bool:
+        """Show the workers' progress until the members change. Returns whether this member is done instead."""
+        world = self._world
+        history = self._history
+        self._tell_standing_by(self._group.note)
+        while not (notice := await self._notices.next(self._depart_if_asked)).last:
+            if notice.report is not None:
+                self._run_options.tell(notice.report)
+                await self._group.probe(parts, notice.report.fields.get("step", 0))
+        self._group.leave()
+        self._ahead = max(0, world.members.since - history.done)
+        if notice.over:
+            self._tell_standing_by(LEFT_OUT)
+        return notice.over or world.me not in world.peers
+
+    def _tell_standing_by(self, text: str) -> None:
+        if text:
+            self._run_options.tell(Report(kind="note", fields={"step": self._group.since, "text": text}))
+
+    async def _enter(self, last: Parts | None) -> Epoch | None:
+        """None if this member is on standby."""
         group = self._group
         history = self._history
         members = self._world.members
@@ -254,6 +305,10 @@ class Replicas(Membership):
         fields = {"ahead": self._ahead, "seen_to": history.reported_step, "unsaved": history.unsaved}
         fields["baseline_batches"] = history.baseline.batches
         parts, begins = await group.enter(parts, history.done, earliest=earliest, **fields)
+        self._notices = Notices(self._world, group.training_world.peers[0], group.standby)
+        if self._world.me in group.standby:
+            self._ahead = max(0, members.since - history.done)
+            return None
         history.done = group.since
         self._awaits_final_model = False
         self._restored = self._restored and len(members.peers) == 1
@@ -264,13 +319,14 @@ class Replicas(Membership):
             history.exhausted = not history.is_at_end(self._job)
             history.evaluated = -1
         return Epoch(
-            world=group.world,
+            world=group.training_world,
             plan=group.plan,
             parts=parts,
             begins=begins,
             baseline=group.fresh or group.baseline_from > 0,
             baseline_from=group.baseline_from,
             note="" if finished or self.lacks_members() else group.note,
+            progress=group.progress,
             saves_last=finished or history.is_at_end(self._job),
             idle=finished and all(call.idle for call in calls),
             report_pending=group.report_pending,

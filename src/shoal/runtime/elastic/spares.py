@@ -6,12 +6,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
-from shoal.core.decisions import read, to_payload
+from shoal.core.decisions import pack_object, unpack_object
 from shoal.core.world import Peer, Tag, Task, World
 from shoal.errors import BadMessage, Late
 from shoal.runtime.loop.reporting import Report
 
 NOTICE = "pool-notice"
+LOCAL_FIELDS = ("alone_s", "local_sent_bytes", "local_received_bytes")
+"""Fields of a report that are about the member that made it."""
 POLL_S = 0.5
 NOTICE_S = 48 * 3600.0
 """Deadline for the next notice. It exceeds the time for which an idle leader waits for more members."""
@@ -66,9 +68,12 @@ class Notices:
         world = self._world
         tag = self._next()
         self._sends = [task for task in self._sends if not task.done()]
-        self._sends += [
-            world.spawn(world.send(to, tag, to_payload(notice, counted=False)), NOTICE) for to in self._spares
-        ]
+        for spare in self._spares:
+            self._sends.append(world.spawn(world.send(spare, tag, pack_object(world, notice, counted=False)), NOTICE))
+
+    def forward(self, report: Report) -> None:
+        """Tell `report`, without its fields about the leader itself."""
+        self.tell(kind=report.kind, fields={k: v for k, v in report.fields.items() if k not in LOCAL_FIELDS})
 
     async def end(self, clock: int, step: int | None, *, over: bool) -> None:
         """The epoch has ended when `World.regroup` was given `clock`."""
@@ -108,7 +113,7 @@ class Notices:
         while True:
             poll()
             try:
-                return read(await self._world.recv(tag, source=self._leader, within=POLL_S), {})
+                return unpack_object(self._world, await self._world.recv(tag, source=self._leader, within=POLL_S))
             except Late:
                 if self._world.now() > deadline:
                     raise Late(self._leader, 0, f"has sent no progress for {NOTICE_S / 3600:g} hours") from None

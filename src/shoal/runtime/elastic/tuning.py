@@ -1,7 +1,8 @@
-"""Chooses how the replicas of an elastic run synchronise, and each member's share of the batch.
+"""Chooses which members of an elastic run train, how they synchronise, and each one's share of the batch.
 
 A pure function of measured speeds and links, so all members reach the same choice. It minimises the predicted time to
-a given loss: the time of a step, times the steps that an inexact method needs for one exact step.
+a given loss: the time of a step, times the steps that an inexact method needs for one exact step, plus the transfers
+that must come first. One machine alone is always among the candidates.
 """
 
 from __future__ import annotations
@@ -18,30 +19,32 @@ from shoal.core.plan import Plan
 from shoal.core.state.layout import DTYPES, gradient_dtype
 from shoal.core.world import Peer
 from shoal.job import Job
+from shoal.mixing._deltas import OVERLAP, SIGNS
 from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.planners._collectives import DirectAllReduce, MeasuredLinks, all_to_all_byte_s
+from shoal.runtime.elastic.catch_up import SNAPSHOT_CODEC
+from shoal.runtime.elastic.loss_costs import CODECS, steps_per_exact_step
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 from shoal.utils.text import plural
 from shoal.utils.units import show_seconds
 
 ADAPTIVE = "adaptive"
-LOCAL = "decoupled-diloco"
-CODECS = {"none": 1.0, "int8": 1.05, "int4": 1.15}
-"""Steps per exact step. int4 was measured at 1.08; the rest is a margin in favour of exact gradients."""
-LATE = 1.15
-"""The same for gradients that are applied one step late."""
-LOCAL_MARGIN = 1.2
-"""Four members with local steps were measured to reach a loss 1.4 times sooner than one: the fourth root of their
-speed. At the job's number of steps their model is worse, hence this margin."""
+EXACT: Mapping[str, Any] = {"codec": "none", "hops": 1, "late": False}
+PERIODS = (1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16, 20, 24, 28, 32)
+"""Those that are tried. The loss has not been measured with longer ones."""
+LINK_LOAD = 0.9
+"""The share of a link that deltas may fill; the rest is for headers, other messages and errors of measurement."""
+LOSSY_MARGIN = 1.03
+LOCAL_MARGIN = 1.1
+"""The gains for which exact gradients, and equal replicas, are given up."""
 MEMBER = 1.002
 """The minimum speed-up that a member must bring to be given samples."""
+SPARE = 1.01
+"""The most by which keeping spares up to date may slow a run."""
+FREE_S = 2.0
+"""Transfers before the first step may take this long without affecting the choice."""
 SIZES = 16
 """The maximum number of group sizes that are tried."""
-
-
-def steps_per_exact_step(codec: str, *, late: bool) -> float:
-    """The steps that make the progress of one step with exact, undelayed gradients."""
-    return CODECS.get(codec, 1.0) * (LATE if late else 1.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,10 +52,12 @@ class Choice:
     """A synchronisation algorithm and batch shares, with their predicted times.
 
     Args:
-        shares: samples of a step; 0 for a spare.
-        options: of the algorithm `ADAPTIVE`; None: local steps, or the algorithm that the job names.
+        shares: samples of a step; 0 for a spare. Members that it omits are on standby: they get no updates.
+        options: of the algorithm `ADAPTIVE`; None for the algorithm that the job names.
         compute_s, step_s: predicted for a step, without and with waiting for the network.
-        cost_s: predicted seconds for the progress of one exact step.
+        cost_s: predicted seconds for the progress of one exact step, including a share of `setup_s`.
+        progress: the fraction of an exact step's progress that a step makes.
+        setup_s: for how long training waits for the members' states to be made equal.
     """
 
     shares: Mapping[Peer, int]
@@ -60,6 +65,36 @@ class Choice:
     compute_s: float
     step_s: float
     cost_s: float
+    progress: float = 1.0
+    setup_s: float = 0.0
+
+    @property
+    def period(self) -> int:
+        """That of streamed deltas; 0 with any other method."""
+        return (self.options or {}).get("period", 0)
+
+    @property
+    def workers(self) -> list[Peer]:
+        return [peer for peer, share in self.shares.items() if share]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holdings:
+    """Which members have the run's state, and what that allows.
+
+    Args:
+        lacking: members without the current model.
+        caught_up: those of them that have a snapshot, from which they can take local steps.
+        required: members that must not be put on standby.
+        diverged: the others' models differ, so they must be averaged before gradients can be summed.
+        streaming: they have agreed weights nevertheless, from which deltas can go on.
+    """
+
+    lacking: frozenset[Peer] = frozenset()
+    caught_up: frozenset[Peer] = frozenset()
+    required: frozenset[Peer] = frozenset()
+    diverged: bool = False
+    streaming: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,8 +103,8 @@ class Tuner:
 
     Args:
         speeds: samples per second of each member, in the order of peers; 0.0: not known.
-        fixed: the options that the job sets, which also rule out local steps; None: the job names another algorithm.
-        leaving_s: what it costs, per remaining step, to change from local steps to gradients.
+        fixed: the options that the job sets; None: the job names another algorithm.
+        steps, done: the steps that are left, and those before them.
         everyone: each member has its own data, so it gets a sample even if the batch has to grow.
         byte_s: member → the computing time that it loses for each byte that it sends or receives.
         dead_band: members that are slower than the fastest by at most this fraction get equal shares.
@@ -80,83 +115,95 @@ class Tuner:
     speeds: Mapping[Peer, float]
     links: MeasuredLinks
     fixed: Mapping[str, Any] | None
-    leaving_s: float = 0.0
+    steps: float = math.inf
+    done: int = 0
+    holdings: Holdings = Holdings()
     everyone: bool = False
     byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     dead_band: float = DEAD_BAND
     _sizes: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
 
     def choose(self) -> Choice:
-        everybody = self._unsynchronised(self._shares(list(self.speeds)))
         if self.fixed is None:
-            return everybody
-        choices = [choice for peers in self._subsets() for choice in self._with_gradients(self._shares(peers))]
-        if not self.fixed and len(self.speeds) > 1:
-            choices.append(everybody)
-        return min(choices, key=lambda choice: choice.cost_s)
-
-    def after_local_steps(self, steps: int) -> Tuner:
-        """For members that would have to average their models and optimizers first, and have `steps` left."""
-        peers = list(self.speeds)
-        seconds = 3 * self.step_bytes("none") * all_to_all_byte_s(self.links, peers, peers)
-        return replace(self, leaving_s=seconds / max(1, steps))
+            shares = self._shares(list(self.speeds))
+            compute_s = self._compute_s(shares)
+            return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=compute_s)
+        best = min((choice for peers in self._subsets() for choice in self._with_workers(peers)), key=_rank)
+        return best if best.period else self._with_spares(best)
 
     def gain(self, current: Choice, peer: Peer, speed: float) -> float:
         """How many times faster a new choice would be than `current`, now that `peer` has this speed."""
         tuner = replace(self, speeds={**self.speeds, peer: speed})
         if current.options is None:
-            kept = tuner._unsynchronised(current.shares)
-            better = tuner.choose()
-            return kept.compute_s / better.compute_s if better.options is None else kept.cost_s / better.cost_s
-        (kept,) = replace(tuner, fixed=current.options)._with_gradients(current.shares)
-        return kept.cost_s / tuner.choose().cost_s
+            return tuner._compute_s(current.shares) / tuner.choose().compute_s
+        return _rank(tuner._priced(current.shares, current.options)) / _rank(tuner.choose())
 
-    def describe(self, choice: Choice) -> str:
-        """The choice and its reason, for the user; empty where there is nothing to say."""
-        shares = {peer: share for peer, share in choice.shares.items() if share}
-        parts = [] if self.fixed is None or len(self.speeds) == 1 else [self._method(choice)]
-        if max(shares.values()) > min(shares.values()) + 1:
-            parts.append("samples per step follow measured speed: " + ", ".join(f"{p} {n}" for p, n in shares.items()))
-        if spares := [peer for peer in choice.shares if peer not in shares]:
-            reason = self._spare_reason(choice, max(spares, key=self._speed))
-            parts.append(f"no samples for {', '.join(spares)}, since that would not make the run faster: {reason}")
-        return "; ".join(parts)
+    def with_bandwidths(self, factor: float) -> Tuner:
+        """For links that are `factor` times as fast."""
+        links = {
+            peer: {other: (latency_s, factor * bandwidth) for other, (latency_s, bandwidth) in near.items()}
+            for peer, near in self.links.items()
+        }
+        return replace(self, links=links)
 
-    def _spare_reason(self, choice: Choice, spare: Peer) -> str:
-        workers = [peer for peer, share in choice.shares.items() if share]
-        if len(workers) >= self._batch:
-            return f"a step has only {plural(self._batch, 'sample')}"
-        saved_s = choice.compute_s - self._compute_s(self._shares([*workers, spare]))
-        if saved_s > (MEMBER - 1) * choice.compute_s:
-            return f"{spare} would save {show_seconds(saved_s)} of a step, and exchanging gradients with it costs more"
-        one_s = show_seconds(1 / self._speed(spare))
-        return f"{spare} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
+    def among(self, peers: Iterable[Peer]) -> Tuner:
+        """For only these members."""
+        kept = set(peers)
+        holdings = replace(self.holdings, required=self.holdings.required & kept)
+        return replace(self, speeds={p: speed for p, speed in self.speeds.items() if p in kept}, holdings=holdings)
 
     def step_bytes(self, codec: str) -> int:
         """The size of one encoded gradient."""
         return sum(self._block_bytes(codec))
 
+    def sending_s(self, nbytes: float, receivers: Iterable[Peer]) -> float:
+        """The time in which the best-placed member with the current model sends `nbytes` to each of `receivers`."""
+        receivers = list(receivers)
+        holders = [peer for peer in self.speeds if peer not in self.holdings.lacking and peer not in receivers]
+        return nbytes * min((all_to_all_byte_s(self.links, [peer], receivers) for peer in holders), default=0.0)
+
+    # ------------------------------------------------------------------------------------------------- for the user
+
+    def describe(self, choice: Choice) -> str:
+        """The choice and its reason; empty where there is nothing to say."""
+        shares = {peer: choice.shares[peer] for peer in choice.workers}
+        parts = [] if choice.options is None or len(choice.shares) == 1 else [self._method(choice)]
+        if max(shares.values()) > min(shares.values()) + 1:
+            parts.append("samples per step follow measured speed: " + ", ".join(f"{p} {n}" for p, n in shares.items()))
+        if idle := [peer for peer in self.speeds if peer not in shares]:
+            reason = self._idle_reason(choice, max(idle, key=self._speed))
+            parts.append(f"no samples for {', '.join(idle)}, since that would not make the run faster: {reason}")
+        return "; ".join(parts)
+
+    def _idle_reason(self, choice: Choice, idle: Peer) -> str:
+        workers = choice.workers
+        if len(workers) >= self._batch:
+            return f"a step has only {plural(self._batch, 'sample')}"
+        saved_s = choice.compute_s - self._compute_s(self._shares([*workers, idle]))
+        if saved_s <= (MEMBER - 1) * choice.compute_s:
+            one_s = show_seconds(1 / self._speed(idle))
+            return f"{idle} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
+        if idle in replace(self, steps=math.inf).choose().workers:
+            return f"the last {plural(int(self.steps), 'step')} would not repay sending it the model"
+        megabits = 8e-6 / all_to_all_byte_s(self.links, [workers[0], idle], [workers[0], idle])
+        return f"{idle} would save {show_seconds(saved_s)} of a step, and its link of {megabits:.3g} Mbit/s costs more"
+
     def _method(self, choice: Choice) -> str:
         options = choice.options
-        computing = f"a step computes for {show_seconds(choice.compute_s)}"
-        tried = list(replace(self, fixed={})._with_gradients(choice.shares))
-        if options is None:
-            wait = show_seconds(min(each.step_s for each in tried) - choice.compute_s)
-            return (
-                f"synchronisation: local steps ({LOCAL}), which need more steps for the same loss: {computing}, and"
-                f" even compressed gradients would add {wait}"
-            )
-        name = "exact gradients" if options["codec"] == "none" else f"gradients in {options['codec']}"
-        if options["late"]:
+        assert options is not None
+        name = "exact gradients" if options.get("codec") == "none" else f"gradients in {options.get('codec')}"
+        if choice.period:
+            name = f"local steps, with one bit per parameter every {plural(choice.period, 'step').removeprefix('1 ')}"
+        if options.get("late"):
             name += ", applied one step late"
         waiting = "does not wait"
         if choice.step_s > choice.compute_s:
             waiting = f"waits {show_seconds(choice.step_s - choice.compute_s)} for the network"
-        text = f"synchronisation: {name}: {computing} and {waiting}"
-        if options["codec"] == "none" and not options["late"]:
+        text = f"synchronisation: {name}: a step computes for {show_seconds(choice.compute_s)} and {waiting}"
+        if _is_exact(options):
             return text
-        exact = min(c.step_s for c in tried if c.options and c.options["codec"] == "none" and not c.options["late"])
-        return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact - choice.compute_s)}"
+        exact_s = min(self._priced(choice.shares, {**EXACT, "hops": hops}).step_s for hops in (1, 2))
+        return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact_s - choice.compute_s)}"
 
     # ------------------------------------------------------------------------------------------------------- shares
 
@@ -172,13 +219,17 @@ class Tuner:
         return {peer: self._speed(peer) for peer in self.speeds}
 
     def _subsets(self) -> list[tuple[Peer, ...]]:
-        """The k fastest members, and the k nearest to the fastest one; the largest sets first."""
+        """The k fastest members, and the k with the nearest and the widest links to the first required or else the
+        fastest one; the largest sets first."""
         fastest = sorted(self.speeds, key=lambda peer: -self._speed(peer))
-        first, *others = fastest
-        nearest = [first, *sorted(others, key=lambda peer: self.links[first][peer][0])]
+        orders = [fastest]
+        for first in dict.fromkeys([fastest[0], *sorted(self.holdings.required)[:1]]):
+            links = {peer: self.links[first][peer] for peer in fastest if peer != first}
+            orders.append([first, *sorted(links, key=lambda peer: links[peer][0])])
+            orders.append([first, *sorted(links, key=lambda peer: -min(links[peer][1], self.links[peer][first][1]))])
         count = min(len(fastest), self._batch)
         sizes = sorted({1, *range(count, 0, -math.ceil(count / SIZES))}, reverse=True)
-        return list(dict.fromkeys(tuple(sorted(order[:k])) for k in sizes for order in (fastest, nearest)))
+        return list(dict.fromkeys(tuple(sorted(order[:k])) for k in sizes for order in orders))
 
     @property
     def _batch(self) -> int:
@@ -200,45 +251,101 @@ class Tuner:
             heapq.heapreplace(queue, ((shares[peer] + 1) / speeds[peer], peer))
         return {peer: shares.get(peer, 0) for peer in self.speeds}
 
+    # --------------------------------------------------------------------------------------------------- candidates
+
+    def _with_workers(self, workers: Sequence[Peer]) -> Iterator[Choice]:
+        """Each method that the job allows, if only `workers` get samples."""
+        assert self.fixed is not None
+        required = set(self.speeds) if self.everyone else self.holdings.required
+        shares = {peer: share for peer, share in self._shares(workers).items() if share or peer in required}
+        can_stream = len(shares) > 1 and all(shares.values())
+        period = self.fixed.get("period")
+        if can_stream and (period or not self.fixed):
+            yield from (self._priced(shares, {"period": each}) for each in ([period] if period else PERIODS))
+        if period and len(workers) > 1:
+            return
+        allowed: dict[str, Iterable[Any]] = {"codec": CODECS, "hops": (1, 2), "late": (False, True)}
+        allowed |= {key: [value] for key, value in self.fixed.items()}
+        for codec, hops, late in product(allowed["codec"], allowed["hops"], allowed["late"]):
+            yield self._priced(shares, {"codec": codec, "hops": hops, "late": late})
+
+    def _with_spares(self, choice: Choice) -> Choice:
+        """`choice`, with those of the other members as spares that slow nobody."""
+        assert choice.options is not None
+        allowed_s = SPARE * choice.cost_s
+        for peer in self.speeds:
+            if peer not in choice.shares:
+                shares = {each: choice.shares.get(each, 0) for each in self.speeds if each in {*choice.shares, peer}}
+                candidate = self._priced(shares, choice.options or EXACT)
+                if candidate.cost_s <= allowed_s + FREE_S / max(1.0, self.steps):
+                    choice = candidate
+        return choice
+
     # ------------------------------------------------------------------------------------------------- the time model
 
     def _compute_s(self, shares: Mapping[Peer, int]) -> float:
         return max(share / self._speed(peer) for peer, share in shares.items())
 
-    def _unsynchronised(self, shares: Mapping[Peer, int]) -> Choice:
-        """The choice in which steps do not wait for the network."""
-        compute_s = self._compute_s(shares)
-        alone_s = self._batch / max(map(self._speed, shares))
-        cost_s = LOCAL_MARGIN * alone_s / math.sqrt(math.sqrt(alone_s / compute_s))  # sqrt has the same bits everywhere
-        return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=cost_s)
+    def _priced(self, shares: Mapping[Peer, int], options: Mapping[str, Any]) -> Choice:
+        holdings = self.holdings
+        workers = [peer for peer in shares if shares[peer]]
+        steps = max(1.0, self.steps)
+        lacking = [peer for peer in shares if peer in holdings.lacking]
+        holders = [peer for peer in shares if peer not in lacking]
+        averaging_s = 3 * self.step_bytes("none") * all_to_all_byte_s(self.links, holders, holders)
+        setup_s = averaging_s if holdings.diverged else 0.0
+        waiting_s = waiting_steps = 0.0  # while the others train, until a snapshot has arrived
+        if period := options.get("period"):
+            step_s = self._streaming_step_s(shares, period)
+            setup_s = 0.0 if holdings.streaming else setup_s
+            if behind := [peer for peer in lacking if peer not in holdings.caught_up]:
+                meanwhile_s = self._batch / sum(map(self._speed, holders))
+                waiting_steps = min(steps, self.sending_s(self.step_bytes(SNAPSHOT_CODEC), behind) / meanwhile_s)
+                waiting_s = waiting_steps * meanwhile_s
+            horizon = steps + self.done if holdings.streaming and not lacking else steps - waiting_steps
+        else:
+            step_s = self._gradient_step_s(shares, options)
+            vectors = 3 if options["codec"] == "none" else 2
+            setup_s += self.sending_s(vectors * self.step_bytes("none"), lacking)
+            horizon = steps
+        factor = steps_per_exact_step(options, members=len(workers), steps=horizon)
+        cost_s = step_s * factor * (1 + (MEMBER - 1) * len(workers)) * (1 - waiting_steps / steps)
+        cost_s += (waiting_s + max(0.0, setup_s - FREE_S)) / steps
+        return Choice(
+            shares=shares,
+            options=options,
+            compute_s=self._compute_s(shares),
+            step_s=step_s,
+            cost_s=cost_s,
+            progress=1 / factor,
+            setup_s=setup_s,
+        )
 
-    def _with_gradients(self, shares: Mapping[Peer, int]) -> Iterator[Choice]:
-        """Each way to sum gradients that the job allows."""
-        assert self.fixed is not None
+    def _streaming_step_s(self, shares: Mapping[Peer, int], period: int) -> float:
+        peers = list(shares)
+        direct = DirectAllReduce.measured(self.links, peers)
+        nbytes = self.step_bytes(SIGNS.name) / period
+        busy_s = nbytes * direct.hop_byte_s / LINK_LOAD
+        slowed_s = self._compute_s(shares) + self._handling_s(peers, nbytes, 1)
+        return max(slowed_s, busy_s, (direct.hop_latency_s + busy_s) / OVERLAP)
+
+    def _gradient_step_s(self, shares: Mapping[Peer, int], options: Mapping[str, Any]) -> float:
         peers = [peer for peer in shares if shares[peer]]
         spares = [peer for peer in shares if not shares[peer]]
-        compute_s = self._compute_s(shares)
-        direct = DirectAllReduce.measured(self.links, peers)
-        to_spares_s = all_to_all_byte_s(self.links, peers, spares)
+        hops = options["hops"]
+        late = options["late"]
+        all_reduce = replace(DirectAllReduce.measured(self.links, peers), hops=hops)
         last_pass_s = min(((shares[peer] - 1) % self.micro + 1) / self._speed(peer) for peer in peers)
-        allowed: dict[str, Iterable[Any]] = {"codec": CODECS, "hops": (1, 2), "late": (False, True)}
-        allowed |= {key: [value] for key, value in self.fixed.items()}
-        for codec, hops, late in product(allowed["codec"], allowed["hops"], allowed["late"]):
-            all_reduce = replace(direct, hops=hops)
-            byte_s = all_reduce.sending_s(1.0)
-            sizes = self._block_bytes(codec)
-            transfers = sorted(self._transfers(sizes, len(peers), late=late), key=lambda each: each[0])[::-1]
-            queued = accumulate(nbytes for _, nbytes in transfers)  # a bucket, and all that become ready after it
-            hidden = ((1 - ready) * last_pass_s for ready, _ in transfers)
-            exposed_s = max(0.0, *(nbytes * byte_s - early for nbytes, early in zip(queued, hidden, strict=True)))
-            sum_s = all_reduce.latency_s + exposed_s
-            busy_s = sum(sizes) * (byte_s + to_spares_s / all_reduce.chunks)
-            slowed_s = compute_s + self._handling_s(peers, sum(sizes), hops)
-            step_s = max(slowed_s, sum_s, busy_s) if late else max(slowed_s + sum_s, busy_s)
-            steps = steps_per_exact_step(codec, late=late) * (1 + (MEMBER - 1) * len(peers))
-            options = {"codec": codec, "hops": hops, "late": late}
-            cost_s = step_s * steps + self.leaving_s
-            yield Choice(shares=shares, options=options, compute_s=compute_s, step_s=step_s, cost_s=cost_s)
+        byte_s = all_reduce.sending_s(1.0)
+        sizes = self._block_bytes(options["codec"])
+        transfers = sorted(self._transfers(sizes, len(peers), late=late), key=lambda each: each[0])[::-1]
+        queued = accumulate(nbytes for _, nbytes in transfers)  # a bucket, and all that become ready after it
+        hidden = ((1 - ready) * last_pass_s for ready, _ in transfers)
+        exposed_s = max(0.0, *(nbytes * byte_s - early for nbytes, early in zip(queued, hidden, strict=True)))
+        sum_s = all_reduce.latency_s + exposed_s
+        busy_s = sum(sizes) * (byte_s + all_to_all_byte_s(self.links, peers, spares) / all_reduce.chunks)
+        slowed_s = self._compute_s(shares) + self._handling_s(peers, sum(sizes), hops)
+        return max(slowed_s, sum_s, busy_s) if late else max(slowed_s + sum_s, busy_s)
 
     def _transfers(self, sizes: Sequence[int], contributors: int, *, late: bool) -> Iterator[tuple[float, int]]:
         """When in the last pass each part of the gradient is ready, and its bytes."""
@@ -249,7 +356,7 @@ class Tuner:
                 yield spec.head.ready, nbytes
                 yield spec.ready, lookup_bytes(spec)
 
-    def _handling_s(self, peers: Sequence[Peer], nbytes: int, hops: int) -> float:
+    def _handling_s(self, peers: Sequence[Peer], nbytes: float, hops: int) -> float:
         """The computing time that a sum of `nbytes` takes from its members."""
         others = len(peers) - 1
         each_way = nbytes * others * (1 if hops == 1 else 2 / len(peers))
@@ -265,14 +372,26 @@ class Tuner:
         return self._sizes[codec]
 
 
+def _is_exact(options: Mapping[str, Any]) -> bool:
+    return options.get("codec") == "none" and not options["late"]
+
+
+def _rank(choice: Choice) -> float:
+    """Its cost, with the margin in favour of more exact methods."""
+    if choice.period:
+        return LOCAL_MARGIN * choice.cost_s
+    return choice.cost_s if _is_exact(choice.options or EXACT) else LOSSY_MARGIN * choice.cost_s
+
+
 def is_adaptive(job: Job) -> bool:
     """Whether an elastic run of `job` chooses its own synchronisation."""
     return job.mixing.name == ADAPTIVE and not job.mixing.group
 
 
-def planned(plan: Plan, choice: Choice, *, adaptive: bool) -> Plan:
-    """`plan`, which is of the present members, with the shares and, if `adaptive`, the mixing of `choice`."""
+def planned(plan: Plan, choice: Choice) -> Plan:
+    """`plan`, which is of the members of `choice`, with its shares and options."""
     routes = tuple(replace(route, share=choice.shares[route.name]) for route in plan.routes)
-    mixing = LOCAL if choice.options is None else {"name": ADAPTIVE, **choice.options}
-    sync = tuple(replace(each, mixing=mixing) for each in plan.sync) if adaptive else plan.sync
+    sync = plan.sync
+    if choice.options is not None:
+        sync = tuple(replace(each, mixing={"name": ADAPTIVE, **choice.options}) for each in sync)
     return replace(plan, routes=routes, sync=sync, prediction=None)

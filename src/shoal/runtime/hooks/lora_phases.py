@@ -75,18 +75,11 @@ class AlternatingFactors(LoopHook):
         await world.run(partial(block.step, mean, 0.0), work)
 
 
-def freeze_a(job: Job, parts: Parts, *, rests: bool) -> None:
-    """Freeze A during the local steps of an adaptive run. A then stays equal everywhere without averaging barriers."""
-    if parts.loaded is not None and job.model.adapt.name != "none" and job.model.adapt.average == "alternate":
-        for parameter in factors(parts.loaded.model)["A"]:
-            parameter.requires_grad_(not rests)
-
-
 def phases_of(job: Job, plan: Plan, parts: Parts, *, adaptive: bool) -> Phases | None:
     """The job's LoRA phases; None without alternating LoRA, or if replicas are equal after every step.
 
     Args:
-        adaptive: the run chooses its own synchronisation, and uses `freeze_a` instead.
+        adaptive: the run chooses its own synchronisation, whose rounds are short enough to train both factors.
 
     Raises:
         UserError: devices hold parts of the model.

@@ -229,7 +229,7 @@ class MeanModel(MeanValues):
 
     def adopt(self) -> None:
         """Replace the trained model's parameters and buffers with their mean. Call it inside a computation."""
-        if self.average_parameters:
+        if self.average_parameters or self._known:
             for block in self._blocks:
                 values = torch.empty_like(block.x)
                 for name, piece in block.pieces(values):

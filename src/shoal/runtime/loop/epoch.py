@@ -165,6 +165,7 @@ class Epoch:
         idle: the run has finished, and all these members have evaluated and saved its model.
         baseline: evaluate the pretrained model before the first step.
         baseline_from: the batches of that evaluation which a member has done already.
+        progress: the fraction of an exact step's progress that each step is expected to make.
         note: shown to the user when the epoch begins.
         fields: added to the report that announces the epoch.
     """
@@ -179,5 +180,6 @@ class Epoch:
     baseline_from: int = 0
     saves_last: bool = False
     idle: bool = False
+    progress: float = 1.0
     note: str = ""
     fields: Mapping[str, Any] = field(default_factory=dict[str, Any])

@@ -201,6 +201,8 @@ class Training:
             await self.parts.trainer.complete(done)
         await self.parts.mixing.leave()
         self._evaluator.mean_is_fresh = False
+        if self.parts.mixing.traits.agreed and not self.history.finished:
+            self.history.evaluated = -1  # the last deltas have only now been applied
         if stopped:
             self.tell(Report(kind="stopping", fields={"step": done}))
         elif self.parts.loaded is not None:
@@ -223,18 +225,25 @@ class Training:
         return separate and not self._membership.reshards and self.parts.trainer.holds_whole_model
 
     async def _finish(self, done: int) -> None:
-        """Give members with separate folders one final model."""
+        """Give all members one final model, if their shards would not."""
         history = self.history
-        if not self._keeps_own_result:
-            return
-        if not history.finished and len(self.peers) > 1 and self._replicas_differ():
+        if not history.finished and self._shards_differ_from_model():
             mean = self._evaluator.mean
             if mean is None or not self._evaluator.mean_is_fresh:
                 mean = await self._evaluator.refreshed_mean(done)
             await self.world.run(mean.adopt, Work("mean", lane="update"))
+            history.saved = -1
+        if not self._keeps_own_result:
+            return
         history.finished = True
         history.attendance.add_results(done, self.peers)
         history.saved = -1  # an earlier checkpoint of this step is out of date
+
+    def _shards_differ_from_model(self) -> bool:
+        """Whether the mean of the shards on this disk would not be the run's model."""
+        if self.parts.mixing.traits.agreed:
+            return True
+        return self._keeps_own_result and len(self.peers) > 1 and self._replicas_differ()
 
     def _replicas_differ(self) -> bool:
         """Whether the members' parameters or buffers may differ, although their mean is the run's model."""
@@ -304,7 +313,8 @@ class Training:
             self._report(done)
             if loaded is not None:
                 self._warn_unfrozen(done, loaded.model)
-        if loaded is not None and not (run.keep_best and done == run.steps):  # only `end` has the final model
+        is_left_to_end = done == run.steps and (run.keep_best or self.parts.mixing.traits.agreed)
+        if loaded is not None and not is_left_to_end:  # only `end` has the final model
             await self._evaluate_and_save(done)
         self.history.reported_step = done
 
@@ -322,8 +332,7 @@ class Training:
     def _evaluated_model(self) -> nn.Module | None:
         """The mean model, if the shards on this disk would not give it."""
         mean = self._evaluator.mean
-        differs = self._keeps_own_result and len(self.peers) > 1 and self._replicas_differ()
-        return mean.copy if differs and mean is not None else None
+        return mean.copy if mean is not None and self._shards_differ_from_model() else None
 
     async def _retry_save(self, saver: Saver, done: int) -> None:
         """Retry the final checkpoint; the failed attempt has freed disk space."""
@@ -403,7 +412,7 @@ class Training:
                 if shares and self.parts.trainer.pipeline.generates:
                     shares["alone_s"] = None  # a larger batch decodes faster per token, by an unknown factor
                 world.event("contributions", step=done, own_flops=since.flops, **shares)
-                fields |= shares
+                fields |= shares | {"progress": self._epoch.progress}
             if (local := self.run_options.local_workers) is not None:
                 local_rows = [row for peer, row in zip(peers, rows, strict=True) if peer in local]
                 fields["local_sent_bytes"] = int(sum(row[2] for row in local_rows))

@@ -87,7 +87,7 @@ class Evaluator:
         examples = counter.take_examples()
         apart = self._distance
         unlike = mean.unlike
-        agrees = agrees and self._global_model is None  # distances from the global model are private
+        agrees = agrees and self._known_model() is None  # distances from it are private, or no sign of drift
 
         def then(rows: list[list[float]]) -> None:
             losses, weights, distances, norms, *predictions = zip(*rows, strict=True)
@@ -173,15 +173,21 @@ class Evaluator:
                 copies=None if offload is None else offload.copies(self.parts.loaded.model),
                 in_place=traits.replicas_equal and not traits.asynchronous,
                 begun=self._initial_sizes,
-                average_parameters=averages and not traits.replicas_equal,
+                average_parameters=averages and not traits.replicas_equal and not traits.agreed,
                 average_buffers=averages,
-                known=self._global_model,
+                known=self._known_model(),
                 replicas=self.parts.replicas,
                 idle=[peer for peer in self.parts.replicas if self._epoch.plan.route_of(peer).share == 0],
             )
         self._distance = await self.mean.refresh(done)
         self.mean_is_fresh = True
         return self.mean
+
+    def _known_model(self) -> Callable[[Block], Tensor] | None:
+        """Gives a copy of a bucket's values in the run's model, if every worker has them."""
+        if key := self.parts.mixing.traits.agreed:
+            return lambda block: block.mixing_state.get(key, block.x).detach().to(block.x.dtype, copy=True)
+        return self._global_model
 
 
 async def _evaluate(

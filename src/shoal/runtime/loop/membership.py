@@ -101,7 +101,7 @@ class Membership(ABC):
         """Agrees on stops and checkpoints during `epoch`."""
         run_options = self._run_options
         if before is not None:
-            return before.successor(forget=self._world.open)
+            return before.successor(epoch.world, forget=self._world.open)
         by_clock = run_options.folder is not None and epoch.parts.loaded is not None and run_options.saves is None
         every = (self._job.run.checkpoint_interval or math.inf) if by_clock else math.inf
         return Stopping(
@@ -131,6 +131,10 @@ class Membership(ABC):
     def serves(self) -> bool:
         """Whether the peers answer prompts after the last step."""
         return self._run_options.serve
+
+    async def admits_standby(self) -> bool:
+        """After the last checkpoint, whether a further epoch has begun to give the model to members that lack it."""
+        return False
 
     def stays(self) -> bool:
         """Whether this worker stays after the others have finished, to give the model to members that come late."""

@@ -222,7 +222,7 @@ class Run:
                     await self._chat.answer_all(training.parts.trainer.pipeline, history.done)
             await training.advance()
         await training.end()
-        if not await self._serve(training):
+        if await self._membership.admits_standby() or not await self._serve(training):
             await training.release()
             await self._membership.leave(training.parts, over=False)
             return False
@@ -230,21 +230,21 @@ class Run:
         if not stays:
             self._outcome = await self._close()
         if history.finished:
-            await self._learn_results()
+            await self._learn_results(training)
         await training.release()
         await self._membership.leave(training.parts, over=True)
         if (logs := self._run_options.logs) is not None and not self._job.data.private:  # they have every loss
-            await send_logs(self._world, logs)
+            await send_logs(self._world if self._membership.reshards else training.world, logs)
             await receive_logs(self._world, logs, training.peers, self._tell_waiting)
         return not stays or await self._stay(training)
 
-    async def _learn_results(self) -> None:
+    async def _learn_results(self, training: Training) -> None:
         """Count another member as having the final model only once it says so."""
         world = self._world
         history = self._history
         history.attendance.add_results(history.done, (), unsaved={*world.peers} - {world.me})
         await exchange_results(
-            world,
+            training.world,
             saved=not history.save_problem,
             on_saved=lambda peer: history.attendance.add_results(history.done, [peer]),
             on_wait=self._tell_waiting,

@@ -125,14 +125,14 @@ class Stopping:
                         await self._world.send(peer, Tag(WHEN), _number(OVER, OVER))
         self._others = ()
 
-    def successor(self, *, forget: bool = False) -> Stopping:
-        """A successor for the world's current peers, once this instance has finished.
+    def successor(self, world: World, *, forget: bool = False) -> Stopping:
+        """A successor for the current peers of `world`, once this instance has finished.
 
         Args:
             forget: discard earlier agreements, which not all current peers know. Requests are then repeated.
         """
         last, saves = self._given if forget else (self.last_step, self._saves)
-        new = Stopping(self._world, self._should_stop, last, save_every=self._every, saves=saves)
+        new = Stopping(world, self._should_stop, last, save_every=self._every, saves=saves)
         new._due = self._due
         if not forget:
             new._asked = self._asked

@@ -18,6 +18,7 @@ from shoal.core.world import Key, Peer, Task, Work, World
 from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, Traits, mixing_of
+from shoal.mixing._deltas import lr_factor
 from shoal.mixing._protocol import EarlyHead
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
@@ -30,6 +31,8 @@ from shoal.utils.tensors import fill
 
 FETCHING = 0.02
 """A worker logs data loading that takes more than this fraction of a step's compute time."""
+ADAPTIVE_OPTIMIZERS = ("adam", "adamw", "accum-adam", "accum-adamw", "muon")
+"""Those that normalise the gradient, and so its noise."""
 
 
 class StepHook:
@@ -189,6 +192,9 @@ class Trainer:
 
         @cache
         def length(traits: Traits) -> float:
+            if traits.corrects_lr:
+                is_adaptive = self.pipeline.job.optimizer.name in ADAPTIVE_OPTIMIZERS
+                return lr_factor(self.shares[self.pipeline.route.name], sum(self.shares.values())) if is_adaptive else 1
             return 1.0 if weighed else step_length(traits, self.shares, self.pipeline.route.name, self.plan.island)
 
         for stage in self.pipeline.stages.values():

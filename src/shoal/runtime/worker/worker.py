@@ -6,7 +6,7 @@ them only as `Membership`, `Executor`, `LoopHook` and `StepHook`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 from shoal.cluster import Cluster
@@ -19,6 +19,7 @@ from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated
 from shoal.runtime.elastic.elastic_pipeline import Pool, is_pooled
 from shoal.runtime.elastic.group import Group
+from shoal.runtime.elastic.link_monitor import LinkMonitor
 from shoal.runtime.elastic.pace import SpeedMonitor
 from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
 from shoal.runtime.elastic.replicas import Replicas
@@ -99,12 +100,12 @@ async def work(
     """
     pooled = world.open and is_pooled(job)
     refuse_unfederated_plan(job, plan, pooled=pooled)
-    pace = SpeedMonitor(world, job.run.steps) if world.open and not pooled else None
+    monitors = (SpeedMonitor(world, job.run.steps), LinkMonitor(world)) if world.open and not pooled else None
     history = History(reported_at=world.now())
     float16 = None if pooled else own_float16.Float16State(tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
     run_options = RunOptions(
-        executor=partial(select_executor, pace=pace, float16=float16, scoring=scoring),
+        executor=partial(select_executor, monitors=monitors or (), float16=float16, scoring=scoring),
         folder=folder,
         resume=resume,
         tell=tell,
@@ -124,20 +125,25 @@ async def work(
         drops_steps=drops_steps,
     )
     if scoring is None:
-        return await _run(world, job, plan, run_options, history, pace)
+        return await _run(world, job, plan, run_options, history, monitors)
     supervision = Supervision(job, scoring, run_options)
-    return await supervision.outcome_of(_run(world, job, plan, supervision.run_options, history, pace))
+    return await supervision.outcome_of(_run(world, job, plan, supervision.run_options, history, monitors))
 
 
 async def _run(
-    world: World, job: Job, plan: Plan, run_options: RunOptions, history: History, pace: SpeedMonitor | None
+    world: World,
+    job: Job,
+    plan: Plan,
+    run_options: RunOptions,
+    history: History,
+    monitors: tuple[SpeedMonitor, LinkMonitor] | None,
 ) -> Outcome:
     membership: Membership
     if world.open and is_pooled(job):
         membership = Pool(world, job, plan, run_options, history)
-    elif pace is not None:
+    elif monitors is not None:
         group = Group if plan.experts is None else ExpertGroup
-        membership = Replicas(world, job, plan, run_options, history, group(world, job, plan, run_options, pace))
+        membership = Replicas(world, job, plan, run_options, history, group(world, job, plan, run_options, *monitors))
     else:
         membership = Fixed(world, job, plan, run_options, history)
     return await Run(world, job, run_options, history, membership, _loop_hooks).go()
@@ -153,12 +159,12 @@ def select_executor(
     job: Job,
     plan: Plan,
     *,
-    pace: SpeedMonitor | None = None,
+    monitors: Sequence[StepHook] = (),
     float16: own_float16.Float16State | None = None,
     scoring: Scoring | None = None,
 ) -> Executor:
-    """The executor of `plan`, with the job's step hooks. `pace` and `float16` are those of a member that holds the
-    whole model."""
+    """The executor of `plan`, with the job's step hooks. `monitors` and `float16` are those of a member that holds
+    the whole model."""
     traits = [traits_of(registry.split(sync.mixing)[0], mixing_options(job, sync)) for sync in plan.sync]
     if plan.flows:
         kind = FlowExecutor
@@ -172,14 +178,12 @@ def select_executor(
         kind = partial(own_float16.Float16Executor, state=float16)
     else:
         kind = Executor
-    return kind(world, job, plan, partial(_step_hooks, pace=pace, scoring=scoring), with_transfer_order)
+    return kind(world, job, plan, partial(_step_hooks, monitors=monitors, scoring=scoring), with_transfer_order)
 
 
-def _step_hooks(trainer: Trainer, *, pace: SpeedMonitor | None, scoring: Scoring | None) -> list[StepHook]:
+def _step_hooks(trainer: Trainer, *, monitors: Sequence[StepHook], scoring: Scoring | None) -> list[StepHook]:
     job = trainer.pipeline.job
-    hooks: list[StepHook] = []
-    if pace is not None:
-        hooks.append(pace)
+    hooks = list(monitors)
     if trainer.pipeline.generates and job.grpo.rewards:
         hooks.append(Rollouts(trainer, scoring or Scoring(trainer.world, job)))
     elif trainer.pipeline.generates:

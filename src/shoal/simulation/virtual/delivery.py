@@ -144,6 +144,11 @@ class Delivery:
                 self._arrive(transfer)
         return cut
 
+    def withdraw(self, transfer: Transfer) -> None:
+        """Drop `transfer` if a real connection would still have it in its queue, behind an earlier one."""
+        numbers = [number for number, each in transfer.source.underway.items() if each.target is transfer.target]
+        self.break_off(number for number in numbers[1:] if self._transfers[number] is transfer)
+
     def cut_off(self, address: Address) -> list[Transfer]:
         """Drop all transfers from and to the crashed `address`, and return the incoming ones."""
         address.gone = True

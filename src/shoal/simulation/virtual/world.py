@@ -112,7 +112,12 @@ class VirtualWorld(PeerWorld):
         message = Message(self.me, tag, Payload(copies, body.nbytes, body.codec), self._mark(to))
         transfer = Transfer(self._address, target, message, lent, self._loop.create_future())
         self._shared.post.send(transfer)
-        await transfer.done
+        try:
+            await transfer.done
+        except asyncio.CancelledError:
+            if self.open:
+                self._shared.post.withdraw(transfer)
+            raise
 
     def note(self, to: Peer, text: str) -> None:
         """Send a message of the membership protocol."""

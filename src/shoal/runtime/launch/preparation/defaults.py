@@ -13,9 +13,9 @@ from shoal.job import AUTO, Job
 from shoal.planners.planning import DoesNotFit, Fitted
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
-from shoal.runtime.elastic.tuning import ADAPTIVE, LOCAL
+from shoal.runtime.elastic.tuning import ADAPTIVE
 
-MIXINGS = {"data-parallel": ADAPTIVE, "experts": LOCAL}
+MIXINGS = {"data-parallel": ADAPTIVE, "experts": "decoupled-diloco"}
 """Planner → synchronisation algorithm. Pipeline replicas sum exact gradients, as in a fixed-membership run."""
 POOLING = "op-fence"
 """The planner for a model that the host cannot hold. It weighs pipelines against replicas."""
@@ -26,7 +26,7 @@ BUCKETS = [128 << 10] * 4 + [512 << 10] * 4 + [1 << 20] * 24 + [4 << 20]
 bucket's transfer cannot overlap with it."""
 POLICIES: dict[str | None, tuple[dict[str, Any], str]] = {
     "lossless": ({"codec": "none", "late": False}, "exact gradients, in one or two hops as the measured links suggest"),
-    "fastest": ({}, "chosen from the measured links and speeds whenever the members change"),
+    "fastest": ({}, "chosen from the measured links and speeds whenever they change"),
 }
 """``mixing.policy`` → the options of `ADAPTIVE` that it fixes, and its ``mixing.reason``."""
 

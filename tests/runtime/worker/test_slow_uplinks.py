@@ -1,0 +1,245 @@
+"""An elastic run on links that are slow for its devices: streamed deltas, catching up, standby, and changing links."""
+
+from dataclasses import replace
+from itertools import pairwise, permutations
+from random import Random
+
+import pytest
+
+from runtime.worker.hosted import Members
+from runtime.worker.test_adaptive import ALONE_S, FAST, PLANS, RUN, homes, storm, train
+from runtime.worlds.clusters import flat
+from shoal.core.loading import digest_of
+from shoal.mixing._deltas import AGREED, StreamedDeltas
+from shoal.planners import planning
+from shoal.runtime.elastic.replicas import LEFT_OUT
+from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition, Strain
+from soak import some
+
+pytestmark = pytest.mark.system
+
+A, B, C = "p0000", "p0001", "p0002"
+WIDER = "model.args.width=256"
+PARAMETERS = 983_296
+STEP_S = 0.83
+"""Timing simulations have about the proportions of an RTX 4090 with an 8B model, whose uplink carries 0.2 bits."""
+
+
+def cards(n, bits):
+    """With links that carry so many bits per parameter while two members take a step."""
+    bandwidth = bits * PARAMETERS / 8 / (STEP_S / 2)
+    return flat(n, latency=0.02, bandwidth=bandwidth, flops=6 * PARAMETERS * 192 / STEP_S, memory_bandwidth=1e11)
+
+
+def dropped(bits, factor, *, at, seconds=1e9):
+    return slowdown(2, at=at, bandwidth=cards(2, bits).link(A, B).bandwidth_bytes_per_s / factor, seconds=seconds)
+
+
+def slowdown(n, *, at, bandwidth, seconds=1e9):
+    links = frozenset(permutations(homes(n, FAST).peers, 2))
+    return Strain(links=links, at=at, seconds=seconds, bandwidth=bandwidth)
+
+
+def sent_bytes(played, *kinds):
+    spans = played.simulation.traces[A].spans
+    return sum(span.args["bytes"] for span in spans if span.lane == "send" and (span.name in kinds or not kinds))
+
+
+def periods(played):
+    return [choice["mixing"].get("period") for choice in played.choices]
+
+
+@pytest.fixture(scope="module")
+def long_job(make_job):
+    return make_job(*RUN, WIDER, "run.steps=100", "run.log_every=10")
+
+
+@pytest.fixture(scope="module")
+def alone_s(long_job):
+    seconds = train(long_job, cards(1, 1.0), numeric=False).seconds
+    assert seconds == pytest.approx(100 * STEP_S, rel=0.05)
+    return seconds
+
+
+@pytest.mark.parametrize(("bits", "period"), [(2.0, 1), (0.2, 6), (0.1, 12)])
+def test_the_period_is_the_shortest_that_the_link_carries(long_job, alone_s, bits, period):
+    played = train(long_job, cards(2, bits), numeric=False)
+    assert periods(played)[0] == period
+    assert alone_s / played.seconds > 1.8
+
+
+def test_the_host_works_alone_behind_a_useless_link_and_says_why(long_job, alone_s):
+    played = train(long_job, cards(2, 0.01), numeric=False)
+    assert played.choices[0]["standby"] == (B,)
+    assert "Mbit/s costs more" in played.reports("note")[0]["text"]
+    assert played.outcomes[B].stopped
+    assert played.seconds < alone_s / 0.95
+
+
+@pytest.mark.parametrize(("bits", "at_end"), [(5000.0, "gradients"), (60.0, "deltas"), (8.0, "deltas"), (0.2, "alone")])
+def test_a_link_that_drops_fiftyfold_costs_less_than_one_machine_would(long_job, alone_s, bits, at_end):
+    played = train(long_job, cards(2, bits), dropped(bits, 50, at=10.0), numeric=False)
+    last = played.choices[-1]
+    method = "alone" if last["standby"] else "deltas" if "period" in last["mixing"] else "gradients"
+    assert method == at_end
+    assert played.seconds < alone_s / (0.95 if at_end == "alone" else 1.5)
+
+
+def test_a_link_that_is_a_few_times_slower_gets_a_longer_period_within_a_few_steps(long_job):
+    played = train(long_job, cards(2, 1.3), dropped(1.3, 3, at=5.0), numeric=False)
+    assert periods(played) == [1, 3]
+    assert played.choices[1]["step"] < 20
+
+
+def test_a_friend_on_standby_trains_again_when_its_link_recovers(make_job):
+    job = make_job(*RUN, WIDER, "run.steps=600", "run.log_every=100")
+    played = train(job, cards(2, 0.4), dropped(0.4, 50, at=10.0, seconds=60.0), numeric=False)
+    assert [choice["standby"] for choice in played.choices] == [(), (B,), (B,), ()]
+    assert periods(played)[-1] == periods(played)[0]
+
+
+def test_a_friend_on_standby_trains_again_when_its_device_recovers(make_job):
+    job = make_job(*RUN, WIDER, "run.steps=200", "run.log_every=10")
+    played = train(job, cards(2, 1.3), slow=(B, 10.0, 40.0), numeric=False)
+    assert 0 in [choice["shares"].get(B, 0) for choice in played.choices]
+    assert played.choices[-1]["shares"] == {A: 6, B: 6}
+
+
+def test_a_member_that_only_pauses_is_not_taken_for_a_slow_link(long_job):
+    played = train(long_job, cards(2, 2.0), Freeze(B, 10.0, 0.4), slow=(B, 20.0, 21.0), numeric=False)
+    assert not any(event.kind == "link-stalled" for event in played.simulation.traces[A].events)
+    assert {choice["standby"] for choice in played.choices} == {()}
+
+
+def test_the_host_computes_throughout_a_join(long_job, alone_s):
+    played = train(long_job, cards(2, 0.5), Arrive(B, 10.0), first=1, numeric=False)
+    assert [(choice["shares"], choice["standby"]) for choice in played.choices] == [
+        ({A: 12}, ()),
+        ({A: 12}, (B,)),
+        ({A: 6, B: 6}, ()),
+    ]
+    assert played.choices[2]["step"] - played.choices[1]["step"] >= 7
+    assert max(after - before for before, after in pairwise(played.ends)) < 2.5 * STEP_S
+    assert sent_bytes(played, "snapshot", "state") < 1.1 * PARAMETERS
+
+
+SLOW = (0.02, 2e4)
+"""For the narrow model: its snapshot takes about two steps, and exact gradients take seven."""
+STEPS = 40
+
+
+@pytest.fixture(scope="module")
+def job(make_job):
+    return make_job(*RUN, f"run.steps={STEPS}", "run.eval_every=10", "run.keep_best=true")
+
+
+@pytest.fixture(scope="module")
+def loss_alone(job):
+    return train(job, homes(1, FAST)).stayed[0].eval_loss
+
+
+@pytest.mark.quick
+def test_evaluations_and_the_final_model_need_no_traffic(job, loss_alone):
+    played = train(job, homes(2, SLOW))
+    assert periods(played) == [1]
+    assert sent_bytes(played, "deltas") > 0.9 * sent_bytes(played)
+    assert played.stayed[0].digest == played.stayed[1].digest
+    assert played.stayed[0].eval_loss < 1.01 * loss_alone
+    assert [fields["step"] for fields in played.reports("eval")] == [10, 20, 30, 40]
+    assert 0.8 < played.reports("step")[-1]["progress"] < 1
+
+
+def test_a_joiner_that_has_caught_up_does_not_set_the_model_back(job, loss_alone):
+    played = train(job, homes(2, SLOW), Arrive(B, 10 * ALONE_S), first=1)
+    assert [choice["standby"] for choice in played.choices] == [(), (B,), ()]
+    assert played.stayed[0].digest == played.stayed[1].digest
+    assert played.stayed[0].eval_loss < 1.01 * loss_alone
+
+
+def test_members_that_were_cut_off_do_not_wait_to_merge(job):
+    played = train(job, homes(2, (0.02, 1e4)), Partition(((B,),), 1.0, 2.0))
+    assert periods(played)[-1] == 1
+    assert played.reports("members")[0]["left"] == [B]
+    assert not sent_bytes(played, "state")
+    assert played.stayed[0].digest == played.stayed[1].digest
+
+
+@pytest.fixture
+def agreed_digests(monkeypatch):
+    """(membership, step) → the digests of the agreed weights at each member."""
+    digests = {}
+    end = StreamedDeltas.end
+
+    async def recording(self, t):
+        await end(self, t)
+        agreed = [piece for block in self.blocks for _, piece in block.pieces(block.mixing_state[AGREED])]
+        digests.setdefault((self.world.members, t), set()).add(digest_of(agreed))
+
+    monkeypatch.setattr(StreamedDeltas, "end", recording)
+    return digests
+
+
+def hosted(job, root, cluster):
+    model = repr(job.model)
+    if model not in PLANS:
+        PLANS[model] = planning.plan(job, homes(1, FAST))
+    return Members(job, replace(PLANS[model], sync=(replace(PLANS[model].sync[0], mixing="adaptive"),)), cluster, root)
+
+
+@pytest.mark.parametrize("seed", some(range(80), 5))
+def test_members_agree_on_the_model_after_any_fault(job, loss_alone, tmp_path, agreed_digests, seed):
+    random = Random(seed)
+    seconds = STEPS * ALONE_S / 2
+    n, first, faults = storm(seed, seconds)
+    if seed % 3 == 1:
+        faults.append(Partition(((random.choice((A, B)),),), random.uniform(0.5, 2.0), random.uniform(0.2, 1.0)))
+    if seed % 3 == 2:
+        faults.append(slowdown(n, at=random.uniform(1.0, seconds), bandwidth=2e3, seconds=random.uniform(2.0, 8.0)))
+    members = hosted(job, tmp_path, homes(n, (0.02, 3e4)))
+    session = members.run(members.cluster.peers[:first], *faults)
+    finished = [peer for peer, outcome in session.outcomes.items() if not outcome.stopped]
+    assert A in finished
+    assert agreed_digests
+    assert all(len(digests) == 1 for digests in agreed_digests.values())
+    members.check_exports(finished)
+    assert session.outcomes[A].eval_loss < 1.05 * loss_alone
+
+
+def test_survivors_return_to_the_last_round_that_all_have(job, agreed_digests, monkeypatch):
+    """The last messages of the member that fails reach only one of the others."""
+    undone = []
+    undo = StreamedDeltas.undo
+    monkeypatch.setattr(StreamedDeltas, "undo", lambda self, rounds: undone.append(rounds) or undo(self, rounds))
+    stall = Strain(links=frozenset({(C, B)}), at=1.0, seconds=9.0, bandwidth=1.0)
+    played = train(job, homes(3, (0.02, 4e4)), stall, Crash(C, at=1.8))
+    assert undone
+    assert not sent_bytes(played, "state", "snapshot")
+    assert all(len(digests) == 1 for digests in agreed_digests.values())
+    assert played.outcomes[A].digest == played.outcomes[B].digest
+
+
+def test_members_resume_their_deltas_without_a_transfer(job, loss_alone, tmp_path):
+    members = hosted(job.with_values({"run.checkpoint_every": 15}), tmp_path, homes(2, SLOW))
+    assert not members.run((A, B), Crash(A, step=18), Crash(B, step=18)).outcomes
+    session = members.run((A, B))
+    assert session.fields(A, "start")[0]["first_step"] == 15
+    assert session.ended_at[A] < 0.7 * (STEPS - 15) * ALONE_S
+    assert session.outcomes[A].eval_loss < 1.02 * loss_alone
+    members.check_exports((A, B))
+
+
+def test_a_member_that_comes_too_late_to_help_gets_the_final_model_after_the_host_has_saved_it(job, tmp_path):
+    members = hosted(job, tmp_path, homes(2, (0.02, 5e3)))
+    session = members.run((A,), Arrive(B, (STEPS - 6) * ALONE_S))
+    assert "would not repay" in session.fields(B, "note")[0]["text"]
+    kinds = [(peer, report.kind) for peer, report in session.reports if report.fields.get("step") == STEPS]
+    assert kinds.index((A, "checkpoint")) < kinds.index((B, "checkpoint"))
+    members.check_exports((A, B))
+
+
+def test_a_member_that_cannot_be_given_the_final_model_is_told_how_to_get_it(job, tmp_path):
+    members = hosted(job, tmp_path, homes(2, (0.02, 150.0)))
+    session = members.run((A, B))
+    assert session.outcomes[A].missing == (B,)
+    assert session.fields(B, "note")[-1]["text"] == LEFT_OUT
+    assert session.fields(B, "step")[-1]["step"] == STEPS
