@@ -18,14 +18,16 @@ SIZES = [int(np.prod(shape)) for shape in SHAPES.values()]
 USED = np.concatenate([np.arange(PADDED) < size for size in SIZES])
 
 
-def with_samples(samples):
+def with_samples(samples, machines):
     def make(context):
-        return adaptive.strategy(replace(context, batch=samples[context.world.peers.index(context.world.me)]))
+        peers = context.world.peers
+        own = samples[peers.index(context.world.me)]
+        return adaptive.strategy(replace(context, batch=own, machines=dict(zip(peers, machines, strict=True))))
 
     return make
 
 
-def expected_parameters(problem, samples, period, steps):
+def expected_parameters(problem, samples, machines, period, steps):
     """Every worker's parameters after each step of SGD."""
     x = np.zeros((problem.n, len(USED)))
     x[:, USED] = problem.starts()
@@ -41,24 +43,36 @@ def expected_parameters(problem, samples, period, steps):
             arrived = in_flight.pop(0)
             agreed += weights @ arrived
             x += weights @ arrived - arrived
-        deltas = x - agreed - sum(in_flight)
         signs = np.zeros_like(x)
         for start in range(0, len(USED), PADDED):
             cut = slice(start + t % period * size, start + min(PADDED, (t % period + 1) * size))
-            signs[:, cut] = np.where(deltas[:, cut] >= 0, 1, -1) * np.abs(deltas[:, cut]).mean(1, keepdims=True)
+            for machine in set(machines):
+                devices = np.array(machines) == machine
+                x[devices, cut] = np.average(x[devices, cut], axis=0, weights=weights[devices])
+            deltas = (x - agreed - sum(in_flight))[:, cut]
+            signs[:, cut] = np.where(deltas >= 0, 1, -1) * np.abs(deltas).mean(1, keepdims=True)
         in_flight.append(signs)
         history.append(x[:, USED].copy())
     return history
 
 
-@pytest.mark.parametrize(("samples", "period"), [((1, 1), 1), ((3, 1), 2), ((2, 1, 4), 3)])
-@pytest.mark.parametrize("settles", [False, True])
-def test_streamed_deltas_follow_their_update_rule(samples, period, settles):
+@pytest.mark.parametrize(
+    ("samples", "machines", "period", "settles"),
+    [
+        ((1, 1), (0, 1), 1, False),
+        ((3, 1), (0, 1), 2, True),
+        ((2, 1, 4), (0, 1, 2), 3, False),
+        ((2, 1, 4, 3), (0, 1, 0, 0), 1, True),
+        ((2, 1, 4, 3), (0, 0, 1, 1), 2, False),
+    ],
+)
+def test_streamed_deltas_follow_their_update_rule(samples, machines, period, settles):
     problem = Problem(len(samples), equal_start=True)
     options = adaptive.Options(period=period)
-    setting = Setting(mixing=with_samples(samples), options=options, steps=9, buckets=3, settle_each_step=settles)
-    trained = train(problem, setting)
-    np.testing.assert_allclose(trained.xs[1:], expected_parameters(problem, samples, period, 9), rtol=0, atol=1e-12)
+    mixing = with_samples(samples, machines)
+    trained = train(problem, Setting(mixing=mixing, options=options, steps=9, buckets=3, settle_each_step=settles))
+    expected = expected_parameters(problem, samples, machines, period, 9)
+    np.testing.assert_allclose(trained.xs[1:], expected, rtol=0, atol=1e-12)
     agreed = [{key: value for key, value in tensors.items() if "agreed" in key} for tensors, _ in trained.saved]
     assert len(agreed[0]) == len(SHAPES)
     for other in agreed[1:]:

@@ -8,7 +8,7 @@ await mixing.end(t)
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from pydantic import BaseModel
@@ -102,6 +102,7 @@ class Context:
         samples: the size of this worker's training set.
         steps: the length of the run, if it is known.
         batch: this worker's samples in a step.
+        machines: worker → the number of its machine, where an elastic run knows it.
         loaded: this worker's model and data; None in the wrapper and in timing mode.
     """
 
@@ -115,6 +116,7 @@ class Context:
     samples: int = 1
     steps: int | None = None
     batch: int = 1
+    machines: Mapping[Peer, int] = field(default_factory=dict[Peer, int])
     loaded: LoadedJob | None = None
 
 

@@ -102,6 +102,7 @@ class Played:
 def train(
     job: Job,
     cluster: Cluster,
+    /,
     *faults: Fault,
     first: int | None = None,
     slow: tuple[Peer, float, float] | None = None,

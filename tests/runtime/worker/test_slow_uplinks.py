@@ -7,10 +7,11 @@ from random import Random
 import pytest
 
 from runtime.worker.hosted import Members
-from runtime.worker.test_adaptive import ALONE_S, FAST, PLANS, RUN, homes, storm, train
+from runtime.worker.test_adaptive import ALONE_S, FAST, FLOPS, PLANS, RUN, homes, storm, train
 from runtime.worlds.clusters import flat
 from shoal.core.loading import digest_of
-from shoal.mixing._deltas import AGREED, StreamedDeltas
+from shoal.mixing._delta_messages import AGREED
+from shoal.mixing._deltas import StreamedDeltas
 from shoal.planners import planning
 from shoal.runtime.elastic.replicas import LEFT_OUT
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition, Strain
@@ -125,6 +126,7 @@ def test_the_host_computes_throughout_a_join(long_job, alone_s):
 
 SLOW = (0.02, 2e4)
 """For the narrow model: its snapshot takes about two steps, and exact gradients take seven."""
+NARROW_PARAMETERS = 7696
 STEPS = 40
 
 
@@ -147,6 +149,18 @@ def test_evaluations_and_the_final_model_need_no_traffic(job, loss_alone):
     assert played.stayed[0].eval_loss < 1.01 * loss_alone
     assert [fields["step"] for fields in played.reports("eval")] == [10, 20, 30, 40]
     assert 0.8 < played.reports("step")[-1]["progress"] < 1
+
+
+def test_a_machine_with_two_devices_sends_one_delta(job, loss_alone):
+    cluster = flat(4, flops=FLOPS, hosts=[0, 0, 1, 1], link=lambda a, b: FAST if a == b else SLOW)
+    played = train(job, cluster, cluster=cluster)
+    assert periods(played) == [1]
+    for sender, expected in ((A, STEPS * NARROW_PARAMETERS / 8), (B, 0)):
+        spans = played.simulation.traces[sender].spans
+        sent = [span.args for span in spans if (span.lane, span.name) == ("send", "deltas")]
+        assert sum(args["bytes"] for args in sent if args["to"] >= C) == pytest.approx(expected, rel=0.1)
+    assert len({outcome.digest for outcome in played.stayed}) == 1
+    assert played.stayed[0].eval_loss < 1.02 * loss_alone
 
 
 def test_a_joiner_that_has_caught_up_does_not_set_the_model_back(job, loss_alone):

@@ -20,7 +20,7 @@ from shoal.core.state import transfer as bucket_state
 from shoal.core.state.packing import Packed, pack
 from shoal.core.state.transfer import State
 from shoal.core.world import Peer, Tag, Task, Work, World
-from shoal.mixing._deltas import AGREED
+from shoal.mixing._delta_messages import AGREED
 from shoal.runtime.step.setup import Parts
 from shoal.runtime.step.state_transfer import Move, Progress, no_install, no_source, transfer
 from shoal.utils.finite import finite

@@ -28,7 +28,8 @@ from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, NotAdmitted, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, mixing_of, traits_of, unfit
-from shoal.mixing._deltas import AGREED, OVERLAP, StreamedDeltas, agree_on_parameters
+from shoal.mixing._delta_messages import AGREED
+from shoal.mixing._deltas import OVERLAP, StreamedDeltas, agree_on_parameters
 from shoal.mixing._protocol import Lagging
 from shoal.runtime.elastic.assignment import Assignment, assign
 from shoal.runtime.elastic.catch_up import CatchUp
@@ -40,7 +41,7 @@ from shoal.runtime.elastic.pace import SpeedMonitor
 from shoal.runtime.elastic.pending_transfers import PendingTransfers
 from shoal.runtime.elastic.replica_transfer import ReplicaTransfer, state_digest
 from shoal.runtime.elastic.spares import among
-from shoal.runtime.elastic.tuning import Choice, Tuner, is_adaptive, planned
+from shoal.runtime.elastic.tuning import Choice, Tuner, is_adaptive
 from shoal.runtime.hooks.lora_phases import phases_of
 from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop.epoch import RunOptions
@@ -91,6 +92,7 @@ class Group:
         self._executor = run_options.executor
         self._tell = run_options.tell
         self._byte_s = run_options.byte_s
+        self._machine = _machine_of(world.me, run_options)
         self._folder = None if run_options.folder is None else run_options.folder.root
         self._pending = PendingTransfers(world)
         self.world = self._pending.world
@@ -381,6 +383,7 @@ class Group:
             links={peer: report.near for peer, report in reports.items()},
             fixed=self._job.mixing.extra if self._adaptive else None,
             everyone=self._job.data.private,
+            machines={peer: report.machine for peer, report in reports.items()},
             byte_s={peer: report.byte_s for peer, report in reports.items()},
         )
         return replace(tuner, dead_band=GENERATING_DEAD_BAND) if parts.trainer.pipeline.generates else tuner
@@ -410,7 +413,7 @@ class Group:
     def _apply_choice(self, parts: Parts, assignment: Assignment) -> None:
         tuner = assignment.tuner
         choice = assignment.choice
-        self.plan = planned(self.plan, choice)
+        self.plan = tuner.planned(self.plan, choice)
         pipeline = parts.trainer.pipeline
         provisional = pipeline.generates and not self._pace.speed
         self._pace.begin(tuner, choice, learns=pipeline.costs is not None or provisional, provisional=provisional)
@@ -473,6 +476,7 @@ class Group:
             speed=self._pace.speed or parts.trainer.speed,
             micro=parts.trainer.pipeline.micro,
             byte_s=self._byte_s,
+            machine=self._machine,
             near=near,
             distrusted=tuple(sorted(self._distrusted & near.keys())),
             undoable=self._undoable_rounds(parts),
@@ -545,6 +549,14 @@ class Group:
             current_step=lambda: self.doing,
             first_steps=self._first,
         )
+
+
+def _machine_of(me: Peer, run_options: RunOptions) -> str:
+    """A name that the workers of one machine share, and no other."""
+    if run_options.local_workers is not None:
+        return min(run_options.local_workers)
+    cluster = run_options.cluster
+    return cluster.host_of(me).name if cluster is not None and me in cluster.peers else me
 
 
 def _sends_compactly(recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], choice: Choice) -> bool:

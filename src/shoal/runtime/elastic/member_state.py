@@ -64,6 +64,7 @@ class MemberState:
         speed: samples per second; 0.0 if unknown.
         micro: micro-batch size.
         byte_s: the computing time that it loses for each byte that it sends or receives.
+        machine: the same for all workers of one machine.
         near: peer → (latency in seconds, bytes per second).
         distrusted: the members from which it takes state only if no other has it.
         unmeasured: the members whose links it wants to measure.
@@ -96,6 +97,7 @@ class MemberState:
     speed: float = 0.0
     micro: int = 1
     byte_s: float = 0.0
+    machine: str = ""
     near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
     distrusted: tuple[Peer, ...] = ()
     unmeasured: tuple[Peer, ...] = ()

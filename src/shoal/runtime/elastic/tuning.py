@@ -11,7 +11,7 @@ import heapq
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate, product
+from itertools import accumulate, permutations, product
 from typing import Any
 
 from shoal.compress import parse
@@ -19,7 +19,8 @@ from shoal.core.plan import Plan
 from shoal.core.state.layout import DTYPES, gradient_dtype
 from shoal.core.world import Peer
 from shoal.job import Job
-from shoal.mixing._deltas import OVERLAP, SIGNS
+from shoal.mixing._delta_messages import SIGNS
+from shoal.mixing._deltas import OVERLAP
 from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.planners._collectives import DirectAllReduce, MeasuredLinks, all_to_all_byte_s
 from shoal.runtime.elastic.catch_up import SNAPSHOT_CODEC
@@ -106,6 +107,7 @@ class Tuner:
         fixed: the options that the job sets; None: the job names another algorithm.
         steps, done: the steps that are left, and those before them.
         everyone: each member has its own data, so it gets a sample even if the batch has to grow.
+        machines: member → its machine, whose uplink it shares; by default each has its own.
         byte_s: member → the computing time that it loses for each byte that it sends or receives.
         dead_band: members that are slower than the fastest by at most this fraction get equal shares.
     """
@@ -119,6 +121,7 @@ class Tuner:
     done: int = 0
     holdings: Holdings = Holdings()
     everyone: bool = False
+    machines: Mapping[Peer, str] = field(default_factory=dict[Peer, str])
     byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     dead_band: float = DEAD_BAND
     _sizes: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
@@ -151,6 +154,16 @@ class Tuner:
         kept = set(peers)
         holdings = replace(self.holdings, required=self.holdings.required & kept)
         return replace(self, speeds={p: speed for p, speed in self.speeds.items() if p in kept}, holdings=holdings)
+
+    def planned(self, plan: Plan, choice: Choice) -> Plan:
+        """`plan`, which is of the members of `choice`, with its shares and options."""
+        routes = tuple(replace(route, share=choice.shares[route.name]) for route in plan.routes)
+        plan = replace(plan, routes=routes, prediction=None)
+        if choice.options is None:
+            return plan
+        sync = tuple(replace(each, mixing={"name": ADAPTIVE, **choice.options}) for each in plan.sync)
+        island = {peer: k for k, devices in enumerate(self._by_machine(choice.shares)) for peer in devices}
+        return replace(plan, sync=sync, island=island)
 
     def step_bytes(self, codec: str) -> int:
         """The size of one encoded gradient."""
@@ -258,11 +271,11 @@ class Tuner:
         assert self.fixed is not None
         required = set(self.speeds) if self.everyone else self.holdings.required
         shares = {peer: share for peer, share in self._shares(workers).items() if share or peer in required}
-        can_stream = len(shares) > 1 and all(shares.values())
+        can_stream = len(self._by_machine(shares)) > 1 and all(shares.values())
         period = self.fixed.get("period")
         if can_stream and (period or not self.fixed):
             yield from (self._priced(shares, {"period": each}) for each in ([period] if period else PERIODS))
-        if period and len(workers) > 1:
+        if period and len(self._by_machine(workers)) > 1:
             return
         allowed: dict[str, Iterable[Any]] = {"codec": CODECS, "hops": (1, 2), "late": (False, True)}
         allowed |= {key: [value] for key, value in self.fixed.items()}
@@ -322,19 +335,40 @@ class Tuner:
         )
 
     def _streaming_step_s(self, shares: Mapping[Peer, int], period: int) -> float:
-        peers = list(shares)
-        direct = DirectAllReduce.measured(self.links, peers)
+        machines = self._by_machine(shares)
+        heads = [devices[0] for devices in machines]
+        between = DirectAllReduce.measured(self.links, heads)
         nbytes = self.step_bytes(SIGNS.name) / period
-        busy_s = nbytes * direct.hop_byte_s / LINK_LOAD
-        slowed_s = self._compute_s(shares) + self._handling_s(peers, nbytes, 1)
-        return max(slowed_s, busy_s, (direct.hop_latency_s + busy_s) / OVERLAP)
+        busy_s = nbytes * between.hop_byte_s / LINK_LOAD
+        within = [DirectAllReduce.measured(self.links, devices) for devices in machines]
+        averaging_s = max(each.latency_s + each.sending_s(self.step_bytes("none") / period) for each in within)
+        slowed_s = self._compute_s(shares) + averaging_s + self._handling_s(heads, nbytes, 1)
+        return max(slowed_s, busy_s, (between.hop_latency_s + busy_s) / OVERLAP)
+
+    def _by_machine(self, peers: Iterable[Peer]) -> list[list[Peer]]:
+        machines: dict[str, list[Peer]] = {}
+        for peer in peers:
+            machines.setdefault(self.machines.get(peer) or peer, []).append(peer)
+        return [*machines.values()]
+
+    def _shared_links(self, peers: Sequence[Peer]) -> MeasuredLinks:
+        """The links of `peers` if they all send at once, so that a machine's devices share its uplink."""
+        machine = {peer: devices for devices in self._by_machine(peers) for peer in devices}
+        if all(len(devices) == 1 for devices in machine.values()):
+            return self.links
+        links: dict[Peer, dict[Peer, tuple[float, float]]] = {peer: {} for peer in peers}
+        for a, b in permutations(peers, 2):
+            latency_s, bandwidth = self.links[a][b]
+            sharing = 1 if b in machine[a] else max(len(machine[a]), len(machine[b]))
+            links[a][b] = latency_s, bandwidth / sharing
+        return links
 
     def _gradient_step_s(self, shares: Mapping[Peer, int], options: Mapping[str, Any]) -> float:
         peers = [peer for peer in shares if shares[peer]]
         spares = [peer for peer in shares if not shares[peer]]
         hops = options["hops"]
         late = options["late"]
-        all_reduce = replace(DirectAllReduce.measured(self.links, peers), hops=hops)
+        all_reduce = replace(DirectAllReduce.measured(self._shared_links(peers), peers), hops=hops)
         last_pass_s = min(((shares[peer] - 1) % self.micro + 1) / self._speed(peer) for peer in peers)
         byte_s = all_reduce.sending_s(1.0)
         sizes = self._block_bytes(options["codec"])
@@ -386,12 +420,3 @@ def _rank(choice: Choice) -> float:
 def is_adaptive(job: Job) -> bool:
     """Whether an elastic run of `job` chooses its own synchronisation."""
     return job.mixing.name == ADAPTIVE and not job.mixing.group
-
-
-def planned(plan: Plan, choice: Choice) -> Plan:
-    """`plan`, which is of the members of `choice`, with its shares and options."""
-    routes = tuple(replace(route, share=choice.shares[route.name]) for route in plan.routes)
-    sync = plan.sync
-    if choice.options is not None:
-        sync = tuple(replace(each, mixing={"name": ADAPTIVE, **choice.options}) for each in sync)
-    return replace(plan, routes=routes, sync=sync, prediction=None)
