@@ -35,7 +35,7 @@ from shoal.planners._bytes import state_bytes_per_element
 from shoal.planners._collectives import DirectAllReduce, per_byte_s
 from shoal.planners._links import LinkCosts
 from shoal.runtime.elastic.loss_costs import CODECS, gradient_steps
-from shoal.runtime.elastic.tuning import ADAPTIVE
+from shoal.runtime.elastic.tuning import ADAPTIVE, LOSSY_MARGIN
 from shoal.simulation.jobs.evaluator import rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
 from shoal.utils.units import show_seconds
@@ -142,7 +142,7 @@ class Search:
     def steps(self, policy: Policy) -> float:
         """The steps that `policy` needs for the progress of one exact step."""
         methods = ((policy.method_of(name), numel) for name, numel in self._numel.items())
-        return sum(numel * gradient_steps(m.codec, late=m.late) for m, numel in methods) / self._total
+        return sum(numel * _steps_with_margin(m) for m, numel in methods) / self._total
 
     def plan_of(self, policy: Policy) -> Plan:
         job = policy.job(self._job)
@@ -249,3 +249,8 @@ def with_policy(job: Job, cluster: Cluster, *, progress: Progress = lambda *_: N
     search = search_of(job, cluster, progress)
     best = search.best(lossy=name == "fastest", buckets=bucket_sizes(job, search.plan))
     return best.job(job, policy=name, reason=search.reason(best))
+
+
+def _steps_with_margin(method: Method) -> float:
+    steps = gradient_steps(method.codec, late=method.late)
+    return steps * LOSSY_MARGIN if steps > 1 else steps

@@ -19,6 +19,9 @@ MERGE_STEPS = 3
 """Lineages that have diverged are merged if that takes no longer than these steps. Otherwise one of them goes on."""
 CATCH_UP_SHARE = 0.5
 """The share of their links that workers count on while a snapshot is sent."""
+HANDOVER_S = 30.0
+HANDOVER_SHARE = 0.04
+"""Sending the final model is quick if it takes no longer than these seconds, or this share of the run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,7 +34,7 @@ class Assignment:
         version: if deltas go on, that of the agreed weights. Members with a later one return to it.
         promoted: members that begin to train from their snapshot.
         catching_up: members on standby that receive a snapshot from `sender`.
-        handover_s: the time that it would take to give the members on standby the whole state.
+        hands_over: the members on standby get the final model, because that is quick or the host is among them.
     """
 
     tuner: Tuner
@@ -42,7 +45,7 @@ class Assignment:
     promoted: tuple[Peer, ...] = ()
     catching_up: tuple[Peer, ...] = ()
     sender: Peer = ""
-    handover_s: float = 0.0
+    hands_over: bool = False
 
 
 def assign(reports: Reports, tuner: Tuner, sizes: Sequence[int], *, steps: int, host: Peer) -> Assignment:
@@ -76,6 +79,8 @@ def assign(reports: Reports, tuner: Tuner, sizes: Sequence[int], *, steps: int, 
     streams_on = bool(choice.period) and holdings.streaming
     recovery = plan_recovery(continuing, sizes, local=streams_on)
     moves = () if streams_on else tuple(replace(move, mixing=ADAPTIVE) for move in recovery.transfers)
+    standby = sorted(reports.keys() - choice.shares.keys())
+    handover_s = for_all.sending_s(3 * tuner.step_bytes("none"), standby)
     return Assignment(
         tuner=_settled(tuner, choice),
         choice=choice,
@@ -85,7 +90,7 @@ def assign(reports: Reports, tuner: Tuner, sizes: Sequence[int], *, steps: int, 
         promoted=promoted,
         catching_up=catching_up,
         sender=max(holders, key=lambda peer: min((reports[peer].near[to][1] for to in catching_up), default=0.0)),
-        handover_s=for_all.sending_s(3 * tuner.step_bytes("none"), reports.keys() - choice.shares.keys()),
+        hands_over=host in standby or handover_s <= max(HANDOVER_S, HANDOVER_SHARE * steps * choice.step_s),
     )
 
 

@@ -28,11 +28,12 @@ from shoal.data import Drawn, Leases
 from shoal.errors import BadMessage, NotAdmitted, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, mixing_of, traits_of, unfit
-from shoal.mixing._delta_messages import AGREED
-from shoal.mixing._deltas import OVERLAP, StreamedDeltas, agree_on_parameters
+from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing._protocol import Lagging
+from shoal.runtime.elastic.agreed_weights import begin_agreed_weights, return_to_common_round, undoable_rounds
 from shoal.runtime.elastic.assignment import Assignment, assign
 from shoal.runtime.elastic.catch_up import CatchUp
+from shoal.runtime.elastic.choice_text import describe
 from shoal.runtime.elastic.late_joiners import first_step
 from shoal.runtime.elastic.link_monitor import LinkMonitor
 from shoal.runtime.elastic.links import LinkMeter
@@ -57,9 +58,6 @@ RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
 GENERATING_DEAD_BAND = 0.35
 """The time for a prompt depends on its answers, and on how many are decoded together, so such speeds are rough."""
-HANDOVER_S = 30.0
-HANDOVER_SHARE = 0.04
-"""Members on standby get the final model if that takes no longer than these seconds, or this share of the run."""
 MAX_ANCESTORS = 64
 """The number of ancestor lineages that a state records."""
 _MEMBER_STATES = TypeAdapter(MemberState)
@@ -103,7 +101,7 @@ class Group:
         self.progress = 1.0
         """As in `Choice`."""
         self.hands_over = False
-        """Whether the members on standby can be given the final model without a long wait."""
+        """As in `Assignment`."""
         self._needs_all_at = 0
         """The first step that waits for pending transfers."""
         self._training_on = False
@@ -278,44 +276,21 @@ class Group:
         """Make this member's buckets fit those of the others. Returns as `ReplicaTransfer.run`."""
         world = self._world
         choice = assignment.choice
-        if assignment.version is not None and world.me in assignment.reports:
-            rounds_ahead = parts.blocks[0].met - assignment.version
-            if rounds_ahead:
-                await cast(StreamedDeltas, parts.mixing).undo(rounds_ahead)
+        if world.me in assignment.promoted and self._state.line == NEW:
+            self._is_joiner = True  # as in `_transfer`
+        await return_to_common_round(world, parts, assignment)
         receivers = await self._transfer(parts, assignment.recovery, assignment.reports, choice)
         for block in parts.blocks:
             if assignment.version is None if self._adaptive else mixing_of(parts.mixing, block).traits.forgets:
                 block.mixing_state.clear()
         if choice.period and (assignment.version is None or assignment.promoted):
-            await self._agree_on_weights(parts, assignment)
+            await begin_agreed_weights(world, parts, assignment, self._catch_up)
         self._catch_up.discard()
         if assignment.catching_up:
             await self._catch_up.take(parts)
             self._catch_up.send(parts, assignment.catching_up if world.me == assignment.sender else ())
         self.fresh = not assignment.recovery.lines
         return receivers
-
-    async def _agree_on_weights(self, parts: Parts, assignment: Assignment) -> None:
-        """Begin new agreed weights: the snapshot if members have caught up with it, or else the common parameters."""
-        world = self._world
-        is_promoted = world.me in assignment.promoted
-        self._is_joiner = self._is_joiner or (is_promoted and self._state.line == NEW)
-        version = max(max(report.met) for report in assignment.reports.values()) + OVERLAP + 1  # beyond any `undo`
-
-        def set_version() -> None:
-            for block in parts.blocks:
-                block.met = version
-
-        def agree() -> None:
-            if assignment.promoted:
-                self._catch_up.install(parts, is_newcomer=is_promoted)
-            else:
-                agree_on_parameters(parts.blocks)
-            set_version()
-
-        touched = 2.0 * sum(block.nbytes for block in parts.blocks)
-        await world.run(agree, Work("copy", touched_bytes=touched, lane="update", slow=True))
-        set_version()  # timing mode skips the computation
 
     async def _transfer(
         self, parts: Parts, recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], choice: Choice
@@ -395,13 +370,11 @@ class Group:
         self.standby = tuple(peer for peer in self._world.peers if peer not in choice.shares)
         self.training_world = self._among(self.world)
         self.progress = choice.progress
+        self.hands_over = assignment.hands_over
         if not self._tunes:
             return
-        if self.standby:
-            handover_s = assignment.handover_s
-            self.hands_over = handover_s <= max(HANDOVER_S, HANDOVER_SHARE * self._job.run.steps * choice.step_s)
         chosen = choice.shares, choice.options, self.standby, assignment.catching_up
-        notes = [tuner.describe(choice)]
+        notes = [describe(tuner, choice)]
         if assignment.catching_up:
             notes.append(f"training goes on while the model is sent to {', '.join(assignment.catching_up)}")
         self.note = "" if chosen == self._chosen else "; ".join(filter(None, notes))
@@ -479,15 +452,10 @@ class Group:
             machine=self._machine,
             near=near,
             distrusted=tuple(sorted(self._distrusted & near.keys())),
-            undoable=self._undoable_rounds(parts),
+            undoable=undoable_rounds(self._world, parts) if self._state.local else -1,
             snapshot=self._catch_up.snapshot,
             hello=compared,
         )
-
-    def _undoable_rounds(self, parts: Parts) -> int:
-        if not self._state.local or (self._world.numeric and AGREED not in parts.blocks[0].mixing_state):
-            return -1
-        return parts.mixing.undoable_rounds if isinstance(parts.mixing, StreamedDeltas) else 0
 
     def _durations(self) -> Mapping[str, float]:
         """`MemberState.durations` up to now."""

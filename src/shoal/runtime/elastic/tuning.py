@@ -10,31 +10,23 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from itertools import accumulate, permutations, product
+from dataclasses import dataclass, replace
+from itertools import product
 from typing import Any
 
-from shoal.compress import parse
 from shoal.core.plan import Plan
-from shoal.core.state.layout import DTYPES, gradient_dtype
 from shoal.core.world import Peer
 from shoal.job import Job
-from shoal.mixing._delta_messages import SIGNS
-from shoal.mixing._deltas import OVERLAP
-from shoal.mixing._lookups import lookup_bytes, sends_head_early
-from shoal.planners._collectives import DirectAllReduce, MeasuredLinks, all_to_all_byte_s
+from shoal.planners._collectives import all_to_all_byte_s
 from shoal.runtime.elastic.catch_up import SNAPSHOT_CODEC
 from shoal.runtime.elastic.loss_costs import CODECS, steps_per_exact_step
+from shoal.runtime.elastic.step_times import StepTimes
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
-from shoal.utils.text import plural
-from shoal.utils.units import show_seconds
 
 ADAPTIVE = "adaptive"
 EXACT: Mapping[str, Any] = {"codec": "none", "hops": 1, "late": False}
 PERIODS = (1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16, 20, 24, 28, 32)
 """Those that are tried. The loss has not been measured with longer ones."""
-LINK_LOAD = 0.9
-"""The share of a link that deltas may fill; the rest is for headers, other messages and errors of measurement."""
 LOSSY_MARGIN = 1.03
 LOCAL_MARGIN = 1.1
 """The gains for which exact gradients, and equal replicas, are given up."""
@@ -99,37 +91,27 @@ class Holdings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Tuner:
+class Tuner(StepTimes):
     """Makes a `Choice` from the members' measured speeds and links.
 
     Args:
-        speeds: samples per second of each member, in the order of peers; 0.0: not known.
         fixed: the options that the job sets; None: the job names another algorithm.
         steps, done: the steps that are left, and those before them.
         everyone: each member has its own data, so it gets a sample even if the batch has to grow.
-        machines: member → its machine, whose uplink it shares; by default each has its own.
-        byte_s: member → the computing time that it loses for each byte that it sends or receives.
         dead_band: members that are slower than the fastest by at most this fraction get equal shares.
     """
 
-    plan: Plan
-    micro: int
-    speeds: Mapping[Peer, float]
-    links: MeasuredLinks
     fixed: Mapping[str, Any] | None
     steps: float = math.inf
     done: int = 0
     holdings: Holdings = Holdings()
     everyone: bool = False
-    machines: Mapping[Peer, str] = field(default_factory=dict[Peer, str])
-    byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     dead_band: float = DEAD_BAND
-    _sizes: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
 
     def choose(self) -> Choice:
         if self.fixed is None:
-            shares = self._shares(list(self.speeds))
-            compute_s = self._compute_s(shares)
+            shares = self.shares_among(list(self.speeds))
+            compute_s = self.compute_s(shares)
             return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=compute_s)
         best = min((choice for peers in self._subsets() for choice in self._with_workers(peers)), key=_rank)
         return best if best.period else self._with_spares(best)
@@ -138,7 +120,7 @@ class Tuner:
         """How many times faster a new choice would be than `current`, now that `peer` has this speed."""
         tuner = replace(self, speeds={**self.speeds, peer: speed})
         if current.options is None:
-            return tuner._compute_s(current.shares) / tuner.choose().compute_s
+            return tuner.compute_s(current.shares) / tuner.choose().compute_s
         return _rank(tuner._priced(current.shares, current.options)) / _rank(tuner.choose())
 
     def with_bandwidths(self, factor: float) -> Tuner:
@@ -162,12 +144,8 @@ class Tuner:
         if choice.options is None:
             return plan
         sync = tuple(replace(each, mixing={"name": ADAPTIVE, **choice.options}) for each in plan.sync)
-        island = {peer: k for k, devices in enumerate(self._by_machine(choice.shares)) for peer in devices}
+        island = {peer: k for k, devices in enumerate(self.by_machine(choice.shares)) for peer in devices}
         return replace(plan, sync=sync, island=island)
-
-    def step_bytes(self, codec: str) -> int:
-        """The size of one encoded gradient."""
-        return sum(self._block_bytes(codec))
 
     def sending_s(self, nbytes: float, receivers: Iterable[Peer]) -> float:
         """The time in which the best-placed member with the current model sends `nbytes` to each of `receivers`."""
@@ -175,90 +153,36 @@ class Tuner:
         holders = [peer for peer in self.speeds if peer not in self.holdings.lacking and peer not in receivers]
         return nbytes * min((all_to_all_byte_s(self.links, [peer], receivers) for peer in holders), default=0.0)
 
-    # ------------------------------------------------------------------------------------------------- for the user
-
-    def describe(self, choice: Choice) -> str:
-        """The choice and its reason; empty where there is nothing to say."""
-        shares = {peer: choice.shares[peer] for peer in choice.workers}
-        parts = [] if choice.options is None or len(choice.shares) == 1 else [self._method(choice)]
-        if max(shares.values()) > min(shares.values()) + 1:
-            parts.append("samples per step follow measured speed: " + ", ".join(f"{p} {n}" for p, n in shares.items()))
-        if idle := [peer for peer in self.speeds if peer not in shares]:
-            reason = self._idle_reason(choice, max(idle, key=self._speed))
-            parts.append(f"no samples for {', '.join(idle)}, since that would not make the run faster: {reason}")
-        return "; ".join(parts)
-
-    def _idle_reason(self, choice: Choice, idle: Peer) -> str:
-        workers = choice.workers
-        if len(workers) >= self._batch:
-            return f"a step has only {plural(self._batch, 'sample')}"
-        saved_s = choice.compute_s - self._compute_s(self._shares([*workers, idle]))
-        if saved_s <= (MEMBER - 1) * choice.compute_s:
-            one_s = show_seconds(1 / self._speed(idle))
-            return f"{idle} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
-        if idle in replace(self, steps=math.inf).choose().workers:
-            return f"the last {plural(int(self.steps), 'step')} would not repay sending it the model"
-        megabits = 8e-6 / all_to_all_byte_s(self.links, [workers[0], idle], [workers[0], idle])
-        return f"{idle} would save {show_seconds(saved_s)} of a step, and its link of {megabits:.3g} Mbit/s costs more"
-
-    def _method(self, choice: Choice) -> str:
-        options = choice.options
-        assert options is not None
-        name = "exact gradients" if options.get("codec") == "none" else f"gradients in {options.get('codec')}"
-        if choice.period:
-            name = f"local steps, with one bit per parameter every {plural(choice.period, 'step').removeprefix('1 ')}"
-        if options.get("late"):
-            name += ", applied one step late"
-        waiting = "does not wait"
-        if choice.step_s > choice.compute_s:
-            waiting = f"waits {show_seconds(choice.step_s - choice.compute_s)} for the network"
-        text = f"synchronisation: {name}: a step computes for {show_seconds(choice.compute_s)} and {waiting}"
-        if _is_exact(options):
-            return text
-        exact_s = min(self._priced(choice.shares, {**EXACT, "hops": hops}).step_s for hops in (1, 2))
-        return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact_s - choice.compute_s)}"
-
     # ------------------------------------------------------------------------------------------------------- shares
-
-    def _speed(self, peer: Peer) -> float:
-        """A member that has not been measured is taken for an average one."""
-        if self.speeds[peer] > 0:
-            return self.speeds[peer]
-        known = [speed for speed in self.speeds.values() if speed > 0]
-        return sum(known) / len(known) if known else 1.0
-
-    def estimated_speeds(self) -> dict[Peer, float]:
-        """The speed of every member, measured or not."""
-        return {peer: self._speed(peer) for peer in self.speeds}
 
     def _subsets(self) -> list[tuple[Peer, ...]]:
         """The k fastest members, and the k with the nearest and the widest links to the first required or else the
         fastest one; the largest sets first."""
-        fastest = sorted(self.speeds, key=lambda peer: -self._speed(peer))
+        fastest = sorted(self.speeds, key=lambda peer: -self.speed_of(peer))
         orders = [fastest]
         for first in dict.fromkeys([fastest[0], *sorted(self.holdings.required)[:1]]):
             links = {peer: self.links[first][peer] for peer in fastest if peer != first}
             orders.append([first, *sorted(links, key=lambda peer: links[peer][0])])
             orders.append([first, *sorted(links, key=lambda peer: -min(links[peer][1], self.links[peer][first][1]))])
-        count = min(len(fastest), self._batch)
+        count = min(len(fastest), self.batch)
         sizes = sorted({1, *range(count, 0, -math.ceil(count / SIZES))}, reverse=True)
         return list(dict.fromkeys(tuple(sorted(order[:k])) for k in sizes for order in orders))
 
     @property
-    def _batch(self) -> int:
+    def batch(self) -> int:
         planned_size = sum(route.share for route in self.plan.routes)
         return max(planned_size, len(self.speeds)) if self.everyone else planned_size
 
-    def _shares(self, peers: Sequence[Peer]) -> dict[Peer, int]:
+    def shares_among(self, peers: Sequence[Peer]) -> dict[Peer, int]:
         """At least one sample for each of `peers`, and the rest so that the last one finishes soonest."""
-        speeds = {peer: self._speed(peer) for peer in peers[: self._batch]}
+        speeds = {peer: self.speed_of(peer) for peer in peers[: self.batch]}
         if min(speeds.values()) >= (1 - self.dead_band) * max(speeds.values()):
             speeds = dict.fromkeys(speeds, 1.0)
         total = sum(speeds.values())
-        rest = self._batch - len(speeds)
+        rest = self.batch - len(speeds)
         shares = {peer: max(1, int(rest * speed / total)) for peer, speed in speeds.items()}
         queue = sorted(((share + 1) / speeds[peer], peer) for peer, share in shares.items())
-        for _ in range(self._batch - sum(shares.values())):
+        for _ in range(self.batch - sum(shares.values())):
             peer = queue[0][1]
             shares[peer] += 1
             heapq.heapreplace(queue, ((shares[peer] + 1) / speeds[peer], peer))
@@ -270,12 +194,12 @@ class Tuner:
         """Each method that the job allows, if only `workers` get samples."""
         assert self.fixed is not None
         required = set(self.speeds) if self.everyone else self.holdings.required
-        shares = {peer: share for peer, share in self._shares(workers).items() if share or peer in required}
-        can_stream = len(self._by_machine(shares)) > 1 and all(shares.values())
+        shares = {peer: share for peer, share in self.shares_among(workers).items() if share or peer in required}
+        can_stream = len(self.by_machine(shares)) > 1 and all(shares.values())
         period = self.fixed.get("period")
         if can_stream and (period or not self.fixed):
             yield from (self._priced(shares, {"period": each}) for each in ([period] if period else PERIODS))
-        if period and len(self._by_machine(workers)) > 1:
+        if period and len(self.by_machine(workers)) > 1:
             return
         allowed: dict[str, Iterable[Any]] = {"codec": CODECS, "hops": (1, 2), "late": (False, True)}
         allowed |= {key: [value] for key, value in self.fixed.items()}
@@ -294,11 +218,6 @@ class Tuner:
                     choice = candidate
         return choice
 
-    # ------------------------------------------------------------------------------------------------- the time model
-
-    def _compute_s(self, shares: Mapping[Peer, int]) -> float:
-        return max(share / self._speed(peer) for peer, share in shares.items())
-
     def _priced(self, shares: Mapping[Peer, int], options: Mapping[str, Any]) -> Choice:
         holdings = self.holdings
         workers = [peer for peer in shares if shares[peer]]
@@ -309,15 +228,15 @@ class Tuner:
         setup_s = averaging_s if holdings.diverged else 0.0
         waiting_s = waiting_steps = 0.0  # while the others train, until a snapshot has arrived
         if period := options.get("period"):
-            step_s = self._streaming_step_s(shares, period)
+            step_s = self.streaming_step_s(shares, period)
             setup_s = 0.0 if holdings.streaming else setup_s
             if behind := [peer for peer in lacking if peer not in holdings.caught_up]:
-                meanwhile_s = self._batch / sum(map(self._speed, holders))
+                meanwhile_s = self.batch / sum(map(self.speed_of, holders))
                 waiting_steps = min(steps, self.sending_s(self.step_bytes(SNAPSHOT_CODEC), behind) / meanwhile_s)
                 waiting_s = waiting_steps * meanwhile_s
             horizon = steps + self.done if holdings.streaming and not lacking else steps - waiting_steps
         else:
-            step_s = self._gradient_step_s(shares, options)
+            step_s = self.gradient_step_s(shares, options)
             vectors = 3 if options["codec"] == "none" else 2
             setup_s += self.sending_s(vectors * self.step_bytes("none"), lacking)
             horizon = steps
@@ -327,86 +246,15 @@ class Tuner:
         return Choice(
             shares=shares,
             options=options,
-            compute_s=self._compute_s(shares),
+            compute_s=self.compute_s(shares),
             step_s=step_s,
             cost_s=cost_s,
             progress=1 / factor,
             setup_s=setup_s,
         )
 
-    def _streaming_step_s(self, shares: Mapping[Peer, int], period: int) -> float:
-        machines = self._by_machine(shares)
-        heads = [devices[0] for devices in machines]
-        between = DirectAllReduce.measured(self.links, heads)
-        nbytes = self.step_bytes(SIGNS.name) / period
-        busy_s = nbytes * between.hop_byte_s / LINK_LOAD
-        within = [DirectAllReduce.measured(self.links, devices) for devices in machines]
-        averaging_s = max(each.latency_s + each.sending_s(self.step_bytes("none") / period) for each in within)
-        slowed_s = self._compute_s(shares) + averaging_s + self._handling_s(heads, nbytes, 1)
-        return max(slowed_s, busy_s, (between.hop_latency_s + busy_s) / OVERLAP)
 
-    def _by_machine(self, peers: Iterable[Peer]) -> list[list[Peer]]:
-        machines: dict[str, list[Peer]] = {}
-        for peer in peers:
-            machines.setdefault(self.machines.get(peer) or peer, []).append(peer)
-        return [*machines.values()]
-
-    def _shared_links(self, peers: Sequence[Peer]) -> MeasuredLinks:
-        """The links of `peers` if they all send at once, so that a machine's devices share its uplink."""
-        machine = {peer: devices for devices in self._by_machine(peers) for peer in devices}
-        if all(len(devices) == 1 for devices in machine.values()):
-            return self.links
-        links: dict[Peer, dict[Peer, tuple[float, float]]] = {peer: {} for peer in peers}
-        for a, b in permutations(peers, 2):
-            latency_s, bandwidth = self.links[a][b]
-            sharing = 1 if b in machine[a] else max(len(machine[a]), len(machine[b]))
-            links[a][b] = latency_s, bandwidth / sharing
-        return links
-
-    def _gradient_step_s(self, shares: Mapping[Peer, int], options: Mapping[str, Any]) -> float:
-        peers = [peer for peer in shares if shares[peer]]
-        spares = [peer for peer in shares if not shares[peer]]
-        hops = options["hops"]
-        late = options["late"]
-        all_reduce = replace(DirectAllReduce.measured(self._shared_links(peers), peers), hops=hops)
-        last_pass_s = min(((shares[peer] - 1) % self.micro + 1) / self._speed(peer) for peer in peers)
-        byte_s = all_reduce.sending_s(1.0)
-        sizes = self._block_bytes(options["codec"])
-        transfers = sorted(self._transfers(sizes, len(peers), late=late), key=lambda each: each[0])[::-1]
-        queued = accumulate(nbytes for _, nbytes in transfers)  # a bucket, and all that become ready after it
-        hidden = ((1 - ready) * last_pass_s for ready, _ in transfers)
-        exposed_s = max(0.0, *(nbytes * byte_s - early for nbytes, early in zip(queued, hidden, strict=True)))
-        sum_s = all_reduce.latency_s + exposed_s
-        busy_s = sum(sizes) * (byte_s + all_to_all_byte_s(self.links, peers, spares) / all_reduce.chunks)
-        slowed_s = self._compute_s(shares) + self._handling_s(peers, sum(sizes), hops)
-        return max(slowed_s, sum_s, busy_s) if late else max(slowed_s + sum_s, busy_s)
-
-    def _transfers(self, sizes: Sequence[int], contributors: int, *, late: bool) -> Iterator[tuple[float, int]]:
-        """When in the last pass each part of the gradient is ready, and its bytes."""
-        for spec, nbytes in zip(self.plan.blocks, sizes, strict=True):
-            if spec.head is None or late or not sends_head_early(spec, nbytes, contributors):
-                yield spec.ready, nbytes
-            else:
-                yield spec.head.ready, nbytes
-                yield spec.ready, lookup_bytes(spec)
-
-    def _handling_s(self, peers: Sequence[Peer], nbytes: float, hops: int) -> float:
-        """The computing time that a sum of `nbytes` takes from its members."""
-        others = len(peers) - 1
-        each_way = nbytes * others * (1 if hops == 1 else 2 / len(peers))
-        return 2 * each_way * max(self.byte_s.get(peer, 0.0) for peer in peers)
-
-    def _block_bytes(self, codec: str) -> list[int]:
-        if codec not in self._sizes:
-            encoded = parse(codec).nbytes
-            self._sizes[codec] = [
-                encoded(sum(piece.numel for piece in spec.slices), gradient_dtype(DTYPES[spec.dtype]).itemsize)
-                for spec in self.plan.blocks
-            ]
-        return self._sizes[codec]
-
-
-def _is_exact(options: Mapping[str, Any]) -> bool:
+def is_exact(options: Mapping[str, Any]) -> bool:
     return options.get("codec") == "none" and not options["late"]
 
 
@@ -414,7 +262,7 @@ def _rank(choice: Choice) -> float:
     """Its cost, with the margin in favour of more exact methods."""
     if choice.period:
         return LOCAL_MARGIN * choice.cost_s
-    return choice.cost_s if _is_exact(choice.options or EXACT) else LOSSY_MARGIN * choice.cost_s
+    return choice.cost_s if is_exact(choice.options or EXACT) else LOSSY_MARGIN * choice.cost_s
 
 
 def is_adaptive(job: Job) -> bool:

@@ -13,7 +13,7 @@ from shoal.job import AUTO, Job
 from shoal.planners.planning import DoesNotFit, Fitted
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
-from shoal.runtime.elastic.tuning import ADAPTIVE
+from shoal.runtime.elastic.tuning import ADAPTIVE, is_adaptive
 
 MIXINGS = {"data-parallel": ADAPTIVE, "experts": "decoupled-diloco"}
 """Planner → synchronisation algorithm. Pipeline replicas sum exact gradients, as in a fixed-membership run."""
@@ -92,8 +92,8 @@ def open_defaults(job: Job) -> Job:
     if job.plan.objective != "time" and job.mixing.name != AUTO:
         warnings.warn("plan.objective is ignored: an elastic run minimises time", Notice, stacklevel=1)
         job = job.with_values({"plan.objective": "time"})
-    exact = all(traits_of(part).replicas_equal for part in job.by_mixing)
-    if _is_unset(job, "model.adapt.average") and job.model.adapt.name != "none" and not exact:
+    trains_both = is_adaptive(job) or all(traits_of(part).replicas_equal for part in job.by_mixing)
+    if _is_unset(job, "model.adapt.average") and job.model.adapt.name != "none" and not trains_both:
         job = job.with_values({"model.adapt.average": "frozen-a"})  # alternating phases need a barrier
     if _is_unset(job, "run.peer_deadline"):
         job = job.with_values({"run.peer_deadline": SILENCE_S})

@@ -1,0 +1,47 @@
+"""Keeps the agreed weights of streamed deltas equal on all members from one epoch to the next."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from shoal.core.world import Work, World
+from shoal.mixing._delta_messages import AGREED
+from shoal.mixing._deltas import OVERLAP, StreamedDeltas, agree_on_parameters
+from shoal.runtime.elastic.assignment import Assignment
+from shoal.runtime.elastic.catch_up import CatchUp
+from shoal.runtime.step.setup import Parts
+
+
+def undoable_rounds(world: World, parts: Parts) -> int:
+    """`MemberState.undoable` of a member whose lineage takes local steps."""
+    if world.numeric and AGREED not in parts.blocks[0].mixing_state:
+        return -1
+    return parts.mixing.undoable_rounds if isinstance(parts.mixing, StreamedDeltas) else 0
+
+
+async def return_to_common_round(world: World, parts: Parts, assignment: Assignment) -> None:
+    """If deltas go on, take back the rounds that a failure has kept from another member."""
+    if assignment.version is None or world.me not in assignment.reports:
+        return
+    if rounds := parts.blocks[0].met - assignment.version:
+        await cast(StreamedDeltas, parts.mixing).undo(rounds)
+
+
+async def begin_agreed_weights(world: World, parts: Parts, assignment: Assignment, catch_up: CatchUp) -> None:
+    """They are the snapshot if members have caught up with it, and otherwise the common parameters."""
+    version = max(max(report.met) for report in assignment.reports.values()) + OVERLAP + 1  # beyond any `undo`
+
+    def set_version() -> None:
+        for block in parts.blocks:
+            block.met = version
+
+    def agree() -> None:
+        if assignment.promoted:
+            catch_up.install(parts, is_newcomer=world.me in assignment.promoted)
+        else:
+            agree_on_parameters(parts.blocks)
+        set_version()  # at once, so that no failure separates the weights from their version
+
+    touched = 2.0 * sum(block.nbytes for block in parts.blocks)
+    await world.run(agree, Work("copy", touched_bytes=touched, lane="update", slow=True))
+    set_version()  # timing mode skips the computation

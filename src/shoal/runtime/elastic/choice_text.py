@@ -1,0 +1,56 @@
+"""Tells the user what the `Tuner` has chosen, and why."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from shoal.core.world import Peer
+from shoal.planners._collectives import all_to_all_byte_s
+from shoal.runtime.elastic.tuning import EXACT, MEMBER, Choice, Tuner, is_exact
+from shoal.utils.text import plural
+from shoal.utils.units import show_seconds
+
+
+def describe(tuner: Tuner, choice: Choice) -> str:
+    """The choice and its reason; empty where there is nothing to say."""
+    shares = {peer: choice.shares[peer] for peer in choice.workers}
+    parts = [] if choice.options is None or len(choice.shares) == 1 else [_method(tuner, choice)]
+    if max(shares.values()) > min(shares.values()) + 1:
+        parts.append("samples per step follow measured speed: " + ", ".join(f"{p} {n}" for p, n in shares.items()))
+    if idle := [peer for peer in tuner.speeds if peer not in shares]:
+        reason = _idle_reason(tuner, choice, max(idle, key=tuner.speed_of))
+        parts.append(f"no samples for {', '.join(idle)}, since that would not make the run faster: {reason}")
+    return "; ".join(parts)
+
+
+def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
+    workers = choice.workers
+    if len(workers) >= tuner.batch:
+        return f"a step has only {plural(tuner.batch, 'sample')}"
+    saved_s = choice.compute_s - tuner.compute_s(tuner.shares_among([*workers, idle]))
+    if saved_s <= (MEMBER - 1) * choice.compute_s:
+        one_s = show_seconds(1 / tuner.speed_of(idle))
+        return f"{idle} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
+    if idle in replace(tuner, steps=math.inf).choose().workers:
+        return f"the last {plural(int(tuner.steps), 'step')} would not repay sending it the model"
+    megabits = 8e-6 / all_to_all_byte_s(tuner.links, [workers[0], idle], [workers[0], idle])
+    return f"{idle} would save {show_seconds(saved_s)} of a step, and its link of {megabits:.3g} Mbit/s costs more"
+
+
+def _method(tuner: Tuner, choice: Choice) -> str:
+    options = choice.options
+    assert options is not None
+    name = "exact gradients" if options.get("codec") == "none" else f"gradients in {options.get('codec')}"
+    if choice.period:
+        name = f"local steps, with one bit per parameter every {plural(choice.period, 'step').removeprefix('1 ')}"
+    if options.get("late"):
+        name += ", applied one step late"
+    waiting = "does not wait"
+    if choice.step_s > choice.compute_s:
+        waiting = f"waits {show_seconds(choice.step_s - choice.compute_s)} for the network"
+    text = f"synchronisation: {name}: a step computes for {show_seconds(choice.compute_s)} and {waiting}"
+    if is_exact(options):
+        return text
+    exact_s = min(tuner.gradient_step_s(choice.shares, {**EXACT, "hops": hops}) for hops in (1, 2))
+    return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact_s - choice.compute_s)}"
