@@ -43,10 +43,6 @@ def peer_lines(views: Sequence[View], former: Sequence[MemberView] = ()) -> list
         members = [seen[peer] for peer in workers]
         rows.append((*_state(members, pipeline_speed), _share(members), *links, layers))
     lines = aligned(rows if any(row[-1] for row in rows[1:]) else [row[:-1] for row in rows])
-    speed_ups = [speed_up for speed_up in _numbers(mine.values(), "speed_up") if speed_up > 0]
-    if speed_ups and len(machines) > 1:
-        together = 1 / sum(1 / speed_up for speed_up in speed_ups)
-        lines.append(f"steps are about {together:.2f} times as fast as on this machine alone")
     if former:
         left = machines_of({member.peer: member.doing for member in former})
         lines.append(f"left: {', '.join(workers[0] for workers in left)}")

@@ -21,6 +21,7 @@ from shoal.analysis.report.memory import above_plan, peak_memory
 from shoal.analysis.report.metrics import scalars
 from shoal.analysis.report.next_commands import Commands
 from shoal.analysis.report.progress import UNPRINTED, Live, json_line
+from shoal.analysis.report.speed_up import SpeedUp
 from shoal.analysis.report.summary import World
 from shoal.analysis.trackers.tracker import Tracker, check_installed
 from shoal.cli.opening import opening_lines
@@ -76,7 +77,10 @@ class Watching:
     def __init__(self, prepared: Prepared, shown: Shown) -> None:
         self._prepared, self._shown = prepared, shown
         model = prepared.job.model
-        self._progress = Progress(pretrained=bool(model.pretrained or model.weights), task=model.task)
+        speed_up = SpeedUp(_first_machine(prepared))
+        self._progress = Progress(
+            pretrained=bool(model.pretrained or model.weights), task=model.task, speed_up=speed_up
+        )
         self._metrics = Metrics(prepared.folder, tensorboard=prepared.job.run.tensorboard, resume=prepared.resume)
         self._display = display(self._progress, as_json=shown.as_json)
         self._heartbeat = Heartbeat(lambda: self._progress.activity, self._display.note)
@@ -201,6 +205,12 @@ class Watching:
             can_replay=_can_replay(self._prepared, logs),
             expelled=any(expelled_text("") in each.text for each in failures),
         )
+
+
+def _first_machine(prepared: Prepared) -> list[str]:
+    """The workers of the cluster's first host. In a hosted run that is this machine."""
+    devices = [device for device in prepared.cluster.devices if device.name in prepared.workers]
+    return [device.name for device in devices if device.host == devices[0].host]
 
 
 def _tracker(prepared: Prepared, tell: Callable[[str], None]) -> Tracker | None:

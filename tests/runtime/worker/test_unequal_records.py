@@ -20,6 +20,8 @@ from runtime.worker.test_adaptive import Played
 from runtime.worker.test_module_stages import held_out_loss, plan_of
 from runtime.worker.test_published_stages import FEW_ADAPTERS, LORA, apart, published
 from runtime.worlds.clusters import flat
+from shoal.analysis.report import Progress
+from shoal.analysis.report.speed_up import SpeedUp
 from shoal.cluster import Cluster
 from shoal.core.graph.modules import eager, recomputing
 from shoal.core.graph.modules.keeping import KeptActivations
@@ -503,6 +505,19 @@ def test_the_speed_up_of_a_pipeline_counts_neither_recomputation_nor_further_pas
     expected = alone_s(1)
     assert alone_s(2, "plan.recompute=true") == pytest.approx(expected, rel=0.05)
     assert with_fixed_cost < 0.9 * expected
+
+
+@pytest.mark.parametrize("settings", [ADAPTIVE, POOLED], ids=["whole", "pooled"])
+def test_the_summarys_speed_up_is_that_over_a_run_of_one_machine(records: MakeJob, settings: tuple[str, ...]) -> None:
+    """The records are padded, because the simulator times an evaluation by their number."""
+    job = records(*settings, "data.pack=false", "run.steps=2", "run.eval_every=1", "run.sample=0")
+    together = train(job, homes(2))
+    progress = Progress(speed_up=SpeedUp([A]))
+    for peer, report in together.told:
+        if peer == A:
+            progress(report)
+    speed_up = progress.speed_up.over(together.seconds, step=2)
+    assert speed_up == pytest.approx(train(job, homes(1)).seconds / together.seconds, rel=0.05)
 
 
 @pytest.mark.parametrize("settings", [ADAPTIVE, POOLED], ids=["whole", "pooled"])

@@ -19,8 +19,9 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from shoal.analysis.report.contributions import Contributions, shares_text, speed_up_text
+from shoal.analysis.report.contributions import Contributions, shares_text
 from shoal.analysis.report.members import Results, result_lines
+from shoal.analysis.report.speed_up import SpeedUp
 from shoal.analysis.report.task_metrics import example_lines, metrics_in, metrics_text, rate_text, sample_name
 from shoal.core.tasks import described_task
 from shoal.runtime.loop.reporting import Activity
@@ -103,11 +104,15 @@ class Progress:
     recent: Contributions = field(default_factory=Contributions)
     overall: Contributions = field(default_factory=Contributions)
     """The members' work since the previous report, and in all reports."""
+    speed_up: SpeedUp = field(default_factory=SpeedUp)
+    serving_s: float = 0.0
+    """The part of `seconds` in which the finished run was only kept up."""
     doing: Activity | None = None
     """What the reporting worker has last begun."""
     first_step_s: float | None = None
     """The wall-clock time of the first step since the run started or resumed."""
     _doing_since: float = field(default=0.0, init=False)
+    _serving_since: float | None = field(default=None, init=False)
     _first_step_began: tuple[int, float] | None = field(default=None, init=False)
     _timed_from: tuple[int, float] | None = field(default=None, init=False)
     """Step and wall-clock time of the first step report since the start or the last membership change."""
@@ -127,6 +132,7 @@ class Progress:
                 self.parameters, self.tokens_per_step = fields["parameters"], fields["tokens_per_step"]
                 self.task, self.samples_per_step = fields.get("task", self.task), fields.get("samples_per_step", 0)
                 self.baselines, self.data = fields.get("baselines") or {}, fields.get("data") or self.data
+                self.speed_up.start(self.first_step)
             case "step":
                 self.step, self.loss, self.tokens_per_s = fields["step"], fields["loss"], fields["tokens_per_s"]
                 self.reported_step = fields["step"]
@@ -138,9 +144,11 @@ class Progress:
                 self.recent = Contributions()
                 self.recent.add(fields)
                 self.overall.add(fields)
+                self.speed_up.add_steps(fields)
                 self._timed_from = self._timed_from or (self.step, self.clock())
             case "eval":
                 self.held_out, self.held_out_step = fields["loss"], fields["step"]
+                self.speed_up.add_evaluation(fields["step"])
                 if fields.get("members", {}).keys() != self.held_out_members.keys():
                     self.held_out_before = None  # it was measured on other data
                 self.held_out_accuracy, self.held_out_members = fields.get("accuracy"), fields.get("members", {})
@@ -156,6 +164,8 @@ class Progress:
                 self.sample = fields["text"]
             case "done":
                 self.step, self.seconds = fields["step"], fields["seconds"]
+                if self._serving_since is not None:
+                    self.serving_s = self.clock() - self._serving_since
             case "members":
                 self.peers, self.again, self.twice = tuple(fields["peers"]), fields["again"], fields["twice"]
             case "plan":
@@ -177,10 +187,14 @@ class Progress:
             case "serving":
                 self.doing = None
                 self.waiting = SERVING if fields.get("chat", True) else HANDING_OVER
+                if self._serving_since is None:
+                    self._serving_since = self.clock()
             case "activity":
                 self._begin(Activity(**fields))
             case "stopping" | "compression" | "drifting" | "untrained" | "note" | "unsaved":
                 pass
+        if report.kind in ("start", "members", "plan"):
+            self.speed_up.add_members(self.peers)
 
     def _begin(self, activity: Activity) -> None:
         self.doing = activity
@@ -337,7 +351,7 @@ class Live(Plain):
         figures.add_row("speed", _speed(p), "sent", size(p.sent_bytes), f"received {size(p.received_bytes)}")
         if p.privacy:
             figures.add_row("privacy", epsilon_text(p.privacy))
-        lines = [Text(f"work   {_work(p)}")] if p.recent.shares else []
+        lines = [Text(f"work   {shares_text(p.recent.shares)}")] if p.recent.shares else []
         if p.waiting or p.unusual_cause:
             lines.append(Text(p.activity, style="bold"))
         elif p.doing is not None and p.doing.phase != "training":
@@ -382,12 +396,6 @@ def _speed(p: Progress) -> str:
     return f"{show_seconds(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
 
 
-def _work(p: Progress) -> str:
-    speed_up = p.recent.speed_up
-    shares = shares_text(p.recent.shares)
-    return shares if speed_up is None else f"{shares}: {speed_up_text(speed_up)}"
-
-
 def _line(report: Report, p: Progress) -> str:
     """The text for `report`; empty if the summary will show it."""
     fields = report.fields
@@ -408,7 +416,7 @@ def _line(report: Report, p: Progress) -> str:
             if described_task(p.task).objective:
                 loss = f"{metrics_text(fields, p.task)}  "
             moved += f"  {epsilon_text(p.privacy)}" if p.privacy else ""
-            work = f"  ({_work(p)})" if p.recent.shares else ""
+            work = f"  ({shares_text(p.recent.shares)})" if p.recent.shares else ""
             return f"step {p.step}/{p.steps}  {loss}{_speed(p)}  {moved}{left}{work}"
         case "privacy":
             allowed = f"this member can take part in {plural(fields['rounds_left'], 'round')}"

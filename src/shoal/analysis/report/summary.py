@@ -9,13 +9,14 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 from typing import Any, Literal
 
-from shoal.analysis.report.contributions import shares_text, speed_up_text
+from shoal.analysis.report.contributions import shares_text
 from shoal.analysis.report.members import Results, result_lines, round_lines
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, export
 from shoal.analysis.report.overfitting import Lowest, earlier_lowest, overfitting_lines
 from shoal.analysis.report.progress import Progress, epsilon_text
+from shoal.analysis.report.speed_up import speed_up_text
 from shoal.analysis.report.task_metrics import metrics_in, metrics_text, rate_text
 from shoal.core.state import checkpoint as checkpoints
 from shoal.core.tasks import described_task
@@ -53,7 +54,7 @@ class Summary:
             them had each member's update.
         missing: the members of a finished elastic run that are not known to have its model.
         work_shares: member of an elastic run → its fraction of the computation.
-        speed_up: of their steps over this worker alone, estimated from its own speed in them.
+        speed_up: of an elastic run over this machine alone; see `shoal.analysis.report.speed_up`.
         lowest: the lowest held-out loss, unless the last evaluation had it.
         best_checkpoint: of that step, if it was kept.
         task_metrics: the task's own, "before" training and "after" it on held-out data, and in "training".
@@ -220,7 +221,7 @@ class Summary:
     def _work(self) -> list[tuple[str, str]]:
         rows = [("work", shares_text(self.work_shares))] if self.work_shares else []
         if self.speed_up is not None:
-            rows.append(("", f"steps were about {speed_up_text(self.speed_up)}"))
+            rows.append(("speed-up", speed_up_text(self.speed_up)))
         return rows
 
     def _memory(self) -> list[tuple[str, str]]:
@@ -350,7 +351,7 @@ def summarize(
         lowest=lowest,
         task_metrics={label: values for label, values in task_metrics.items() if values},
         best_checkpoint=best_checkpoint,
-        speed_up=progress.overall.speed_up,
+        speed_up=progress.speed_up.over(seconds - progress.serving_s, step=step),
         again=max([progress.again, *(e.again for e in ends)]),
         twice=max([progress.twice, *(e.twice for e in ends)]),
     )

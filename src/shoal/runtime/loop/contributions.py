@@ -1,25 +1,28 @@
-"""What each member of an elastic run contributes, and how much faster they are together than one of them alone."""
+"""What each member of an elastic run contributes, and the work that one machine would have to do instead."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from shoal.core.plan import Plan
 from shoal.core.world import Peer
+from shoal.runtime.step.evaluate import batch_count
 from shoal.runtime.step.meter import Tally
+from shoal.runtime.step.pipeline import Pipeline
 
 
 def contribution(since: Tally) -> list[float]:
     """What a member adds to a progress report."""
-    return [since.flops, since.computing_s, since.seconds]
+    return [since.flops, since.computing_s, since.seconds, since.extra_flops]
 
 
-def contribution_fields(rows: Mapping[Peer, Sequence[float]], me: Peer, extra_flops: float = 0.0) -> dict[str, Any]:
+def contribution_fields(rows: Mapping[Peer, Sequence[float]], me: Peer) -> dict[str, Any]:
     """The fields of a progress report, from every member's `contribution`; none if no work was counted.
 
-    ``flops`` and ``computing_s`` are each member's work since the last report, which took ``together_s``. ``alone_s``
-    is the time that `me` would take for all of it at its measured speed; None if it has computed nothing.
-    Alone, it would not have the `extra_flops` of its `Tally`.
+    ``flops``, ``extra_flops`` and ``computing_s`` are those of each member's `Tally` since the last report, which took
+    ``together_s``. ``alone_s`` is the time that `me` would take for all ``flops`` at its measured speed; None if it has
+    computed nothing.
     """
     flops = {peer: max(0.0, row[0]) for peer, row in rows.items()}
     total = sum(flops.values())
@@ -27,5 +30,31 @@ def contribution_fields(rows: Mapping[Peer, Sequence[float]], me: Peer, extra_fl
     if not 0 < total < float("inf") or not together_s > 0:
         return {}
     computing_s = {peer: row[1] for peer, row in rows.items()}
-    alone_s = computing_s[me] * total / (flops[me] + extra_flops) if flops[me] else None
-    return {"flops": flops, "computing_s": computing_s, "together_s": together_s, "alone_s": alone_s}
+    extra_flops = {peer: row[3] for peer, row in rows.items()}
+    alone_s = computing_s[me] * total / (flops[me] + extra_flops[me]) if flops[me] else None
+    return {
+        "flops": flops,
+        "extra_flops": extra_flops,
+        "computing_s": computing_s,
+        "together_s": together_s,
+        "alone_s": alone_s,
+    }
+
+
+def workload_fields(plan: Plan, pipeline: Pipeline) -> dict[str, Any]:
+    """The field ``workload`` of a progress report: the FLOPs of an average step and of an evaluation, whoever computes
+    them. A task that generates has none, since a larger batch decodes faster per token by an unknown factor."""
+    if pipeline.generates:
+        return {}
+    works = [plan.work(segment) for segment in pipeline.route.segments]
+    forward_flops = sum(work.forward_flops for work in works)
+    backward_flops = sum(work.backward_flops for work in works)
+    step_flops = pipeline.job.batch.size * (forward_flops + backward_flops)
+    return {"workload": {"step": step_flops, "evaluation": _evaluated_amount(pipeline) * forward_flops}}
+
+
+def _evaluated_amount(pipeline: Pipeline) -> float:
+    if pipeline.loaded is None or not len(pipeline.loaded.corpus.held_out):
+        return 0.0
+    samples = min(len(pipeline.loaded.corpus.held_out), batch_count(pipeline) * pipeline.job.batch.micro)
+    return pipeline.amount(range(samples), train=False)

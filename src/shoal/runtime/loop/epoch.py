@@ -127,7 +127,7 @@ class History:
 
     @contextmanager
     def untimed(self, world: World) -> Iterator[None]:
-        """Exclude the time in this context from the throughput and the speed-up of the next report."""
+        """Exclude the time in this context from the throughput of the next report."""
         began = world.now()
         try:
             yield

@@ -15,7 +15,7 @@ from shoal.core.world import Peer, Work
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop.checkpointing import Saver
-from shoal.runtime.loop.contributions import contribution, contribution_fields
+from shoal.runtime.loop.contributions import contribution, contribution_fields, workload_fields
 from shoal.runtime.loop.dropping import Dropping
 from shoal.runtime.loop.early_stopping import stops_early
 from shoal.runtime.loop.epoch import Epoch, History, RunOptions
@@ -408,11 +408,12 @@ class Training:
             }
             if world.open:
                 contributions = {peer: row[5 : len(values)] for peer, row in zip(peers, rows, strict=True)}
-                shares = contribution_fields(contributions, world.me, since.extra_flops)
+                shares = contribution_fields(contributions, world.me)
                 if shares and self.parts.trainer.pipeline.generates:
                     shares["alone_s"] = None  # a larger batch decodes faster per token, by an unknown factor
                 world.event("contributions", step=done, own_flops=since.flops, **shares)
-                fields |= shares | {"progress": self._epoch.progress}
+                fields |= shares | workload_fields(self.plan, self.parts.trainer.pipeline)
+                fields["progress"] = self._epoch.progress
             if (local := self.run_options.local_workers) is not None:
                 local_rows = [row for peer, row in zip(peers, rows, strict=True) if peer in local]
                 fields["local_sent_bytes"] = int(sum(row[2] for row in local_rows))

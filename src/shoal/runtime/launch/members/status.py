@@ -99,15 +99,12 @@ class WorkerStatus:
         }
 
     def _work(self) -> dict[str, float]:
-        """This worker's share of the recent work, and the members' speed-up over it alone."""
+        """This worker's share of the recent work."""
         fields = self._contributions
         flops = fields.get("flops", {})
         if len(flops) < 2:
             return {}
-        work = {"share": round(fields["own_flops"] / sum(flops.values()), 3)}
-        if fields["alone_s"]:
-            work["speed_up"] = round(fields["alone_s"] / fields["together_s"], 2)
-        return work
+        return {"share": round(fields["own_flops"] / sum(flops.values()), 3)}
 
 
 def _since(begin: float, spans: Sequence[Span]) -> Iterator[Span]:

@@ -1,0 +1,90 @@
+"""The speed-up of a whole elastic run over this machine alone.
+
+It is the time that this machine's workers would need for the run's steps and evaluations, times the progress of a step
+relative to an exact one, over the time that the run took. Everything else, including loading, samples and checkpoints,
+counts only against the run, and so do steps that are repeated after a rollback.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import Any
+
+
+@dataclass(slots=True)
+class _Computed:
+    flops: float = 0.0
+    seconds: float = 0.0
+
+
+@dataclass(slots=True)
+class SpeedUp:
+    """Sums over progress reports; see `shoal.runtime.loop.contributions`.
+
+    Args:
+        machine: this machine's workers.
+    """
+
+    machine: Collection[str] = ()
+    _has_company: bool = field(default=False, init=False)
+    _computed: dict[tuple[str, bool], _Computed] = field(default_factory=dict[tuple[str, bool], _Computed], init=False)
+    """By worker of this machine, and by whether other machines computed meanwhile."""
+    _workload: Mapping[str, float] | None = field(default=None, init=False)
+    _evaluated: set[int] = field(default_factory=set[int], init=False)
+    _last_step: int = field(default=0, init=False)
+    _steps: int = field(default=0, init=False)
+    _exact_steps: float = field(default=0.0, init=False)
+
+    def start(self, step: int) -> None:
+        """The steps up to this one were done before this machine took part."""
+        self._last_step = max(self._last_step, step)
+
+    def add_members(self, peers: Collection[str]) -> None:
+        self._has_company = self._has_company or any(peer not in self.machine for peer in peers)
+
+    def add_evaluation(self, step: int) -> None:
+        self._evaluated.add(step)
+
+    def add_steps(self, fields: Mapping[str, Any]) -> None:
+        """Count the fields of a ``step`` report."""
+        steps = max(0, fields["step"] - self._last_step)
+        self._last_step += steps
+        self._steps += steps
+        self._exact_steps += steps * fields.get("progress", 1.0)
+        self._workload = fields.get("workload", self._workload)
+        flops: Mapping[str, float] = fields.get("flops", {})
+        self.add_members(flops)
+        is_helped = any(amount and peer not in self.machine for peer, amount in flops.items())
+        for peer in self.machine:
+            if flops.get(peer):
+                computed = self._computed.setdefault((peer, is_helped), _Computed())
+                computed.flops += flops[peer] + fields.get("extra_flops", {}).get(peer, 0.0)
+                computed.seconds += fields["computing_s"][peer]
+
+    def over(self, seconds: float, *, step: int) -> float | None:
+        """The speed-up of a run that took `seconds` to reach `step`.
+
+        None if no other machine has been a member, or if the speed of this one is unknown.
+        """
+        flops_per_s = self._flops_per_s()
+        if not (self._has_company and self._workload and self._steps and flops_per_s and seconds > 0):
+            return None
+        steps = self._steps + max(0, step - self._last_step)  # those since the last report count like the earlier ones
+        flops = steps * self._workload["step"] + len(self._evaluated) * self._workload["evaluation"]
+        progress = self._exact_steps / self._steps
+        return progress * flops / flops_per_s / seconds
+
+    def _flops_per_s(self) -> float | None:
+        """Traffic and smaller batches slow a worker, so its speed without help counts if that is higher. A worker that
+        has never computed is taken for an average one of this machine."""
+        speeds: dict[str, float] = {}
+        for (peer, _), computed in self._computed.items():
+            if computed.seconds > 0:
+                speeds[peer] = max(speeds.get(peer, 0.0), computed.flops / computed.seconds)
+        return fmean(speeds.values()) * len(self.machine) if speeds else None
+
+
+def speed_up_text(speed_up: float) -> str:
+    return f"about {speed_up:.2f} times as fast as this machine alone, counting all waits and lost progress"
