@@ -64,11 +64,13 @@ CLEARLY = 0.9
 
 @dataclass(frozen=True, slots=True)
 class Fitted:
-    """A plan, the job with the settings that it needs, and notes for the user about those and faster alternatives."""
+    """A plan, the job with the settings that it needs, and notes for the user about those and faster alternatives.
+    `problem` is the one that the plan solves."""
 
     job: Job
     plan: Plan
     notes: tuple[str, ...] = ()
+    problem: Problem | None = None
 
 
 def plan(job: Job, cluster: Cluster, *, loaded: LoadedJob | None = None, judge: Judge | None = None) -> Plan:
@@ -117,6 +119,7 @@ def fit(
             *_choice_notes(job, fitting_job),
             *_faster_alone(attempts.posed(fitting_job), fitting_plan),
         ),
+        attempts.solved,
     )
 
 
@@ -162,6 +165,7 @@ class _Attempts:
         seen, problem = loading.inspect_job(job, pose_it) if loaded is None else pose_it(loaded)
         self.loaded = replace(seen, most_flops=math.inf)
         self._known = {(job.batch.micro, job.plan.recompute): problem}
+        self.solved: Problem | None = None
 
     def posed(self, job: Job) -> Problem:
         key = job.batch.micro, job.plan.recompute
@@ -193,6 +197,7 @@ class _Attempts:
             except DoesNotFit as error:
                 refused = error, job, problem
             else:
+                self.solved = problem
                 if self.whole:
                     best = with_tied_head(best, self.loaded, job.batch.micro)
                 return job, for_mean_sample(best, self.loaded.corpus)
