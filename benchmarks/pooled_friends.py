@@ -27,6 +27,7 @@ batch = {{ size = 2, micro = 1 }}
 optimizer.lr = 1e-3
 schedule.warmup = 2
 compress.name = "none"
+plan.name = "op-fence"
 [run]
 steps = {steps}
 log_every = 1

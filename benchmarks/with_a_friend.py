@@ -50,7 +50,8 @@ LIMIT_STEPS = 6
 LIMIT_SETTINGS = ("run.sample=0", "run.eval_batches=1", f"run.eval_every={LIMIT_STEPS}", "run.log_every=3")
 """No evaluation falls among the timed steps."""
 DEADLINE_S = 3600.0
-PIPELINE = ("--set", "plan.name=op-fence", "--set", "plan.replicas=1")
+POOL = ("--set", "plan.name=op-fence")
+PIPELINE = (*POOL, "--set", "plan.replicas=1")
 
 
 @dataclass(frozen=True)
@@ -130,7 +131,7 @@ def measure(row: str, lab: labs.Lab, root: Path, job: Sequence[str], memory: str
             busy_loop = stack.enter_context(subprocess.Popen(program))
             stack.callback(busy_loop.kill)
         offer = ("--memory", memory) if row == "pool" else ()
-        planner = PIPELINE if row == "stages" else ()
+        planner = {"stages": PIPELINE, "pool": POOL}.get(row, ())
         host = start(0, *job, "--epochs", "1", "--host", "--name", "host", *offer, *planner)
         start(1, "join", host.invitation(), "--name", "friend", "--threads", "1", *offer).result()
         return host.result()

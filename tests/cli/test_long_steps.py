@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from cli.test_joining import machines, node_a, started, until
-from cli.test_pooling import BY_MODULES, OFFER, SMALL, STEPS
+from cli.test_pooling import AS_POOL, BY_MODULES, OFFER, SMALL, STEPS
 from cli.test_stalls import wait_for
 
 pytestmark = pytest.mark.system
@@ -96,7 +96,8 @@ def test_one_machine(node_a, started, command, backward):
 def test_two_members(node_a, machines, started, offer):
     """The host stops first. Its friend drops the step too, and is stopped while it repeats the step or waits."""
     node_b = machines("node-b")
-    words = ("host", "job.toml", "--json", *offer)
+    planner = AS_POOL if offer else ()
+    words = ("host", "job.toml", "--json", *planner, *offer)
     started.append(host := node_a.start(*words, prelude=slow(workers=2)))
     invitation = until(host, "invitation")["invitation"]
     started.append(friend := node_b.start("join", invitation, "--json", *offer, prelude=slow()))

@@ -26,6 +26,8 @@ SMALL = (
 ).replace("size = 8\nmicro = 4", "size = 4\nmicro = 2")
 OFFER = ("--memory", "1.2 MB")
 """Two members with this much can hold the model, and one cannot."""
+AS_POOL = ("--set", "plan.name=op-fence")
+"""Without this, a host with too little memory offloads."""
 BY_MODULES = '[plan]\nexecution = "modules"\n'
 """Saves each member the capture of an operator graph."""
 
@@ -54,7 +56,7 @@ def test_friends_wait_for_memory_and_finish_without_the_first_host(
     (node_a.home / "job.toml").write_text(SMALL)
     gate.hold(3)
     options = (*OFFER, "--threads", 1, "--device", "cpu", "--json")
-    started.append(host := node_a.start("host", "job.toml", "--name", "a", *options))
+    started.append(host := node_a.start("host", "job.toml", *AS_POOL, "--name", "a", *options))
     said = {}
     while not {"waiting", "invitation"} <= said.keys():
         said |= {(line := json.loads(host.stdout.readline()))["kind"]: line}

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from cli.test_joining import JOB, Machine, machines, node_a, started, until
-from cli.test_pooling import BY_MODULES, OFFER, SMALL, STEPS, plan_of
+from cli.test_pooling import AS_POOL, BY_MODULES, OFFER, SMALL, STEPS, plan_of
 from forks import Program
 from task_jobs import QUESTIONS, save_model, write_records
 
@@ -49,7 +49,7 @@ def test_every_member_of_a_pool_resumes_whichever_name_sorts_first(
     (node_a.home / "job.toml").write_text(POOL)
     node_b = machines("node-b")
     options = (*OFFER, "--json")
-    started.append(host := node_a.start("host", "job.toml", "--name", host_name, *options))
+    started.append(host := node_a.start("host", "job.toml", *AS_POOL, "--name", host_name, *options))
     started.append(friend := node_b.start("join", invitation_of(host), "--name", friend_name, *options))
     saved = until(friend, "checkpoint")["step"]
     commands = [stop(member)["next"][0] for member in (friend, host)]

@@ -13,6 +13,8 @@ from shoal.utils import registry
 from shoal.utils.devices import unused_gpu
 from shoal.utils.text import plural
 
+OFFLOADS = "this one offloads to train at once, but a run with --set plan.name=op-fence would pool their memory"
+
 
 def opening_lines(prepared: Prepared, *, real: bool) -> list[str]:
     """`real`: the workers compute on the devices of their cluster, which are neither simulated nor emulated."""
@@ -46,5 +48,7 @@ def _plan_lines(prepared: Prepared) -> list[str]:
     if prepared.open and prepared.plan.experts is None:
         if prepared.job.data.private:
             return ["plan: every member holds the whole model, and keeps its own data", protection(prepared.job)]
+        if not prepared.joined and any(segment.memory != "resident" for segment in prepared.plan.routes[0].segments):
+            return [f"plan: every member holds the whole model; {OFFLOADS}"]
         return ["plan: every member holds the whole model"]
     return plan_log_lines(prepared.plan)

@@ -33,17 +33,23 @@ def chosen(job: Job, alone: str | Exception, stored: Job | None = None) -> Job:
     return whole_or_pooled(job, fit, stored=stored).job
 
 
-def test_a_model_is_pooled_only_if_the_host_cannot_hold_it(file: Path) -> None:
+def test_a_model_is_pooled_only_if_the_host_cannot_train_it(file: Path) -> None:
     shortage: Any = None
     too_large = DoesNotFit("too large", hint="", shortage=shortage, memory={})
     located = UserError("too large")
     located.__cause__ = too_large
-    assert chosen(jobs.load(file), "resident").plan.name == "data-parallel"
-    for alone in ("offload", too_large, located):
+    for memory in ("resident", "offload", "window"):
+        assert chosen(jobs.load(file), memory).plan.name == "data-parallel"
+    for alone in (too_large, located):
         job = chosen(jobs.load(file), alone)
         assert (job.plan.name, job.memory.name) == (POOLING, "resident")
     with pytest.raises(UserError, match="another mistake"):
         chosen(jobs.load(file), UserError("another mistake"))
+
+
+def test_a_job_that_names_a_planner_is_pooled_instead_of_offloaded(file: Path) -> None:
+    job = chosen(jobs.load(file, [f"plan.name={POOLING}"]), "offload")
+    assert (job.plan.name, job.memory.name) == (POOLING, "resident")
 
 
 @pytest.mark.parametrize("setting", ["memory.name=offload", "plan.name=data-parallel"])

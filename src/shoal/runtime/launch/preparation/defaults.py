@@ -32,7 +32,7 @@ POLICIES: dict[str | None, tuple[dict[str, Any], str]] = {
 
 
 def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | None) -> Fitted:
-    """A job that names no planner is data parallel if the host can hold the model, and else split among the members.
+    """A job that names no planner is data parallel if the host can train it alone, and else split among the members.
 
     Args:
         fit: plans for the host.
@@ -64,15 +64,13 @@ def _fit_private(job: Job, fit: Callable[[Job], Fitted]) -> Fitted:
 
 
 def _fit_whole(job: Job, fit: Callable[[Job], Fitted]) -> Fitted | None:
-    """Plan for the host alone. None if the model does not fit, or needs offloading that the job does not ask for."""
+    """Plan for the host alone. None if the model does not fit even with offloading."""
     try:
-        fitted = fit(job)
+        return fit(job)
     except UserError as error:
         if _lacks_memory(error):
             return None
         raise
-    resident = all(segment.memory == "resident" for route in fitted.plan.routes for segment in route.segments)
-    return fitted if resident or job.source.value(("memory", "name")) else None
 
 
 def _lacks_memory(error: UserError) -> bool:
