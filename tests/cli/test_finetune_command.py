@@ -7,7 +7,6 @@ import subprocess
 import sys
 import tomllib
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -26,8 +25,6 @@ from shoal.data import tokens
 from shoal.errors import UserError
 from shoal.integrations import in_memory, notebook
 from shoal.runtime.launch.preparation import finetuning, job_writing
-from shoal.runtime.launch.preparation.slots import Slot
-from shoal.utils.devices import GpuInfo
 from task_jobs import CASES, FILMS, QUESTIONS, save_model, write_records
 
 __all__ = ["machines", "started"]
@@ -156,23 +153,6 @@ def test_given_values_are_kept_and_the_others_adapt(home):
     assert (full["schedule.warmup"], full["batch.size"]) == (20, 16)
 
 
-@pytest.mark.parametrize(
-    ("gpu_bytes", "pooled", "expected"),
-    [
-        ([1e9], False, {}),
-        ([1e4], False, {"model.adapt.frozen": "nf4"}),
-        ([3e4, 3e4], False, {"plan.name": "auto"}),
-        ([1e4, 1e4], False, {"plan.name": "auto", "model.adapt.frozen": "nf4"}),
-        ([1e4], True, {}),
-    ],
-)
-def test_a_model_that_is_too_large_is_split_or_quantised(home, monkeypatch, gpu_bytes, pooled, expected):
-    slot = replace(Slot.here(), gpus=tuple(GpuInfo(name=f"g{n}", memory_bytes=b) for n, b in enumerate(gpu_bytes)))
-    monkeypatch.setattr(Slot, "here", lambda: slot)
-    settings = chosen(pooled=pooled)
-    assert {key: settings[key] for key in ("plan.name", "model.adapt.frozen") if key in settings} == expected
-
-
 def test_a_job_file_is_reused_but_never_overwritten(shoal, home):
     name = 'my "fish" #1 [é].jsonl'
     (home / "fish.jsonl").rename(home / name)
@@ -235,11 +215,6 @@ def test_with_host_a_friend_joins(machines, started):
     assert "shoal host runs/films-open/1 --memory '3 GB'" in summary["next"][-1]
     (device,) = clusters.load(next(a.home.glob("runs/*/1/cluster.toml"))).devices
     assert device.name.startswith("first-") and device.memory_bytes == 3e9
-
-
-def test_a_memory_limit_of_a_private_run_quantises_the_frozen_weights(home):
-    assert "model.adapt.frozen" not in chosen(private=True)
-    assert chosen(private=True, memory_bytes=1e3)["model.adapt.frozen"] == "nf4"
 
 
 @contextmanager

@@ -84,6 +84,25 @@ def test_friends_wait_for_memory_and_finish_without_the_first_host(
     assert (third.home / "model" / "model.safetensors").is_file()
 
 
+def test_a_host_that_offloads_trains_at_once_and_a_friend_holds_a_replica(
+    node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
+) -> None:
+    (node_a.home / "job.toml").write_text(SMALL)
+    gate.hold(3)
+    started.append(host := node_a.start("host", "job.toml", "--name", "a", *OFFER, "--json"))
+    reports = {}
+    while not {"step", "invitation"} <= reports.keys():
+        report = json.loads(host.stdout.readline())
+        reports[report["kind"]] = report
+    assert "waiting" not in reports
+    started.append(friend := machines("b").start("join", reports["invitation"]["invitation"], "--name", "b", "--json"))
+    until(friend, "start")
+    gate.open()
+    summary = until(host, "summary")
+    assert summary["speed_up"] > 0
+    assert [*summary["digests"].values()] == [*until(friend, "summary")["digests"].values()]
+
+
 def test_gwtf_survives_a_killed_replica_of_a_stage(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program], gate: Gate
 ) -> None:

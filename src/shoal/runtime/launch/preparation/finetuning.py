@@ -29,6 +29,7 @@ from shoal.job.paths import absolute, value_of
 from shoal.models import dequantized, hugging_face
 from shoal.models.untrained_tokens import untrained
 from shoal.runtime.launch.preparation import model_kinds, resuming
+from shoal.runtime.launch.preparation.arrangement import FROZEN, KERNEL_HINT, Arranger, this_machine
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
 from shoal.runtime.launch.preparation.job_writing import Setting, job_text
@@ -37,7 +38,7 @@ from shoal.runtime.worker import RunFolder
 from shoal.tasks import Task
 from shoal.utils import added_tokens, toml
 from shoal.utils.files import Source
-from shoal.utils.text import count, plural, size
+from shoal.utils.text import count, plural
 
 LONGEST = 2048
 """The longest sequence that is chosen. Attention's cost grows with it, so a longer one is the user's decision."""
@@ -46,8 +47,6 @@ TEXT_SEQUENCE = 512
 SHORTEST_WINDOW = 32
 SMALL_MODEL = 150e6
 """A model with fewer parameters trains all of them, if that is usual for its task."""
-WEIGHT_SHARE = 0.7
-"""The share of the memory that frozen weights may take; the rest is for activations, adapters and the runtime."""
 EVALUATED = 128
 """Held-out samples per evaluation."""
 EVALUATION_SHARE = 0.05
@@ -111,6 +110,7 @@ def choose(
     resumed_in: Path | None = None,
     class_names: Mapping[str, Sequence[str]] = MappingProxyType({}),
     options: Sequence[str] = (),
+    trains: bool = True,
 ) -> list[Setting]:
     """The settings of a job that fine-tunes `model` on `data`. Paths are relative to the working folder.
 
@@ -120,19 +120,21 @@ def choose(
         model: a name on the Hugging Face Hub, or a folder.
         data: files, folders or globs.
         overrides: ``"optimizer.lr=1e-4"``, as given to ``--set``. The other values adapt to them.
-        pooled: other machines will help to hold the model.
+        pooled: other machines will join, and train on the same data.
         private: other machines will train on their own data, and receive nothing of `data`.
         workers: on this machine, if the user has asked for a number.
         memory_bytes: the user's limit per worker, if any.
         resumed_in: the folder of runs, if one of them is resumed. It keeps its way of reading and packing the data.
         class_names: by field, the names of the classes that the data has as numbers.
         options: the command's other words, which an error repeats when it lists commands.
+        trains: the job will run here. Otherwise no weights are read, and this machine's memory does not matter.
 
     Raises:
         UserError: the model, the data or an override cannot be used.
     """
     model_kinds.check_path(model)
-    warn_of_unusable_gpus()
+    if trains:
+        warn_of_unusable_gpus()
     name = "private" if private else _name_of(data[0])  # members see it
     tables = {"name": name, "model": {"pretrained": model}, "data": {"files": list(data)}}
     given = Source.parse(toml.dumps(tables), file="", overrides=overrides)
@@ -157,7 +159,7 @@ def choose(
             _choose_packing(draft, task)
         base = loading.base_skeleton(draft.job())
         parameters = sum(parameter.numel() for parameter in base.parameters())
-        _choose_adapter(draft, task, parameters, resumed, pooled=pooled, limit=memory_bytes or math.inf)
+        _choose_adapter(draft, task, parameters, resumed, pooled=pooled)
         _choose_learning_rate(draft, task, base)
         checked = with_checked_model(draft.job())
         corpus = loading.preview(checked).corpus  # an adapter that does not fit the model is refused here
@@ -172,8 +174,12 @@ def choose(
     _choose_evaluations(draft, corpus, stored)
     if task.defaults.sample_tokens:
         draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
-    if resumed is None:
+    if resumed is None and trains:
         _choose_trained_tokens(draft, corpus)
+    if stored is not None:
+        _keep_arrangement(draft, stored)
+    elif trains:
+        _choose_arrangement(draft, 1 if private else workers, memory_bytes)
     draft.job()  # checks the chosen values against the given ones
     return draft.settings()
 
@@ -311,9 +317,7 @@ def _choose_packing(draft: _Draft, task: Task) -> None:
         draft.default("data.pack", DYNAMIC, "each micro-batch is one row of records")
 
 
-def _choose_adapter(
-    draft: _Draft, task: Task, parameters: int, resumed: Job | None, *, pooled: bool, limit: float
-) -> None:
+def _choose_adapter(draft: _Draft, task: Task, parameters: int, resumed: Job | None, *, pooled: bool) -> None:
     amount = f"{count(parameters)} parameters"
     if draft.job().model.adapt.initial is None:
         if task.defaults.small_models_whole and parameters < SMALL_MODEL and not pooled:
@@ -323,27 +327,39 @@ def _choose_adapter(
             draft.default("model.adapt.rank", task.defaults.rank, "raise it if the model underfits")
             draft.default("model.adapt.alpha", 32.0, "the same learning rate suits any rank")
     job = draft.job()
-    here = Slot.here()
-    stored = published.configuration(job)
-    quantization = dequantized.settings_in(stored)
+    quantization = dequantized.settings_in(published.configuration(job))
     if job.model.adapt.name == "lora" and quantization.get("load_in_4bit") and resumed is None:
-        draft.default("model.adapt.frozen", "nf4", "the model is published in 4 bits")
-    if pooled or job.cluster is not None or job.model.adapt.name != "lora":
+        hint = f"; {KERNEL_HINT}" if any(gpu.kind == "cuda" for gpu in Slot.here().gpus) else ""
+        draft.default(FROZEN, "nf4", f"the model is published in 4 bits{hint}")
+
+
+def _keep_arrangement(draft: _Draft, resumed: Job) -> None:
+    """The free memory may have changed, so it is not decided again."""
+    job = draft.job()
+    keys = ["plan.name", FROZEN] if job.model.adapt.name == "lora" else ["plan.name"]
+    for key in keys:
+        if value_of(resumed, key) != value_of(job, key):
+            draft.default(key, value_of(resumed, key), "as in the run that is resumed")
+
+
+def _choose_arrangement(draft: _Draft, workers: int | None, memory_bytes: float | None) -> None:
+    """A job with a cluster file or with a planner that cuts the model is not meant for this machine alone."""
+    job = draft.job()
+    if job.cluster is not None or job.plan.name != "data-parallel":
         return
-    if resumed is not None:  # the free memory may have changed
-        for key, usual in (("plan.name", job.plan.name), ("model.adapt.frozen", job.model.adapt.frozen)):
-            if value_of(resumed, key) != usual:
-                draft.default(key, value_of(resumed, key), "as in the run that is resumed")
-        return
-    memories = [gpu.memory_bytes for gpu in here.gpus] or [here.memory_bytes or math.inf]
-    if job.data.private:
-        memories = memories[:1]
-    memories = [min(memory, limit) for memory in memories]
-    weights = parameters * (2 if quantization or "16" in str(stored.get("dtype") or stored.get("torch_dtype")) else 4)
-    if weights > WEIGHT_SHARE * min(memories) and len(memories) > 1:
-        draft.default("plan.name", "auto", f"{size(weights)} of weights are split over {len(memories)} GPUs")
-    if weights > WEIGHT_SHARE * sum(memories):
-        draft.default("model.adapt.frozen", "nf4", f"{size(weights)} of weights are too much for {size(sum(memories))}")
+    may_quantise = job.model.adapt.name == "lora" and not draft.has(FROZEN)
+    with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows those that hold
+        job = with_steps(with_checked_model(job))
+        machine = this_machine(job, workers, memory_bytes)
+        try:
+            decision = Arranger(job).decide(machine, may_quantise=may_quantise, may_split=not draft.has("plan.name"))
+        except UserError:
+            return  # the run reports it, unless it only lacked the weights
+    settings = decision.settings or ({FROZEN: "published"} if may_quantise else {})
+    reason = decision.text
+    for key, value in settings.items():
+        draft.default(key, value, reason)
+        reason = "as above"
 
 
 def _choose_learning_rate(draft: _Draft, task: Task, model: Any) -> None:
