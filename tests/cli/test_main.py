@@ -35,6 +35,7 @@ def _commands() -> list[list[str]]:
 COMMANDS = _commands()
 ALIASES = {
     "predict": "plan --compare",
+    "worth": "plan --worth",
     "graph": "plan --layers",
     "profile": "plan --measure",
     "learn": "plan --learn",
@@ -102,6 +103,7 @@ def test_the_commands_are_a_decision() -> None:
         "train",
         "version",
         "watch",
+        "worth",
     ]
 
 

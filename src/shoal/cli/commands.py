@@ -26,7 +26,13 @@ GROUPS = {
     "Lab": ("lab",),
 }
 FLAGS = {
-    "plan": {"--compare": "predict", "--layers": "graph", "--measure": "profile", "--learn": "learn"},
+    "plan": {
+        "--compare": "predict",
+        "--worth": "worth",
+        "--layers": "graph",
+        "--measure": "profile",
+        "--learn": "learn",
+    },
     "probe": {"--operators": "operators", "--from-run": "attained"},
 }
 """Command → flag → the hidden command, with its own options, that the flag selects."""

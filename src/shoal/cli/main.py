@@ -44,6 +44,7 @@ from shoal.cli import (
     topologies,
     training,
     watching,
+    worth,
 )
 from shoal.cli.commands import Shoal
 from shoal.errors import Notice, PeerLost, ShoalError, UserError
@@ -66,6 +67,7 @@ joining.add_to(app)
 membership.add_to(app)
 planning.add_to(app)
 predicting.add_to(app)
+worth.add_to(app)
 models.add_to(app)
 speeds.add_to(app)
 learning.add_to(app)

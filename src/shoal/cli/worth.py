@@ -1,0 +1,102 @@
+"""``shoal plan --worth``: predict what friends are worth to a fine-tuning run, before anybody is invited."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from shoal.cli.options import AsJson, Overrides, read
+from shoal.cli.waiting import starting, waiting
+from shoal.errors import UserError
+from shoal.utils.units import BANDWIDTH
+
+EXAMPLES = """\
+\b
+Examples:
+  shoal plan --worth Qwen/Qwen3-8B --card T4
+  shoal plan --worth Qwen/Qwen3-8B chats.jsonl --card 4090 --card 3060 --uplink "40 Mbps"
+  shoal plan --worth Qwen/Qwen3-8B --card 3060 --set plan.name=op-fence --json
+"""
+ASSUMED_RECORDS = 1000
+ASSUMED_WORDS = 250
+"""Without data, records have about this many tokens."""
+
+
+def add_to(app: typer.Typer) -> None:
+    app.command(hidden=True, epilog=EXAMPLES)(worth)
+
+
+def worth(
+    model: Annotated[str, typer.Argument(metavar="MODEL", help="A name on the Hugging Face Hub, or a model's folder.")],
+    data: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[DATA...]", help="As for `shoal finetune` (default: 1,000 texts of 250 tokens)."),
+    ] = None,
+    card_names: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--card", metavar="NAME", help="Your GPU, then each friend's (default: one friend with the same)."
+        ),
+    ] = None,
+    uplink: Annotated[str, typer.Option("--uplink", metavar="RATE", help="The slowest member's uplink.")] = "20 Mbps",
+    overrides: Overrides = None,
+    as_json: AsJson = False,
+) -> None:
+    """Predict how much sooner `shoal finetune --host` reaches the same loss with friends than alone.
+
+    Only the model's configuration and tokenizer are downloaded. The speeds of the cards come from published figures.
+    """
+    from shoal.cluster.cards import named_card
+    from shoal.runtime.launch.forkserver import import_libraries, pretrained_modules
+
+    if not card_names:
+        raise UserError("no card is named", key="--card", hint="write yours and a friend's: --card 4090 --card 3060")
+    cards = [named_card(name, key="--card") for name in card_names]
+    if len(cards) == 1:
+        cards *= 2
+    uplink_bytes_per_s = read("--uplink", uplink, BANDWIDTH.parse)
+    if not 0 < uplink_bytes_per_s < float("inf"):
+        raise UserError("it must be above zero", key="--uplink", value=uplink, hint='write "20 Mbps"')
+    with starting(silent=as_json):
+        import_libraries(pretrained_modules())
+        from shoal.analysis.predict.worth import predict_worth
+        from shoal.analysis.report.worth import worth_lines
+        from shoal.core import loading, resolution
+        from shoal.runtime.launch.preparation import finetuning
+        from shoal.runtime.launch.preparation.arrangement import FROZEN
+        from shoal.utils.text import to_json
+
+    with waiting("predicting", silent=as_json), resolution.resolving(), _given_or_assumed(data) as files:
+        settings = finetuning.choose(model, files, overrides or (), pooled=True, workers=1, trains=False)
+        job = loading.with_steps(finetuning.chosen_job(settings))
+        may_quantise = job.model.adapt.name == "lora" and all(setting.key != FROZEN for setting in settings)
+        prediction = predict_worth(job, cards, uplink_bytes_per_s, may_quantise=may_quantise)
+    if as_json:
+        inputs = {"uplink_bytes_per_s": uplink_bytes_per_s, "assumed_data": not data}
+        typer.echo(to_json({"kind": "prediction", "worth": prediction.worth, **asdict(prediction), **inputs}))
+    else:
+        typer.echo("\n".join(worth_lines(prediction, uplink=uplink, has_data=bool(data))))
+
+
+@contextmanager
+def _given_or_assumed(data: Sequence[str] | None) -> Iterator[Sequence[str]]:
+    if data:
+        yield data
+        return
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "assumed.jsonl")
+        records = ({"text": f"{number}{' the' * (ASSUMED_WORDS - 4)}"} for number in range(ASSUMED_RECORDS))
+        file.write_text("".join(f"{json.dumps(record)}\n" for record in records), encoding="utf-8")
+        try:
+            yield [str(file)]
+        except UserError as error:
+            if file.name not in str(error):
+                raise
+            raise UserError("this model cannot be trained on plain texts", key="DATA", hint="name your data") from error

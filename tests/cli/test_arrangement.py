@@ -1,0 +1,187 @@
+"""`shoal finetune` decides how this machine holds the model, and `shoal plan --worth` what friends would add."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from shoal import job as jobs
+from shoal.analysis.predict import worth
+from shoal.cluster import cards
+from shoal.cluster.cards import Card
+from shoal.runtime.elastic.tuning import Tuner
+from shoal.runtime.launch.members.hosting import begin
+from shoal.runtime.launch.preparation import finetuning, job_writing
+from shoal.runtime.launch.preparation.slots import Slot
+from shoal.utils.devices import GpuInfo
+from task_jobs import QUESTIONS, save_model, write_records
+
+pytestmark = pytest.mark.system
+
+FROZEN = "model.adapt.frozen"
+SMALL = ("model.adapt.rank=1", "batch.size=4", "batch.micro=1", "plan.recompute=false", "run.precision=float32")
+MIB = 2**-10
+"""In the unit of a card's memory."""
+CARDS = (
+    Card("slow", 1e-4, 6 * MIB),
+    Card("fast", 1e3, 6 * MIB),
+    Card("roomy", 1e-4, 1),
+    Card("tiny", 1e-4, 0.01 * MIB),
+)
+
+
+@pytest.fixture(scope="module")
+def inputs(tmp_path_factory):
+    """A model with 6.3 MB of weights, most of them in two equal blocks."""
+    folder = tmp_path_factory.mktemp("inputs")
+    save_model(folder / "model", "llama", num_hidden_layers=2, hidden_size=128, intermediate_size=1900)
+    write_records(folder / "fish.jsonl", QUESTIONS)
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def home(inputs, tmp_path, monkeypatch):
+    for path in inputs.iterdir():
+        (tmp_path / path.name).symlink_to(path)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(cards, "CARDS", (*cards.CARDS, *CARDS))
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    """Gives this machine GPUs with these megabytes."""
+    here = Slot.here()
+
+    def install(*megabytes, model="slow", kind="cuda", main_bytes=1e9):
+        gpus = [GpuInfo(f"g{n}", 1e6 * each, model=model, kind=kind) for n, each in enumerate(megabytes)]
+        monkeypatch.setattr(Slot, "here", lambda: replace(here, gpus=tuple(gpus), memory_bytes=main_bytes))
+
+    return install
+
+
+def choose(*overrides, **options):
+    return finetuning.choose("model", ["fish.jsonl"], [*SMALL, *overrides], **options)
+
+
+def decided(*overrides, **options):
+    """The format of the weights, the planner, and the line that explains them."""
+    settings = {setting.key: setting for setting in choose(*overrides, **options)}
+    frozen = settings.get(FROZEN)
+    planner = settings.get("plan.name")
+    reasons = [setting.reason for setting in (frozen, planner) if setting is not None]
+    return frozen and frozen.value, planner and planner.value, " ".join(reasons)
+
+
+@pytest.mark.parametrize(
+    ("megabytes", "gpu", "frozen", "planner", "reason"),
+    [
+        pytest.param([1000], {}, "published", None, "fit on the GPU", id="ample"),
+        pytest.param([9], {}, "published", None, "fit on the GPU", id="weights take most of it"),
+        pytest.param([5], {}, "published", None, "stream from main memory", id="streaming is hidden"),
+        pytest.param([5], {"model": "fast"}, "nf4", None, "`bitsandbytes` extra", id="streaming is slow"),
+        pytest.param([5], {"main_bytes": 2e6}, "nf4", None, "too much for this machine; in nf4", id="no main memory"),
+        pytest.param([5], {"kind": "mps"}, "nf4", None, "in nf4 they fit", id="shared memory"),
+        pytest.param([6, 6], {"main_bytes": 4e6}, None, "op-fence", "divided among the GPUs", id="stages"),
+        pytest.param([0.01], {}, "published", None, "only a pool", id="nothing fits"),
+    ],
+)
+def test_weights_are_quantised_only_if_that_is_needed_or_much_faster(machine, megabytes, gpu, frozen, planner, reason):
+    machine(*megabytes, **gpu)
+    decision = decided()
+    assert decision[:2] == (frozen, planner)
+    assert reason in decision[2]
+    assert ("bitsandbytes" in decision[2]) == (frozen == "nf4" and "kind" not in gpu)
+
+
+def test_hosting_changes_no_setting_of_a_model_that_is_quantised(machine):
+    machine(5, model="fast")
+    assert choose(pooled=True) == choose()
+
+
+def test_given_settings_limit_the_decision(machine):
+    machine(5, model="fast")
+    assert decided("plan.name=op-fence", pooled=True)[:2] == (None, "op-fence")
+    assert decided(f"{FROZEN}=int8")[0] == "int8"
+    machine(1000)
+    assert decided("memory.name=resident", private=True, memory_bytes=5e6)[0] == "nf4"
+
+
+@pytest.mark.parametrize("hosted", [False, True])
+def test_a_resumed_run_keeps_its_decision(machine, hosted):
+    job = jobs.load(job_writing.write_job(choose(f"{FROZEN}=nf4", "plan.name=op-fence")))
+    folder = Path("runs/fish-open/1" if hosted else "runs/fish/1")
+    folder.mkdir(parents=True)
+    (folder / "job.toml").write_text(jobs.dump(job))
+    machine(1000)
+    assert decided(pooled=hosted, resumed_in=Path("runs"))[:2] == ("nf4", "op-fence")
+
+
+def test_a_host_that_streams_its_weights_needs_no_pool(machine):
+    machine(5)
+    prepared = begin(job_writing.write_job(choose(pooled=True)), label="host")
+    (route,) = prepared.plan.routes
+    assert prepared.job.plan.name == "data-parallel"
+    assert route.segments[0].memory["name"] == "window"
+
+
+def predicted(shoal, *words):
+    settings = [word for setting in SMALL for word in ("--set", setting)]
+    ran = shoal("plan", "--worth", "model", "fish.jsonl", *settings, *words, "--json")
+    assert ran.status == 0, ran.err
+    return json.loads(ran.out)
+
+
+def test_the_worth_is_the_tuners_and_falls_with_the_uplink(shoal, monkeypatch):
+    costs = []
+
+    class Recording(Tuner):
+        def choose(self):
+            choice = super().choose()
+            costs.append((len(self.speeds), choice.cost_s))
+            return choice
+
+    monkeypatch.setattr(worth, "Tuner", Recording)
+    fast = predicted(shoal, "--card", "roomy", "--uplink", "1 Gbps")
+    assert fast["worth"] == pytest.approx(dict(costs)[1] / dict(costs)[2])
+    assert 1.8 < fast["worth"] <= 2
+    assert predicted(shoal, "--card", "roomy", "--uplink", "1 kbps")["worth"] < fast["worth"] - 0.3
+
+
+def test_a_friend_who_cannot_hold_the_model_is_worth_nothing(shoal):
+    prediction = predicted(shoal, "--card", "roomy", "--card", "tiny")
+    assert (prediction["worth"], prediction["members"][1]["step_s"]) == (1.0, None)
+
+
+def test_a_model_that_needs_a_pool_gets_the_planners_prediction(shoal):
+    whole = ("--set", "memory.name=resident", "--set", f"{FROZEN}=published")
+    prediction = predicted(shoal, *whole, "--card", "slow")
+    assert (prediction["worth"], prediction["alone_s"]) == (None, None)
+    assert prediction["together_s"] > 0
+    assert prediction["method"].startswith("a pool of 2 stages")
+
+
+def test_a_prediction_needs_neither_weights_nor_data(shoal):
+    save_model(Path("outline"), "llama", num_hidden_layers=1)
+    Path("outline/model.safetensors").unlink()
+    before = {*Path().iterdir()}
+    ran = shoal("plan", "--worth", "outline", "--card", "NVIDIA GeForce RTX 4090", "--card", "t4", "--uplink", "5 Mbps")
+    assert ran.status == 0, ran.err
+    for text in ("RTX 4090", "T4", "assumed", "times as fast as the host alone", "predicted"):
+        assert text in ran.out
+    assert {*Path().iterdir()} == before
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--card", "voodoo"], "write one of T4, "),
+        ([], "no card is named"),
+        (["--card", "T4", "--uplink", "20"], "--uplink"),
+        (["--card", "T4", "--uplink", "0 Mbps"], "--uplink"),
+    ],
+)
+def test_a_mistake_in_a_prediction_gives_one_line(shoal, words, message):
+    ran = shoal("plan", "--worth", "model", *words)
+    assert (ran.status, ran.err.count("\n")) == (2, 1)
+    assert message in ran.err
