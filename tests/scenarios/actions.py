@@ -217,7 +217,7 @@ def export(session: Session, member: Member, _: str = "") -> bool:
         return False
     may_refuse = not member.has_checkpoint or member.machine.is_full
     adapter = session.export(member, member.run, may_refuse=may_refuse)
-    if adapter is not None:
+    if adapter is not None and not session.sends_signs:
         require_only(adapter, session.markers, f"the export of {member.name}")
     return adapter is not None
 

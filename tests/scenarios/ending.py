@@ -34,7 +34,8 @@ def finish(session: Session, references: Path) -> list[str]:
             checks.append("late member")
             _require_equal({server.name: adapter, member.name: _fetch_result(session, member, server)})
 
-    actions.require_only(adapter, session.markers, "the final model")
+    if not session.sends_signs:
+        actions.require_only(adapter, session.markers, "the final model")
     if together_from > STEPS - 2 * PERIOD:
         raise Inconclusive("the members were together only for the last steps")
     expected = {member.marker for member in finishers if member.marker}

@@ -17,7 +17,7 @@ UNCOUNTED = ("wake", "free")
 NAMES = ("ada", "Bo", "cy-2", "desk", "friend", "host", "kim", "Laptop", "node-10", "node-9", "pi4", "zoe")
 SLOWNESS = (0.5, 1.0, 1.0, 2.0, 4.0)
 _SETTINGS = {
-    "data-parallel": ([], ["mixing.name=all-reduce"]),
+    "data-parallel": ([], ["mixing.name=all-reduce"], ["mixing.name=adaptive", "mixing.period=2"]),
     "pooled": (["plan.name=equal-compute"], ["plan.name=op-fence"]),
     "private": ([], [], ["mixing.secure=true"]),
 }

@@ -229,6 +229,11 @@ class Session:
         return max((step.number for steps in latest for step in steps), default=0)
 
     @property
+    def sends_signs(self) -> bool:
+        """Whether members have streamed deltas. A sign is never zero, so markers then show data that was not given."""
+        return any(command.last("(with one bit per parameter)") for command in self.commands)
+
+    @property
     def healthy(self) -> list[Member]:
         return [member for member in self.members.values() if member.active and not member.machine.is_full]
 

@@ -71,6 +71,6 @@ def test_the_fixed_scenarios_keep_all_invariants(tmp_path: Path) -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
     checks = {result["name"]: set(result["checks"]) for result in map(json.loads, results.read_text().splitlines())}
     assert checks["pool"] >= {"full disk", "one process"}
-    assert "rewards" in checks
+    assert {"deltas", "rewards"} <= checks.keys()
     assert checks["private"] >= {"late member"}
     assert checks["replicas"] >= {"full disk", "one process"}

@@ -38,7 +38,7 @@ def stall_cause(view: View, contacts: Sequence[str]) -> str:
     if view.doing.get("newcomer"):
         return f"waiting to be admitted by {admitted[0].peer}{_reason(admitted[0], view)}"
     awaited = members.get(view.doing.get("awaits", ""))
-    if awaited is None or view.doing.get("doing") == "spare":
+    if awaited is None or view.doing.get("doing") in ("spare", "standby"):
         return ""
     return f"waiting for {awaited.peer}{_reason(awaited, view)}"
 

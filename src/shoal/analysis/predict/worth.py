@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from shoal.cluster.cards import LATENCY_S, Card, device_names, homes
 from shoal.errors import Notice
 from shoal.job import Job
+from shoal.runtime.elastic.choice_text import describe
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.elastic.tuning import Tuner, is_adaptive
 from shoal.runtime.launch.preparation.arrangement import Arrangement, Arranger
@@ -121,7 +122,7 @@ def _as_replicas(prediction: Worth, replicas: dict[str, Arrangement], uplink_byt
     alone = _tuner(dict([*replicas.items()][:1]), uplink_bytes_per_s)
     together = _tuner(replicas, uplink_bytes_per_s)
     choice = together.choose()
-    method = together.describe(choice) or "the host trains alone"
+    method = describe(together, choice) or "the host trains alone"
     return replace(prediction, alone_s=alone.choose().cost_s, together_s=choice.cost_s, method=method)
 
 
@@ -135,4 +136,5 @@ def _tuner(replicas: dict[str, Arrangement], uplink_bytes_per_s: float) -> Tuner
         speeds={name: job.batch.size / replica.step_s for name, replica in replicas.items()},
         links={name: dict.fromkeys(replicas, link) for name in replicas},
         fixed=job.mixing.extra if is_adaptive(job) else None,
+        steps=job.run.steps,
     )

@@ -177,6 +177,7 @@ class Progress:
                 self.steps, self.waiting = fields["steps"], fields["text"]
                 if self.started is None:  # it may receive a finished model, and never start
                     self.first_step = fields.get("step", 0)
+                    self.speed_up.start(self.first_step)
             case "refused":
                 self.refused.setdefault(fields["source"], fields["by"])
             case "privacy":

@@ -272,7 +272,11 @@ class Replicas(Membership):
         """Show the workers' progress until the members change. Returns whether this member is done instead."""
         world = self._world
         history = self._history
-        self._tell_standing_by(self._group.note)
+        step = self._group.since
+        world.event("standby", step=step)
+        fields = {"step": step, "steps": self._job.run.steps, "text": "on standby"}
+        self._run_options.tell(Report(kind="waiting", fields=fields))
+        self._note(self._group.note, step)
         while not (notice := await self._notices.next(self._depart_if_asked)).last:
             if notice.report is not None:
                 self._run_options.tell(notice.report)
@@ -280,12 +284,12 @@ class Replicas(Membership):
         self._group.leave()
         self._ahead = max(0, world.members.since - history.done)
         if notice.over:
-            self._tell_standing_by(LEFT_OUT)
+            self._note(LEFT_OUT, notice.step or step)
         return notice.over or world.me not in world.peers
 
-    def _tell_standing_by(self, text: str) -> None:
+    def _note(self, text: str, step: int) -> None:
         if text:
-            self._run_options.tell(Report(kind="note", fields={"step": self._group.since, "text": text}))
+            self._run_options.tell(Report(kind="note", fields={"step": step, "text": text}))
 
     async def _enter(self, last: Parts | None) -> Epoch | None:
         """None if this member is on standby."""

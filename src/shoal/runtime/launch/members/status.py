@@ -64,6 +64,8 @@ class WorkerStatus:
                 self._idle = "waiting"
             else:
                 self._idle = "" if self._holds else "spare"
+        if event.kind in ("standby", "synchronisation"):
+            self._idle = "standby" if event.kind == "standby" else ""
         self._started = self._started or event.kind == "start"
         if event.kind == "contributions":
             self._contributions = event.fields
