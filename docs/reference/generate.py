@@ -36,8 +36,8 @@ CLAIMS = FOLDER.parents[1] / "benchmarks" / "claims"
 MARKER = "<!-- The rest of this page is generated from the code by `make docs`. -->\n"
 TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}
 CODECS = (
-    "none fp16 int8/256 int8/256/random int4/256 int4/256/random rotated/8 rotated/6 rotated/4 top-k/0.1 "
-    "top-k/0.1/fp16 top-k/0.1/int8 top-k/0.01 random-k/0.01 random-k/0.01/plain sign top-signs/64/4096"
+    "none fp16 int8/256 int8/256/random int4/256 int4/256/random rotated/8 rotated/6 rotated/4 standardised/4 "
+    "top-k/0.1 top-k/0.1/fp16 top-k/0.1/int8 top-k/0.01 random-k/0.01 random-k/0.01/plain sign top-signs/64/4096"
 )
 TWO_STAGES_EACH = ("interleaved", "ministages")
 """Schedules that are shown with two stages on each device."""

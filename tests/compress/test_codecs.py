@@ -20,12 +20,27 @@ from shoal.compress.none import Dense
 from shoal.compress.random_k import RandomK
 from shoal.compress.rotated import Rotated
 from shoal.compress.sign import Sign
+from shoal.compress.standardised import Standardised
 from shoal.compress.top_k import TopK
 from shoal.compress.top_signs import TopSigns
 from shoal.compress.zstd import Zstd
 from shoal.utils import registry
 
-CLASSES: list[type[Codec]] = [Fp16, Int4, Int8, LowRank, MsTopK, Dense, RandomK, Rotated, Sign, TopK, TopSigns, Zstd]
+CLASSES: list[type[Codec]] = [
+    Fp16,
+    Int4,
+    Int8,
+    LowRank,
+    MsTopK,
+    Dense,
+    RandomK,
+    Rotated,
+    Sign,
+    Standardised,
+    TopK,
+    TopSigns,
+    Zstd,
+]
 NAMES = [
     "none",
     "fp16",
@@ -47,6 +62,7 @@ NAMES = [
     "rotated/6",
     "rotated/4",
     "sign",
+    "standardised/4",
     "top-signs/64",
     "top-signs/3/16",
 ]
@@ -109,7 +125,8 @@ def tensors(draw: st.DrawFn) -> Tensor:
 def test_the_registry_lists_the_codecs_each_with_a_line() -> None:
     entries = {entry.name: entry.summary for entry in registry.entries("compress")}
     assert (
-        " ".join(sorted(entries)) == "fp16 int4 int8 low-rank ms-top-k none random-k rotated sign top-k top-signs zstd"
+        " ".join(sorted(entries))
+        == "fp16 int4 int8 low-rank ms-top-k none random-k rotated sign standardised top-k top-signs zstd"
     )
     assert [registry.strategy("compress", name) for name in sorted(entries)] == CLASSES
     assert all(summary.endswith(".") and len(summary) < 120 for summary in entries.values())
@@ -159,7 +176,11 @@ def test_what_is_not_finite_stays_visible(
 
 @pytest.mark.parametrize(
     "name",
-    [name for name in NAMES if not name.startswith(("random-k", "rotated", "top-k/0.", "ms-top-k", "top-signs"))],
+    [
+        name
+        for name in NAMES
+        if not name.startswith(("random-k", "rotated", "standardised", "top-k/0.", "ms-top-k", "top-signs"))
+    ],
 )
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("value", [3.25, -3.25, 0.0, 2.0**-14])

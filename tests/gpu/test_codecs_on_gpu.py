@@ -22,7 +22,7 @@ def test_a_codec_does_the_same(device: str, name: str, dtype: torch.dtype) -> No
     here, there = codec.encode(x, rng()), codec.encode(x.to(device), rng())
     assert {part.device.type for part in there.parts} == {torch.device(device).type}
     found = codec.decode(there, x.to(device))
-    if name.endswith("random") or name.startswith("rotated"):  # other numbers are drawn, or sums round otherwise
+    if name.endswith("random") or name.startswith(("rotated", "standardised")):  # other draws, or other rounding
         assert error(found.cpu(), x) < 2 * error(codec.decode(here, x), x)
         return
     if name not in ROUNDED:
