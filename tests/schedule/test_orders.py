@@ -13,7 +13,7 @@ from shoal.errors import UserError
 from shoal.schedule import Action, Replay, replay
 from shoal.utils import registry
 
-NAMES = ["1f1b", "eager-1f1b", "gpipe", "interleaved", "ministages", "zero-bubble"]
+NAMES = ["1f1b", "deep-1f1b", "eager-1f1b", "gpipe", "interleaved", "ministages", "zero-bubble"]
 UNITS = {"F": 1.0, "B": 2.0, "I": 1.0, "W": 1.0}
 Order = list[tuple[str, int, int]]
 
@@ -178,7 +178,12 @@ def test_any_route_is_complete_and_ends_at_any_speed(
     assert result.makespan >= max(result.busy.values())
     for stage, most in enumerate(result.in_flight):
         later = len(devices) - stage
-        bound = {"1f1b": later, "eager-1f1b": 2 * later - 1, "zero-bubble": len(devices)}.get(name, m)
+        bound = {
+            "1f1b": later,
+            "deep-1f1b": 3 * later - 2,
+            "eager-1f1b": 2 * later - 1,
+            "zero-bubble": len(devices),
+        }.get(name, m)
         assert most <= min(bound, m)
 
 

@@ -27,7 +27,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
-from shoal.planners._stage_memory import ALL_AT_A_TIME, EAGER
+from shoal.planners._stage_memory import ALL_AT_A_TIME, RUN_AHEAD
 from shoal.planners._tensor_parallel import GroupTransfer
 from shoal.planners._traffic import Hop, Traffic
 
@@ -260,7 +260,7 @@ def makespan(schedule: str, timing: Timing) -> Makespan:
         return timing.ministages()
     if schedule in ALL_AT_A_TIME:
         return timing.gpipe()
-    if schedule == EAGER and len(set(timing.devices)) == len(timing.devices):
+    if schedule in RUN_AHEAD and len(set(timing.devices)) == len(timing.devices):
         return timing.eager()
     if schedule == "zero-bubble":
         return timing.zero_bubble()

@@ -48,6 +48,9 @@ class StageBytes(Generic[Bytes]):
 ALL_AT_A_TIME = ("gpipe", "ministages")
 """Schedules in which a stage finishes all forward passes before its first backward pass."""
 EAGER = "eager-1f1b"
+DEEP = "deep-1f1b"
+RUN_AHEAD = {EAGER: 2, DEEP: 3}
+"""The micro-batches that a stage holds for each later stage, in schedules where that is more than one."""
 KEPT_SHARE = 0.8
 """The share of a device's unused memory that holds activations which would otherwise be recomputed."""
 ROUNDED_SHARE = 0.55
@@ -60,7 +63,7 @@ def in_flight(schedule: str, place: int, after: After, count: int) -> int:
     """The maximum number of micro-batches in flight at stage `place`, assuming one stage per device."""
     if schedule in ALL_AT_A_TIME:
         return count
-    ahead = waits(after).behind[place] * (2 if schedule == EAGER else 1)
+    ahead = waits(after).behind[place] * RUN_AHEAD.get(schedule, 1)
     return min(count, ahead + 1)
 
 
@@ -82,7 +85,7 @@ def occupancy(schedule: str, place: int, after: After, count: int, *, team: bool
         alone = occupancy(schedule, place, after, count)
         more = (tuple((min(n + 1, count), late) for n, late in pairs) for pairs in (alone.computing, alone.resting))
         return Occupancy(*more)
-    if schedule in (*ALL_AT_A_TIME, "1f1b", EAGER):
+    if schedule in (*ALL_AT_A_TIME, "1f1b", *RUN_AHEAD):
         flying = in_flight(schedule, place, after, count)
         return Occupancy(((flying - 1, 0),), ((flying, 0),))
     count = min(count, 3 * len(after))  # from then on the order repeats itself

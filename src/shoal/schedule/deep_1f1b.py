@@ -1,0 +1,34 @@
+"""Deep 1F1B: for links that take about as long as a stage, with a micro-batch in flight in each of their directions.
+
+Stage s of K holds the activations of up to 3 (K - s) - 2 micro-batches: one for each later stage, and two for each link
+in between. The last stage needs no more memory than with `1f1b`. Pooled runs choose this schedule by themselves on
+slow links, if it fits into memory.
+
+    a 0  0>>>1>>>2>>>3>>>    0<<<4>>>1<<<5>>>2<<<6>>>3<<<7>>>4<<<    5<<<    6<<<    7<<<
+    b 1          0>>>0<<<1>>>1<<<2>>>2<<<3>>>3<<<4>>>4<<<5>>>5<<<6>>>6<<<7>>>7<<<
+
+In this picture, each pass and each transfer takes the same time.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from shoal.schedule._list import Rules, list_schedule
+from shoal.schedule._protocol import Action, Schedule
+from shoal.utils.registry import NoOptions
+
+Options = NoOptions
+
+
+class _Rules(Rules):
+    def allows(self, action: Action) -> bool:
+        held = self.line.forwards[action.stage] - self.line.backwards[action.stage]
+        return action.kind == "B" or held <= 3 * self.line.behind[action.stage]
+
+    def rank(self, action: Action) -> tuple[int, ...]:
+        return (action.kind == "B", action.microbatch, action.stage)
+
+
+strategy: Schedule = partial(list_schedule, rules=_Rules)
+"""Stage s of K holds at most min(3 (K - s) - 2, `microbatches`) micro-batches, wherever the stages are."""
