@@ -25,6 +25,10 @@ NEGLIGIBLE_SHARE = 0.05
 """So is a link whose exact transfer of a micro-batch takes less than this time, or this share of a stage's compute."""
 SLOW_SHARE = 0.2
 """Gradients get 4 bits where 8 would still take this share of a stage's compute time."""
+VERY_SLOW_SHARE = 0.4
+"""With ``compress.compact``, activations get 6 bits from `SLOW_SHARE` on, and 4 from this share on."""
+WIDER = {"standardised/3": "standardised/4", "standardised/4": "standardised/6", "standardised/6": "rotated/8"}
+"""A codec of ``compress.compact`` → the one that replaces it if the loss suffers."""
 
 Choose = Callable[[Mapping[Link, float]], Mapping[Link, tuple[Codec, Codec]]]
 """From each link's uncompressed bytes per micro-batch to its codecs for activations and for gradients."""
@@ -119,7 +123,7 @@ def _chooser(job: Job, cluster: Cluster, graph: OpGraph | None) -> Choose:
     back = gradient_codec(job)
     if job.compress.name == AUTO:
         assert graph is not None
-        return _automatic(cluster, graph, back)
+        return _automatic(cluster, graph, back, compact=job.compress.compact)
     named = policy(job)
 
     def choose(dense: Mapping[Link, float]) -> dict[Link, tuple[Codec, Codec]]:
@@ -129,10 +133,10 @@ def _chooser(job: Job, cluster: Cluster, graph: OpGraph | None) -> Choose:
     return choose
 
 
-def _automatic(cluster: Cluster, graph: OpGraph, back: Codec | None) -> Choose:
+def _automatic(cluster: Cluster, graph: OpGraph, back: Codec | None, *, compact: bool) -> Choose:
     """Compares a sample's transfer with its compute time in one stage of a balanced pipeline over the links' devices.
     That depends on no cut, so the planner's estimates and the final plan agree."""
-    exact, eight, four = map(compress.parse, ("none", "rotated/8", "rotated/4"))
+    exact, eight = map(compress.parse, ("none", "rotated/8"))
     activation = _typical_activation(graph)
     eight_bytes = eight.nbytes(activation.numel(1), ITEM_BYTES[activation.dtype])
 
@@ -150,10 +154,22 @@ def _automatic(cluster: Cluster, graph: OpGraph, back: Codec | None) -> Choose:
             if rate >= FAST_BYTES_PER_S or negligible:
                 chosen[link] = exact, back or exact
             else:
-                chosen[link] = eight, back or (four if eight_bytes * throughput >= SLOW_SHARE * rate else eight)
+                forward, backward = map(compress.parse, _lossy_names(eight_bytes * throughput / rate, compact=compact))
+                chosen[link] = forward, back or backward
         return chosen
 
     return choose
+
+
+def _lossy_names(share: float, *, compact: bool) -> tuple[str, str]:
+    """The codecs of activations and gradients on a link where 8 bits take this `share` of a stage's compute time."""
+    if share < SLOW_SHARE:
+        return "rotated/8", "rotated/8"
+    if not compact:
+        return "rotated/8", "rotated/4"
+    if share < VERY_SLOW_SHARE:
+        return "standardised/6", "standardised/4"
+    return "standardised/4", "standardised/3"
 
 
 def _typical_activation(graph: OpGraph) -> Value:

@@ -39,6 +39,7 @@ KEPT: Mapping[str, Any] = {
     "plan.execution": "graph",
     "compress.name": None,
     "compress.factor": None,
+    "compress.compact": False,
     "run.precision": None,
     "run.on_failure": None,
     "run.stop_grace": None,

@@ -114,6 +114,11 @@ class Compression(StrategyTable):
         description='The codec: one of `shoal list compress`. "none" is lossless. "auto", the default with'
         ' model.pretrained, uses "rotated" on links that are slow compared with the computation, and "none" elsewhere.',
     )
+    compact: bool = Field(
+        default=False,
+        description='For name = "auto": send about four bits per activation on slow links, or more if the loss suffers,'
+        " also in evaluations. A pool then rounds checkpoints that take long to copy. Pools turn it on by default.",
+    )
     gradients: str | None = Field(
         default=None,
         min_length=1,
@@ -151,6 +156,11 @@ class Compression(StrategyTable):
     def _adaptive_defaults_to_top_k(cls, data: Any) -> Any:
         adaptive = isinstance(data, dict) and data.get("policy") == "adaptive"
         return {"name": "top-k", **data} if adaptive else data
+
+    @property
+    def is_compact(self) -> bool:
+        """Whether `compact` applies. A job that names its codec gets only that."""
+        return self.compact and self.name == AUTO
 
     @property
     def selects_gradients(self) -> bool:

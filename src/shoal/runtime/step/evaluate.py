@@ -3,10 +3,13 @@
 Every evaluation uses the first `eval_batches` micro-batches of the held-out set. Batch k goes to replica k mod n; in an
 elastic run batches are assigned in proportion to the replicas' shares. Samples of unequal cost are divided one by one.
 The leader sums the results.
+
+Activations travel exactly unless the pipeline has an `evaluation_wire`. With one, the loss includes its rounding.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -14,11 +17,12 @@ from functools import partial
 
 from torch import Tensor, nn
 
-from shoal.core.world import Tag, Work, dense
+from shoal.core.world import Tag, Task, Work, dense
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
 from shoal.runtime.step.pipeline import Pipeline, Sending
 from shoal.runtime.step.stage import Stage
+from shoal.runtime.step.wire import Wire
 from shoal.utils.gpu import Number, total
 
 EVALUATED = "eval-value"
@@ -34,17 +38,28 @@ async def held_out_loss(
     Args:
         mean: the local part of the model to evaluate.
     """
-    results: list[tuple[Number, Number]] = []
-    send = Sending(pipeline.world, None)
-    lent = None if pipeline.job.plan.execution == "graph" else dict[str, Tensor]()  # older runs keep their traffic
+    world = pipeline.world
+    wire = pipeline.evaluation_wire
+    send = Sending(world, None)
+    lends_again = pipeline.job.plan.execution == "graph" and wire is None  # older runs keep their traffic
+    lent = None if lends_again else dict[str, Tensor]()
+    overlaps = wire is not None and pipeline.devices.count(world.me) > 1
+    results: list[tuple[Number, Number] | None] = []
+    running = deque[Task[tuple[Number, Number] | None]]()
     for k, samples in enumerate(announced(own_batches, on_batch)):
-        result = await forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, lent=lent)
-        if result is not None:
-            results.append(result)
+        batch = forward_loss(pipeline, Tag(EVALUATED, t, (k,)), samples, mean, send, wire=wire, lent=lent)
+        if overlaps and k:  # a batch that comes back to this device must not hold up the next one
+            running.append(world.spawn(batch, EVALUATED))
+        else:
+            results.append(await batch)
+        if len(running) == 2 * len(pipeline.devices):  # one at each stage and on each link
+            results.append(await running.popleft())
         if k == 0:
-            pipeline.first_evaluated = t, samples, result
+            pipeline.first_evaluated = t, samples, results[0]
+    results += [await task for task in running]
     await send.done()
-    return total(loss for loss, _ in results), total(weight for _, weight in results)
+    sums = [result for result in results if result is not None]
+    return total(loss for loss, _ in sums), total(weight for _, weight in sums)
 
 
 async def forward_loss(
@@ -55,7 +70,7 @@ async def forward_loss(
     send: Sending,
     *,
     train: bool = False,
-    lossy: bool = False,
+    wire: Wire | None = None,
     lent: dict[str, Tensor] | None = None,
 ) -> tuple[Number, Number] | None:
     """This worker's part of one forward pass: (sum of losses, weight) at the last stage, otherwise None.
@@ -63,8 +78,7 @@ async def forward_loss(
     Args:
         tag: the messages' tag, to which each appends its activation's name.
         train: `samples` are from the training set.
-        lossy: compress activations with their links' codecs, as in training.
-        lent: as in `forward`.
+        wire, lent: as in `forward`.
     """
 
     def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -72,7 +86,7 @@ async def forward_loss(
         with pipeline.precision(graph=stage.runs_graph), counting:
             return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
 
-    outputs = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, lossy=lossy)
+    outputs = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, wire=wire)
     if outputs is None:
         return None
     last = pipeline.stages[len(pipeline.devices) - 1]
@@ -88,7 +102,7 @@ async def forward(
     *,
     samples: int,
     lent: dict[str, Tensor] | None = None,
-    lossy: bool = False,
+    wire: Wire | None = None,
     amount: float = 0.0,
     label: str = "evaluate",
 ) -> dict[str, Tensor] | None:
@@ -97,6 +111,7 @@ async def forward(
     Args:
         samples: the micro-batch size.
         lent: a cache of the tied parameters that earlier passes exchanged; new ones are added.
+        wire: compresses the messages; None: they are exact.
         amount: if the pass is part of a training step, the samples that cost as much.
         label: names the pass in timelines and progress lines.
     """
@@ -122,9 +137,9 @@ async def forward(
         for edge in (*stage.gives, *lends):
             value = values[edge.value].detach()
             for to in pipeline.receivers(edge):
-                if lossy:
+                if wire is not None:
                     rng = partial(world.rng, tag.kind, edge.value, to)
-                    pack = partial(pipeline.wire.pack, value, to, edge, rng, with_shape=True)
+                    pack = partial(wire.pack, value, to, edge, rng, with_shape=True)
                     body, _ = await world.run(pack, Work(label))
                 else:
                     body = dense(value.contiguous())

@@ -42,6 +42,8 @@ from shoal.utils.kernels import are_plain
 
 LABELS = {"F": "forward", "B": "backward", "I": "backward-input", "W": "backward-weight"}
 TAKEN = "taken"
+FOR_SLOW_LINKS = "deep-1f1b"
+"""The schedule whose micro-batches are not merged to save passes, since larger ones would wait longer for the links."""
 
 
 class Pipeline:
@@ -111,9 +113,12 @@ class Pipeline:
         outgoing = {to: codec for to in devices if (codec := plan.codec(world.me, to)) is not None}
         incoming = {source: codec for source in devices if (codec := plan.codec(source, world.me)) is not None}
         self.wire = Wire(world, outgoing, incoming, masks=not job.compress.selects_gradients)
+        self.evaluation_wire: Wire | None = None
+        """Compresses the messages of evaluations, once its codecs have passed the check; None: they are exact."""
         uniform = not (plan.shared or _compresses_within_teams(plan, self.route))
         self.collectives = TeamCollectives(self.route, captured.graph if captured is not None and uniform else None)
         self._schedule = registry.strategy("schedule", plan.schedule or "1f1b")
+        self._tapers = len({*self.devices}) > 1 and plan.schedule != FOR_SLOW_LINKS
         self._orders = cache(partial(self._schedule, self.devices))
         self.order = cache(self._order)
 
@@ -162,7 +167,7 @@ class Pipeline:
         """The micro-batches in which this replica computes `samples`."""
         if self.costs is None:
             return micro_batches(samples, self.micro)
-        if train and len({*self.devices}) > 1:
+        if train and self._tapers:
             most = max(self.micro, self.job.batch.micro)
             return tapered(samples, self.costs, self.devices, self._orders, micro=self.micro, most=most)
         ascending = self.costs.micro_batches(samples, self.micro, train=train)

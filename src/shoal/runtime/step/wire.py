@@ -1,7 +1,7 @@
 """Encodes activations and their gradients for the link between two stages, and validates them on arrival.
 
 The sender chooses the codec and names it in the message, so it may change at any time. Tensors without gradients (IDs,
-masks) and per-step tensors (parameters) are never compressed.
+masks) are never compressed, and per-step tensors (parameters) only in evaluations.
 
 A sparsified activation has a gradient only at the elements that were sent, since the receiver saw zeros elsewhere. Its
 gradient therefore returns at those elements, without indices (`MASKED`). A separate top-k of the gradient
@@ -55,11 +55,19 @@ class Wire:
         codecs: peer → codec of outgoing messages.
         incoming: peer → planned codec of incoming messages, for timing mode.
         masks: the gradient of a sparse activation returns at its elements; otherwise it is encoded like any tensor.
+        parameters: the codec of tied parameters, for the peers in `codecs`.
     """
 
     def __init__(
-        self, world: World, codecs: Mapping[Peer, Codec], incoming: Mapping[Peer, Codec], *, masks: bool = True
+        self,
+        world: World,
+        codecs: Mapping[Peer, Codec],
+        incoming: Mapping[Peer, Codec],
+        *,
+        masks: bool = True,
+        parameters: Codec | None = None,
     ) -> None:
+        self._parameters = parameters
         self._masks = masks
         self._world = world
         self.codecs = dict(codecs)
@@ -67,6 +75,8 @@ class Wire:
 
     def codec(self, to: Peer, edge: Edge) -> Codec | None:
         """None: dense."""
+        if edge.per_step:
+            return self._parameters if to in self.codecs else None
         return self.codecs.get(to) if edge.coded else None
 
     def pack(

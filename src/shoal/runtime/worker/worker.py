@@ -29,7 +29,7 @@ from shoal.runtime.experts.expert_trainer import ExpertExecutor
 from shoal.runtime.flows.flow_trainer import FlowExecutor
 from shoal.runtime.hooks import own_float16
 from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
-from shoal.runtime.hooks.codec_check import CodecCheck
+from shoal.runtime.hooks.codec_check import codec_check
 from shoal.runtime.hooks.drop_compute import DropCompute
 from shoal.runtime.hooks.federation import BatchLimit, Federation, refuse_unfederated_plan
 from shoal.runtime.hooks.gathering import GatheringExecutor
@@ -210,5 +210,5 @@ def _loop_hooks(training: Training) -> list[LoopHook]:
     if isinstance(parts.mixing, Federated):
         hooks.append(Federation(training, parts.mixing))
     if parts.loaded is not None and lossy_activation_codecs(training.plan):
-        hooks.append(CodecCheck(training))
+        hooks.append(codec_check(training))
     return hooks
