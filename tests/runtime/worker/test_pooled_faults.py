@@ -286,9 +286,9 @@ def test_copies_leave_room_on_the_link_unless_training_has_stopped_for_them(
     read_times: dict[tuple[Peer, int], list[float]] = {}
     read_piece = replication.Replicator._piece
 
-    def timed(replicator: replication.Replicator, info: Any, step: int, start: int) -> Any:
+    def timed(replicator: replication.Replicator, info: Any, step: int, start: int, stop: int) -> Any:
         read_times.setdefault((replicator.world.me, step), []).append(replicator.world.now())
-        return read_piece(replicator, info, step, start)
+        return read_piece(replicator, info, step, start, stop)
 
     monkeypatch.setattr(replication, "PIECE_BYTES", 1000)
     monkeypatch.setattr(replication.Replicator, "_piece", timed)

@@ -8,7 +8,7 @@ At each change the members
 4. download and load their stages, and fetch their parameters' state from its holders.
 
 A failure at any point starts this over. Samples and random numbers are functions of the step, so steps that were rolled
-back are repeated exactly. Members outside the plan are spares: they keep copies of checkpoints and prefetch weights.
+back are repeated. Members outside the plan are spares: they keep copies of checkpoints and prefetch weights.
 
 Steps may go back, but `World.regroup` counts only forwards. It is therefore given a clock of its own: the epoch's
 `Members.since` plus the steps done in it.
@@ -48,8 +48,10 @@ from shoal.runtime.elastic.placement import (
     neighbours_of,
     parameters_of,
 )
+from shoal.runtime.elastic.pool_compaction import ROUNDED_SHARE, exact_copy_s, is_slow_to_copy
 from shoal.runtime.elastic.pool_messages import Loaded, Order, Status, Unmeasured, interrupted
 from shoal.runtime.elastic.pool_planner import PoolPlanner
+from shoal.runtime.elastic.pool_plans import free_link_share, waits_for_links
 from shoal.runtime.elastic.replication import Replicator
 from shoal.runtime.elastic.resharding import Shard, State, Version
 from shoal.runtime.elastic.spares import Notices, among
@@ -107,7 +109,7 @@ class Pool(Membership):
         traits = [traits_of(part) for part in job.by_mixing]
         self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
         """Whether the state between steps is only parameters and optimizer state, equal at all replicas."""
-        given = plan.pipelined and {*plan.peers} <= {*self._own.peers}
+        given = plan.pipelined and {*plan.peers} <= {*self._own.peers} and not waits_for_links(job, plan)
         self._placement = Placement(plan, self._own) if given else None
         self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
         self._names: list[str] = []  # of the parameters, where weights are downloaded
@@ -192,8 +194,14 @@ class Pool(Membership):
         self._stopping = Stopping(
             epoch.world, lambda: False, self._run_options.last_step, saves=self._run_options.saves or ()
         )
-        self._schedule_checkpoint(0.0)
+        self._schedule_checkpoint(self._expected_copy_s() / REPLICATION_SHARE)
         return self._stopping
+
+    def _expected_copy_s(self) -> float:
+        """An estimate for rounded checkpoints, until one has been timed."""
+        if self._placement is None or self._version is None or self._version.rounded_from is None:
+            return 0.0
+        return ROUNDED_SHARE * exact_copy_s(self._placement.plan, self._placement.cluster)
 
     def reported(self, report: Report) -> None:
         if report.kind == "step":
@@ -362,7 +370,10 @@ class Pool(Membership):
         current = await self._holdings.set_aside(plan, state)
         shards = self._holdings.shards(state)
         others = [] if state is None else [peer for peer in plan.peers if peer != world.me]
-        serving = [world.spawn(resharding.serve(world, peer, shards, self._progress()), "serve") for peer in others]
+        rounded_from = self._rounded_from(placement, state)
+        compact = rounded_from is not None and len(plan.routes) == 1 and not plan.splits
+        serve = partial(resharding.serve, world, compact=compact)
+        serving = [world.spawn(serve(peer, shards, self._progress()), "serve") for peer in others]
         loaded = Loaded()
         if world.me in plan.peers:
             ways = interrupted(reports, state) if plan.flows else None
@@ -384,6 +395,7 @@ class Pool(Membership):
         contents = {peer: ready[peer].contents for peer in plan.peers}
         equal = self._synchronous and not plan.splits
         version = Version.of(hashlib.sha256(repr(about).encode()).hexdigest()[:12], contents, equal=equal)
+        version = replace(version, rounded_from=rounded_from)
         self._number = 1 + max(status.epoch for status in reports.values())
         await self._begin(placement, version, step, order)
         if self._holdings.parts is None:
@@ -404,6 +416,15 @@ class Pool(Membership):
             saves_last=True,
             fields=counts,
         )
+
+    def _rounded_from(self, placement: Placement, state: State | None) -> int | None:
+        """`Version.rounded_from` of the epoch that continues `state`."""
+        if not (self._job.compress.is_compact and self._synchronous):
+            return None
+        if state is not None and state.version.rounded_from is not None:
+            return state.version.rounded_from
+        step = 0 if state is None else state.step
+        return step + 1 if is_slow_to_copy(placement.plan, placement.cluster) else None
 
     async def _load(
         self,
@@ -479,6 +500,8 @@ class Pool(Membership):
         self._offset = world.members.since - step
         self._notices = Notices(world, plan.peers[0], spares)
         self._replicator = self._holdings.replicator(version, plan.peers, placement.cluster)
+        if self._replicator is not None and self._job.compress.is_compact:
+            self._replicator = replace(self._replicator, free_share=free_link_share(plan, world.me))
         wanted = self._expanded((order.upcoming or {}).get(world.me, ()))
         self._upcoming = wanted if self._run_options.weights.missing_bytes(wanted) else ()
         near = (

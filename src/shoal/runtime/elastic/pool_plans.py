@@ -9,13 +9,13 @@ from functools import partial
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan, Route, Segment
-from shoal.core.world import Members
+from shoal.core.world import Members, Peer
 from shoal.data.packing import DYNAMIC
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.planners._problem import has_flag
-from shoal.planners._stage_memory import EAGER, KEPT_SHARE
+from shoal.planners._stage_memory import DEEP, EAGER, KEPT_SHARE
 from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop.replanning import remaining
 
@@ -24,6 +24,10 @@ MICROS_PER_STAGE = 4
 CPU_TOKENS = 256
 GPU_TOKENS = 1024
 """About the smallest micro-batch that is chosen for speed. Below it, fixed costs take much of a pass."""
+SLOW_LINK_SHARE = 0.2
+"""A pipeline waits for its links if a member sends for this share of the time for which the busiest computes."""
+LEAST_FREE_SHARE = 0.4
+"""So that checkpoints are copied even over a link that is always busy."""
 UPCAST_SHARE = 0.5
 """The largest share of a device's unused memory that holds float32 copies of frozen weights."""
 
@@ -62,6 +66,21 @@ def recut(job: Job, plan: Plan, cluster: Cluster) -> Plan | None:
     return None
 
 
+def waits_for_links(job: Job, plan: Plan) -> bool:
+    """Whether transfers, even in few bits, add more to a large micro-batch than further passes would cost."""
+    if not job.compress.is_compact or plan.prediction is None or plan.flows or not plan.codecs:
+        return False
+    loads = plan.prediction.loads.values()
+    return max(load.send_s for load in loads) >= SLOW_LINK_SHARE * max(load.compute_s for load in loads)
+
+
+def free_link_share(plan: Plan, peer: Peer) -> float:
+    """The predicted share of a step in which `peer` sends nothing, but at least `LEAST_FREE_SHARE`."""
+    if plan.prediction is None or peer not in plan.prediction.loads or not plan.prediction.step_s:
+        return 1.0
+    return max(LEAST_FREE_SHARE, 1.0 - plan.prediction.loads[peer].send_s / plan.prediction.step_s)
+
+
 def step_s(plan: Plan, cluster: Cluster) -> float:
     """The predicted time of a step; for whole models without a prediction, the slowest member's computing."""
     if plan.prediction is not None:
@@ -92,15 +111,31 @@ def _overlapping(job: Job, plan: Plan, cluster: Cluster) -> Plan | None:
     if stages < 2 or plan.flows or not plan.pipelined:
         return None
     tokens = CPU_TOKENS if all(cluster.device(peer).kind == "cpu" for peer in plan.peers) else GPU_TOKENS
-    micro = max(1, route.share // (MICROS_PER_STAGE * stages), round(tokens / plan.tokens_per_sample))
-    runs_ahead = job.data.pack == DYNAMIC and job.plan.schedule == "1f1b"
-    if micro >= plan.micro and not runs_ahead:
-        return None
-    if runs_ahead:
-        job = job.model_copy(update={"plan": job.plan.model_copy(update={"schedule": EAGER})})
+    has_slow_links = waits_for_links(job, plan)
+    least = 1 if has_slow_links else round(tokens / plan.tokens_per_sample)
+    micro = min(plan.micro, max(1, route.share // (MICROS_PER_STAGE * stages), least))
+    runs_ahead = job.plan.schedule == "1f1b" and (has_slow_links or job.data.pack == DYNAMIC)
+    if not runs_ahead:
+        return _scheduled(job, cluster, micro, job.plan.schedule) if micro < plan.micro else None
+    deep = _scheduled(job, cluster, micro, DEEP) if has_slow_links else None
+    if deep is not None and not _saves_memory(deep):
+        return deep
+    candidates = filter(None, (_scheduled(job, cluster, micro, EAGER), deep))
+    return min(candidates, key=partial(step_s, cluster=cluster), default=None)
+
+
+def _scheduled(job: Job, cluster: Cluster, micro: int, schedule: str) -> Plan | None:
+    """A plan with this schedule and micro-batches of at most `micro`, if one fits."""
+    if schedule != job.plan.schedule:
+        job = job.model_copy(update={"plan": job.plan.model_copy(update={"schedule": schedule})})
     with suppress(UserError):
-        return _fitted(job, cluster, min(micro, plan.micro))
+        return _fitted(job, cluster, micro)
     return None
+
+
+def _saves_memory(plan: Plan) -> bool:
+    """Whether a stage recomputes or offloads."""
+    return any(each.recompute or each.memory != "resident" for route in plan.routes for each in route.segments)
 
 
 def _with_unused_memory(job: Job, plan: Plan, cluster: Cluster) -> Plan:

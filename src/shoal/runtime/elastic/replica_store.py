@@ -125,6 +125,7 @@ class Store:
             key: entry for key, entry in self._checkpoints.items() if key[1] > step or entry[0].path == kept
         }
         remaining = {stored.path for stored, _ in self._checkpoints.values()}
+        remaining |= {path for path in kept.parent.glob("step-*") if path.name > kept.name}  # yet to be replicated
         for path in [path for path in self.root.glob("*/step-*") if path not in remaining]:
             shutil.rmtree(path, ignore_errors=True)
             with suppress(OSError):  # the version has other steps

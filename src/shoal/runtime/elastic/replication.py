@@ -2,6 +2,7 @@
 
 Every member gets all shards of an adapter, and of the best and the last checkpoint. Otherwise each shard has one copy,
 on the next machine. A checkpoint is *confirmed* once each shard is on two disks; only then are older ones deleted.
+On slow links, shards are rounded and travel compressed (`shoal.runtime.elastic.pool_compaction`).
 
 A member that cannot write sends its shard from memory, and the copies that it should keep go to the next member too.
 It keeps its older checkpoints, and nobody else notices.
@@ -20,14 +21,15 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 from torch import nn
 
-from shoal.core.decisions import LONG_WAIT_S, all_gather, read, to_payload
+from shoal.core.decisions import LONG_WAIT_S, all_gather, checked, read, to_payload
 from shoal.core.state import checkpoint
 from shoal.core.state.best import Best, in_meta
 from shoal.core.state.checkpoint import ShardInfo
-from shoal.core.world import Peer, Tag, Work, World, dense
+from shoal.core.world import Payload, Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.models import weight_files
+from shoal.runtime.elastic.pool_compaction import deflated, inflated, rounded
 from shoal.runtime.elastic.replica_store import Store, tensors_and_scalars
 from shoal.runtime.elastic.resharding import Held, Shard, State, Version
 from shoal.runtime.elastic.spares import among
@@ -42,7 +44,15 @@ HEADER = "replica-header"
 PIECE = "replica-piece"
 STORED = "replica-stored"
 PIECE_BYTES = 1 << 18
-"""A training message waits for at most one piece: 0.1 s at 20 Mbit/s."""
+LEAST_PIECE_BYTES = 1 << 14
+PIECE_S = 0.1
+"""A training message waits for at most one piece. While training goes on, a piece takes about this time before it is
+compressed."""
+DEFLATED = "deflated/"
+"""The codec of a compressed piece; its own size follows."""
+MOST_PENDING = 2
+"""On slow links, the checkpoints that may wait to be copied before a further one stops training. Elsewhere it is one,
+which bounds the steps that a failure undoes."""
 BACKGROUND = -1
 LINK_SHARE = 0.5
 """The share of a link that copies take while training goes on. A full link would queue them in its buffers, where no
@@ -108,6 +118,7 @@ class Replicator:
         hosts: of all members.
         bandwidths: in bytes/s, to each other member.
         on_wait: is told what a checkpoint waits for, if training has stopped for it and the wait is long.
+        free_share: the part of this member's uplink that training leaves free, of which copies take `LINK_SHARE`.
     """
 
     world: World
@@ -120,6 +131,7 @@ class Replicator:
     epoch: int
     attendance: Attendance
     on_wait: Callable[[str], None]
+    free_share: float = 1.0
     _full: set[Peer] = field(default_factory=set[Peer])
     """The members that could not store the last checkpoint."""
     _unwritten: dict[int, bytes] = field(default_factory=dict[int, bytes])
@@ -130,6 +142,8 @@ class Replicator:
 
     def write(self, step: int, shard: Shard, meta: Mapping[str, Any]) -> dict[str, Any]:
         """Write this member's `shard` with this `meta`, or keep a copy in memory. Returns its description."""
+        if self.version.rounds(step):
+            shard = rounded(shard, weights=True)
         content = (step, self.world.me, *tensors_and_scalars(shard), meta)
         try:
             info = self.store.with_room(lambda: checkpoint.write_shard(self.store.root / self.version.name, *content))
@@ -264,22 +278,32 @@ class Replicator:
     async def _send(self, info: ShardInfo, to: Peer, step: int, receivers: int = 1) -> None:
         """Send a shard to one of the `receivers` that share this member's uplink."""
         world = self.world
-        interval_s = PIECE_BYTES * receivers / (LINK_SHARE * self.bandwidths[to])
+        rate = self.bandwidths[to]
+        paced_bytes = int(min(PIECE_BYTES, max(LEAST_PIECE_BYTES, PIECE_S * rate))) // 4 * 4
         due = world.now()
+        start = 0
         with self._waiting(f"sending {size(info.nbytes)} of the checkpoint to {to}"):
-            for start in range(0, info.nbytes, PIECE_BYTES):
-                if step in self.paced_steps:
+            while start < info.nbytes:
+                is_paced = step in self.paced_steps
+                if is_paced:
                     await world.sleep(max(0.0, due - world.now()))
-                due = world.now() + interval_s
-                piece = await world.run(partial(self._piece, info, step, start), DISK)
-                await world.send(to, self._tag(PIECE, step), dense(piece), priority=BACKGROUND)
+                began = world.now()
+                stop = min(info.nbytes, start + (paced_bytes if is_paced else PIECE_BYTES))
+                piece = await world.run(partial(self._piece, info, step, start, stop), DISK)
+                await world.send(to, self._tag(PIECE, step), piece, priority=BACKGROUND)
+                due = began + piece.nbytes * receivers / (LINK_SHARE * self.free_share * rate)
+                start = stop
 
-    def _piece(self, info: ShardInfo, step: int, start: int) -> torch.Tensor:
-        stop = min(info.nbytes, start + PIECE_BYTES)
+    def _piece(self, info: ShardInfo, step: int, start: int, stop: int) -> Payload:
         if step in self._unwritten:
-            return torch.frombuffer(bytearray(self._unwritten[step][start:stop]), dtype=torch.uint8)
-        file = weight_files.Stored(self._path(step) / info.file, 0, torch.Size([info.nbytes]), torch.uint8)
-        return file.elements(start, stop)
+            raw = torch.frombuffer(bytearray(self._unwritten[step][start:stop]), dtype=torch.uint8)
+        else:
+            file = weight_files.Stored(self._path(step) / info.file, 0, torch.Size([info.nbytes]), torch.uint8)
+            raw = file.elements(start, stop)
+        if not self.version.rounds(step):
+            return dense(raw)
+        content = deflated(raw)
+        return Payload((content,), content.nbytes, f"{DEFLATED}{len(raw)}")
 
     async def _receive_all(self, incoming: Sequence[tuple[ShardInfo, Peer]], step: int) -> str:
         """Receive these shards from these members. Returns why they could not be written, or nothing."""
@@ -292,10 +316,12 @@ class Replicator:
         world = self.world
         problem = ""
         copy = checkpoint.Copy(self._path(step), info)
-        for start in range(0, info.nbytes, PIECE_BYTES):
+        start = 0
+        while start < info.nbytes:
             with self._waiting(f"receiving the checkpoint from {source}: {size(start)} of {size(info.nbytes)}"):
                 message = await world.recv(self._tag(PIECE, step), source=source, within=LONG_WAIT_S)
-            piece = message.one(torch.empty(min(PIECE_BYTES, info.nbytes - start), dtype=torch.uint8), finite=False)
+            piece = checked(source, message.tag, partial(_bytes_in, message.body, info.nbytes - start))
+            start += len(piece)
             try:
                 if not problem:
                     await world.run(partial(self.store.with_room, partial(copy.append, piece)), DISK)
@@ -336,6 +362,20 @@ class Replicator:
         return Tag(kind, part=(self.epoch, step))
 
 
+def _bytes_in(piece: Payload, left: int) -> torch.Tensor:
+    """The next bytes of a shard of which `left` are missing.
+
+    Raises:
+        ValueError: `piece` holds anything else.
+    """
+    (content,) = piece.tensors
+    is_deflated = piece.codec.startswith(DEFLATED)
+    nbytes = int(piece.codec.removeprefix(DEFLATED)) if is_deflated else content.numel()
+    if content.dtype != torch.uint8 or content.ndim != 1 or not 0 < nbytes <= min(left, PIECE_BYTES):
+        raise ValueError("not a piece of the shard")
+    return inflated(content, nbytes) if is_deflated else content
+
+
 def _info(header: Mapping[str, Any], peer: Peer, step: int, *, source: Peer) -> ShardInfo:
     """The description of `peer`'s shard in a `header` from `source`."""
     with suppress(KeyError, ValueError, ValidationError):
@@ -367,11 +407,18 @@ class ReplicatingSaver(Saver):
         super().__init__(world, replicator.job, parts, folder, on_whole, on_problem)
         self._replicator = replicator
         self._on_begin = on_begin
+        self.settles = False  # or `save` would wait for the copies of the previous checkpoint
+        self._began: dict[int, float] = {}
+        """The start times of the checkpoints that are pending."""
 
     async def save(
         self, step: int, *, counted: bool = True, best: Best | None = None, model: nn.Module | None = None
     ) -> None:
-        self._began = self._world.now()
+        most_pending = MOST_PENDING if self._replicator.version.rounds(step) else 1
+        if len(self._began) >= most_pending or step in self._began:
+            await self.flush()
+        self._began[step] = self._world.now()
+        await self._mixing.settle()
         await super().save(step, counted=counted, best=best, model=model)
         self._replicator.paced_steps.add(step)
 
@@ -384,5 +431,7 @@ class ReplicatingSaver(Saver):
         return self._replicator.write(step, {**tensors, **scalars}, meta)
 
     async def _commit_all(self, step: int, own_report: dict[str, Any], counted: bool) -> Path | str:
-        self._on_begin(step, self._began)
-        return await self._replicator.replicate(step, own_report | {"meta": self._manifest_meta(step)})
+        self._on_begin(step, self._began[step])
+        result = await self._replicator.replicate(step, own_report | {"meta": self._manifest_meta(step)})
+        del self._began[step]
+        return result

@@ -18,15 +18,18 @@ from shoal.core.decisions import LONG_WAIT_S, checked, read, to_payload, validat
 from shoal.core.state import Block, merge, snapshot
 from shoal.core.state import transfer as bucket_state
 from shoal.core.state.layout import slice_key
-from shoal.core.state.packing import Packed, pack
+from shoal.core.state.packing import Packed, pack, unpack
 from shoal.core.world import Peer, Tag, World
 from shoal.models import weight_files
+from shoal.runtime.elastic.pool_compaction import deflated, inflated, rounded
 from shoal.runtime.step.setup import Parts
 from shoal.runtime.step.state_transfer import Move, Progress, no_install, no_source, transfer
 from shoal.utils import slices
 
 WANT = "state-want"
 GIVE = "state-give"
+DEFLATED = "deflated"
+INFLATED_BYTES = "inflated-bytes"
 Shard = Mapping[str, weight_files.Stored | Tensor | int | float]
 """``"FIELD/NAME"`` → value, as in a checkpoint; tensors may still be in a file."""
 
@@ -38,11 +41,14 @@ class Version:
     Args:
         covers: shard → a hexadecimal bit mask of what it contains. Shards whose masks cover all bits are a whole state.
         equal: a parameter has the same state in every shard that has it, so one of them is enough.
+        rounded_from: the first step whose checkpoints are rounded; None: none are. Later versions inherit it, so that
+            a step has the same weights in whichever epoch it is saved.
     """
 
     name: str
     covers: Mapping[Peer, str]
     equal: bool
+    rounded_from: int | None = None
 
     @classmethod
     def of(cls, name: str, contents: Mapping[Peer, Collection[str]], *, equal: bool) -> Version:
@@ -56,6 +62,9 @@ class Version:
         bit = {each: 1 << n for n, each in enumerate(sorted({each for names in contents.values() for each in names}))}
         covers = {peer: f"{sum(bit[each] for each in names):x}" for peer, names in contents.items()}
         return cls(name=name, covers=covers, equal=equal)
+
+    def rounds(self, step: int) -> bool:
+        return self.rounded_from is not None and step >= self.rounded_from
 
     def mask(self, shards: Iterable[Peer]) -> int:
         return reduce(or_, (int(self.covers[shard], 16) for shard in shards), 0)
@@ -141,15 +150,29 @@ class _StateRequest:
         return [shard for shard, peer in self.sources.items() if peer == holder]
 
 
-async def serve(world: World, to: Peer, shards: Mapping[Peer, Shard], on_progress: Callable[[Progress], None]) -> None:
-    """Send `to` what it requests of `shards`, and wait until it has all its state. Every other member calls this."""
+async def serve(
+    world: World,
+    to: Peer,
+    shards: Mapping[Peer, Shard],
+    on_progress: Callable[[Progress], None],
+    *,
+    compact: bool = False,
+) -> None:
+    """Send `to` what it requests of `shards`, and wait until it has all its state. Every other member calls this.
+
+    Args:
+        compact: round the optimizer's moments, and compress the state. No replica may keep the exact ones.
+    """
     tag = _tag(world, WANT)
     request = validated(to, tag, _StateRequest, read(await world.recv(tag, source=to, within=LONG_WAIT_S), {}))
     wanted = checked(to, tag, lambda: [shards[shard] for shard in request.shards_of(world.me)])
 
     def source(move: Move) -> Packed:
         pieces = [_selected(shard, move.names) for shard in wanted]
-        return pack({f"{n}/{key}": value for n, piece in enumerate(pieces) for key, value in piece.items()})
+        if compact:
+            pieces = [rounded(piece, weights=False) for piece in pieces]
+        packed = pack({f"{n}/{key}": value for n, piece in enumerate(pieces) for key, value in piece.items()})
+        return pack({DEFLATED: deflated(packed.read()), INFLATED_BYTES: packed.nbytes}) if compact else packed
 
     moves = request.moves(to)
     await transfer(
@@ -186,7 +209,8 @@ async def take(
 
     def install(move: Move, states: Mapping[Peer, bucket_state.State]) -> None:
         pieces = [_read(_selected(shard, move.names)) for shard in local_shards]
-        for sender, received in states.items():
+        for sender, sent in states.items():
+            received = _inflated_state(sent)
             pieces += [_piece(received, n) for n in range(len(request.shards_of(sender)))]
         _install(parts, buckets[move.names], move.names, pieces)
 
@@ -220,6 +244,13 @@ def _selected(shard: Shard, names: Collection[str]) -> Shard:
 
 def _read(shard: Shard) -> bucket_state.State:
     return {key: value.read() if isinstance(value, weight_files.Stored) else value for key, value in shard.items()}
+
+
+def _inflated_state(sent: bucket_state.State) -> bucket_state.State:
+    """`sent`, or the state that it holds in compressed form."""
+    content = sent.get(DEFLATED)
+    nbytes = sent.get(INFLATED_BYTES)
+    return unpack(inflated(content, nbytes)) if isinstance(content, Tensor) and isinstance(nbytes, int) else sent
 
 
 def _piece(received: bucket_state.State, n: int) -> bucket_state.State:

@@ -1,0 +1,102 @@
+"""Shrinks the adapter state that the members of a pool send each other to under a quarter.
+
+There are two steps. Rounding zeroes the low bits of float32 values, and lossless compression removes those bits in
+transit. The writer of a checkpoint rounds its shard before it stores it, so every member has the same ordinary file.
+The state that is being trained is never rounded.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import zlib
+from collections.abc import Mapping
+from typing import TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.models.weight_files import Stored
+
+V = TypeVar("V")
+
+WEIGHT_BITS = 7
+"""The mantissa bits that an adapter's weights keep: those of bfloat16."""
+MOMENT_BITS = {"optimizer.exp_avg": 1, "optimizer.exp_avg_sq": 2}
+"""Those of Adam's moments. The first is a noisy mean of about ten gradients, and only the second's root is used."""
+ROUNDED_SHARE = 0.22
+"""About what remains of the state."""
+SLOW_COPY_S = 5.0
+STATE_BYTES = 12
+"""Per parameter, with both moments."""
+_FACTOR = re.compile(r"\.lora_(embedding_)?[AB]\.")
+"""Other trained parameters may have pretrained values, whose small changes rounding would remove."""
+
+
+def exact_copy_s(plan: Plan, cluster: Cluster) -> float:
+    """The time that the exact state of the adapter takes on the slowest link between members."""
+    numel = sum(piece.numel for spec in plan.blocks for piece in spec.slices if _FACTOR.search(piece.name))
+    rates = [cluster.link(a, b).bandwidth_bytes_per_s for a in cluster.peers for b in cluster.peers if a != b]
+    return STATE_BYTES * numel / min(rates, default=math.inf)
+
+
+def is_slow_to_copy(plan: Plan, cluster: Cluster) -> bool:
+    return exact_copy_s(plan, cluster) >= SLOW_COPY_S
+
+
+def rounded(shard: Mapping[str, V], *, weights: bool) -> dict[str, V | Tensor]:
+    """`shard` with the moments of its LoRA factors rounded, and optionally their `weights`. Rounding it again changes
+    nothing."""
+    bits = (MOMENT_BITS | {"model": WEIGHT_BITS}) if weights else MOMENT_BITS
+    result: dict[str, V | Tensor] = dict(shard)
+    for key, value in shard.items():
+        field = key.partition("/")[0]
+        is_float32 = isinstance(value, Tensor | Stored) and value.dtype == torch.float32
+        if is_float32 and field in bits and _FACTOR.search(key):
+            assert isinstance(value, Tensor | Stored)
+            result[key] = _with_mantissa(value.read() if isinstance(value, Stored) else value.cpu(), bits[field])
+    return result
+
+
+def _with_mantissa(x: Tensor, bits: int) -> Tensor:
+    """The nearest values that have this many mantissa bits, where those are finite."""
+    unit = 1 << (23 - bits)
+    nearest = ((x.contiguous().view(torch.int32) + unit // 2) & -unit).view(torch.float32)
+    return nearest.where(x.isfinite() & nearest.isfinite(), x)
+
+
+def deflated(raw: Tensor) -> Tensor:
+    """The bytes `raw`, compressed for the case that they are rounded float32 values."""
+    padded = np.pad(raw.numpy(), (0, -len(raw) % 4)).view("<u4")
+    words = padded & 0x7FFFFF | padded << 1 & 0xFF000000 | padded >> 8 & 0x800000  # the exponent fills one byte
+    stream = zlib.compressobj(strategy=zlib.Z_RLE)
+    content = bytearray()
+    for plane in words.astype("<u4").view(np.uint8).reshape(-1, 4).T:
+        content += stream.compress(plane.tobytes())
+        content += stream.flush(zlib.Z_BLOCK)  # each plane gets its own Huffman code
+    content += stream.flush()
+    return torch.frombuffer(content, dtype=torch.uint8)
+
+
+def inflated(content: Tensor, nbytes: int) -> Tensor:
+    """The `nbytes` bytes from which `deflated` made `content`.
+
+    Raises:
+        ValueError: it is damaged, or holds another number of bytes.
+    """
+    if nbytes < 1 or content.dtype != torch.uint8:
+        raise ValueError("no compressed bytes")
+    padded_bytes = nbytes + -nbytes % 4
+    stream = zlib.decompressobj()
+    try:
+        planes = stream.decompress(content.cpu().numpy().tobytes(), padded_bytes + 1)
+    except (zlib.error, OverflowError) as error:
+        raise ValueError(f"damaged compressed bytes: {error}") from error
+    if len(planes) != padded_bytes or not stream.eof:
+        raise ValueError(f"compressed bytes that do not hold {nbytes}")
+    words = np.stack(list(np.frombuffer(planes, np.uint8).reshape(4, -1)), axis=1).view("<u4")
+    values = words & 0x7FFFFF | words >> 1 & 0x7F800000 | words << 8 & 0x80000000
+    return torch.from_numpy(values.astype("<u4").view(np.uint8).reshape(-1)[:nbytes])
