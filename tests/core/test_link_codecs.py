@@ -15,6 +15,7 @@ from shoal.errors import UserError
 from shoal.job import dump, load, recipes
 from shoal.job.stored import load_stored, resumed
 from shoal.planners import planning
+from shoal.runtime.launch.preparation.defaults import open_defaults
 
 pytestmark = pytest.mark.system
 
@@ -52,6 +53,27 @@ def test_the_default_follows_transfer_and_compute_time(
     for link, share in ((AHEAD, 8.5 / 32), (BACK, (4.5 if expected.get(BACK) == "rotated/4" else 8.5) / 32)):
         sent, dense = (each.loads[link[:4]].sent_bytes for each in (plan.prediction, exact.prediction))
         assert sent / dense == pytest.approx(share if expected else 1.0, abs=0.1)
+
+
+@pytest.mark.parametrize(
+    ("speed", "forward", "backward"),
+    [
+        ("1 GFLOP/s", "standardised/4", "standardised/3"),
+        ("80 MFLOP/s", "standardised/6", "standardised/4"),
+        ("30 MFLOP/s", "rotated/8", "rotated/8"),
+    ],
+)
+def test_compact_links_get_fewer_bits_the_slower_they_are(job: Path, speed: str, forward: str, backward: str) -> None:
+    assert planned(job, "1 Mbps", "compress.compact=true", speed=speed).codecs == {AHEAD: forward, BACK: backward}
+
+
+def test_pools_are_compact_unless_they_began_without(job: Path) -> None:
+    pool = open_defaults(load(job))
+    assert pool.compress.is_compact and not open_defaults(load(job, ["compress.name=rotated"])).compress.is_compact
+    older = job.with_name("older.toml")
+    older.write_text(dump(pool).replace("compact = true", ""))
+    assert not open_defaults(resumed(load(job), load_stored(older), open=True)).compress.compact
+    assert not open_defaults(load_stored(older)).compress.compact
 
 
 def test_a_gigabit_link_is_exact_whatever_it_carries(job: Path) -> None:

@@ -85,7 +85,7 @@ def ample_pool(job: Job) -> Cluster:
 
 
 def open_defaults(job: Job) -> Job:
-    """`job` with defaults for the synchronisation algorithm, LoRA factor averaging and the peer deadline."""
+    """`job` with defaults for the synchronisation algorithm, LoRA averaging, compression and the peer deadline."""
     job = job.with_values(_mixing_defaults(job))
     if job.plan.objective != "time" and job.mixing.name != AUTO:
         warnings.warn("plan.objective is ignored: an elastic run minimises time", Notice, stacklevel=1)
@@ -93,6 +93,8 @@ def open_defaults(job: Job) -> Job:
     trains_both = is_adaptive(job) or all(traits_of(part).replicas_equal for part in job.by_mixing)
     if _is_unset(job, "model.adapt.average") and job.model.adapt.name != "none" and not trains_both:
         job = job.with_values({"model.adapt.average": "frozen-a"})  # alternating phases need a barrier
+    if _is_unset(job, "compress.compact") and job.compress.name == AUTO and is_pooled(job):
+        job = job.with_values({"compress.compact": True})
     if _is_unset(job, "run.peer_deadline"):
         job = job.with_values({"run.peer_deadline": SILENCE_S})
     return job
