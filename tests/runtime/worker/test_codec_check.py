@@ -15,6 +15,8 @@ from shoal.compress import parse
 from shoal.core import loading
 from shoal.job import load
 from shoal.planners import planning
+from shoal.runtime.step.evaluate import held_out_loss
+from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import Rehearsal, rehearse
 
@@ -91,6 +93,41 @@ def test_the_check_changes_no_weight_and_costs_one_compressed_message(
         )
     extra = checked.outcomes["pc-0"].sent_bytes - unchecked.outcomes["pc-0"].sent_bytes
     assert parse("int8").nbytes(2 * 32 * 64, 4) <= extra < 2 * 32 * 64 * 4
+
+
+@pytest.mark.parametrize(
+    ("plan", "time_share"),
+    [
+        ('plan={name="manual", devices=["pc-0", "pc-1"], cuts=["blocks.1"]}', 0.25),
+        ('plan={name="manual", devices=["pc-0", "pc-1", "pc-0"], cuts=["blocks.0", "blocks.1"]}', 4 / 32),
+    ],
+    ids=["a tied parameter travels", "batches return to the first device"],
+)
+def test_compact_evaluations_take_a_fraction_of_the_time(
+    job: Path, monkeypatch: pytest.MonkeyPatch, plan: str, time_share: float
+) -> None:
+    """A share of 4/32 is less than the bytes alone explain: it needs batches that overlap."""
+    seconds: list[float] = []
+
+    async def timed(pipeline: Pipeline, *arguments: Any) -> tuple[float, float]:
+        began = pipeline.world.now()
+        result = await held_out_loss(pipeline, *arguments)
+        if result[1]:
+            seconds.append(pipeline.world.now() - began)
+        return result
+
+    monkeypatch.setattr("shoal.runtime.step.trainer.held_out_loss", timed)
+    settings = (bigram(layers=2, width=64), plan, "run.steps=1", "run.eval_batches=12", "compress.name=auto")
+    exact, compact = (run(job, *settings, f"compress.compact={value}")[1] for value in ("false", "true"))
+    assert compact.outcomes["pc-0"].eval_loss == pytest.approx(exact.outcomes["pc-0"].eval_loss, abs=0.01)
+    assert seconds[1] < time_share * seconds[0]
+
+
+def test_a_compact_pool_with_redundant_stages_checks_its_codecs(job: Path) -> None:
+    settings = (bigram(layers=2, width=64, tied=False), 'plan={name="pools", schedule="gpipe"}')
+    reports, done = run(job, *settings, 'compress={name="auto", compact=true}', open=True)
+    assert reports and all(each["codecs"] == ["standardised/4"] and not each["harmful"] for each in reports)
+    assert {outcome.step for outcome in done.outcomes.values()} == {2}
 
 
 def test_an_elastic_run_checks_its_codecs(job: Path) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -22,7 +24,7 @@ from shoal.core.plan import Plan
 from shoal.core.state import checkpoint, merge
 from shoal.core.world import World
 from shoal.job import Job, load
-from shoal.runtime.elastic import placement, pool_compaction
+from shoal.runtime.elastic import placement, pool_compaction, resharding
 from shoal.runtime.hooks import codec_check
 from shoal.runtime.launch.preparation.defaults import open_defaults
 from shoal.runtime.worker import RunFolder, work
@@ -167,9 +169,14 @@ def test_a_compact_pool_survives_a_join_and_a_failure(path: Path, tmp_path: Path
     assert are_equal(saved(tmp_path, A), saved(tmp_path, C))
 
 
-def test_a_compact_pool_resumes(path: Path, tmp_path: Path) -> None:
+def test_a_compact_pool_resumes_with_a_member_that_has_lost_its_folder(
+    path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    inflated = Mock(wraps=resharding.inflated)
+    monkeypatch.setattr(resharding, "inflated", inflated)
     train(path, tmp_path / "resumed", "schedule.name=constant")
+    shutil.rmtree(tmp_path / "resumed" / A)
     resumed = train(path, tmp_path / "resumed", "schedule.name=constant", "run.steps=4", resume=True)
     undisturbed = train(path, tmp_path / "undisturbed", "schedule.name=constant", "run.steps=4")
-    assert resumed.fields(A, "start")[0]["first_step"] == 2
+    assert resumed.fields(A, "start")[0]["first_step"] == 2 and inflated.called
     assert resumed.outcomes[A].eval_loss == pytest.approx(undisturbed.outcomes[A].eval_loss, abs=0.005)
