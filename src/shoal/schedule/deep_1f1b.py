@@ -4,10 +4,10 @@ Stage s of K holds the activations of up to 3 (K - s) - 2 micro-batches: one for
 in between. The last stage needs no more memory than with `1f1b`. Pooled runs choose this schedule by themselves on
 slow links, if it fits into memory.
 
-    a 0  0>>>1>>>2>>>3>>>    0<<<4>>>1<<<5>>>2<<<6>>>3<<<7>>>4<<<    5<<<    6<<<    7<<<
-    b 1          0>>>0<<<1>>>1<<<2>>>2<<<3>>>3<<<4>>>4<<<5>>>5<<<6>>>6<<<7>>>7<<<
-
-In this picture, each pass and each transfer takes the same time.
+    a 0  0>1>2>3>4>5>        0<<<  1<<<  2<<<  3<<<  4<<<  5<<<
+    b 1    0>1>2>3>4>5>  0<<<  1<<<  2<<<  3<<<  4<<<  5<<<
+    c 2      0>1>2>3>0<<<4>1<<<5>2<<<  3<<<  4<<<  5<<<
+    d 3        0>0<<<1>1<<<2>2<<<3>3<<<4>4<<<5>5<<<
 """
 
 from __future__ import annotations
