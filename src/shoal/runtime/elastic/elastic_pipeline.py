@@ -83,8 +83,6 @@ REPLICATE_S = 30.0
 """The least time between checkpoints."""
 REPLICATION_SHARE = 0.1
 """The largest share of the time for which a checkpoint is being written or copied."""
-LOCAL_FIELDS = ("alone_s", "local_sent_bytes", "local_received_bytes")
-"""Fields of a report that are about the member that made it."""
 SHARED_KEYS = {"steps", "seed", "log_every", "eval_every", "keep_best", "patience", "checkpoint_every", "sample"}
 """The keys of ``[run]`` on which all members must agree."""
 
@@ -207,8 +205,7 @@ class Pool(Membership):
         if report.kind == "step":
             self._planner.time_stages(report.fields)
         if report.kind in Notices.FORWARDED:
-            fields = {key: value for key, value in report.fields.items() if key not in LOCAL_FIELDS}
-            self._notices.tell(kind=report.kind, fields=fields)
+            self._notices.forward(report)
 
     def saves_on_change(self) -> bool:
         return not self._synchronous
