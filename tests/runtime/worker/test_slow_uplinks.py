@@ -86,6 +86,14 @@ def test_a_link_that_drops_fiftyfold_costs_less_than_one_machine_would(long_job,
     assert played.seconds < alone_s / (0.95 if at_end == "alone" else 1.5)
 
 
+def test_a_step_that_outlasts_the_wait_deadline_on_a_slowed_link_is_not_repeated_for_ever(long_job):
+    cluster = flat(2, latency=0.02, bandwidth=1e5, flops=2e6, memory_bandwidth=1e11)
+    played = train(long_job, cluster, slowdown(2, at=2000.0, bandwidth=2e3), numeric=False)
+    assert periods(played)[0] is None
+    assert periods(played)[-1] == 1
+    assert len(played.choices) < 5
+
+
 def test_a_link_that_is_a_few_times_slower_gets_a_longer_period_within_a_few_steps(long_job):
     played = train(long_job, cards(2, 1.3), dropped(1.3, 3, at=5.0), numeric=False)
     assert periods(played) == [1, 3]

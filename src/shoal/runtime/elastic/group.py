@@ -155,8 +155,9 @@ class Group:
         await self._pace.probe_on_standby(parts.trainer, t)
 
     def distrust(self, peer: Peer) -> None:
-        """Take state from `peer` only if no other member has it."""
+        """Take state from `peer` only if no other member has it. If it was late, its link may be the cause."""
         self._distrusted.add(peer)
+        self._monitor.is_outdated = self._adaptive
 
     def forget(self) -> None:
         """Give up this member's lineage, so that it takes the others' state like a joiner."""

@@ -29,7 +29,8 @@ PING_S = 0.1
 MAX_PING_BYTES = 1 << 18
 """A burst should take `PING_S`."""
 STALL_S = 2.0
-"""A burst has stalled after this long, or after the time of a step if that is longer."""
+LONGEST_STALL_S = 30.0
+"""A burst has stalled after the time of a step, within these bounds."""
 RECENT = 4
 SLOW_STEPS = 2
 """The links are measured again if they have delayed this many of the `RECENT` steps."""
@@ -37,7 +38,7 @@ FASTER = 50.0
 GAIN = 1.25
 PATIENCE = 50
 """If links `FASTER` times as fast would bring this `GAIN`, they are measured for 1 / `PATIENCE` of the time."""
-SHORTEST_MEASUREMENT_S = 0.5
+SHORTEST_MEASUREMENT_S = 1.0
 MOST_CAUTION = 16
 
 
@@ -57,6 +58,7 @@ class LinkMonitor(StepHook):
         self._could_gain = self._was_slow = False
         self._delayed = deque[bool](maxlen=RECENT)
         self._pings = 0
+        self._steps = 0.0
         self._caution = 1
         """Doubles with each measurement that changes nothing."""
 
@@ -72,6 +74,7 @@ class LinkMonitor(StepHook):
         if self.is_outdated:
             self._caution = min(MOST_CAUTION, 2 * self._caution) if chosen == self._chosen else 1
         self._chosen = chosen
+        self._steps = tuner.done + tuner.steps
         self.is_outdated = self._was_slow = False
         self._delayed.clear()
         self._step_began = self._world.now()
@@ -110,7 +113,9 @@ class LinkMonitor(StepHook):
         self._was_slow = False
         measurements = (now - self._measured_at) / self._measuring_s
         is_slower = sum(self._delayed) >= SLOW_STEPS and measurements > self._caution**2 - 1
-        if is_slower or (self._could_gain and measurements > self._caution * PATIENCE):
+        measurements_left = (self._steps - t) * choice.step_s / self._measuring_s
+        may_be_faster = self._could_gain and measurements > self._caution * PATIENCE and measurements_left > PATIENCE
+        if is_slower or may_be_faster:
             self.is_outdated = True
             self._world.renew()
 
@@ -134,16 +139,15 @@ class LinkMonitor(StepHook):
             await self._world.sleep(poll_s)
 
     async def _test_links(self, choice: Choice) -> None:
-        """Raises:
-        PeerLost: of this member, to end the attempt of all, if a link has stalled.
-        """
+        """If a link has stalled, raise `PeerLost` of this member, which ends the attempt of all."""
         world = self._world
+        stall_s = self._caution * min(max(STALL_S, choice.step_s), LONGEST_STALL_S)
         for peer, (latency_s, bandwidth) in self._links.items():
             nbytes = max(1, min(MAX_PING_BYTES, int(PING_S * bandwidth)))
             expected_s = 2 * latency_s + nbytes / bandwidth
             began = world.now()
             try:
-                await self._ping(peer, nbytes, expected_s + self._caution * max(STALL_S, choice.step_s))
+                await self._ping(peer, nbytes, expected_s + stall_s)
             except Late:
                 if self._choice is choice:
                     self.is_outdated = True

@@ -1,7 +1,7 @@
 """What the inexact methods of `adaptive` cost in loss, as the steps that make the progress of one exact step.
 
-docs/benchmarks.md has the measurements: those of periods from `benchmarks/worth.py`, with `MEASURED_STEPS`, and those of
-gradients from `benchmarks/two_machines.py` and `benchmarks/time_to_loss.py`.
+docs/benchmarks.md has the measurements: those of periods from `benchmarks/worth.py`, with `MEASURED_STEPS`, and those
+of gradients from `benchmarks/two_machines.py` and `benchmarks/time_to_loss.py`.
 """
 
 from __future__ import annotations
