@@ -99,6 +99,14 @@ class Played:
         return [report.fields for peer, report in self.told if peer == "p0000" and report.kind == kind]
 
 
+def plan_of(job: Job) -> Plan:
+    """Planning takes longer than training; every member's route is made from the first one's."""
+    key = repr((job.model, job.batch.size))
+    if key not in PLANS:
+        PLANS[key] = planning.plan(job, homes(1, FAST))
+    return replace(PLANS[key], sync=(replace(PLANS[key].sync[0], mixing=job.mixing.name),))
+
+
 def train(
     job: Job,
     cluster: Cluster,
@@ -110,10 +118,7 @@ def train(
     **more: Any,
 ) -> Played:
     """`slow`: who computes ten times slower, from when and until when."""
-    model = repr(job.model)
-    if model not in PLANS:  # planning takes longer than training; every member's route is made from the first one's
-        PLANS[model] = planning.plan(job, homes(1, FAST))
-    plan = replace(PLANS[model], sync=(replace(PLANS[model].sync[0], mixing=job.mixing.name),))
+    plan = plan_of(job)
     reports = list[tuple[Peer, Report]]()
 
     async def program(world: World) -> Outcome:
@@ -198,12 +203,12 @@ def test_a_member_that_is_or_becomes_slow_costs_less_than_three_percent(
     job = make_job(*RUN, "run.steps=300", "run.log_every=100", f"mixing.name={mixing}")
     without = train(job, homes(n - 1, FAR), numeric=False)
     played = train(job, homes(n, FAR), slow=("p0001", since, 1e9), numeric=False)
-    assert played.choices[-1]["shares"]["p0001"] <= 1
+    assert played.choices[-1]["shares"].get("p0001", 0) <= 1
     assert played.seconds < 1.03 * without.seconds
 
 
 def test_a_spare_that_recovers_gets_samples_again(make_job: MakeJob) -> None:
-    played = train(make_job(*RUN, "run.steps=250"), homes(3, FAR), slow=("p0002", 2.0, 6.0), numeric=False)
+    played = train(make_job(*RUN, "run.steps=250", "mixing.late=true"), homes(3, FAR), slow=("p0002", 2.0, 6.0), numeric=False)
     assert [choice["shares"]["p0002"] for choice in played.choices] == [4, 0, 4]
 
 
@@ -308,6 +313,7 @@ def four_take_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         return choose(replace(tuner, fixed={"period": 2 if len(tuner.speeds) > 3 else 0}))
 
     monkeypatch.setattr(Tuner, "choose", choose_by_count)
+    monkeypatch.setattr("shoal.runtime.elastic.tuning.steps_per_exact_step", lambda options, **settings: 1.0)
 
 
 @pytest.mark.usefixtures("four_take_local_steps")

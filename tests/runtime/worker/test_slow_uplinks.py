@@ -1,18 +1,16 @@
 """An elastic run on links that are slow for its devices: streamed deltas, catching up, standby, and changing links."""
 
-from dataclasses import replace
 from itertools import pairwise, permutations
 from random import Random
 
 import pytest
 
 from runtime.worker.hosted import Members
-from runtime.worker.test_adaptive import ALONE_S, FAST, FLOPS, PLANS, RUN, homes, storm, train
+from runtime.worker.test_adaptive import ALONE_S, FAST, FLOPS, RUN, homes, plan_of, storm, train
 from runtime.worlds.clusters import flat
 from shoal.core.loading import digest_of
 from shoal.mixing._delta_messages import AGREED
 from shoal.mixing._deltas import StreamedDeltas
-from shoal.planners import planning
 from shoal.runtime.elastic.replicas import LEFT_OUT
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition, Strain
 from soak import some
@@ -202,10 +200,7 @@ def agreed_digests(monkeypatch):
 
 
 def hosted(job, root, cluster):
-    model = repr(job.model)
-    if model not in PLANS:
-        PLANS[model] = planning.plan(job, homes(1, FAST))
-    return Members(job, replace(PLANS[model], sync=(replace(PLANS[model].sync[0], mixing="adaptive"),)), cluster, root)
+    return Members(job, plan_of(job), cluster, root)
 
 
 @pytest.mark.parametrize("seed", some(range(80), 5))

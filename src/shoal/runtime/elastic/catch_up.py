@@ -27,6 +27,8 @@ from shoal.utils.finite import finite
 
 SNAPSHOT = "snapshot"
 SNAPSHOT_CODEC = "int8"
+SNAPSHOT_DTYPE = torch.float64
+"""It is encoded in this type on the CPU, so that all members get the same bits, and none waits for a kernel to load."""
 BACKGROUND = -1
 
 
@@ -99,7 +101,7 @@ class CatchUp:
         return Tag(SNAPSHOT, self._world.members.since, (self._world.members.epoch,))
 
     def _moves(self, parts: Parts, sender: Peer, receiver: Peer) -> list[_SnapshotMove]:
-        sizes = {k: self._codec.nbytes(block.numel, block.g.element_size()) for k, block in enumerate(parts.blocks)}
+        sizes = {k: self._codec.nbytes(block.numel, SNAPSHOT_DTYPE.itemsize) for k, block in enumerate(parts.blocks)}
         return [
             _SnapshotMove(to=receiver, senders={sender: 1.0}, block=k, nbytes=nbytes)
             for k, nbytes in (*sizes.items(), (None, 0))
@@ -108,9 +110,9 @@ class CatchUp:
     def _take(self, parts: Parts) -> None:
         assert parts.loaded is not None
         for k, block in enumerate(parts.blocks):
-            values = block.mixing_state.get(AGREED, block.x).detach().to(block.g.dtype, copy=True)
+            values = block.mixing_state.get(AGREED, block.x).detach().cpu().to(SNAPSHOT_DTYPE, copy=True)
             packet = self._codec.encode(block.layout.clear_padding(values))
-            self._states[k] = {str(n): part.cpu() for n, part in enumerate(packet.parts)}
+            self._states[k] = {str(n): part for n, part in enumerate(packet.parts)}
         self._states[None] = _copied(bucket_state.buffers(parts.loaded.model))
 
     def _packed(self, move: _SnapshotMove) -> Packed:
@@ -129,7 +131,9 @@ class CatchUp:
         self._world.renew()
 
     def _decoded(self, block: Block, state: State) -> Tensor:
-        return self._codec.decode(Packet(tuple(map(torch.as_tensor, state.values()))), block.g)
+        packet = Packet(tuple(map(torch.as_tensor, state.values())))
+        values = self._codec.decode(packet, torch.empty(block.numel, dtype=SNAPSHOT_DTYPE))
+        return values.to(block.g.dtype).to(block.g.device)
 
 
 def _copied(state: State) -> State:

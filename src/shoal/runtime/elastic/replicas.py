@@ -17,10 +17,11 @@ from shoal.core.decisions import all_gather
 from shoal.core.plan import Plan
 from shoal.core.state.best import Best, latest
 from shoal.core.world import Members, Peer, Tag, World
-from shoal.errors import PeerError, PeerLost, UserError
+from shoal.errors import Late, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.elastic.group import Group
 from shoal.runtime.elastic.spares import Notices
+from shoal.runtime.elastic.tuning import is_adaptive
 from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance
@@ -94,6 +95,7 @@ class Replicas(Membership):
         self._finished_with: tuple[Peer, ...] = ()
         self._waiting_since: float | None = None
         self._notices = Notices(world, world.me, ())
+        self._overdue_step = -1
 
     async def prepare(self) -> None:
         world = self._world
@@ -375,6 +377,12 @@ class Replicas(Membership):
         if not parts.mixing.traits.has_global_model:
             for block in parts.blocks:
                 block.mixing_state.clear()  # or a joiner would get the model of the last outer step
+
+    def may_repeat(self, error: PeerError) -> bool:
+        """A step that waited too long for its sums is tried once more, with a method for the links as they are now."""
+        is_first_time = self._overdue_step != self._history.done
+        self._overdue_step = self._history.done
+        return isinstance(error, Late) and is_adaptive(self._job) and not self.is_alone and is_first_time
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         if not isinstance(error, PeerLost):

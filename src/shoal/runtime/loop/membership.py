@@ -84,6 +84,10 @@ class Membership(ABC):
     def dropped(self) -> None:  # noqa: B027 - optional
         """This worker has dropped its step, because it or another was asked to stop. `recover` follows."""
 
+    def may_repeat(self, error: PeerError) -> bool:
+        """Whether a new epoch may cure `error`, which names this worker itself."""
+        return False
+
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         """`error` has interrupted the epoch, and nothing of it runs any more. Complete or discard the step."""
         raise error

@@ -139,9 +139,11 @@ class Run:
 
     async def _exclude(self, bad: PeerError) -> None:
         """Treat a member that times out or sends malformed messages as failed."""
-        if bad.peer == self._world.me or bad.peer not in self._world.peers:
+        is_own = bad.peer == self._world.me
+        if (is_own and not self._membership.may_repeat(bad)) or bad.peer not in self._world.peers:
             raise bad
-        self._world.event("refused", step=self._history.done, source=bad.peer, why=bad.why)
+        if not is_own:
+            self._world.event("refused", step=self._history.done, source=bad.peer, why=bad.why)
 
         async def lose() -> None:
             raise PeerLost(bad.peer, bad.step, bad.why)
