@@ -208,7 +208,9 @@ def test_a_member_that_is_or_becomes_slow_costs_less_than_three_percent(
 
 
 def test_a_spare_that_recovers_gets_samples_again(make_job: MakeJob) -> None:
-    played = train(make_job(*RUN, "run.steps=250", "mixing.late=true"), homes(3, FAR), slow=("p0002", 2.0, 6.0), numeric=False)
+    played = train(
+        make_job(*RUN, "run.steps=250", "mixing.late=true"), homes(3, FAR), slow=("p0002", 2.0, 6.0), numeric=False
+    )
     assert [choice["shares"]["p0002"] for choice in played.choices] == [4, 0, 4]
 
 
