@@ -260,3 +260,12 @@ def test_a_member_that_cannot_be_given_the_final_model_is_told_how_to_get_it(job
     assert session.outcomes[A].missing == (B,)
     assert session.fields(B, "note")[-1]["text"] == LEFT_OUT
     assert session.fields(B, "step")[-1]["step"] == STEPS
+
+
+def test_a_member_on_standby_gets_the_model_of_a_run_that_stops_early(job, tmp_path):
+    stalling = job.with_values({"optimizer.lr": 1e-30, "run.patience": 1, "run.eval_every": 2})
+    session = hosted(stalling, tmp_path, homes(2, (0.02, 5e3), speed={1: 0.05})).run((A, B))
+    assert session.fields(B, "waiting")[0]["text"] == "on standby"
+    assert session.outcomes[A].step < STEPS
+    assert session.outcomes[B].digest == session.outcomes[A].digest
+    assert session.outcomes[A].missing == ()

@@ -53,7 +53,7 @@ def assign(reports: Reports, tuner: Tuner, sizes: Sequence[int], *, steps: int, 
 
     Args:
         sizes: as for `plan_recovery`.
-        steps: the length of the run.
+        steps: the length of the run; 0 once it has finished.
         host: its user waits for the result, so it is on standby only while it catches up.
     """
     if tuner.fixed is None:

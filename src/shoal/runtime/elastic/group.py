@@ -186,13 +186,16 @@ class Group:
         self._monitor.end()
         self._catch_up.stop()
 
-    async def enter(self, parts: Parts, done: int, *, earliest: int = 0, **fields: Any) -> tuple[Parts, int]:
+    async def enter(
+        self, parts: Parts, done: int, *, earliest: int = 0, finished: bool = False, **fields: Any
+    ) -> tuple[Parts, int]:
         """Enter a new membership epoch.
 
         Args:
             parts: those of the previous epoch.
             done: the steps that this worker has completed.
             earliest: the clock at which the members have agreed to begin, unless one of them is further.
+            finished: a member has the final model, perhaps of a run that stopped early. All are then given it.
             fields: further fields of `MemberState`.
 
         Returns:
@@ -209,7 +212,8 @@ class Group:
         reports = await self._gather_states(parts, done, await self._measurements(parts, done) | fields)
         sizes = [block.nbytes for block in parts.blocks]
         host = self._first_plan.peers[0]
-        assignment = assign(reports, self._tuner(parts, reports), sizes, steps=self._job.run.steps, host=host)
+        steps = 0 if finished else self._job.run.steps
+        assignment = assign(reports, self._tuner(parts, reports), sizes, steps=steps, host=host)
         choice = assignment.choice
         recovery = assignment.recovery
         self._resume_from(assignment.reports, earliest if assignment.reports.keys() == reports.keys() else 0)

@@ -310,7 +310,7 @@ class Replicas(Membership):
         earliest = 0 if finished or has_sites(self._job) else members.since
         fields = {"ahead": self._ahead, "seen_to": history.reported_step, "unsaved": history.unsaved}
         fields["baseline_batches"] = history.baseline.batches
-        parts, begins = await group.enter(parts, history.done, earliest=earliest, **fields)
+        parts, begins = await group.enter(parts, history.done, earliest=earliest, finished=finished, **fields)
         self._notices = Notices(self._world, group.training_world.peers[0], group.standby)
         if self._world.me in group.standby:
             self._ahead = max(0, members.since - history.done)
