@@ -25,6 +25,7 @@ from shoal.models import lora
 from shoal.models.compact import Kind, compact
 from shoal.planners import planning
 from shoal.runtime.export.export import ADAPTER, export, newest
+from shoal.runtime.launch.preparation.defaults import open_defaults
 from shoal.runtime.step.handshake import brief, refuse_mismatch
 from shoal.runtime.step.setup import hello
 from shoal.runtime.worker import RunFolder
@@ -124,21 +125,23 @@ def test_averaged_gradients_train_like_one_process(folder: Path, tmp_path: Path)
 
 
 @pytest.mark.each_value_once
-@pytest.mark.parametrize("bandwidth", [1e12, 1e2])
-def test_an_open_run_trains_both_factors_unless_it_takes_local_steps(
-    folder: Path, tmp_path: Path, bandwidth: float
-) -> None:
-    job = job_of(folder, {"name": "adaptive"}, 6)
-    cluster = flat(3, bandwidth=bandwidth, flops=1e6)
+@pytest.mark.parametrize("period", [0, 2])
+def test_an_open_run_trains_both_factors(folder: Path, tmp_path: Path, period: int) -> None:
+    job = open_defaults(job_of(folder, {"name": "adaptive", "period": period}, 6))
+    cluster = flat(2 if period else 3, bandwidth=1e12, flops=1e6)
     job = job.model_copy(update={"run": job.run.model_copy(update={"wait_deadline": 1e6, "peer_deadline": 1e6})})
+    if period:
+        job = job.with_values({"run.steps": 24})  # or a second member would not be worth its lag
     rehearse(job, cluster, planning.plan(job, cluster), folder=RunFolder(tmp_path).make(), open=True).or_raise()
-    saved = checkpoint.read_shard(newest(tmp_path / "checkpoints", None), "p0001").tensors
-    if bandwidth > 1e6:
-        wanted = trained(job_of(folder, {"name": "all-reduce"}, 6), tmp_path / "one", 1)["worker-0"]
+    stored = newest(tmp_path / "checkpoints", None)
+    saved = checkpoint.read_shard(stored, "p0001").tensors
+    if period:
+        begun = {name: p.detach() for name, p in loading.load(job).model.named_parameters() if "lora_" in name}
+        assert not any(torch.equal(saved[f"model/{name}"], tensor) for name, tensor in begun.items())
+        other = checkpoint.read_shard(stored, "p0000").tensors
+        wanted = {name: other[f"model/{name}"] for name in begun}
     else:
-        begun = loading.load(job).model.named_parameters()
-        wanted = {name: p.detach() for name, p in begun if "lora_A" in name}
-        assert all(saved[f"model/{name.replace('lora_A', 'lora_B')}"].any() for name in wanted)
+        wanted = trained(job_of(folder, {"name": "all-reduce"}, 6), tmp_path / "one", 1)["worker-0"]
     assert any("lora_A" in name for name in wanted)
     for name, tensor in wanted.items():
         torch.testing.assert_close(saved[f"model/{name}"], tensor, atol=1e-6, rtol=0)
