@@ -203,7 +203,7 @@ def hosted(job, root, cluster):
     return Members(job, plan_of(job), cluster, root)
 
 
-@pytest.mark.parametrize("seed", some(range(80), 5))
+@pytest.mark.parametrize("seed", sorted({*some(range(80), 5), 24}))  # in 24, one fails during the last evaluation
 def test_members_agree_on_the_model_after_any_fault(job, loss_alone, tmp_path, agreed_digests, seed):
     random = Random(seed)
     seconds = STEPS * ALONE_S / 2

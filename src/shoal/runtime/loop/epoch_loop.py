@@ -206,6 +206,8 @@ class Training:
         if stopped:
             self.tell(Report(kind="stopping", fields={"step": done}))
         elif self.parts.loaded is not None:
+            if self.parts.mixing.traits.agreed:
+                await self.world.run(self._adopt_agreed_weights, Work("mean", lane="update"))
             await self._evaluator.evaluate(done)
             await self._finish(done)
         if done > self.history.first or self._epoch.saves_last:
@@ -217,6 +219,11 @@ class Training:
             self._show_activity(Activity("sampling", done))
             with interlude(self.world, "samples"):
                 await sampler.after_training(done)
+
+    def _adopt_agreed_weights(self) -> None:
+        """Before the last evaluation, because a failure in it may leave this member to finish alone."""
+        for block in self.parts.blocks:
+            block.step(block.mixing_state.get(self.parts.mixing.traits.agreed), 0.0)
 
     @property
     def _keeps_own_result(self) -> bool:
