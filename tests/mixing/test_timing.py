@@ -14,7 +14,7 @@ from mixing.harness import CLUSTER, FLOPS, Problem, Setting, adamw, model_specs,
 from runtime.worlds.clusters import flat
 from shoal.core.state import Block, Gate
 from shoal.core.world import Work, World
-from shoal.mixing import Context, Mixing
+from shoal.mixing import Context, Mixing, Traits, traits_of
 from shoal.mixing.all_reduce import AllReduce
 from shoal.mixing.dposg import DPOSG
 from shoal.mixing.gossip import Gossip
@@ -144,6 +144,7 @@ def test_every_mixing_says_what_it_is() -> None:
     found = {entry.name: entry.summary for entry in entries("mixing")}
     assert set(found) >= {"all-reduce", "gossip", "none"}
     for name, summary in found.items():
-        assert summary.endswith((".", ").")) and load("mixing", name).strategy.traits is not None
+        assert summary.endswith((".", ")."))
+        assert isinstance(traits_of(name, None), Traits)
     assert load("mixing", "all-reduce").strategy.traits.replicas_equal
     assert load("mixing", "gossip").strategy.traits.topology
