@@ -175,9 +175,10 @@ def test_a_friend_joins_with_one_line_and_leaves(
 def test_everybody_knows_what_the_others_spend_their_time_on(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    """Also of one who has left."""
+    """Also of one who has left. The job names its algorithm, because the default may leave a member without samples."""
     node_b = machines("node-b")
-    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
+    algorithm = ("--set", "mixing.name=all-reduce")
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json", *algorithm))
     invitation = until(hosting, "invitation")["invitation"]
     started.append(joining := node_b.start("join", invitation, "--name", "node-b", "--json"))
     peers = until(joining, "start")["peers"]
