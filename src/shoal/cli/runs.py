@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -17,15 +18,15 @@ from shoal.utils.system import command_line
 from shoal.utils.text import plural
 
 if TYPE_CHECKING:
+    from shoal.runtime.launch.exporting import ExportResult
     from shoal.runtime.worker import RunFolder
     from shoal.simulation.jobs import Recording
 
-DTYPES = ("float32", "bfloat16", "float16")
 REPLAY_EXAMPLES = "\b\nExample:\n  shoal replay runs/job/1"
 EXPORT_EXAMPLES = """\
 \b
 Examples:
-  shoal export runs/job/1                           the best or else the newest checkpoint, into runs/job/1/export
+  shoal export runs/job/1                           the best checkpoint, into runs/job/1/export
   shoal export runs/job/1 --step 100 --out trained
   shoal export runs/job/1 --layout huggingface      for from_pretrained
   shoal export runs/job/1 --merge                   the base model with the adapter merged in
@@ -142,7 +143,7 @@ def export(
         typer.Option(
             "--dtype",
             help="float32, bfloat16 or float16, for a whole Hugging Face model (default: as the pretrained one).",
-            autocompletion=lambda: list(DTYPES),
+            autocompletion=lambda: ["float32", "bfloat16", "float16"],
         ),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
@@ -150,72 +151,38 @@ def export(
 ) -> None:
     """Export a run's trained model, averaged over its workers and assembled from all pipeline stages.
 
+    It takes the checkpoint that did best on held-out data, or the last one if the run kept no best one.
+
     The plain layout is one safetensors file with the keys of the model's state_dict, for safetensors.torch.load_file.
     The huggingface layout is a folder for from_pretrained, with the tokenizer or image processor and the chat template
     of training; for a LoRA run it holds only the peft adapter, unless --merge is given. Loading needs no Shoal.
     """
-    if dtype not in (None, *DTYPES):
-        raise UserError("no such dtype", key="--dtype", value=dtype, hint=f"write {' or '.join(DTYPES)}")
-    if gguf and (layout == "plain" or merge is False):
-        hint = "leave out --layout and --no-merge"
-        raise UserError("it is converted from a whole Hugging Face model", key="--gguf", hint=hint)
-    import torch
+    from shoal.runtime.launch.exporting import export_run
 
-    from shoal.analysis.report.measured import run_folder
-    from shoal.analysis.report.metrics import reported
-    from shoal.core.tasks import load_task
-    from shoal.runtime.elastic.elastic_pipeline import is_pooled
-    from shoal.runtime.export.export import ADAPTER, FILE, LAYOUTS, chosen
-    from shoal.runtime.export.export import export as write
-    from shoal.runtime.export.export_files import GGUF, MODELFILE, check_gguf, first_in_the_way
-    from shoal.runtime.launch.preparation.prepare import read
-    from shoal.runtime.launch.preparation.relocation import check_base_model
-
-    if layout is not None and layout not in LAYOUTS:
-        raise UserError("no such layout", key="--layout", value=layout, hint=f"write {' or '.join(LAYOUTS)}")
-    folder = run_folder(run)
-    prepared = read(folder)
-    check_base_model(prepared.job, folder)
-    target = out or folder.root / ("gguf" if gguf else "export")
-    if target.exists() and not target.is_dir():
-        raise UserError("is a file", key="--out", value=str(target), hint="name a folder")
-    model = prepared.job.model
-    if gguf:
-        check_gguf()
-        layout = "huggingface"
-    if merge is None:  # transformers cannot load a classifier's adapter, whose base model has another head
-        merge = model.adapt.name != "none" and layout != "plain" and (gguf or load_task(prepared.job).classifies)
-    layout = layout or ("plain" if model.pretrained is None and model.adapt.name == "none" else "huggingface")
-    if not force and (existing := first_in_the_way(target, layout=layout, gguf=gguf)) is not None:
-        problem = "a model exists already" if existing.name in (FILE, ADAPTER) else "it exists already"
-        raise UserError(problem, file=str(existing), hint="write --force, or another --out")
-    found, kind = chosen(folder.checkpoints, step), None if dtype is None else getattr(torch, dtype)
     with waiting("writing the model", silent=as_json):
-        done = write(
-            prepared.job,
-            found,
-            target,
-            peer=peer,
-            layout=layout,
-            merge_adapter=merge,
-            dtype=kind,
-            gguf=gguf,
-            held_out_losses=reported(folder).held_out,
+        result = export_run(
+            run, out=out, step=step, peer=peer, layout=layout, merge=merge, gguf=gguf, dtype=dtype, force=force
         )
-    files = {"gguf": str(target / GGUF), "modelfile": str(target / MODELFILE)} if gguf else {}
-    if as_json:
-        data = {"path": str(done.path), "step": done.step, "peers": done.peers, "parameters": done.parameters}
-        typer.echo(json.dumps(data | files))
-        return
-    combined = "from" if prepared.plan.pipelined or is_pooled(prepared.job) else "the mean of"
-    of = f"of {', '.join(done.peers)}" if len(done.peers) < 2 else f"{combined} {len(done.peers)} workers"
-    what = plural(done.parameters, "parameter")
-    if model.adapt.name != "none" and layout == "huggingface" and not merge:
-        what = f"the adapter for a model of {what}"
-    typer.echo(f"wrote {done.path}: {what} after {plural(done.step, 'step')}, {of}")
-    if gguf:
-        typer.echo(f"  {command_line(['llama-cli', '-m', files['gguf']])}")
-        typer.echo(f"  {command_line(['ollama', 'create', 'NAME', '-f', files['modelfile']])}")
+    typer.echo(json.dumps(_export_json(result)) if as_json else "\n".join(_export_lines(result)))
+
+
+def _export_json(result: ExportResult) -> dict[str, Any]:
+    fields = {"path": str(result.path), "step": result.step, "peers": result.peers, "parameters": result.parameters}
+    optional = {"gguf": result.gguf, "modelfile": result.modelfile}
+    return fields | {name: str(value) for name, value in optional.items() if value is not None}
+
+
+def _export_lines(result: ExportResult) -> Iterator[str]:
+    content = plural(result.parameters, "parameter")
+    if result.is_adapter:
+        content = f"the adapter for a model of {content}"
+    origin = f"of {', '.join(result.peers)}"
+    if len(result.peers) > 1:
+        origin = f"{'from' if result.is_assembled else 'the mean of'} {len(result.peers)} workers"
+    yield f"wrote {result.path}: {content} after {plural(result.step, 'step')}, {origin}"
+    if result.gguf is not None:
+        yield f"  {command_line(['llama-cli', '-m', str(result.gguf)])}"
+        yield f"  {command_line(['ollama', 'create', 'NAME', '-f', str(result.modelfile)])}"
 
 
 def compare(

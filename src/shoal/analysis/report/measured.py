@@ -115,18 +115,7 @@ def summarise(folder: RunFolder, logs: Logs | None = None) -> Measured:
     )
 
 
-def run_folder(path: Path) -> RunFolder:
-    """The run at `path`, or the newest one if `path` holds several (``runs/job``).
-
-    Raises:
-        UserError: there is no run.
-    """
-    folder = RunFolder(path)
-    found = folder if folder.job.is_file() else RunFolder.latest(path.parent, path.name)
-    if found is None:
-        problem = "not a run: it has no job.toml" if path.is_dir() else "no such folder"
-        raise UserError(problem, file=str(path), hint="name a folder like runs/job/1")
-    return found
+run_folder = RunFolder.at
 
 
 def flat(value: Any, prefix: str = "") -> dict[str, Any]:

@@ -107,6 +107,19 @@ class RunFolder:
         """The newest run of this name, or None."""
         return next(iter(cls.newest_first(runs, name)), None)
 
+    @classmethod
+    def at(cls, path: Path) -> RunFolder:
+        """The run at `path`, or the newest one if `path` holds several (``runs/job``).
+
+        Raises:
+            UserError: there is no run.
+        """
+        folder = cls(path) if cls(path).job.is_file() else cls.latest(path.parent, path.name)
+        if folder is None:
+            problem = "not a run: it has no job.toml" if path.is_dir() else "no such folder"
+            raise UserError(problem, file=str(path), hint="name a folder like runs/job/1")
+        return folder
+
 
 def _numbers(folder: Path) -> list[int]:
     return [int(p.name) for p in folder.iterdir() if p.is_dir() and p.name.isdigit()] if folder.is_dir() else []
