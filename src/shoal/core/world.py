@@ -52,9 +52,11 @@ class Tag:
     part: Key = ()
 
     @property
-    def told(self) -> dict[str, Any]:
+    def span_arguments(self) -> dict[str, Any]:
         """The span arguments for this tag. Sender and receiver record the same, so their spans can be matched."""
         return {"step": self.step, "part": self.part} if self.part else {"step": self.step}
+
+    told = span_arguments  # the name in earlier releases
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,15 +123,16 @@ class Message:
             raise BadMessage(
                 self.source, self.tag.step, f"{self.tag.kind}: {len(self.body.tensors)} tensors, expected 1"
             )
-        got = self.body.tensors[0]
-        if got.shape != like.shape or got.dtype != like.dtype:
-            is_, should = f"{tuple(got.shape)} {got.dtype}", f"{tuple(like.shape)} {like.dtype}"
+        tensor = self.body.tensors[0]
+        if tensor.shape != like.shape or tensor.dtype != like.dtype:
+            actual = f"{tuple(tensor.shape)} {tensor.dtype}"
+            expected = f"{tuple(like.shape)} {like.dtype}"
             raise BadMessage(
-                self.source, self.tag.step, f"{self.tag.kind}{self.tag.part}: got {is_}, expected {should}"
+                self.source, self.tag.step, f"{self.tag.kind}{self.tag.part}: got {actual}, expected {expected}"
             )
-        if finite and not all_finite(got):
+        if finite and not all_finite(tensor):
             raise BadMessage(self.source, self.tag.step, f"{self.tag.kind}{self.tag.part}: not finite")
-        return got.to(like.device)  # the bucket may be offloaded from the receiving device
+        return tensor.to(like.device)  # the bucket may be offloaded from the receiving device
 
 
 async def patiently(take: Callable[[], Awaitable[Message]]) -> Message:

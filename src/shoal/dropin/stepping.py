@@ -265,7 +265,7 @@ class Stepping:
         if block in self._gathered:
             self._cancel_exchange()
         if self._early and self._owner.syncing:
-            self._watch.hear(block, k)
+            self._watch.note_gradient(block, k)
 
     def _watch_backward(self) -> None:
         """Register a callback for the end of the current backward pass, once."""

@@ -65,7 +65,7 @@ class _Round:
 
 
 class StreamedDeltas(Base):
-    """`Block.met` counts the rounds that the agreed weights contain. All buckets change in one computation.
+    """`Block.shared_version` counts the rounds that the agreed weights contain. All buckets change in one computation.
 
     Raises:
         UserError: the buckets have different owners.
@@ -126,7 +126,7 @@ class StreamedDeltas(Base):
     @property
     def undoable_rounds(self) -> int:
         """How many rounds `undo` can take back. Survivors of a failure are at most `OVERLAP` rounds apart."""
-        is_current = self._applied and all(block.met == self._applied[-1].version for block in self.blocks)
+        is_current = self._applied and all(block.shared_version == self._applied[-1].version for block in self.blocks)
         return len(self._applied) if is_current else 0
 
     async def undo(self, rounds: int) -> None:
@@ -149,7 +149,7 @@ class StreamedDeltas(Base):
         """Called inside the computation that changes the agreed weights, so that no failure separates the two. Timing
         mode skips computations, so it is called again afterwards."""
         for block in self.blocks:
-            block.met = version
+            block.shared_version = version
 
     # ---------------------------------------------------------------------------------------------------------- a round
 
@@ -208,7 +208,7 @@ class StreamedDeltas(Base):
         deltas = [await self._delta_of(head, round_) for head in self._heads]
         for send in round_.sends:
             await send
-        round_.version = max((block.met for block in self.blocks), default=0) + 1
+        round_.version = max((block.shared_version for block in self.blocks), default=0) + 1
         touched = (6.0 + len(deltas)) * dense_bytes(round_.pieces)
         await self.compute(DELTAS, partial(self._apply, round_, deltas), touched)
         if not self.world.numeric:

@@ -129,8 +129,8 @@ class Mixing(Protocol):
 
     After a failure, `leave` is not called, and messages in flight may have reached only some survivors. An algorithm
     with the `reforms` trait can continue from there. It must change state that assumes a successful exchange, such as
-    an error-feedback residual, only when it applies the result. ``Block.met`` counts the changes to its `common` state,
-    which identifies the workers that are behind.
+    an error-feedback residual, only when it applies the result. ``Block.shared_version`` counts the changes to its
+    `common` state, which identifies the workers that are behind.
     """
 
     traits: Traits

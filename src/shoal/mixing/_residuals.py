@@ -24,8 +24,8 @@ def step_number(block: Block, t: int) -> int:
 
 
 def rounds_met(block: Block, t: int) -> int:
-    """Numbers exchanges by `Block.met`, which changes only when a result is applied."""
-    return block.met
+    """Numbers exchanges by `Block.shared_version`, which changes only when a result is applied."""
+    return block.shared_version
 
 
 class Residuals:

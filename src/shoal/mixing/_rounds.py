@@ -66,7 +66,7 @@ class Syncer:
         self._asked_at = 0.0
         self._closing: Task[None] | None = None
         self._moved = asyncio.Event()
-        self.round = block.met  # the last closed round
+        self.round = block.shared_version  # the last closed round
 
     async def serve(self) -> None:
         """Receive contributions until cancelled."""

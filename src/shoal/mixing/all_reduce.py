@@ -50,18 +50,21 @@ class AllReduce(Base):
         super().__init__(context)
         options = chosen(context, Options)
         codec = parse(options.codec)
-        self._sum = None if is_dense(codec) else CodedSum(self.world, codec, feedback=options.feedback)
+        self._coded_sum = None if is_dense(codec) else CodedSum(self.world, codec, feedback=options.feedback)
         self._orders: dict[Sequence[Peer], list[Key]] = defaultdict(list)
         for block in self.blocks:
             self._orders[block.owners.peers].append(block.key)
 
     async def update(self, block: Block, t: int) -> None:
         if self.guard.on and not self.gate.expects_overflow:
-            await self.compute("guard", partial(self._leave_out, block, t), 0.0)
-        square = await (sum_by_factors(self.world, block, t) if block.spec.rows else self.reduce(block, block.wire, t))
-        await self.clip_and_step(block, t, square=square)
+            await self.compute("guard", partial(self._discard_if_not_finite, block, t), 0.0)
+        if block.spec.rows:
+            square_norm = await sum_by_factors(self.world, block, t)
+        else:
+            square_norm = await self.reduce(block, block.wire, t)
+        await self.clip_and_step(block, t, square=square_norm)
 
-    def _leave_out(self, block: Block, t: int) -> None:
+    def _discard_if_not_finite(self, block: Block, t: int) -> None:
         """Replace a non-finite local gradient by that of a worker without samples."""
         if not block.own_gradient_finite():
             block.wire.zero_()
@@ -71,10 +74,11 @@ class AllReduce(Base):
         """Replace `wire`, which is laid out like `block.wire`, by its sum over workers. A subclass that learns the
         sum's `Block.square_norm` on the way returns it."""
         peers = block.owners.peers
-        if self._sum is not None:
-            await self._sum(block, wire[: block.numel], t, kind="reduce", tail=wire[block.numel :])
+        if self._coded_sum is not None:
+            await self._coded_sum(block, wire[: block.numel], t, kind="reduce", tail=wire[block.numel :])
         elif len(peers) > 1:
-            tag, order = Tag("reduce", t, block.key), self._orders[peers]
+            tag = Tag("reduce", t, block.key)
+            order = self._orders[peers]
             await self.world.collective("sum", wire, peers, tag, nbytes=block.wire_nbytes, order=order)
 
 

@@ -246,7 +246,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             # Listed first, because a bucket's result may arrive during the wait for another's.
             requested = [block for block in self.blocks if self._requests_round(block, t)]
             for block in requested:
-                await self._wait_for(block, block.met + 1)
+                await self._wait_for(block, block.shared_version + 1)
                 await self._apply_rounds(block)
 
     def _requests_round(self, block: Block, t: int) -> bool:
@@ -261,7 +261,8 @@ class DecoupledDiLoCo(diloco.DiLoCo):
         own = self._own[block.key]
         own.at, own.said, own.missed, own.times = t, (self._done, self._tokens), False, own.times + 1
         numbers = torch.tensor([b - a for a, b in zip(own.counted, own.said, strict=True)], dtype=NUMBERS.dtype)
-        tag = Tag(f"{LEARNT} {block.spec.name}", t + 1, (block.met if self._requests_round(block, t) else -1,))
+        version = block.shared_version if self._requests_round(block, t) else -1
+        tag = Tag(f"{LEARNT} {block.spec.name}", t + 1, (version,))
         own.pending = self.world.spawn(self._send_delta(block, tag, numbers), LEARNT)
 
     async def _send_delta(self, block: Block, tag: Tag, numbers: Tensor) -> Snapshot:
@@ -338,7 +339,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
 
     async def _wait_for(self, block: Block, number: int) -> None:
         """Wait for the result of round `number` of `block`."""
-        while block.met < number and number not in self._own[block.key].rounds:
+        while block.shared_version < number and number not in self._own[block.key].rounds:
             if block.key in self._syncers:
                 await self._take_closed(block.key, 1)
             else:
@@ -351,7 +352,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
     async def _apply_rounds(self, block: Block) -> None:
         """Apply the received rounds of `block`, in order."""
         own = self._own[block.key]
-        while (message := own.rounds.pop(block.met + 1, None)) is not None:
+        while (message := own.rounds.pop(block.shared_version + 1, None)) is not None:
             snapshot = None if own.pending is None else await own.pending
             contributors = parse_round(message)[2]
             if self.world.open:
@@ -364,7 +365,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             take = partial(self._outer_step, block, message, snapshot, counts=counts, late=late)
             await self.compute("outer", take, (8.0 + len(contributors)) * block.nbytes)
             if not self.world.numeric:
-                block.met += 1
+                block.shared_version += 1
             if counts:
                 own.pending, own.counted = None, own.said
             own.missed = own.pending is None and not counts
@@ -439,7 +440,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             patient=True,
         )
         for block, number in zip(blocks, rounds.tolist(), strict=True):
-            for each in range(block.met + 1, number + 1):
+            for each in range(block.shared_version + 1, number + 1):
                 await self._wait_for(block, each)
             await self._apply_rounds(block)
 

@@ -81,7 +81,7 @@ class DelayedGradientAveraging(PipeSGD):
         await self.compute("update", partial(_move, block, own, scale), 2.0 * block.update_bytes + 8.0 * block.nbytes)
 
     async def reduce(self, block: Block, wire: Tensor, t: int) -> None:
-        if self._sum is None:
+        if self._coded_sum is None:
             await ordered_sum(self.world, wire, sorted(block.owners.peers), Tag("reduce", t, block.key))
         else:
             await super().reduce(block, wire, t)

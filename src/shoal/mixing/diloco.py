@@ -212,7 +212,7 @@ class DiLoCo(Averaging):
         anchor, momentum = state[ANCHOR], state[MOMENTUM]
         momentum.mul_(options.outer_momentum).add_(mean)
         step = mean.add_(momentum, alpha=options.outer_momentum) if options.nesterov else momentum
-        block.met += 1
+        block.shared_version += 1
         return anchor.sub_(step, alpha=options.outer_lr)
 
     def merged(self, done: int, peer: Peer) -> int:

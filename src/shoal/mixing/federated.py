@@ -379,9 +379,9 @@ class Federated(Base):
         shared.set_number(CLOSED, t + 1)
         for block in self.blocks:
             block.step(self.global_model(block), 0.0)
-            block.met += 1
+            block.shared_version += 1
             if self.options.state == "reset":
-                block.forget()
+                block.reset_optimizer()
 
     def _report(self, result: Result, t: int) -> None:
         fewest, members = self.options.fewest, len(self.peers)

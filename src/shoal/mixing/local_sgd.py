@@ -89,7 +89,7 @@ class LocalSGD(Averaging):
             return
         await self.agree(block, t)
         if self.reset:
-            await self.compute("reset", block.forget, 0.0)
+            await self.compute("reset", block.reset_optimizer, 0.0)
 
     def merged(self, done: int, peer: Peer) -> int:
         return done // self.period * self.period
@@ -117,7 +117,7 @@ def _init_theta(block: Block) -> None:
 
 def _apply_mean(block: Block, mean: Tensor) -> None:
     block.step(block.mixing_state[THETA].add_(mean), 0.0)
-    block.met += 1
+    block.shared_version += 1
 
 
 def rhythm(options: Options) -> tuple[int, int]:

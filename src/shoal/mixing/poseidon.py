@@ -38,7 +38,7 @@ class Poseidon(AllReduce):
             await super().update(block, t)
             return
         if self.guard.on and not self.gate.expects_overflow:
-            await self.compute("guard", partial(self._leave_out, block, t), 0.0)
+            await self.compute("guard", partial(self._discard_if_not_finite, block, t), 0.0)
         await sum_by_factors(self.world, block, t, otherwise=partial(self.reduce, block, block.wire, t))
         await self.clip_and_step(block, t)
 

@@ -444,3 +444,14 @@ def test_a_bucket_is_freed_with_its_model() -> None:
     bucket = weakref.ref(blocks_of(nn.Linear(3, 3))[0])
     gc.collect()
     assert bucket() is None
+
+
+def test_released_attribute_names_read_and_write_the_current_ones() -> None:
+    block = blocks_of(Heads(), sgd, bucket_bytes=1)[0]
+    block.met += 2
+    block.shared_version += 1
+    assert (block.met, block.shared_version) == (3, 3)
+    watch = Watch([block])
+    assert block.heard == watch.note_gradient
+    block.heard = None
+    assert block.on_gradient is None

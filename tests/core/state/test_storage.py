@@ -33,7 +33,7 @@ def test_a_block_without_a_stepper_can_do_what_others_can() -> None:
     assert block.lr == 0.5 and block.weight() == 0.25 and block.own_gradient_finite()
     block.step()
     block.try_step()
-    block.forget()
+    block.reset_optimizer()
     assert torch.equal(block.x, before)
     block.step(before + 1, scale=0.0)
     assert torch.equal(model.weight.detach().reshape(-1), before[: model.weight.numel()] + 1)

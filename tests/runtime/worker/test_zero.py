@@ -100,7 +100,10 @@ class Borrowing(Steps):
     async def __call__(self, world: World) -> tuple[list[int], int]:
         parts = assemble(world, self.loaded(), self.plan())
         lent = {
-            block for stage in parts.trainer.pipeline.stages.values() if stage.lends for block in stage.watch.blocks
+            block
+            for stage in parts.trainer.pipeline.stages.values()
+            if stage.lent_edges
+            for block in stage.watch.blocks
         }
         borrowed = [block for block in parts.blocks if not block.stepped_here and block not in lent]
         after_steps = []

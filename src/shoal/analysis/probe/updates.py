@@ -34,7 +34,7 @@ def _time(world: World, job: Job) -> float:
     model = nn.ParameterList([torch.ones(ELEMENTS, device=world.device)])
     specs = plan_blocks(model, [], bucket_bytes=4 * ELEMENTS, decay_of=lambda name, parameter: True)
     (block,) = make_blocks(model, specs, Owners(0, (world.me,)), partial(make_optimizer, job))
-    block.make_room()
+    block.allocate_wire()
     seconds = []
     for _ in range(1 + REPEATS):
         block.g.fill_(1.0)

@@ -28,6 +28,7 @@ from shoal.core.state.matrices import as_matrix
 from shoal.core.state.storage import Home, Vectors, home_of
 from shoal.core.world import Key, Owners, Peer
 from shoal.errors import Race, UserError
+from shoal.utils.aliases import attribute_alias
 from shoal.utils.gpu import device_for, norm_in_float64
 from shoal.utils.tensors import held
 from shoal.utils.torch_private import tensor_version
@@ -76,12 +77,15 @@ class Block:
         update_bytes_per_element: float = UPDATE_BYTES_PER_ELEMENT,
         hidden: Collection[str] = (),
     ) -> None:
-        parts = [held(p) for p in params]
-        if parts:
-            _check_params(spec, parts)
-        dtype, device = DTYPES[spec.dtype], parts[0].device if parts else torch.device("meta")
+        tensors = [held(p) for p in params]
+        if tensors:
+            _check_params(spec, tensors)
+        dtype = DTYPES[spec.dtype]
+        device = tensors[0].device if tensors else torch.device("meta")
         self.key: Key = (spec.name,)
-        self.spec, self.owners, self.layout = spec, owners, Layout.of(spec)
+        self.spec = spec
+        self.owners = owners
+        self.layout = Layout.of(spec)
         self.numel = self.layout.numel
         self._home = home or home_of(params)
         self.x = self._home.zeros(self.numel, dtype, device)  # [numel]
@@ -92,7 +96,7 @@ class Block:
         self.wire_nbytes = self.wire.numel() * self.wire.element_size()
         self.update_bytes = self.numel * update_bytes_per_element
         self.mixing_state: dict[str, Tensor] = Vectors(self._home.keep)
-        self.met = 0
+        self.shared_version = 0
         """The version of the state that all owners share, counted by the algorithm. Equal versions mean equal bits."""
         self.merged: dict[Peer, int] = {}
         """Worker → how many of its steps the others' state includes, for algorithms that track this."""
@@ -103,26 +107,27 @@ class Block:
         self._factors: list[list[tuple[Tensor, Tensor]]] = [[] for _ in params]
         self.lookups: tuple[Tensor, Tensor] | None = None
         """Indices and rows of gradient that are not in `g` yet; see `shoal.core.state.lookups`."""
-        self.heard: Callable[[Block, int], None] | None = None  # called for every gradient; see `Watch`
+        self.on_gradient: Callable[[Block, int], None] | None = None  # called for every gradient; see `Watch`
         self.params = tuple(params)
-        self._strides = [_strides(part) for part in parts]
-        self._used = [False] * len(params)
-        self._open = True
-        self._version = 0
-        self._places = [self._view(self.x, k) for k in range(len(parts))]
-        self._home.take_in(params, self._places, lent=optimizer is None)
+        self._strides = [_strides(part) for part in tensors]
+        self._is_used = [False] * len(params)
+        self._is_open = True
+        self._version_at_close = 0
+        self._parameter_views = [self._view(self.x, k) for k in range(len(tensors))]
+        self._home.take_in(params, self._parameter_views, lent=optimizer is None)
         self.fetch()
         self.stepper: LocalOptimizer | None = None
         options: dict[str, Any] = {}
         self.group: Callable[[], dict[str, Any]] = lambda: options
         """Returns the optimizer's current parameter group; set by the optimizer's owner."""
         if optimizer is not None:
-            self.make_room()
+            self.allocate_wire()
             for k, p in enumerate(params):
                 gradient = self._view(self.g, k)
                 p.grad = self._home.grad(p, gradient)
-                p.register_post_accumulate_grad_hook(partial(_call_if_alive, WeakMethod(self._accept), k, gradient))
-            matrices = [as_matrix(v) if s.name in hidden else None for s, v in zip(spec.slices, parts, strict=True)]
+                hook = partial(_call_if_alive, WeakMethod(self._accept_gradient), k, gradient)
+                p.register_post_accumulate_grad_hook(hook)
+            matrices = [as_matrix(v) if s.name in hidden else None for s, v in zip(spec.slices, tensors, strict=True)]
             self.stepper = stepper = LocalOptimizer(self.x, self.layout, optimizer, matrices, self._home.keep)
             self.group = lambda: stepper.group
 
@@ -135,9 +140,9 @@ class Block:
 
     def fetch(self) -> None:
         """Refresh `x` from the bucket's home, after the parameters were written there."""
-        self._home.fetch(self._places)
+        self._home.fetch(self._parameter_views)
 
-    def make_room(self) -> None:
+    def allocate_wire(self) -> None:
         """Allocate `wire`, if that has not happened yet."""
         if not self.wire.stride(0):
             self.wire = self._home.zeros(len(self.wire), self.wire.dtype, self.wire.device)
@@ -153,28 +158,28 @@ class Block:
 
     def note_use(self, k: int) -> None:
         """Record that parameter `k` takes part in this step."""
-        self._used[k] = True
+        self._is_used[k] = True
 
-    def _accept(self, k: int, gradient: Tensor, p: Tensor) -> None:
+    def _accept_gradient(self, k: int, gradient: Tensor, p: Tensor) -> None:
         """Autograd's hook: add ``p.grad`` to the bucket unless it is already the bucket's memory, and note the use."""
-        found = p.grad
-        if found is None or found is gradient:  # None: it is computed later; see `shoal.core.graph.deferred`
-            self._note(k)
+        computed = p.grad
+        if computed is None or computed is gradient:  # None: it is deferred; see `shoal.core.graph.deferred`
+            self._note_gradient(k)
             return
-        if found.grad_fn is not None:
+        if computed.grad_fn is not None:
             raise UserError(
                 f"backward(create_graph=True) reached parameter {self.spec.slices[k].name!r}",
                 key="model.loss",
                 hint="use torch.autograd.grad for the inner gradient",
             )
         p.grad = self._home.grad(p, gradient)
-        self._home.add(gradient, found, partial(self._note, k))
+        self._home.add(gradient, computed, partial(self._note_gradient, k))
 
-    def _note(self, k: int) -> None:
+    def _note_gradient(self, k: int) -> None:
         """Record that parameter `k` has a gradient."""
         self.note_use(k)
-        if self.heard is not None:
-            self.heard(self, k)
+        if self.on_gradient is not None:
+            self.on_gradient(self, k)
 
     def note_factors(self, k: int, x: Tensor, g: Tensor) -> None:
         """Record factors g [..., out] and x [..., in] of weight `k`'s gradient ``gᵀ x``; needs ``spec.rows``."""
@@ -182,13 +187,14 @@ class Block:
 
     def take_factors(self) -> list[list[tuple[Tensor, Tensor]]]:
         """Return and clear the recorded factors of each weight."""
-        found, self._factors = self._factors, [[] for _ in self._factors]
-        return found
+        factors = self._factors
+        self._factors = [[] for _ in factors]
+        return factors
 
     def close(self) -> None:
         """Let forward and backward passes read `x`, which must not be written until `seal`."""
-        self._open = False
-        self._version = tensor_version(self.x)
+        self._is_open = False
+        self._version_at_close = tensor_version(self.x)
 
     def seal(self, weight: float, loss_scale: float = 1.0) -> None:
         """Finish the gradient: write the weight and the use counts into `wire`, and open the bucket.
@@ -199,16 +205,16 @@ class Block:
         Raises:
             Race: `x` was written while passes could read it.
         """
-        if not self._open and tensor_version(self.x) != self._version:
+        if not self._is_open and tensor_version(self.x) != self._version_at_close:
             raise Race(f"{self.spec.name}: parameters were written during a forward or backward pass")
-        self.make_room()
+        self.allocate_wire()
         if loss_scale != 1.0:
             self.g.mul_(1.0 / loss_scale)
-            self._factors = [[(x, g.to(self.g.dtype) / loss_scale) for x, g in each] for each in self._factors]
-        self.count(weight, self._used)
-        self._used = [False] * len(self._used)
+            self._factors = [[(x, g.to(self.g.dtype) / loss_scale) for x, g in pairs] for pairs in self._factors]
+        self.count(weight, self._is_used)
+        self._is_used = [False] * len(self._is_used)
         self.own_sum = self.g.sum()  # before a reduction overwrites it
-        self._open = True
+        self._is_open = True
 
     def count(self, weight: float, used: Sequence[bool]) -> None:
         """Write the weight, and the use count of each parameter, into `wire`."""
@@ -267,27 +273,28 @@ class Block:
         self,
         base: Tensor | None,
         scale: float,
-        move: Callable[[Tensor, list[bool]], None] | None,
-        other: Tensor | None = None,
+        optimizer_step: Callable[[Tensor, list[bool]], None] | None,
+        external_wire: Tensor | None = None,
     ) -> None:
-        if not self._open:
+        if not self._is_open:
             raise Race(f"{self.spec.name}: stepped while a forward or backward pass may read it")
-        if base is None and move is None:
+        if base is None and optimizer_step is None:
             return
         with torch.no_grad():
             if base is not None:
                 self.x.copy_(base)
-            if move is not None:
-                wire, g = (self.wire, self.g) if other is None else (other, other[: self.numel])
+            if optimizer_step is not None:
+                wire = self.wire if external_wire is None else external_wire
+                g = self.g if external_wire is None else external_wire[: self.numel]
                 weight, *uses = wire[self.numel :].tolist()
                 if scale != 0.0 and any(uses):
                     factor = scale / weight
                     if factor != 1.0:
                         g.mul_(factor)
-                    move(g, [use > 0.0 for use in uses])
-                if other is None:
+                    optimizer_step(g, [use > 0.0 for use in uses])
+                if external_wire is None:
                     wire.zero_()
-            self._home.store(self._places)
+            self._home.store(self._parameter_views)
 
     def drop(self) -> None:
         """Discard the partial gradient of an aborted step."""
@@ -295,16 +302,16 @@ class Block:
             self.wire.zero_()
         self.take_factors()
         self.lookups = None
-        self._used = [False] * len(self._used)
-        self._open = True
+        self._is_used = [False] * len(self._is_used)
+        self._is_open = True
 
-    def take_back(self, sealed: Tensor) -> None:
+    def restore_gradient(self, sealed: Tensor) -> None:
         """Restore this worker's gradient from `sealed`, a copy of `wire`, so that more can be accumulated."""
         self.wire.copy_(sealed)
-        self._used = [use > 0.0 for use in sealed[self.numel + 1 :].tolist()]
-        self._open = True
+        self._is_used = [use > 0.0 for use in sealed[self.numel + 1 :].tolist()]
+        self._is_open = True
 
-    def forget(self) -> None:
+    def reset_optimizer(self) -> None:
         """Reset the optimizer state, keeping the learning rate."""
         if self.stepper is not None:
             self.stepper.restore([{} for _ in self.spec.slices])
@@ -330,12 +337,12 @@ class Block:
         ``"mixing-number.NAME"``. Vectors have the parameter's shape, so that another layout, bucket size or memory
         format can read them. They are views: use them before the next step.
         """
-        out: dict[str, dict[str, Value]] = {}
+        by_slice: dict[str, dict[str, Value]] = {}
         states = [{}] * len(self.spec.slices) if self.stepper is None else self.stepper.export()
         for k, (piece, state) in enumerate(zip(self.spec.slices, states, strict=True)):
             fields: dict[str, Value] = {"model": self._view(self.x, k)}
             for name, value in state.items():
-                fields[f"optimizer.{name}"] = self._shaped(k, value) if _is_vector(value) else value
+                fields[f"optimizer.{name}"] = self._in_parameter_shape(k, value) if _is_vector(value) else value
             for name, value in self.mixing_state.items():
                 if value.ndim:
                     fields[f"mixing.{name}"] = self._view(value, k)
@@ -343,8 +350,8 @@ class Block:
                     fields[f"mixing-number.{name}"] = value
             if self.loss_scale is not None:
                 fields |= {LOSS_SCALE: self.loss_scale.value, LOSS_SCALE_SINCE: self.loss_scale.since}
-            out[slice_key(piece)] = fields
-        return out
+            by_slice[slice_key(piece)] = fields
+        return by_slice
 
     def pieces(self, flat: Tensor) -> Iterator[tuple[str, Tensor]]:
         """Views of `flat` [numel], a vector like `x`, by parameter: (name, tensor in the parameter's shape)."""
@@ -357,8 +364,8 @@ class Block:
         Raises:
             UserError: a field is unknown, has another shape, or is missing for one parameter.
         """
-        local: list[dict[str, Value]] = [{} for _ in self.spec.slices]
-        mixing: dict[str, Tensor] = Vectors(self._home.keep)
+        optimizer_states: list[dict[str, Value]] = [{} for _ in self.spec.slices]
+        mixing_state: dict[str, Tensor] = Vectors(self._home.keep)
         self.fetch()
         with torch.no_grad():
             for k, piece in enumerate(self.spec.slices):
@@ -368,26 +375,26 @@ class Block:
                 for field, value in fields.items():
                     kind, _, name = field.partition(".")
                     if kind == "optimizer" and name:
-                        local[k][name] = self._flattened(k, value) if _is_vector(value) else value
+                        optimizer_states[k][name] = self._flattened(k, value) if _is_vector(value) else value
                     elif kind == "mixing" and name:
                         assert isinstance(value, Tensor)
-                        if name not in mixing:
-                            mixing[name] = torch.zeros_like(self.x, dtype=value.dtype)
-                        self._write(mixing[name], k, value)
+                        if name not in mixing_state:
+                            mixing_state[name] = torch.zeros_like(self.x, dtype=value.dtype)
+                        self._write(mixing_state[name], k, value)
                     elif kind == "mixing-number" and name:
                         assert isinstance(value, Tensor)
-                        mixing[name] = value.to(device_for(value.dtype, self.x.device), copy=True)
+                        mixing_state[name] = value.to(device_for(value.dtype, self.x.device), copy=True)
                     elif field == "model":
                         self._write(self.x, k, value)
                     else:
                         raise UserError(f"checkpoint: {piece.name}: unknown field", value=field)
-            _check_fields(self.spec, local)
+            _check_fields(self.spec, optimizer_states)
             if self.stepper is not None and self.stepped_here:
-                self.stepper.restore(local)
-            self._home.store(self._places)
-        self.mixing_state = mixing
+                self.stepper.restore(optimizer_states)
+            self._home.store(self._parameter_views)
+        self.mixing_state = mixing_state
 
-    def _shaped(self, k: int, vector: Value) -> Tensor:
+    def _in_parameter_shape(self, k: int, vector: Value) -> Tensor:
         """A state vector in the shape of parameter `k`; (1,) for a scalar parameter, to tell it from a step count."""
         assert isinstance(vector, Tensor)
         return vector.as_strided(local_shape(self.spec.slices[k]) or (1,), self._strides[k] or (1,))
@@ -396,11 +403,11 @@ class Block:
         """The vector of parameter `k` in the bucket's memory order; a view of `value` where possible."""
         assert isinstance(value, Tensor)
         self._check_shape(k, value, local_shape(self.spec.slices[k]) or (1,))
-        if self._places[k].is_contiguous():
+        if self._parameter_views[k].is_contiguous():
             return value.reshape(-1)
-        out = torch.empty(self.layout.sizes[k], dtype=value.dtype, device=self.x.device)
-        self._shaped(k, out).copy_(value)
-        return out
+        vector = torch.empty(self.layout.sizes[k], dtype=value.dtype, device=self.x.device)
+        self._in_parameter_shape(k, vector).copy_(value)
+        return vector
 
     def _write(self, flat: Tensor, k: int, value: Value) -> None:
         assert isinstance(value, Tensor)
@@ -413,6 +420,13 @@ class Block:
                 f"checkpoint: {self.spec.slices[k].name}: shape {tuple(value.shape)}, this model has {shape}",
                 hint="resume with the model that was saved",
             )
+
+    # The names of earlier releases.
+    met = attribute_alias("shared_version")
+    heard = attribute_alias("on_gradient")
+    make_room = allocate_wire
+    take_back = restore_gradient
+    forget = reset_optimizer
 
 
 def _call_if_alive(method: WeakMethod[Callable[..., None]], *arguments: Any) -> None:
@@ -454,8 +468,8 @@ def square_norms(gradients: Sequence[tuple[Block, Tensor | None]]) -> list[float
     """`Block.square_norm` of each bucket with its `wire`, with a single wait for the device."""
     vectors = []
     numbers = []
-    for block, other in gradients:
-        wire = block.wire if other is None else other
+    for block, external_wire in gradients:
+        wire = block.wire if external_wire is None else external_wire
         vectors.append(wire[: block.numel])
         numbers += [wire[block.numel], torch.linalg.vector_norm(vectors[-1])]
     device = numbers[0].device  # offloaded buckets may be on another

@@ -27,9 +27,9 @@ class Watch:
     def __init__(self, blocks: Sequence[Block]) -> None:
         self.blocks = tuple(blocks)
         self._ready: Callable[[Block], None] | None = None
-        self._heard: dict[Block, set[int]] = {}
+        self._complete: dict[Block, set[int]] = {}
         for block in self.blocks:
-            block.heard = self.hear
+            block.on_gradient = self.note_gradient
 
     def begin(self) -> None:
         """Forward and backward passes of a step may read the parameters from now on."""
@@ -40,7 +40,7 @@ class Watch:
     def arm(self, ready: Callable[[Block], None]) -> None:
         """The next backward pass is the step's last: call `ready` with each bucket whose gradient is complete."""
         self._ready = ready
-        self._heard = {block: set() for block in self.blocks}
+        self._complete = {block: set() for block in self.blocks}
 
     def flush(self) -> None:
         """After the backward pass, call `ready` with the remaining buckets, in order, and disarm."""
@@ -49,20 +49,22 @@ class Watch:
             raise ValueError("flush() before arm()")
         self._ready = None
         for block in self.blocks:
-            if len(self._heard[block]) < len(block.spec.slices):
+            if len(self._complete[block]) < len(block.spec.slices):
                 ready(block)
 
-    def hear(self, block: Block, k: int) -> None:
+    def note_gradient(self, block: Block, k: int) -> None:
         """Record that the bucket's parameter `k` has its gradient."""
         if self._ready is None:
             return
-        heard = self._heard[block]
-        if k in heard:
+        complete = self._complete[block]
+        if k in complete:
             raise UserError(
                 f"parameter {block.spec.slices[k].name!r} got a second gradient in one micro-batch",
                 key="model.factory",
                 hint="call checkpoint(..., use_reentrant=False), and backward() once per micro-batch",
             )
-        heard.add(k)
-        if len(heard) == len(block.spec.slices):
+        complete.add(k)
+        if len(complete) == len(block.spec.slices):
             self._ready(block)
+
+    hear = note_gradient  # the name in earlier releases

@@ -39,7 +39,7 @@ def gather(block: Block, weight: float) -> None:
 
     A parameter without a gradient counts as unused. With a weight of 0 all do, because a mean over no samples is NaN.
     """
-    block.make_room()
+    block.allocate_wire()
     used = [p.grad is not None and weight > 0.0 for p in block.params]
     if not all(used):
         block.g.zero_()
@@ -82,9 +82,9 @@ class LentBlock(Block):
 
     def __init__(self, spec: BlockSpec, owners: Owners, params: Sequence[nn.Parameter], *, gradients: bool) -> None:
         super().__init__(spec, owners, params, None)
-        self._memory: Sequence[Tensor] = self._places
+        self._memory: Sequence[Tensor] = self._parameter_views
         if gradients:
-            self.make_room()
+            self.allocate_wire()
 
     def gather(self, weight: float) -> None:
         """See the function `gather`."""

@@ -23,7 +23,7 @@ async def return_to_common_round(world: World, parts: Parts, assignment: Assignm
     """If deltas go on, take back the rounds that a failure has kept from another member."""
     if assignment.version is None or world.me not in assignment.reports:
         return
-    if rounds := parts.blocks[0].met - assignment.version:
+    if rounds := parts.blocks[0].shared_version - assignment.version:
         await cast(StreamedDeltas, parts.mixing).undo(rounds)
 
 
@@ -33,7 +33,7 @@ async def begin_agreed_weights(world: World, parts: Parts, assignment: Assignmen
 
     def set_version() -> None:
         for block in parts.blocks:
-            block.met = version
+            block.shared_version = version
 
     def agree() -> None:
         if assignment.promoted:

@@ -424,7 +424,7 @@ class Group:
         parts.trainer.drawn = state.drawn
         self._first = dict(state.first)
         for block, met in zip(parts.blocks, state.met, strict=True):
-            block.met = max(0, met)
+            block.shared_version = max(0, met)
 
     # ------------------------------------------------------------------------------------------- this member's report
 
@@ -447,7 +447,7 @@ class Group:
             founder=not self._is_joiner,
             done=done,
             merged=merged,
-            rested=parts.trainer.rested,
+            rested=parts.trainer.skipped_steps,
             met=tuple(self._met(parts, block, done) for block in parts.blocks),
             drawn=drawn,
             first=self._first,
@@ -473,10 +473,10 @@ class Group:
     def _met(self, parts: Parts, block: Block, done: int) -> int:
         traits = mixing_of(parts.mixing, block).traits
         if self._state.local:
-            return block.met
+            return block.shared_version
         if traits.replicas_equal:
             return done
-        return block.met if traits.common and self._topology[block.spec.name] is None else -1
+        return block.shared_version if traits.common and self._topology[block.spec.name] is None else -1
 
     def _start_lineage(self, members: Members, recovery: RecoveryPlan, *, local: bool) -> None:
         """Start a new lineage for the state that all members now share."""

@@ -58,7 +58,7 @@ class MemberState:
         initial: before the first step, a digest of its buckets. Members with the same digest send each other none.
         merged: worker → how many of its steps this state contains, even if that worker fails.
         rested: ranges of steps that it has skipped since the last change.
-        met: per bucket, the version of the shared state (see `Block.met`); -1 if nothing is shared.
+        met: per bucket, the version of the shared state (see `Block.shared_version`); -1 if nothing is shared.
         drawn: the samples that its group has drawn since the last change.
         first: late joiner → its first step, where known.
         speed: samples per second; 0.0 if unknown.

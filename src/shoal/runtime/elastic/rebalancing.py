@@ -27,7 +27,7 @@ def rebalances(trainer: Trainer) -> bool:
     plan = trainer.plan
     fixed_shares = trainer.pipeline.job.batch.adapt_every or trainer.pipeline.job.batch.drop_after is not None
     takes_part = trainer.world.me not in plan.idle and len(plan.peers) - len(plan.idle) > 1
-    return trainer.divides and takes_part and not (plan.pipelined or trainer.mixing.traits.lags or fixed_shares)
+    return trainer.divides_by_cost and takes_part and not (plan.pipelined or trainer.mixing.traits.lags or fixed_shares)
 
 
 class Rebalancing(StepHook):

@@ -169,7 +169,7 @@ class ReplicaTransfer:
     def _set_version(self, move: BucketMove) -> None:
         if move.block is not None:
             versions = [self._reports[sender].met[move.block] for sender in move.senders]
-            self._parts.blocks[move.block].met = max(0, *versions)
+            self._parts.blocks[move.block].shared_version = max(0, *versions)
 
     def _traits(self, block: Block, move: BucketMove) -> Traits:
         return mixing_of(self._parts.mixing, block).traits if move.mixing is None else traits_of(move.mixing, None)

@@ -110,7 +110,7 @@ class ExpertStep:
         self.clock = [self.world.now()]
         self.loss = self.weight = 0.0
 
-    async def go(self) -> None:
+    async def run(self) -> None:
         """Compute the step's gradients."""
         tasks = [self.world.spawn(self._run_micro_batch(m), "micro-batch") for m in range(len(self._micros))]
         for task in tasks:
@@ -180,8 +180,8 @@ class ExpertTrainer(Trainer):
     def check_departure(self, peer: Peer, t: int) -> None:
         raise PeerLost(peer, t, "it has left, and held experts")
 
-    def still(self) -> AbstractAsyncContextManager[object]:
-        return self.host.still()
+    def updates_paused(self) -> AbstractAsyncContextManager[object]:
+        return self.host.updates_paused()
 
     def serve(self) -> None:
         """Start answering other peers' requests."""
@@ -242,7 +242,7 @@ class ExpertTrainer(Trainer):
 
         snapshot = {}
         for name in sorted(experts.experts):
-            async with self.still():
+            async with self.updates_paused():
                 snapshot[name] = await self.world.run(partial(copy, name), Work("copy", lane="serve", slow=True))
         return snapshot
 
@@ -283,7 +283,7 @@ class ExpertTrainer(Trainer):
         for peer in sorted(waiting & {*self.plan.peers}):
             self.world.spawn(self.world.send(peer, Tag(DONE), STILL_TRAINING), DONE)
 
-    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
+    def _computation(self, t: int, micros: list[Sequence[int]], ready: Ready) -> ExpertStep:
         self.serve()
         model = None if self.pipeline.loaded is None else self.pipeline.loaded.model
         room = SlotPool(self._ahead)

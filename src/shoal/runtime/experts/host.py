@@ -138,9 +138,11 @@ class Host:
         self.turns = PriorityScheduler(world)
         """Serialises all computations, including local training, since an expert's outputs depend on their order."""
 
-    def still(self) -> AbstractAsyncContextManager[None]:
+    def updates_paused(self) -> AbstractAsyncContextManager[None]:
         """A context in which no expert changes."""
         return self.turns.turn(STILL)
+
+    still = updates_paused  # the name in earlier releases
 
     @property
     def blocks(self) -> list[Block]:

@@ -96,7 +96,7 @@ class FlowStep:
     def weight(self) -> float:
         return total(list(self.step_log.weights.values()))
 
-    async def go(self) -> None:
+    async def run(self) -> None:
         """Compute the step's gradients.
 
         Raises:
@@ -274,7 +274,7 @@ class FlowStep:
         step_log = self.step_log
         samples = step_log.micros[m]
         values = {}
-        for edge in stage.takes:
+        for edge in stage.input_edges:
             values[edge.value], step_log.masks[m, k, edge.value] = pipeline.unpacked(
                 inputs[edge.value], edge, len(samples)
             )
@@ -306,7 +306,7 @@ class FlowStep:
             shape = input_gradients[edge.value].shape if edge.value in input_gradients else stage.shape(edge, m)
             return pipeline.unpacked(messages[edge.value], edge, count, step_log.masks[m, k, edge.value], shape)[0]
 
-        gradients = {edge.value: arrived(edge) for edge in stage.gives if edge.gradient}
+        gradients = {edge.value: arrived(edge) for edge in stage.output_edges if edge.gradient}
         input_gradients = pipeline.backward(stage, self.t, m, step_log.micros[m], gradients)
         payloads = {}
         for edge in self._edges(GRADIENT, k):
@@ -454,7 +454,7 @@ class FlowStep:
 
         def run(mark: Callable[[Hashable], None]) -> None:
             for stage in stages:
-                if stage.awaits:
+                if stage.returning_edges:
                     self._variables.add(stage, {})
             for stage in stages:
                 share = (

@@ -68,7 +68,7 @@ class FlowTrainer(Trainer):
         step_log = self._begun
         if step_log is not None and step_log.sealed:
             for key, sealed in step_log.sealed.items():
-                self._blocks[key].take_back(sealed)
+                self._blocks[key].restore_gradient(sealed)
             step_log.sealed = {}
             step_log.shared = False
 
@@ -86,12 +86,14 @@ class FlowTrainer(Trainer):
             self._micro_batch_s = before._micro_batch_s
             begun = before._begun
         if unfinished is not None:
-            self._step_log = begun if begun is not None and begun.t == t else StepLog(t, unfinished, self._micros(t))
+            self._step_log = (
+                begun if begun is not None and begun.t == t else StepLog(t, unfinished, self._micro_batches(t))
+            )
 
-    def _micros(self, t: int) -> list[Sequence[int]]:
+    def _micro_batches(self, t: int) -> list[Sequence[int]]:
         return micro_batches(self.samples(t), self.pipeline.micro)
 
-    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> FlowStep:
+    def _computation(self, t: int, micros: list[Sequence[int]], ready: Ready) -> FlowStep:
         options = {"rooms": self.rooms(len(micros)), "records": self._records}
         if self._step_log is not None:
             self._current = FlowStep(self.pipeline, self._step_log, ready, fresh=False, **options)

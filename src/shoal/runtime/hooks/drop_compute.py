@@ -71,12 +71,12 @@ class DropCompute(StepHook):
         self._rows: list[list[float]] | None = [] if threshold is None else None  # latencies, while measuring
         self._waits: list[float] = []
 
-    def learned(self) -> dict[str, Any]:
+    def tuned_state(self) -> dict[str, Any]:
         return {"threshold": self.threshold if self._rows is None else None}
 
-    def keep(self, learned: Mapping[str, Any]) -> None:
+    def restore_tuned_state(self, state: Mapping[str, Any]) -> None:
         """Restore a threshold that was chosen earlier; without one, keep measuring."""
-        threshold = learned.get("threshold")
+        threshold = state.get("threshold")
         if self._rows is not None and threshold is not None:
             self.threshold = threshold
             self._rows = None

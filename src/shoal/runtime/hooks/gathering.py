@@ -39,8 +39,8 @@ class GatheringTrainer(Trainer):
         super().__init__(world, plan, pipeline, mixing=mixing, **parts)
         cast(Gathering, mixing).shard_parameters()
 
-    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
-        step = _GatheringStep(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._sent)
+    def _computation(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
+        step = _GatheringStep(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._on_sent)
         step.mixing = cast(Gathering, self.mixing)
         return step
 
@@ -50,12 +50,12 @@ class _GatheringStep(Step):
     _turns: deque[int]
     """The stages of the remaining computations, without immediate repetitions."""
 
-    async def go(self) -> None:
+    async def run(self) -> None:
         last = {action.stage: action for action in self.order}
         computed = [each for each in self.order if self.micros[each.microbatch] or each is last[each.stage]]
         self._turns = deque(place for place, _ in groupby(action.stage for action in computed))
         await self.mixing.hold(self.t, self._lent(), self._blocks_of_turn(0))
-        await super().go()
+        await super().run()
         await self.mixing.hold(self.t, (), ())
 
     async def _forward(self, stage: Stage, m: int) -> None:
@@ -78,4 +78,4 @@ class _GatheringStep(Step):
         return self.pipeline.stages[self._turns[number]].watch.blocks if number < len(self._turns) else ()
 
     def _lent(self) -> list[Block]:
-        return [block for stage in self.pipeline.stages.values() if stage.lends for block in stage.watch.blocks]
+        return [block for stage in self.pipeline.stages.values() if stage.lent_edges for block in stage.watch.blocks]

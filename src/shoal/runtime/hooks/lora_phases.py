@@ -63,7 +63,7 @@ class AlternatingFactors(LoopHook):
         for block in parts.blocks:
             await self._mean(block, t)
         rebuilt = training.run_options.executor(training.world, training.job, training.plan).assemble(before=parts)
-        rebuilt.trainer.keep(parts.trainer.learned())
+        rebuilt.trainer.restore_tuned_state(parts.trainer.tuned_state())
         rebuilt.trainer.drawn = parts.trainer.drawn
         training.replace_parts(rebuilt)
 

@@ -112,15 +112,15 @@ class AdaptiveShares(StepHook):
         self._controller = BatchController([trainer.shares[peer] for peer in self._workers])
         self._seconds: list[float] = []
 
-    def keep(self, learned: Mapping[str, Any]) -> None:
-        shares = learned.get("shares", {})
+    def restore_tuned_state(self, state: Mapping[str, Any]) -> None:
+        shares = state.get("shares", {})
         if sorted(shares) == sorted(self._trainer.shares):
             self._take(torch.tensor([shares[peer] for peer in self._workers]))
 
     async def after_step(self, t: int, clock: Sequence[float]) -> None:
         await self._learn(t, clock[-1] - clock[0])
 
-    async def left_out(self, t: int) -> None:
+    async def skipped(self, t: int) -> None:
         await self._learn(t, 0.0)
 
     async def _learn(self, t: int, seconds: float) -> None:

@@ -61,10 +61,10 @@ class Float16Trainer(Trainer):
         assert isinstance(self.pipeline, Float16Pipeline)
         return self.pipeline.state
 
-    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
+    def _computation(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
         if self.state.precision != "float16":
-            return super()._begin(t, micros, ready)
-        return _CheckedStep(self, t, partial(super()._begin, t, micros), ready)
+            return super()._computation(t, micros, ready)
+        return _CheckedStep(self, t, partial(super()._computation, t, micros), ready)
 
     async def held_out(
         self, t: int, mean: nn.Module, *, own: bool, part: range | None = None, on_batch: OnBatch | None = None
@@ -104,7 +104,7 @@ class _CheckedStep:
         self.loss = 0.0
         self.weight = 0.0
 
-    async def go(self) -> None:
+    async def run(self) -> None:
         trainer = self._trainer
         state = trainer.state
         assert trainer.pipeline.loaded is not None
@@ -129,7 +129,7 @@ class _CheckedStep:
         trainer.pipeline.loss_scale = scale
         self._sealed = []
         step = self._begin(self._sealed.append)
-        await step.go()
+        await step.run()
         self.clock = step.clock
         self.loss = step.loss
         self.weight = step.weight

@@ -74,8 +74,8 @@ class WindowedTrainer(Trainer):
         for key, update in self._pending.items():
             self._pending[key] = self.world.spawn(prepare(self._blocks[key], update), "update")
 
-    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
-        step = _WindowedStep(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._sent)
+    def _computation(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
+        step = _WindowedStep(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._on_sent)
         step.pending = {self._blocks[key]: update for key, update in self._pending.items()}
         return step
 

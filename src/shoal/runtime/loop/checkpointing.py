@@ -115,7 +115,7 @@ class Saver:
             await self.flush()
             await self._mixing.settle()
         try:
-            async with self._trainer.still():
+            async with self._trainer.updates_paused():
                 own_report = await self._world.run(
                     lambda: self._write(step), Work("checkpoint", lane="to_host", slow=True)
                 )
@@ -150,7 +150,7 @@ class Saver:
         same_way = refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
         same_devices = sorted(stored.shards) == sorted(self._world.peers)
         if same_devices:
-            self._trainer.keep(shard.meta.get("learned", {}))
+            self._trainer.restore_tuned_state(shard.meta.get("learned", {}))
         same_way = same_way and shard.meta.get("elsewhere", []) == self._remote_state()
         if same_way and same_devices and names == merge.names_of(shard.tensors):
             snapshot.restore(self._model, self._blocks, shard.tensors, shard.scalars)
@@ -209,7 +209,7 @@ class Saver:
                 tensors[key] = value
             else:
                 scalars[key] = value
-        meta = {"job": trained_by(self._job), "learned": self._trainer.learned(), **self.extra_meta(step)}
+        meta = {"job": trained_by(self._job), "learned": self._trainer.tuned_state(), **self.extra_meta(step)}
         if names := self._remote_state():
             meta["elsewhere"] = names
         return tensors, scalars, meta

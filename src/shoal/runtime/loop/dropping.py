@@ -99,7 +99,7 @@ class Dropping:
         """Only an elastic run can take back what a codec's error feedback has recorded of the step."""
         trainer = self._parts.trainer
         has_state = any(block.mixing_state for block in trainer.blocks)
-        return trainer.owes_gradients and (self._world.open or not has_state)
+        return trainer.has_pending_gradients and (self._world.open or not has_state)
 
     def _is_dropped_elsewhere(self, t: int) -> bool:
         return any(message.tag.step == t for message in self._world.inbox(DROP))
@@ -142,8 +142,8 @@ class Dropping:
             if not isinstance(module, ScriptModule):
                 hooks.enter_context(module.register_forward_pre_hook(_abort))
         for block in self._parts.trainer.blocks:
-            hooks.callback(setattr, block, "heard", block.heard)
-            block.heard = _abort
+            hooks.callback(setattr, block, "on_gradient", block.on_gradient)
+            block.on_gradient = _abort
 
     async def _tell_others(self, t: int) -> None:
         world = self._world

@@ -170,7 +170,7 @@ class Training:
             await hook.before_step(t)
         self._membership.stepping(t)
         if t < self._epoch.begins:
-            await self.parts.trainer.leave_out(t)
+            await self.parts.trainer.skip(t)
         else:
             await self._step(t)
         self.history.done += 1

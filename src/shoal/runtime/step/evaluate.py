@@ -122,7 +122,7 @@ async def forward(
     values = dict(lent)
     result = None
     for stage in (stage for place, stage in pipeline.stages.items() if devices[place] == world.me):
-        for edge in (*stage.takes, *stage.borrows):
+        for edge in (*stage.input_edges, *stage.borrowed_edges):
             if edge.value not in values:
                 message = await world.recv(replace(tag, part=(*tag.part, edge.value)), source=devices[edge.source])
                 values[edge.value] = pipeline.unpacked(message, edge, samples)[0]
@@ -131,10 +131,10 @@ async def forward(
         with pipeline.timed() if amount else nullcontext():
             outputs = await world.run(partial(compute, stage, values), work)
         result = outputs if stage.last else result
-        lends = [edge for edge in stage.lends if edge.value not in lent]
+        lends = [edge for edge in stage.lent_edges if edge.value not in lent]
         values |= outputs | {edge.value: parameters[edge.value] for edge in lends}
-        lent |= {edge.value: values[edge.value] for edge in (*stage.borrows, *lends)}
-        for edge in (*stage.gives, *lends):
+        lent |= {edge.value: values[edge.value] for edge in (*stage.borrowed_edges, *lends)}
+        for edge in (*stage.output_edges, *lends):
             value = values[edge.value].detach()
             for to in pipeline.receivers(edge):
                 if wire is not None:

@@ -224,7 +224,7 @@ class _Batch:
         """The stage's activations for the next tokens, or these tokens at the last stage."""
         written = self.unfinished()
         first = next(iter(written))
-        if not any(values[edge.value].shape == (0,) for edge in stage.takes):
+        if not any(values[edge.value].shape == (0,) for edge in stage.input_edges):
             try:
                 with (
                     self._pipeline.precision(),
@@ -233,7 +233,7 @@ class _Batch:
                     return self._compute(stage, values, written)
             except Exception as error:  # the model's own code may raise anything
                 self._answers[first].problem = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
-        empty = {edge.value: torch.empty(0, dtype=getattr(torch, edge.dtype)) for edge in stage.gives}
+        empty = {edge.value: torch.empty(0, dtype=getattr(torch, edge.dtype)) for edge in stage.output_edges}
         return {SAMPLE: torch.full((len(written),), _FAILED)} if stage.last else empty
 
     def _compute(

@@ -19,7 +19,7 @@ from shoal.core.state import Block
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.step.offloading import OffloadManager
-from shoal.runtime.step.stage import Inputs, Kept, Stage
+from shoal.runtime.step.stage import Inputs, SavedPass, Stage
 from shoal.utils.torch_private import own_buffers, own_parameters
 
 
@@ -52,7 +52,7 @@ class GraphStage(Stage):
             self.targets = graph.weight
         elif heads:
             self.targets = heads[-1].weight
-        activations = [edge.value for edge in self.gives]
+        activations = [edge.value for edge in self.output_edges]
         evaluation = None
         if heads:  # auxiliary heads are used only in training
             wanted = [*activations, graph.loss, graph.weight] if self.last else activations
@@ -66,14 +66,14 @@ class GraphStage(Stage):
         settings = Pass(samples=inputs.samples, seed=inputs.seed, training=False)
         parameters = dict(model.named_parameters())
         buffers = dict(model.named_buffers())
-        with self._present("evaluate", model), torch.no_grad():
+        with self._on_device("evaluate", model), torch.no_grad():
             values = ChainMap(dict(values), parameters)  # type: ignore[arg-type]
             return self._evaluation(settings, values=values, parameters=parameters, buffers=buffers, batch=inputs.batch)
 
-    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+    def _run(self, saved: SavedPass, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
         buffers = self._own_statistics() if again else self._named_buffers
-        values = ChainMap(kept.leaves, self._named_parameters)  # type: ignore[arg-type]  # frozen variables are here
-        settings = Pass(samples=inputs.samples, seed=inputs.seed, later=kept.later, factors=self._factors)
+        values = ChainMap(saved.leaves, self._named_parameters)  # type: ignore[arg-type]  # frozen variables are here
+        settings = Pass(samples=inputs.samples, seed=inputs.seed, later=saved.deferred, factors=self._factors)
         return self._program(
             settings, values=values, parameters=self._named_parameters, buffers=buffers, batch=inputs.batch
         )

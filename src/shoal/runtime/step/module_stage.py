@@ -27,7 +27,7 @@ from shoal.models import upcasts
 from shoal.models.compact import half_matrices
 from shoal.models.losses import ReferenceLoss
 from shoal.runtime.step.offloading import OffloadManager
-from shoal.runtime.step.stage import Inputs, Kept, Stage
+from shoal.runtime.step.stage import Inputs, SavedPass, Stage
 
 
 class ModuleStage(Stage):
@@ -70,42 +70,42 @@ class ModuleStage(Stage):
         """Positions of a planned sample, if batches join samples; otherwise 0."""
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
-        with eager.borrowing(self._own, self._span, self._variables):  # for blocks that are recomputed
+        with eager.borrowing(self._own, self._span, self._borrowed):  # for blocks that are recomputed
             return super().backward(m, gradients, inputs)
 
     def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
-        with self._present("evaluate", model), torch.no_grad():
+        with self._on_device("evaluate", model), torch.no_grad():
             return self._loss_pass(values, inputs, model)
 
     def infer(
         self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module, compute: Callable[[], dict[str, Tensor]]
     ) -> dict[str, Tensor]:
         """This stage's part of `compute`, which calls `model` once: its outputs, or the result at the last stage."""
-        with self._present("evaluate", model), torch.no_grad():
-            outputs = self._pass(values, self.takes[: len(self._span.takes)], inputs, model, compute)
+        with self._on_device("evaluate", model), torch.no_grad():
+            outputs = self._pass(values, self.input_edges[: len(self._span.takes)], inputs, model, compute)
         if self.last:
             return outputs
         if isinstance(self._loss, ReferenceLoss):  # the plan has edges for both passes
             outputs = [*outputs, *outputs]
         return self._given(outputs)
 
-    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+    def _run(self, saved: SavedPass, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
         model = self._own
         by_block = self.segment.recompute and self._span.by_block
         contexts: list[AbstractContextManager[object]] = [
             own_statistics(model) if again else nullcontext(),
-            self._recomputing(kept, inputs) if by_block else nullcontext(),
-            nullcontext() if kept.later is None else Deferring(kept.later),
+            self._recomputing(saved, inputs) if by_block else nullcontext(),
+            nullcontext() if saved.deferred is None else Deferring(saved.deferred),
         ]
         with contexts[0], contexts[1], contexts[2]:
-            return self._loss_pass(kept.leaves, inputs, model)
+            return self._loss_pass(saved.leaves, inputs, model)
 
     @contextmanager
-    def _recomputing(self, kept: Kept, inputs: Inputs) -> Iterator[None]:
+    def _recomputing(self, saved: SavedPass, inputs: Inputs) -> Iterator[None]:
         """Checkpoint all blocks but the last ones, as many as the memory allows that other micro-batches have left.
         Their size is measured on the largest micro-batch so far."""
         samples = inputs.batch[0].numel() / self._joined_tokens if self._joined_tokens else inputs.samples
-        free_bytes = self.segment.kept_bytes - sum(other.block_bytes for other in self._kept.values())
+        free_bytes = self.segment.kept_bytes - sum(other.block_bytes for other in self._saved.values())
         count = int(free_bytes / (samples * self._block_bytes)) if self._block_bytes else 0
         blocks = self._blocks[-count:] if count > 0 else []
         is_largest = samples > self._measured_samples
@@ -116,8 +116,8 @@ class ModuleStage(Stage):
             added_bytes = max(1, activations.saved_bytes - activations.input_bytes)  # the plan has room for the inputs
             self._block_bytes = added_bytes / (samples * len(blocks))
             self._measured_samples = samples
-        kept.block_bytes = len(blocks) * samples * self._block_bytes
-        kept.block_share = len(blocks) / max(1, len(self._blocks))
+        saved.block_bytes = len(blocks) * samples * self._block_bytes
+        saved.block_share = len(blocks) / max(1, len(self._blocks))
 
     def _loss_pass(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
         """A loss with a reference runs the model twice. The reference's activations follow the others in the edges."""
@@ -126,16 +126,18 @@ class ModuleStage(Stage):
         count = len(self._span.takes)
         reference = []
         if isinstance(loss, ReferenceLoss):
-            reference = self._pass(values, self.takes[count:], inputs, model, partial(loss.reference, model, batch))
+            reference = self._pass(
+                values, self.input_edges[count:], inputs, model, partial(loss.reference, model, batch)
+            )
             loss = partial(loss.against, reference=reference) if self.last else loss.against
         compute = partial(total_and_weight, loss, model, batch, gradient=False)
-        outputs = self._pass(values, self.takes[:count], inputs, model, compute)
+        outputs = self._pass(values, self.input_edges[:count], inputs, model, compute)
         if not self.last:
             return self._given([*outputs, *reference])
         return {self.loss: outputs[0].reshape(()), self.weight: weight_tensor(outputs[1])}
 
     def _given(self, activations: Sequence[Tensor]) -> dict[str, Tensor]:
-        return {edge.value: value for edge, value in zip(self.gives, activations, strict=True)}
+        return {edge.value: value for edge, value in zip(self.output_edges, activations, strict=True)}
 
     def _pass(
         self,

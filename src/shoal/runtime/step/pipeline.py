@@ -31,7 +31,7 @@ from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.predictions import Predictions
-from shoal.runtime.step.stage import Inputs, Stage, TimingStage, Whole
+from shoal.runtime.step.stage import Inputs, Stage, TimingStage, WholeStage
 from shoal.runtime.step.tapering import PASS_TOKENS, tapered
 from shoal.runtime.step.wire import Mask, TeamCollectives, Wire
 from shoal.schedule import Action, Schedule, Stages, in_turns, shared_orders
@@ -134,7 +134,7 @@ class Pipeline:
         if not segment.ops:
             patterns = fused_patterns(self.job, plan)
             fusion = Fusion(loaded.model, patterns, self.job.plan.fuse_backend) if patterns else None
-            return Whole(plan, route, blocks, loaded=loaded, norm=self.norm, offload=self.offload, fusion=fusion)
+            return WholeStage(plan, route, blocks, loaded=loaded, norm=self.norm, offload=self.offload, fusion=fusion)
         if segment.span is not None:
             return ModuleStage(plan, route, place, blocks, loaded=loaded, device=device, offload=self.offload)
         assert self.captured is not None
@@ -231,7 +231,7 @@ class Pipeline:
         """The backward pass from the stage's losses and its outputs' `gradients`; returns its inputs' gradients."""
         dtype = DTYPES[self.job.run.precision]
         device = self.world.device
-        if isinstance(stage, Whole):
+        if isinstance(stage, WholeStage):
             stage.loss_scale = self.loss_scale
         seeds = {loss: torch.full((), self.loss_scale / self.norm, dtype=dtype, device=device) for loss in stage.losses}
         gradients = {**gradients, **seeds}
@@ -348,7 +348,7 @@ class Paths:
             return shared_orders(schedule, self._routes, self.turns)[self._me]
         return schedule(self._routes[0], microbatches)[self._me]
 
-    def lot(self, stage: int) -> Key:
+    def batch_set(self, stage: int) -> Key:
         """A key for the set of micro-batches that a device computes at `stage`."""
         return (stage,) if self.turns else ()
 
@@ -356,15 +356,15 @@ class Paths:
         """The other devices that compute losses of this device's micro-batches at `stage`, sorted."""
         return sorted({each[self._part[-1]] for each in self._routes if each[stage] == self._me} - {self._me})
 
-    def judged(self, microbatches: int) -> dict[tuple[Peer, Key], set[int]]:
-        """(Other device, its `lot`) → the micro-batches in that set whose losses this device computes; sorted."""
+    def local_losses(self, microbatches: int) -> dict[tuple[Peer, Key], set[int]]:
+        """(Other device, its `batch_set`) → the micro-batches in that set whose losses this device computes; sorted."""
         batches: dict[tuple[Peer, Key], set[int]] = {}
         for m in range(microbatches):
             if self.at(self._part[-1], m) != self._me:
                 continue
             for stage in self._part:
                 if (peer := self.at(stage, m)) != self._me:
-                    batches.setdefault((peer, self.lot(stage)), set()).add(m)
+                    batches.setdefault((peer, self.batch_set(stage)), set()).add(m)
         return {key: batches[key] for key in sorted(batches)}
 
     def lender(self, edge: Edge, peer: Peer) -> Peer:

@@ -29,13 +29,13 @@ from shoal.runtime.step.offloading import OffloadManager
 
 
 @dataclass(slots=True)
-class Kept:
-    """The saved activations of one micro-batch. `later` holds its deferred weight gradients, and `block_bytes` is its
+class SavedPass:
+    """The saved activations of one micro-batch. `deferred` holds its pending weight gradients, and `block_bytes` is its
     part of `Segment.kept_bytes`, which holds `block_share` of the stage's blocks."""
 
     leaves: dict[str, Tensor]
     outputs: dict[str, Tensor] = field(default_factory=dict)
-    later: list[Weights] | None = None
+    deferred: list[Weights] | None = None
     shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
     block_bytes: float = 0.0
     block_share: float = 0.0
@@ -52,8 +52,8 @@ class Inputs:
 
 
 class Stage(ABC):
-    """A stage `takes` and `gives` activations for every micro-batch. Once per step it `borrows` tied parameters from
-    other stages, `lends` its own, and `awaits` the gradients of the trained ones.
+    """A stage has `input_edges` and `output_edges` for the activations of every micro-batch. Once per step, tied
+    parameters travel along its `borrowed_edges` and `lent_edges`, and gradients come back along `returning_edges`.
 
     Args:
         place: the index of `segment` in `route`.
@@ -86,29 +86,29 @@ class Stage(ABC):
         self._offload = offload
         activations = [edge for edge in route.edges if not edge.per_step]
         tied = [edge for edge in route.edges if edge.per_step]
-        self.takes = tuple(edge for edge in activations if place in edge.targets)
-        self.gives = tuple(edge for edge in activations if edge.source == place)
-        self.borrows = tuple(edge for edge in tied if place in edge.targets)
-        self.lends = tuple(edge for edge in tied if edge.source == place)
+        self.input_edges = tuple(edge for edge in activations if place in edge.targets)
+        self.output_edges = tuple(edge for edge in activations if edge.source == place)
+        self.borrowed_edges = tuple(edge for edge in tied if place in edge.targets)
+        self.lent_edges = tuple(edge for edge in tied if edge.source == place)
         self.recomputes = segment.recompute  # as a whole, from its inputs
         self.last = place == len(route.segments) - 1
-        self.awaits = tuple(edge for edge in self.lends if edge.gradient)
+        self.returning_edges = tuple(edge for edge in self.lent_edges if edge.gradient)
         self.watch = Watch(blocks)
-        self.marks = self._ready(blocks)
+        self.marks = self._ready_fractions(blocks)
         self._named_parameters = {} if model is None else dict(model.named_parameters())
         self._named_buffers = {} if model is None else dict(model.named_buffers())
         self._factors = {
             id(p): partial(b.note_factors, k) for b in blocks if b.spec.rows for k, p in enumerate(b.params)
         }
-        self._kept: dict[int, Kept] = {}
-        self._variables: dict[str, Tensor] = {}  # values that hold for the whole step, and gather gradients over it
+        self._saved: dict[int, SavedPass] = {}
+        self._borrowed: dict[str, Tensor] = {}  # tied parameters, which gather gradients over the whole step
         self.loss = "loss"  # the names of the model's loss and target count among the last stage's outputs
         self.weight = "weight"
         self.losses: tuple[str, ...] = ()  # from which backward passes start
         self.targets = ""  # the operator that counts targets; empty without a loss
         self.reads_batch = False
 
-    def _ready(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:
+    def _ready_fractions(self, blocks: Sequence[Block]) -> Mapping[Hashable, float]:
         """Bucket → the fraction of the stage's last backward pass after which its gradients are complete."""
         if self.fused:
             return {block.key: block.spec.ready for block in blocks}
@@ -134,37 +134,37 @@ class Stage(ABC):
         """The fraction of the forward pass of micro-batch `m` that its backward pass, which is still due, repeats."""
         if self.fused or not self.segment.recompute or self.segment.work is None:
             return 0.0
-        return self.segment.work.recomputed * (1.0 - self._kept[m].block_share if m in self._kept else 1.0)
+        return self.segment.work.recomputed * (1.0 - self._saved[m].block_share if m in self._saved else 1.0)
 
-    def variable(self, edge: Edge) -> Tensor:
-        """The parameter that `edge` hands out."""
+    def tied_parameter(self, edge: Edge) -> Tensor:
+        """The parameter that `edge` lends."""
         return self._named_parameters[edge.value].detach().to(self._device)
 
-    def take_variable(self, edge: Edge, value: Tensor) -> None:
-        self._variables[edge.value] = value.requires_grad_(edge.gradient)
+    def borrow_parameter(self, edge: Edge, value: Tensor) -> None:
+        self._borrowed[edge.value] = value.requires_grad_(edge.gradient)
 
     def forward(self, m: int, values: Mapping[str, Tensor], inputs: Inputs, *, split: bool) -> dict[str, Tensor]:
         """Compute micro-batch `m` and return its detached outputs.
 
         Args:
             values: activations of other stages, by operator.
-            split: weight gradients will be made by `weights`, not by `backward`.
+            split: weight gradients will be made by `weight_gradients`, not by `backward`.
         """
-        taken = {edge.value: values[edge.value].detach().requires_grad_(edge.gradient) for edge in self.takes}
-        kept = Kept(taken | self._variables, later=[] if split else None)
-        self._kept[m] = kept
+        leaves = {edge.value: values[edge.value].detach().requires_grad_(edge.gradient) for edge in self.input_edges}
+        saved = SavedPass(leaves | self._borrowed, deferred=[] if split else None)
+        self._saved[m] = saved
         if self.recomputes:
-            with self._present("F"), torch.no_grad():
-                outputs = self._run(kept, inputs)
+            with self._on_device("F"), torch.no_grad():
+                outputs = self._run(saved, inputs)
         else:
-            with self._present("F"), self._saving((*kept.leaves.values(), *inputs.batch)):
-                outputs = kept.outputs = self._run(kept, inputs)
-        kept.shapes = {name: tuple(value.shape) for name, value in outputs.items()}
+            with self._on_device("F"), self._offloading_activations((*saved.leaves.values(), *inputs.batch)):
+                outputs = saved.outputs = self._run(saved, inputs)
+        saved.shapes = {name: tuple(value.shape) for name, value in outputs.items()}
         return {name: value.detach() for name, value in outputs.items()}
 
     def shape(self, edge: Edge, m: int) -> tuple[int, ...] | None:
         """The shape of an output of micro-batch `m`, and so of its gradient; None if it was not computed here."""
-        return self._kept[m].shapes.get(edge.value) if m in self._kept else None
+        return self._saved[m].shapes.get(edge.value) if m in self._saved else None
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
         """Backpropagate micro-batch `m` and return the gradients of its input activations.
@@ -173,40 +173,40 @@ class Stage(ABC):
             gradients: of the outputs of `forward`, by operator, already summed over their readers.
             inputs: those of the forward pass, if it is recomputed.
         """
-        kept = self._kept[m]
-        with self._present("B"):
+        saved = self._saved[m]
+        with self._on_device("B"):
             if self.recomputes:
                 assert inputs is not None
-                kept.outputs = self._run(kept, inputs, again=True)
-            roots = [(kept.outputs[name], gradient) for name, gradient in gradients.items()]
+                saved.outputs = self._run(saved, inputs, again=True)
+            roots = [(saved.outputs[name], gradient) for name, gradient in gradients.items()]
             roots = [(value, gradient) for value, gradient in roots if value.requires_grad]
             if roots:
                 torch.autograd.backward([value for value, _ in roots], [gradient for _, gradient in roots])
-        leaves = kept.leaves
-        kept.outputs = {}  # what may still wait for `weights` needs neither
-        kept.leaves = {}
-        kept.block_bytes = 0.0
-        if kept.later is None:
-            del self._kept[m]
-        return {edge.value: _gradient(leaves[edge.value]) for edge in self.takes if edge.gradient}
+        leaves = saved.leaves
+        saved.outputs = {}  # what may still wait for `weight_gradients` needs neither
+        saved.leaves = {}
+        saved.block_bytes = 0.0
+        if saved.deferred is None:
+            del self._saved[m]
+        return {edge.value: _gradient(leaves[edge.value]) for edge in self.input_edges if edge.gradient}
 
-    def weights(self, m: int) -> None:
+    def weight_gradients(self, m: int) -> None:
         """Compute the weight gradients of micro-batch `m` that `backward` deferred."""
-        later = self._kept.pop(m).later or []
-        with self._present("W"):
-            while later:
-                later.pop(0).add()
+        deferred = self._saved.pop(m).deferred or []
+        with self._on_device("W"):
+            while deferred:
+                deferred.pop(0).add()
 
-    def variable_gradients(self) -> dict[str, Tensor]:
+    def borrowed_gradients(self) -> dict[str, Tensor]:
         """Return the step's gradients of the borrowed parameters, and release those parameters."""
-        gradients = {e.value: _gradient(self._variables[e.value]) for e in self.borrows if e.gradient}
-        self._variables.clear()
+        gradients = {e.value: _gradient(self._borrowed[e.value]) for e in self.borrowed_edges if e.gradient}
+        self._borrowed.clear()
         return gradients
 
-    def add_to_variable(self, edge: Edge, gradient: Tensor) -> None:
+    def add_tied_gradient(self, edge: Edge, gradient: Tensor) -> None:
         """Add another stage's gradient to a tied parameter of this one."""
         parameter = self._named_parameters[edge.value]
-        with self._present("variables"):
+        with self._on_device("variables"):
             torch.autograd.backward([parameter.view_as(parameter)], [gradient])
 
     @abstractmethod
@@ -214,25 +214,25 @@ class Stage(ABC):
         """A forward pass outside training, with the parameters and buffers of `model`."""
 
     @abstractmethod
-    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+    def _run(self, saved: SavedPass, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
         """The outputs of a training pass. If it runs `again`, it must not update running statistics."""
 
-    def _present(self, kind: str, model: nn.Module | None = None) -> AbstractContextManager[object]:
+    def _on_device(self, kind: str, model: nn.Module | None = None) -> AbstractContextManager[object]:
         """A context that makes the offloaded parameters of the model, or of a copy, available."""
         model = self._model if model is None else model
         if self._offload is None or model is None:
             return nullcontext()
         return self._offload.present(model, (kind, self.place))
 
-    def _saving(self, lasting: Iterable[Tensor]) -> AbstractContextManager[object]:
-        """A context that offloads saved activations, except `lasting`, parameters and buffers."""
+    def _offloading_activations(self, resident: Iterable[Tensor]) -> AbstractContextManager[object]:
+        """A context that offloads saved activations, except `resident`, parameters and buffers."""
         if self._offload is None or self._model is None:
             return nullcontext()
-        lasting = chain(lasting, self._model.parameters(), self._model.buffers())  # walked only if anything offloads
-        return self._offload.saving(self.segment, lasting)
+        resident = chain(resident, self._model.parameters(), self._model.buffers())  # walked only if anything offloads
+        return self._offload.saving(self.segment, resident)
 
 
-class Whole(Stage):
+class WholeStage(Stage):
     """An unpartitioned model and its loss as a single stage. Nothing is captured, so any module works.
 
     Args:
@@ -261,30 +261,30 @@ class Whole(Stage):
         self._loaded = loaded
         self._norm = norm
         self._compiled = nullcontext if fusion is None else fusion.applied
-        self._total: Tensor | None = None
+        self._summed_loss: Tensor | None = None
 
     def forward(self, m: int, values: Mapping[str, Tensor], inputs: Inputs, *, split: bool) -> dict[str, Tensor]:
-        outputs = self._run(Kept({}), inputs)
-        self._total = outputs[self.loss]
-        return outputs | {self.loss: self._total.detach()}
+        outputs = self._run(SavedPass({}), inputs)
+        self._summed_loss = outputs[self.loss]
+        return outputs | {self.loss: self._summed_loss.detach()}
 
     def backward(self, m: int, gradients: Mapping[str, Tensor], inputs: Inputs | None) -> dict[str, Tensor]:
-        total = self._total
+        total = self._summed_loss
         assert total is not None
-        self._total = None
-        with recording(self._loaded.model, self._factors), self._present("B"):  # for layers that are recomputed
+        self._summed_loss = None
+        with recording(self._loaded.model, self._factors), self._on_device("B"):  # for layers that are recomputed
             (total / (self._norm / self.loss_scale)).backward()
         return {}
 
     def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
-        with self._present("evaluate", model), torch.no_grad():
+        with self._on_device("evaluate", model), torch.no_grad():
             total, weight = self._loaded.loss(model, tuple(inputs.batch))
         return {self.loss: total, self.weight: weight}
 
-    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+    def _run(self, saved: SavedPass, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
         model = self._loaded.model
         layers = recomputing(model) if self.segment.recompute else self._compiled()
-        with layers, recording(model, self._factors), self._present("F"), self._saving(inputs.batch):
+        with layers, recording(model, self._factors), self._on_device("F"), self._offloading_activations(inputs.batch):
             total, weight = self._loaded.loss(model, tuple(inputs.batch))
         return {self.loss: total, self.weight: weight}
 
@@ -295,7 +295,7 @@ class TimingStage(Stage):
     def evaluate(self, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module) -> dict[str, Tensor]:
         raise AssertionError("timing mode evaluates nothing")
 
-    def _run(self, kept: Kept, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
+    def _run(self, saved: SavedPass, inputs: Inputs, *, again: bool = False) -> dict[str, Tensor]:
         raise AssertionError("timing mode computes nothing")
 
 

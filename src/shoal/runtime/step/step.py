@@ -47,7 +47,7 @@ class Computation(Protocol):
     def loss(self) -> float: ...
     @property
     def weight(self) -> float: ...
-    async def go(self) -> None:
+    async def run(self) -> None:
         """Compute the step's gradients."""
         ...
 
@@ -76,7 +76,7 @@ class Step:
         tied: Block | None = None,
     ) -> None:
         self._drops = drops
-        self._tied = tied
+        self._tied_block = tied
         self.pipeline = pipeline
         self.t = t
         self.micros = micros
@@ -86,21 +86,21 @@ class Step:
         self.me = pipeline.world.me
         self.order = pipeline.order(len(micros))
         self.split = any(action.kind == "W" for action in self.order)
-        self.values: dict[tuple[str, int], Tensor] = {}  # activations, kept until their last reader
-        self.readers: dict[tuple[str, int], int] = {}
+        self.activations: dict[tuple[str, int], Tensor] = {}  # kept until their last reader
+        self.pending_readers: dict[tuple[str, int], int] = {}
         self.masks: dict[tuple[str, int, Peer], Mask | None] = {}  # of what went to or came from a peer
-        self.local: dict[tuple[str, int], dict[int, Tensor]] = {}  # gradients from local stages, by reader
+        self.local_gradients: dict[tuple[str, int], dict[int, Tensor]] = {}  # from local stages, by reader
         self.send = Sending(pipeline.world, on_sent)
-        self.variables = TiedParameters(pipeline, t, self.send)
+        self.tied_parameters = TiedParameters(pipeline, t, self.send)
         self.clock = [self.world.now()]
         self.losses: list[Number] = []  # per micro-batch; read lazily, to avoid a device synchronisation
         self.weights: list[Number] = []
         self.targets: dict[int, Number] = {}  # target counts of the losses that are computed here
-        self.judged = pipeline.paths.judged(len(micros))
-        self.pending_losses = {lot: len(batches) for lot, batches in self.judged.items()}
-        self.remote_targets: dict[Key, float] = {}  # by lot, the targets of losses that others compute
+        self.local_losses = pipeline.paths.local_losses(len(micros))
+        self.pending_losses = {key: len(batches) for key, batches in self.local_losses.items()}
+        self.remote_targets: dict[Key, float] = {}  # by batch set, the targets of losses that others compute
         self._extra_amount = pipeline.extra_amount(micros)
-        self.left_out = 1.0  # assigned samples / computed samples
+        self.drop_factor = 1.0  # assigned samples / computed samples
 
     @property
     def loss(self) -> float:
@@ -111,40 +111,40 @@ class Step:
         is_last = any(stage.last for stage in self.pipeline.stages.values())
         return total(self.weights) + (self.pipeline.skipped_targets if is_last else 0)
 
-    async def go(self) -> None:
+    async def run(self) -> None:
         if not any(self.micros) and len(self.pipeline.devices) > 1 and not self.pipeline.paths.turns:
             await self._seal_without_passes()
             return
-        await self.variables.share()
-        last = {action.stage: n for n, action in enumerate(self.order)}
+        await self.tied_parameters.share()
+        last_actions = {action.stage: n for n, action in enumerate(self.order)}
         for n, action in enumerate(self.order):
             stage = self.pipeline.stages[action.stage]
             m = action.microbatch
             self._drop_if_late(m)
-            if not self.micros[m] and n != last[stage.place]:
+            if not self.micros[m] and n != last_actions[stage.place]:
                 continue
-            ends = n == last[stage.place] and not stage.awaits
+            ends = n == last_actions[stage.place] and not stage.returning_edges
             if action.kind == "F":
                 await self._forward(stage, m)
             elif action.kind == "W":
                 work = self._work(stage, "W", m)
-                await self._compute(stage, partial(stage.weights, m), work, None, ends=ends)
+                await self._compute(stage, partial(stage.weight_gradients, m), work, None, ends=ends)
             else:
                 await self._backward(stage, m, action.kind, ends=ends)
             self.clock.append(self.world.now())
-            if n == last[stage.place]:
-                self.variables.give_back(stage)
+            if n == last_actions[stage.place]:
+                self.tied_parameters.give_back(stage)
         for stage in self.pipeline.stages.values():
-            if stage.awaits:
-                messages = await self.variables.returned(stage)
-                work = Work("backward", touched_bytes=12.0 * sum(edge.fixed for edge in stage.awaits))
-                await self._compute(stage, partial(self.variables.add, stage, messages), work, None, ends=True)
+            if stage.returning_edges:
+                messages = await self.tied_parameters.returned(stage)
+                work = Work("backward", touched_bytes=12.0 * sum(edge.fixed for edge in stage.returning_edges))
+                await self._compute(stage, partial(self.tied_parameters.add, stage, messages), work, None, ends=True)
         await self.send.done()
 
     async def _seal_without_passes(self) -> None:
         """All stages know that the replica has nothing to compute, so they exchange nothing."""
         for stage in self.pipeline.stages.values():
-            self.remote_targets[self.pipeline.paths.lot(stage.place)] = 0.0
+            self.remote_targets[self.pipeline.paths.batch_set(stage.place)] = 0.0
             await self._compute(stage, lambda: None, Work("backward"), None, ends=True)
         self.clock.append(self.world.now())
 
@@ -163,7 +163,7 @@ class Step:
         if not m or not self.micros[m] or not self._drops(self.clock[0]):
             return
         self.world.event("drop", step=self.t, computed=m, of=len(self.micros))
-        self.left_out = sum(map(len, self.micros)) / sum(map(len, self.micros[:m]))
+        self.drop_factor = sum(map(len, self.micros)) / sum(map(len, self.micros[:m]))
         self.micros[m:] = [()] * (len(self.micros) - m)
 
     async def _compute(
@@ -179,16 +179,16 @@ class Step:
                 return await self.world.run(compute, work, timing=timing)
         await self._receive_weight(stage)
         result = timing
-        tied = self._tied
+        tied = self._tied_block
 
-        def run(mark: Callable[[Hashable], None]) -> None:
+        def compute_and_seal(mark: Callable[[Hashable], None]) -> None:
             nonlocal result
 
             def seal(block: Block) -> None:
-                block.seal(self._share(stage), self.pipeline.loss_scale)
+                block.seal(self._sample_weight(stage), self.pipeline.loss_scale)
                 mark(head_key(block.key) if block is tied else block.key)
 
-            with self._separating():
+            with self._separating_lookups():
                 if from_hooks:
                     stage.watch.arm(seal)
                 result = compute()
@@ -202,37 +202,37 @@ class Step:
         if tied is not None and tied.spec.head is not None:
             marks = {head_key(tied.key): tied.spec.head.ready, **marks}
         with self.pipeline.timed():
-            async for key in self.world.reach(run, replace(work, marks=marks)):
+            async for key in self.world.reach(compute_and_seal, replace(work, marks=marks)):
                 self.ready(key)
         return result
 
-    def _separating(self) -> AbstractContextManager[None]:
+    def _separating_lookups(self) -> AbstractContextManager[None]:
         loaded = self.pipeline.loaded
-        if self._tied is None or loaded is None:
+        if self._tied_block is None or loaded is None:
             return nullcontext()
-        return separate_lookups(loaded.model, self._tied, self.pipeline.loss_scale)
+        return separate_lookups(loaded.model, self._tied_block, self.pipeline.loss_scale)
 
     # ------------------------------------------------------------------------------------------------ forward
 
     async def _forward(self, stage: Stage, m: int) -> None:
-        await self.pipeline.queues.wait(self.t, m, stage.gives)
-        values = {e.value: await self._value(e, m) for e in stage.takes}
+        await self.pipeline.queues.wait(self.t, m, stage.output_edges)
+        values = {e.value: await self._activation(e, m) for e in stage.input_edges}
         with self.pipeline.timed():
-            outputs, bodies = await self.world.run(
+            outputs, payloads = await self.world.run(
                 partial(self._compute_forward, stage, m, values),
                 self._work(stage, "F", m),
-                timing=({}, self._sizes(stage, m)),
+                timing=({}, self._sized_payloads(stage, m)),
             )
-        for edge in stage.takes:
-            self._read(edge, m)
-        for edge in stage.gives:
-            local_readers = sum(self._at(k, m) == self.me for k in edge.targets)
+        for edge in stage.input_edges:
+            self._count_read(edge, m)
+        for edge in stage.output_edges:
+            local_readers = sum(self._device_of(k, m) == self.me for k in edge.targets)
             if local_readers and self.world.numeric:
-                self.values[edge.value, m] = outputs[edge.value]
-                self.readers[edge.value, m] = local_readers
+                self.activations[edge.value, m] = outputs[edge.value]
+                self.pending_readers[edge.value, m] = local_readers
             for to in self.pipeline.receivers(edge, m):
-                body = self.pipeline.collectives.value(bodies[edge.value, to], edge, m, to)
-                self.send(to, Tag(VALUE, self.t, (m, edge.value)), body)
+                payload = self.pipeline.collectives.value(payloads[edge.value, to], edge, m, to)
+                self.send(to, Tag(VALUE, self.t, (m, edge.value)), payload)
         if stage.place == self.pipeline.part[-1]:
             self._send_weight(m)
 
@@ -240,94 +240,96 @@ class Step:
         self, stage: Stage, m: int, values: Mapping[str, Message | Tensor | None]
     ) -> tuple[dict[str, Tensor], dict[tuple[str, Peer], Payload]]:
         samples = self.micros[m]
-        activations = {e.value: self._decoded(e, m, values[e.value]) for e in stage.takes}
+        activations = {e.value: self._decoded_activation(e, m, values[e.value]) for e in stage.input_edges}
         outputs = self.pipeline.forward(stage, self.t, m, samples, activations, split=self.split)
         if stage.last:
             self.losses.append(Number(outputs[stage.loss]))
             self.weights.append(Number(outputs[stage.weight]))
         if stage.place == self.pipeline.part[-1] and stage.targets:
             self.targets[m] = Number(outputs[stage.targets])
-        bodies: dict[tuple[str, Peer], Payload] = {}
-        for edge in stage.gives:
+        payloads: dict[tuple[str, Peer], Payload] = {}
+        for edge in stage.output_edges:
             for to in self.pipeline.receivers(edge, m):
                 rng = partial(self._rng, m, edge.value, to)
-                bodies[edge.value, to], mask = self.pipeline.packed(outputs[edge.value], to, edge, rng)
+                payloads[edge.value, to], mask = self.pipeline.packed(outputs[edge.value], to, edge, rng)
                 self.masks[edge.value, m, to] = mask
-        return outputs, bodies
+        return outputs, payloads
 
-    def _decoded(self, edge: Edge, m: int, value: Message | Tensor | None) -> Tensor:
+    def _decoded_activation(self, edge: Edge, m: int, value: Message | Tensor | None) -> Tensor:
         """Decode a received activation once, for its first reader."""
         key = (edge.value, m)
         if isinstance(value, Message):
             source = value.source
             value, self.masks[edge.value, m, source] = self.pipeline.unpacked(value, edge, len(self.micros[m]))
-            if key in self.readers:
-                self.values[key] = value
+            if key in self.pending_readers:
+                self.activations[key] = value
         assert value is not None
         return value
 
-    def _at(self, stage: int, m: int) -> Peer:
+    def _device_of(self, stage: int, m: int) -> Peer:
         return self.pipeline.paths.at(stage, m)
 
-    def _sizes(self, stage: Stage, m: int) -> dict[tuple[str, Peer], Payload]:
+    def _sized_payloads(self, stage: Stage, m: int) -> dict[tuple[str, Peer], Payload]:
         count = len(self.micros[m])
         return {
-            (e.value, to): self.wire.size(to, e, count) for e in stage.gives for to in self.pipeline.receivers(e, m)
+            (e.value, to): self.wire.size(to, e, count)
+            for e in stage.output_edges
+            for to in self.pipeline.receivers(e, m)
         }
 
-    async def _value(self, edge: Edge, m: int) -> Message | Tensor | None:
+    async def _activation(self, edge: Edge, m: int) -> Message | Tensor | None:
         """Another stage's activation: computed locally, already received, or received now."""
-        source = self._at(edge.source, m)
+        source = self._device_of(edge.source, m)
         key = (edge.value, m)
-        if source == self.me or key in self.values:
-            return self.values.get(key)
-        if key in self.readers:
+        if source == self.me or key in self.activations:
+            return self.activations.get(key)
+        if key in self.pending_readers:
             return None  # timing mode: an earlier reader has taken it
-        local_readers = sum(self._at(k, m) == self.me for k in edge.targets)
+        local_readers = sum(self._device_of(k, m) == self.me for k in edge.targets)
         message = await self.world.recv(Tag(VALUE, self.t, (m, edge.value)), source=source)
-        self.readers[key] = local_readers
+        self.pending_readers[key] = local_readers
         self.pipeline.queues.take(self.t, m, edge, self.send)
         return message
 
-    def _read(self, edge: Edge, m: int) -> None:
+    def _count_read(self, edge: Edge, m: int) -> None:
         """Count one read, and free the activation after the last."""
         key = (edge.value, m)
-        if key in self.readers:
-            self.readers[key] -= 1
-            if self.readers[key] == 0:
-                del self.readers[key]
-                self.values.pop(key, None)
+        if key in self.pending_readers:
+            self.pending_readers[key] -= 1
+            if self.pending_readers[key] == 0:
+                del self.pending_readers[key]
+                self.activations.pop(key, None)
 
     # ----------------------------------------------------------------------------------------------- backward
 
     async def _backward(self, stage: Stage, m: int, kind: str, *, ends: bool) -> None:
         messages = await self._gradient_messages(stage, m)
         samples = len(self.micros[m])
-        bodies = await self._compute(
+        payloads = await self._compute(
             stage,
             partial(self._compute_backward, stage, m, messages),
             self._work(stage, kind, m),
             {
-                e.value: self.wire.gradient_size(self._at(e.source, m), e, samples)
-                for e in stage.takes
-                if e.gradient and self._at(e.source, m) != self.me
+                e.value: self.wire.gradient_size(self._device_of(e.source, m), e, samples)
+                for e in stage.input_edges
+                if e.gradient and self._device_of(e.source, m) != self.me
             },
             ends=ends,
             from_hooks=True,
         )
-        for edge in stage.takes:
-            if edge.value in bodies:
+        for edge in stage.input_edges:
+            if edge.value in payloads:
                 tag = Tag(GRADIENT, self.t, (m, edge.value, stage.place))
-                body = self.pipeline.collectives.gradient(bodies[edge.value], edge, m, stage.place)
-                self.send(self._at(edge.source, m), tag, body)
+                payload = self.pipeline.collectives.gradient(payloads[edge.value], edge, m, stage.place)
+                self.send(self._device_of(edge.source, m), tag, payload)
 
     async def _gradient_messages(self, stage: Stage, m: int) -> dict[tuple[str, int], Message]:
         """Receive the gradients of this stage's outputs from other devices."""
         messages = {}
-        for edge in stage.gives:
+        for edge in stage.output_edges:
             if edge.gradient:
                 for k in edge.targets:
-                    if (reader := self._at(k, m)) != self.me:
+                    if (reader := self._device_of(k, m)) != self.me:
                         tag = Tag(GRADIENT, self.t, (m, edge.value, k))
                         messages[edge.value, k] = await self.world.recv(tag, source=reader)
         return messages
@@ -339,34 +341,36 @@ class Step:
             return {}
         if stage.fused:
             self._compute_forward(stage, m, {})
-        gradients = {e.value: self._summed(e, m, messages, stage.shape(e, m)) for e in stage.gives if e.gradient}
+        gradients = {
+            e.value: self._summed_gradient(e, m, messages, stage.shape(e, m)) for e in stage.output_edges if e.gradient
+        }
         input_gradients = self.pipeline.backward(stage, self.t, m, self.micros[m], gradients)
-        bodies = {}
-        for edge in stage.takes:
+        payloads = {}
+        for edge in stage.input_edges:
             if edge.value not in input_gradients:
                 continue
-            to = self._at(edge.source, m)
+            to = self._device_of(edge.source, m)
             if to == self.me:
-                self.local.setdefault((edge.value, m), {})[stage.place] = input_gradients[edge.value]
+                self.local_gradients.setdefault((edge.value, m), {})[stage.place] = input_gradients[edge.value]
             else:
                 rng = partial(self._rng, m, edge.value, to, stage.place)
                 mask = self.masks[edge.value, m, to]
-                bodies[edge.value] = self.wire.pack_gradient(input_gradients[edge.value], to, edge, mask, rng)
-        return bodies
+                payloads[edge.value] = self.wire.pack_gradient(input_gradients[edge.value], to, edge, mask, rng)
+        return payloads
 
-    def _summed(
+    def _summed_gradient(
         self, edge: Edge, m: int, messages: Mapping[tuple[str, int], Message], shape: tuple[int, ...] | None
     ) -> Tensor:
         """The gradient of a value, over its readers in their order."""
-        local = self.local.pop((edge.value, m), {})
+        local = self.local_gradients.pop((edge.value, m), {})
         total: Tensor | None = None
         for k in edge.targets:
-            part = local[k] if k in local else self._arrived(messages[edge.value, k], edge, m, shape)
+            part = local[k] if k in local else self._received_gradient(messages[edge.value, k], edge, m, shape)
             total = part if total is None else total + part
         assert total is not None
         return total
 
-    def _arrived(self, message: Message, edge: Edge, m: int, shape: tuple[int, ...] | None) -> Tensor:
+    def _received_gradient(self, message: Message, edge: Edge, m: int, shape: tuple[int, ...] | None) -> Tensor:
         mask = self.masks[edge.value, m, message.source]
         return self.pipeline.unpacked(message, edge, len(self.micros[m]), mask, shape)[0]
 
@@ -377,27 +381,28 @@ class Step:
 
         Waiting for other peers' losses too could deadlock, since those may depend on this peer's backward passes.
         """
-        for (to, lot), batches in self.judged.items():
+        for (to, batch_set), batches in self.local_losses.items():
             if m in batches:
-                self.pending_losses[to, lot] -= 1
-                if not self.pending_losses[to, lot]:
+                self.pending_losses[to, batch_set] -= 1
+                if not self.pending_losses[to, batch_set]:
                     weight = total([number for k, number in self.targets.items() if k in batches])
-                    self.send(to, Tag(WEIGHT, self.t, lot), dense(torch.tensor([weight], dtype=torch.float64)))
+                    self.send(to, Tag(WEIGHT, self.t, batch_set), dense(torch.tensor([weight], dtype=torch.float64)))
 
     async def _receive_weight(self, stage: Stage) -> None:
-        lot = self.pipeline.paths.lot(stage.place)
-        judges = self.pipeline.paths.loss_devices(stage.place)
-        if lot not in self.remote_targets and self.world.numeric:
-            messages = [await self.world.recv(Tag(WEIGHT, self.t, lot), source=judge) for judge in judges]
-            self.remote_targets[lot] = sum(
+        batch_set = self.pipeline.paths.batch_set(stage.place)
+        loss_devices = self.pipeline.paths.loss_devices(stage.place)
+        if batch_set not in self.remote_targets and self.world.numeric:
+            messages = [await self.world.recv(Tag(WEIGHT, self.t, batch_set), source=device) for device in loss_devices]
+            self.remote_targets[batch_set] = sum(
                 float(message.one(torch.zeros(1, dtype=torch.float64))) for message in messages
             )
 
-    def _share(self, stage: Stage) -> float:
+    def _sample_weight(self, stage: Stage) -> float:
         """The weight of the samples that `stage` computed here, relative to an equal part of the step."""
-        own = total([number for m, number in self.targets.items() if self._at(stage.place, m) == self.me])
+        own = total([number for m, number in self.targets.items() if self._device_of(stage.place, m) == self.me])
         own += self.pipeline.skipped_targets
-        return (own + self.remote_targets[self.pipeline.paths.lot(stage.place)]) / self.pipeline.norm * self.left_out
+        remote = self.remote_targets[self.pipeline.paths.batch_set(stage.place)]
+        return (own + remote) / self.pipeline.norm * self.drop_factor
 
     def _rng(self, *key: object) -> Generator:
         parts: Key = ("codec", self.me, self.t, *(str(part) for part in key))

@@ -35,23 +35,23 @@ class TiedParameters:
     async def share(self) -> None:
         """Send the tied parameters that this device owns, and receive the others."""
         for stage in self._pipeline.stages.values():
-            for edge in stage.lends:
+            for edge in stage.lent_edges:
                 for to in sorted(
                     {peer for k in edge.targets for peer in self._pipeline.paths.borrowers(edge, k)} - {self._me}
                 ):
-                    body = dense(stage.variable(edge)) if self._numeric else only_bytes(edge.nbytes(0))
+                    body = dense(stage.tied_parameter(edge)) if self._numeric else only_bytes(edge.nbytes(0))
                     self._send(to, Tag(LENT, self._t, (WHOLE_STEP, edge.value)), body)
         for stage in self._pipeline.stages.values():
-            for edge in stage.borrows:
+            for edge in stage.borrowed_edges:
                 value = await self._value(edge)
                 if value is not None:
-                    stage.take_variable(edge, value.detach())
+                    stage.borrow_parameter(edge, value.detach())
 
     async def _value(self, edge: Edge) -> Tensor | None:
         """None in timing mode."""
         source = self._pipeline.paths.lender(edge, self._me)
         if source == self._me:
-            return self._pipeline.stages[edge.source].variable(edge) if self._numeric else None
+            return self._pipeline.stages[edge.source].tied_parameter(edge) if self._numeric else None
         if edge.value not in self._arrived:
             message = await self._pipeline.world.recv(Tag(LENT, self._t, (WHOLE_STEP, edge.value)), source=source)
             self._arrived[edge.value] = self._pipeline.unpacked(message, edge, 1)[0] if self._numeric else None
@@ -59,8 +59,8 @@ class TiedParameters:
 
     def give_back(self, stage: Stage) -> None:
         """After the last backward pass of `stage`, return its gradients of borrowed parameters to their owners."""
-        gradients = stage.variable_gradients() if self._numeric else {}
-        for edge in stage.borrows:
+        gradients = stage.borrowed_gradients() if self._numeric else {}
+        for edge in stage.borrowed_edges:
             if not edge.gradient:
                 continue
             to = self._pipeline.paths.lender(edge, self._me)
@@ -76,7 +76,7 @@ class TiedParameters:
             (edge.value, k, peer): await self._pipeline.world.recv(
                 Tag(RETURNED, self._t, (WHOLE_STEP, edge.value, k)), source=peer
             )
-            for edge in stage.awaits
+            for edge in stage.returning_edges
             for k in edge.targets
             for peer in self._pipeline.paths.borrowers(edge, k)
             if peer != self._me
@@ -84,7 +84,7 @@ class TiedParameters:
 
     def add(self, stage: Stage, messages: Mapping[tuple[str, int, Peer], Message]) -> None:
         """Accumulate the returned gradients in reader order. Call it inside a computation."""
-        for edge in stage.awaits:
+        for edge in stage.returning_edges:
             local = self._local.pop(edge.value, {})
             for k in edge.targets:
                 for peer in self._pipeline.paths.borrowers(edge, k):
@@ -92,4 +92,4 @@ class TiedParameters:
                     gradient = (
                         local[k] if is_local else self._pipeline.unpacked(messages[edge.value, k, peer], edge, 1)[0]
                     )
-                    stage.add_to_variable(edge, gradient)
+                    stage.add_tied_gradient(edge, gradient)

@@ -29,7 +29,7 @@ from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.step import Computation, Ready, Step
 from shoal.utils.tensors import fill
 
-FETCHING = 0.02
+SLOW_LOADING_SHARE = 0.02
 """A worker logs data loading that takes more than this fraction of a step's compute time."""
 ADAPTIVE_OPTIMIZERS = ("adam", "adamw", "accum-adam", "accum-adamw", "muon")
 """Those that normalise the gradient, and so its noise."""
@@ -68,7 +68,7 @@ class StepHook:
     async def after_step(self, t: int, clock: Sequence[float]) -> None:
         """The step is done."""
 
-    async def left_out(self, t: int) -> None:
+    async def skipped(self, t: int) -> None:
         """Called instead of all the above for a step that the others run before this worker is ready."""
 
     async def held_out(
@@ -77,12 +77,12 @@ class StepHook:
         """The result of `held_out_loss`, if this replica's `batches` are evaluated by something else than the loss."""
         return None
 
-    def learned(self) -> dict[str, Any]:
+    def tuned_state(self) -> dict[str, Any]:
         """What checkpoints store of this hook, as JSON-serialisable data under keys of its own."""
         return {}
 
-    def keep(self, learned: Mapping[str, Any]) -> None:
-        """Restore what the same workers `learned` earlier."""
+    def restore_tuned_state(self, state: Mapping[str, Any]) -> None:
+        """Restore the `tuned_state` of the same workers."""
 
 
 class Trainer:
@@ -105,20 +105,20 @@ class Trainer:
         self.mixing = mixing
         self._blocks = {block.key: block for block in blocks}
         self._gate = gate
-        self._tied = next((b for b in blocks if b.spec.head and mixing_of(mixing, b).traits.early_head), None)
+        self._tied_block = next((b for b in blocks if b.spec.head and mixing_of(mixing, b).traits.early_head), None)
         """The bucket whose dense gradient is summed early."""
         self._rate = rate
         self._updates: dict[Any, Task[None]] = {}
-        self._computed = 0.0
-        self._seconds = 0.0
+        self._computed_samples = 0.0
+        self._computing_s = 0.0
         self.hooks: Sequence[StepHook] = ()
         self.shares = plan.shares
         """Each replica's samples in the next step. Hooks may replace it, equally at all workers."""
         self.speeds: Mapping[str, float] = {}
-        """If set, the replicas' speeds by which this trainer `divides` a step; otherwise it uses `shares`."""
+        """If set, the replicas' speeds by which a step is divided if `divides_by_cost`; otherwise by `shares`."""
         self.drawn = Drawn(leases=Leases(), since=0, shares=((0, plan.shares),))
         """Which samples each worker takes."""
-        self.rested: tuple[Span, ...] = ()
+        self.skipped_steps: tuple[Span, ...] = ()
         """Ranges of steps that this worker has skipped."""
 
     # --------------------------------------------------------------------------------------------------------- a step
@@ -128,17 +128,17 @@ class Trainer:
         self._updates = {}
         for hook in self.hooks:
             if not await hook.admits(self, t):
-                self.rested = joined([*self.rested, (t, t + 1)])
+                self.skipped_steps = joined([*self.skipped_steps, (t, t + 1)])
                 return Tally()
-        due = await self.mixing.begin(t)
-        if due is None:
-            self.rested = joined([*self.rested, (t, t + 1)])
+        step_to_run = await self.mixing.begin(t)
+        if step_to_run is None:
+            self.skipped_steps = joined([*self.skipped_steps, (t, t + 1)])
             await self.mixing.end(t)
             return Tally()
-        return await self._train(due)
+        return await self._train(step_to_run)
 
     @property
-    def owes_gradients(self) -> bool:
+    def has_pending_gradients(self) -> bool:
         """Whether the step in progress cannot count without further passes of this worker."""
         return self.shares[self.pipeline.route.name] > 0 and len(self._updates) < len(self._blocks)
 
@@ -150,21 +150,21 @@ class Trainer:
         updates = self._updates
 
         def ready(key: Hashable) -> None:
-            if self._tied is not None and key == head_key(self._tied.key):
-                cast(EarlyHead, mixing_of(self.mixing, self._tied)).sum_head(self._tied, t)
+            if self._tied_block is not None and key == head_key(self._tied_block.key):
+                cast(EarlyHead, mixing_of(self.mixing, self._tied_block)).sum_head(self._tied_block, t)
                 return
             updates[key] = self.world.spawn(self.mixing.update(self._blocks[key], t), "update")  # type: ignore[index]
 
-        micros = self._micros(t)
+        micros = self._micro_batches(t)
         count = sum(map(self.pipeline.amount, micros))
         with self.world.undisturbed() if self.mixing.traits.alone else nullcontext():
             with ExitStack() as contexts:
                 for hook in self.hooks:
                     contexts.enter_context(hook.computing(count))
-                micros, making_s = await self._batches(t, micros)
-                step = self._begin(t, micros, ready)
-                await step.go()
-            clock = [step.clock[0] - making_s, *step.clock[1:]]
+                micros, batching_s = await self._batches_from_hooks(t, micros)
+                step = self._computation(t, micros, ready)
+                await step.run()
+            clock = [step.clock[0] - batching_s, *step.clock[1:]]
             for hook in self.hooks:
                 await hook.after_passes(t, count, clock)
             if not self._blocks:
@@ -178,7 +178,7 @@ class Trainer:
             self.drawn = replace(self.drawn, shares=(*self.drawn.shares, (t + 1, dict(self.shares))))
         return replace(tally, loss=step.loss, weight=step.weight)
 
-    async def _batches(self, t: int, micros: list[Sequence[int]]) -> tuple[list[Sequence[int]], float]:
+    async def _batches_from_hooks(self, t: int, micros: list[Sequence[int]]) -> tuple[list[Sequence[int]], float]:
         """What the hooks make of `micros`, and the seconds that this took."""
         began = self.world.now()
         self.pipeline.skipped_targets = 0
@@ -188,21 +188,21 @@ class Trainer:
 
     def _prepare_step(self, t: int) -> None:
         """Prepare the stages for a step, and set the learning rates of step `t`."""
-        weighed = self.world.open and self.mixing.traits.weighs  # fixed-membership runs keep their results
+        is_weighted = self.world.open and self.mixing.traits.weighs  # fixed-membership runs keep their results
 
         @cache
-        def length(traits: Traits) -> float:
+        def lr_multiplier(traits: Traits) -> float:
             if traits.corrects_lr:
                 is_adaptive = self.pipeline.job.optimizer.name in ADAPTIVE_OPTIMIZERS
                 return lr_factor(self.shares[self.pipeline.route.name], sum(self.shares.values())) if is_adaptive else 1
-            return 1.0 if weighed else step_length(traits, self.shares, self.pipeline.route.name, self.plan.island)
+            return 1.0 if is_weighted else step_length(traits, self.shares, self.pipeline.route.name, self.plan.island)
 
         for stage in self.pipeline.stages.values():
             stage.watch.begin()
         for block in self._blocks.values():
-            block.lr = self._rate(t) * length(mixing_of(self.mixing, block).traits)
+            block.lr = self._rate(t) * lr_multiplier(mixing_of(self.mixing, block).traits)
 
-    def _micros(self, t: int) -> list[Sequence[int]]:
+    def _micro_batches(self, t: int) -> list[Sequence[int]]:
         """The micro-batches of step `t`. Empty ones belong to other devices, in plans whose replicas share devices."""
         pipeline = self.pipeline
         if not pipeline.paths.turns:
@@ -225,13 +225,13 @@ class Trainer:
         if loaded is None:
             return range(share)
         job = self.pipeline.job
-        if share and self.divides:
+        if share and self.divides_by_cost:
             return self._part_by_cost(t, name)
         spans = [(t * share, (t + 1) * share)] if job.data.private else self.drawn.spans(t, name)
         return samples_at(loaded.corpus.train, job.run.seed, spans)
 
     @property
-    def divides(self) -> bool:
+    def divides_by_cost(self) -> bool:
         """Whether a step is divided by the samples' costs. That needs a step that counts for all replicas or none."""
         plan = self.plan
         traits = self.mixing.traits
@@ -248,14 +248,14 @@ class Trainer:
         samples = samples_at(pipeline.loaded.corpus.train, pipeline.job.run.seed, spans)
         return [samples[k] for k in divide(pipeline.costs.of(samples), speeds)[name]]
 
-    def _begin(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
+    def _computation(self, t: int, micros: list[Sequence[int]], ready: Ready) -> Computation:
         """The computation of the gradients of step `t`."""
-        return Step(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._sent, tied=self._tied)
+        return Step(self.pipeline, t, micros, ready, drops=self._drops, on_sent=self._on_sent, tied=self._tied_block)
 
     def _drops(self, began: float) -> bool:
         return any(hook.drops(began) for hook in self.hooks)
 
-    def _sent(self, to: Peer, nbytes: int, seconds: float) -> None:
+    def _on_sent(self, to: Peer, nbytes: int, seconds: float) -> None:
         for hook in self.hooks:
             hook.sent(to, nbytes, seconds)
 
@@ -264,23 +264,23 @@ class Trainer:
             await update
 
     def _record_time(self, t: int, samples: float, seconds: float) -> None:
-        if self.pipeline.fetching_s > FETCHING * seconds:
+        if self.pipeline.fetching_s > SLOW_LOADING_SHARE * seconds:
             self.world.event("data", step=t, seconds=self.pipeline.fetching_s)
         self.pipeline.fetching_s = 0.0
-        self._computed += samples
-        self._seconds += seconds
+        self._computed_samples += samples
+        self._computing_s += seconds
 
     # -------------------------------------------------------------------------------------------------- between steps
 
     @property
     def speed(self) -> float:
         """Samples computed per second; 0.0 before the first step."""
-        return self._computed / self._seconds if self._seconds else 0.0
+        return self._computed_samples / self._computing_s if self._computing_s else 0.0
 
-    async def leave_out(self, t: int) -> None:
+    async def skip(self, t: int) -> None:
         """Skip step `t`, which the others run before this worker is ready."""
         for hook in self.hooks:
-            await hook.left_out(t)
+            await hook.skipped(t)
 
     def probe_samples(self, size: int) -> Sequence[int]:
         """The micro-batch that `probe` computes for `size`."""
@@ -299,19 +299,19 @@ class Trainer:
         if self.world.numeric:
             self._prepare_step(0)
         micros = [self.probe_samples(size) for size in sizes]
-        self._computed = self.pipeline.amount(micros[-1])
-        micros, making_s = await self._batches(0, micros)
-        step = Step(self.pipeline, 0, micros, lambda key: None, drops=self._drops, on_sent=self._sent)
-        await step.go()
+        self._computed_samples = self.pipeline.amount(micros[-1])
+        micros, batching_s = await self._batches_from_hooks(0, micros)
+        step = Step(self.pipeline, 0, micros, lambda key: None, drops=self._drops, on_sent=self._on_sent)
+        await step.run()
         for block in self._blocks.values():
             block.drop()
         for buffer, before in buffers:
             fill(buffer, before)
-        self._seconds = step.clock[-1] - step.clock[-2]
+        self._computing_s = step.clock[-1] - step.clock[-2]
         if self.pipeline.generates:
             self.pipeline.trained.take()
-            self._seconds = making_s + step.clock[-1] - step.clock[0]
-        return self._seconds
+            self._computing_s = batching_s + step.clock[-1] - step.clock[0]
+        return self._computing_s
 
     async def held_out(
         self, t: int, mean: nn.Module, *, own: bool, part: range | None = None, on_batch: OnBatch | None = None
@@ -338,7 +338,7 @@ class Trainer:
         """The peers that hold the parts of the model of `peer`, including itself."""
         return self.plan.route_of(peer).devices
 
-    def still(self) -> AbstractAsyncContextManager[object]:
+    def updates_paused(self) -> AbstractAsyncContextManager[object]:
         """A context in which `blocks` do not change between steps."""
         return nullcontext()
 
@@ -349,17 +349,17 @@ class Trainer:
     def hold(self, names: Collection[str]) -> None:
         """Allocate the parameters `names` before a checkpoint that contains them is restored."""
 
-    def learned(self) -> dict[str, Any]:
+    def tuned_state(self) -> dict[str, Any]:
         """The shares and what the hooks have learned, as JSON-serialisable data."""
-        learned: dict[str, Any] = {"shares": dict(self.shares)}
+        state: dict[str, Any] = {"shares": dict(self.shares)}
         for hook in self.hooks:
-            learned |= hook.learned()
-        return learned
+            state |= hook.tuned_state()
+        return state
 
-    def keep(self, learned: Mapping[str, Any]) -> None:
-        """Restore what the same workers `learned` earlier."""
+    def restore_tuned_state(self, state: Mapping[str, Any]) -> None:
+        """Restore the `tuned_state` of the same workers."""
         for hook in self.hooks:
-            hook.keep(learned)
+            hook.restore_tuned_state(state)
         self.drawn = replace(self.drawn, shares=((self.drawn.since, dict(self.shares)),))
 
     # ---------------------------------------------------------------------------------------------- the end of an epoch

@@ -167,18 +167,19 @@ def select_executor(
     the whole model."""
     traits = [traits_of(registry.split(sync.mixing)[0], mixing_options(job, sync)) for sync in plan.sync]
     if plan.flows:
-        kind = FlowExecutor
+        executor_class = FlowExecutor
     elif plan.experts is not None:
-        kind = ExpertExecutor
-    elif any(each.windows for each in traits):
-        kind = WindowedExecutor
-    elif any(each.gathers for each in traits):
-        kind = GatheringExecutor
+        executor_class = ExpertExecutor
+    elif any(group_traits.windows for group_traits in traits):
+        executor_class = WindowedExecutor
+    elif any(group_traits.gathers for group_traits in traits):
+        executor_class = GatheringExecutor
     elif float16 is not None and own_float16.suits(world, job, plan):
-        kind = partial(own_float16.Float16Executor, state=float16)
+        executor_class = partial(own_float16.Float16Executor, state=float16)
     else:
-        kind = Executor
-    return kind(world, job, plan, partial(_step_hooks, monitors=monitors, scoring=scoring), with_transfer_order)
+        executor_class = Executor
+    step_hooks = partial(_step_hooks, monitors=monitors, scoring=scoring)
+    return executor_class(world, job, plan, step_hooks, with_transfer_order)
 
 
 def _step_hooks(trainer: Trainer, *, monitors: Sequence[StepHook], scoring: Scoring | None) -> list[StepHook]:

@@ -291,5 +291,5 @@ class PeerWorld(ABC):
     def _waited(self, since: float, message: Message) -> None:
         now = self.now()
         if now > since:
-            args = {"from": message.source, **message.tag.told}
+            args = {"from": message.source, **message.tag.span_arguments}
             self._trace.span(Span(self.me, "wait", message.tag.kind, since, now, args))

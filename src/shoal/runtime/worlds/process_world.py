@@ -253,7 +253,7 @@ class ProcessWorld(PeerWorld):
             if self._culprit not in (None, to):
                 await asyncio.sleep(2 * LOSS_GRACE)  # `to` stopped because of the culprit; let that error win
             raise
-        args = {"to": to, "bytes": body.nbytes, **tag.told}
+        args = {"to": to, "bytes": body.nbytes, **tag.span_arguments}
         self._trace.span(Span(self.me, "send", tag.kind, start, self.now(), args))
 
     async def _hand_over_or_abandon(self, to: Peer, frame: Frame, priority: int) -> None:
@@ -307,7 +307,7 @@ class ProcessWorld(PeerWorld):
         self.sent_bytes += share
         self.received_bytes += share
         self.engine_bytes += share
-        args = {"bytes": share, **tag.told, "ring": len(peers)}
+        args = {"bytes": share, **tag.span_arguments, "ring": len(peers)}
         self._trace.span(Span(self.me, "send", tag.kind, start, self.now(), args))
 
     # ------------------------------------------------------------------------------------------------ receiving

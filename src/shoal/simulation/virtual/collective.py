@@ -213,7 +213,12 @@ class _Collective:
         address, nbytes = member.address, int(self._sent[r])
         address.sent_bytes += nbytes
         address.received_bytes += int(self._sent[r - 1])
-        args = {"to": self.peers[(r + 1) % len(self.peers)], "bytes": nbytes, **self.tag.told, "ring": len(self.peers)}
+        args = {
+            "to": self.peers[(r + 1) % len(self.peers)],
+            "bytes": nbytes,
+            **self.tag.span_arguments,
+            "ring": len(self.peers),
+        }
         address.trace.span(Span(address.peer, "send", self.tag.kind, member.joined, now, args))
         awake = address.sleep.awake(now)
         if awake > now:

@@ -222,7 +222,7 @@ class Delivery:
         """The last byte has left: the sender may write again, and the message arrives after the latency."""
         source, target, message = transfer.source, transfer.target, transfer.message
         tag, nbytes = message.tag, message.body.nbytes
-        args = {"to": target.peer, "bytes": nbytes, **tag.told}
+        args = {"to": target.peer, "bytes": nbytes, **tag.span_arguments}
         source.trace.span(Span(source.peer, "send", tag.kind, transfer.start, now, args))
         if [version(tensor) for tensor in transfer.borrowed] != transfer.versions:
             tell(transfer.done, error=_race(transfer, now))

@@ -117,7 +117,7 @@ def prepare(
     judge: planning.Judge | None = None,
     settle: Callable[[Job, Cluster], Job] = lambda job, cluster: job,
     weights: bool = True,
-    progress: Callable[[str], None] = lambda doing: None,
+    progress: Callable[[str], None] = lambda phase: None,
 ) -> Prepared:
     """Read the job and its cluster, check them, plan the run and write all three into its folder.
 
@@ -145,41 +145,41 @@ def prepare(
     """
     elastic = elastic or world == "open"
     if isinstance(job_file, Request):
-        wanted = job_file
+        requested = job_file
     else:
-        wanted = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
-    described = named_cluster_file(wanted.job, cluster_file)
-    if wanted.named and wanted.folder is not None and not (cluster_file or workers or slots or names):
-        described = described if described is not None and described.is_file() else None
-        cluster_file = described or wanted.folder.cluster
-    written, cluster = _with_cluster(wanted.job, cluster_file, workers, slots, names)
-    if world == "processes" and not (described or cluster_file or slots):
+        requested = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
+    named_cluster = named_cluster_file(requested.job, cluster_file)
+    if requested.named and requested.folder is not None and not (cluster_file or workers or slots or names):
+        named_cluster = named_cluster if named_cluster is not None and named_cluster.is_file() else None
+        cluster_file = named_cluster or requested.folder.cluster
+    written_job, cluster = _with_cluster(requested.job, cluster_file, workers, slots, names)
+    if world == "processes" and not (named_cluster or cluster_file or slots):
         cluster = within_free_memory(cluster)
-    taken = _slots_for(cluster, slots, world)
+    worker_slots = _slots_for(cluster, slots, world)
     gpus = 0
     if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
-        gpus = gpu_count(cluster, taken, ours=not (slots or names) and described is not None)
+        gpus = gpu_count(cluster, worker_slots, ours=not (slots or names) and named_cluster is not None)
         if gpus < sum(device.kind != "cpu" for device in cluster.devices):
-            cluster = priced(written, cluster, shared_gpus=True)
+            cluster = priced(written_job, cluster, shared_gpus=True)
 
     if world in ("processes", "open"):
         warn_of_unusable_gpus()  # before the download
-    written = located(written, partial(published.pinned, written, weights=weights))
-    written = located(written, partial(with_task, written))
-    located(written, partial(_check_task, written))
-    job = _with_checked_model(written, wanted, world, progress)
-    job, cluster = _adapted_to_devices(job, cluster, taken, resources, world)
+    written_job = located(written_job, partial(published.pinned, written_job, weights=weights))
+    written_job = located(written_job, partial(with_task, written_job))
+    located(written_job, partial(_check_task, written_job))
+    job = _with_checked_model(written_job, requested, world, progress)
+    job, cluster = _adapted_to_devices(job, cluster, worker_slots, resources, world)
 
     has_gpus = any(device.kind != "cpu" for device in cluster.devices)
-    memory_varies = world in ("processes", "open") and (has_gpus or not (described or resources.memory_bytes))
+    memory_varies = world in ("processes", "open") and (has_gpus or not (named_cluster or resources.memory_bytes))
 
     def fit(job: Job) -> planning.Fitted:
         job = open_defaults(job) if elastic else job
-        settled = settle(with_members_precision(job) if world == "open" else job, cluster)
-        stored = wanted.stored if memory_varies else None
-        return fit_checked(settled, cluster, hosted=world == "open", stored=stored, judge=judge, progress=progress)
+        settled_job = settle(with_members_precision(job) if world == "open" else job, cluster)
+        stored = requested.stored if memory_varies else None
+        return fit_checked(settled_job, cluster, hosted=world == "open", stored=stored, judge=judge, progress=progress)
 
-    fitted = whole_or_pooled(job, fit, stored=wanted.stored) if world == "open" else fit(job)
+    fitted = whole_or_pooled(job, fit, stored=requested.stored) if world == "open" else fit(job)
     for note in fitted.notes:
         warnings.warn(note, Notice, stacklevel=2)
     _check_generation(fitted.job, fitted.plan)
@@ -189,14 +189,14 @@ def prepare(
         job=fitted.job,
         cluster=cluster,
         plan=fitted.plan,
-        folder=_run_folder(fitted.job, wanted, runs, world, used),
-        before=written,
-        numbers=tuple(slot.local for slot in taken),
+        folder=_run_folder(fitted.job, requested, runs, world, used),
+        before=written_job,
+        numbers=tuple(slot.local for slot in worker_slots),
         gpus=gpus,
         open=world == "open",
     )
-    if wanted.folder is not None:
-        prepared = _resumed(prepared, wanted.stored)
+    if requested.folder is not None:
+        prepared = _resumed(prepared, requested.stored)
     prepared = _stored(prepared, world, with_inputs=weights)
     resolution.end()
     return prepared
@@ -208,20 +208,20 @@ def _slots_for(cluster: Cluster, slots: Sequence[Slot] | None, world: World) -> 
     if world != "virtual" and not slots and devices > limits.PROCESSES:
         problem = f"{devices:,} worker processes would start here, and the limit is {limits.PROCESSES}"
         raise UserError(problem, hint="use fewer workers, or `shoal simulate`")
-    taken = slots or on_this_machine(devices)
-    if len(taken) != devices:
-        problem = f"{len(taken)} processes were started for a cluster of {devices} devices"
-        raise UserError(problem, key="WORLD_SIZE", value=len(taken), hint=f"start {devices}")
-    return numbered(taken, [device.kind for device in cluster.devices])
+    worker_slots = slots or on_this_machine(devices)
+    if len(worker_slots) != devices:
+        problem = f"{len(worker_slots)} processes were started for a cluster of {devices} devices"
+        raise UserError(problem, key="WORLD_SIZE", value=len(worker_slots), hint=f"start {devices}")
+    return numbered(worker_slots, [device.kind for device in cluster.devices])
 
 
-def _with_checked_model(job: Job, wanted: Request, world: World, progress: Callable[[str], None]) -> Job:
+def _with_checked_model(job: Job, requested: Request, world: World, progress: Callable[[str], None]) -> Job:
     """`job` with the settings that its model trains correctly with."""
     if job.model.pretrained is not None:
         progress("checking the model")
-    has_state = wanted.folder is not None and (world == "open" or committed(wanted.folder.checkpoints))
-    earlier = wanted.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
-    job = located(job, partial(with_checked_model, job, stored=earlier))
+    has_state = requested.folder is not None and (world == "open" or committed(requested.folder.checkpoints))
+    stored_job = requested.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
+    job = located(job, partial(with_checked_model, job, stored=stored_job))
     return located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
 
 
@@ -250,7 +250,7 @@ def fit_checked(
     hosted: bool = False,
     stored: Job | None = None,
     judge: planning.Judge | None = None,
-    progress: Callable[[str], None] = lambda doing: None,
+    progress: Callable[[str], None] = lambda phase: None,
 ) -> planning.Fitted:
     """Plan `job`, and plan it again if its stages must run in another mode to equal the whole model.
 
@@ -260,8 +260,8 @@ def fit_checked(
     if job.run.on_failure == "continue" or hosted:
         _check_survivable(job, hosted=hosted)
     job = without_unreachable_losses(job)
-    nominal = hosted and is_pooled(job)
-    if nominal:
+    is_nominal_pool = hosted and is_pooled(job)
+    if is_nominal_pool:
         cluster = ample_pool(job)
     elif hosted:
         cluster = less_launcher(cluster)
@@ -273,7 +273,7 @@ def fit_checked(
     fitted = located(job, partial(fit_here, job, cluster, fit) if own_precision else partial(fit, job))
     if any(segment.recompute for route in fitted.plan.routes for segment in route.segments):
         located(job, partial(check_recomputation, job))
-    if not (fitted.plan.pipelined or (nominal and job.plan.name != "data-parallel")):
+    if not (fitted.plan.pipelined or (is_nominal_pool and job.plan.name != "data-parallel")):
         return fitted
     progress("checking that the stages equal the whole model")
     checked = located(
@@ -291,13 +291,13 @@ def _check_all_used(plan: Plan, slots: Sequence[Slot] | None) -> None:
         raise UserError(f"the plan uses {len(plan.peers)} of {len(slots)} devices", key="--cluster", hint=hint)
 
 
-def _run_folder(job: Job, wanted: Request, runs: Path, world: World, used: Callable[[Path], int]) -> RunFolder:
+def _run_folder(job: Job, requested: Request, runs: Path, world: World, used: Callable[[Path], int]) -> RunFolder:
     """The folder of the resumed run, or a new one."""
     try:
-        if wanted.folder is not None:
-            return wanted.folder.make()
-        place = runs / resuming.run_name(job, world)
-        return RunFolder.fresh(runs, place.name, after=used(place))
+        if requested.folder is not None:
+            return requested.folder.make()
+        job_folder = runs / resuming.run_name(job, world)
+        return RunFolder.fresh(runs, job_folder.name, after=used(job_folder))
     except OSError as error:
         raise cannot_write(error, runs) from error
 
@@ -453,10 +453,14 @@ def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan
         stored = read(folder)
     except (UserError, ValueError):
         return plan
-    designed = any(registry.split(part.mixing.topology or "")[0] == "fmmd" for part in stored.job.by_mixing)
-    old, new = (([replace(sync, topology=None) for sync in p.sync], p.blocks, p.peers) for p in (stored.plan, plan))
-    is_unchanged = old == new and _without_memory(stored.cluster) == _without_memory(cluster)
-    return replace(plan, sync=stored.plan.sync) if designed and is_unchanged else plan
+    has_designed_graph = any(registry.split(part.mixing.topology or "")[0] == "fmmd" for part in stored.job.by_mixing)
+    is_same_plan = _without_graphs(stored.plan) == _without_graphs(plan)
+    is_unchanged = is_same_plan and _without_memory(stored.cluster) == _without_memory(cluster)
+    return replace(plan, sync=stored.plan.sync) if has_designed_graph and is_unchanged else plan
+
+
+def _without_graphs(plan: Plan) -> tuple[object, ...]:
+    return [replace(group, topology=None) for group in plan.sync], plan.blocks, plan.peers
 
 
 def _without_memory(cluster: Cluster) -> Cluster:
@@ -472,7 +476,7 @@ def _planned_by(job: Job) -> dict[str, Any]:
 
 
 def cannot_write(error: OSError, folder: Path) -> UserError:
-    where = str(error.filename or folder)
+    path = str(error.filename or folder)
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return UserError(f"cannot write here: {error.strerror}", file=where, hint="free some space on that disk")
-    return UserError(f"cannot write here: {error.strerror}", file=where, key="--runs", hint="name another folder")
+        return UserError(f"cannot write here: {error.strerror}", file=path, hint="free some space on that disk")
+    return UserError(f"cannot write here: {error.strerror}", file=path, key="--runs", hint="name another folder")
