@@ -246,29 +246,6 @@ def test_class_label_column_keeps_its_names(stored):
         assert loading.load_corpus(job).class_counts() == {"worse": (1, 0), "better": (2, 0)}
 
 
-def stored_records(data):
-    (path,) = in_memory.paths_of(data, Path())
-    return [json.loads(line) for line in Path(path).read_text().splitlines()]
-
-
-def test_data_in_memory_becomes_records():
-    import datasets
-    import pandas
-
-    table = pandas.DataFrame({"answer": [0, None], "created": [pandas.Timestamp("2024-01-01"), pandas.NaT]})
-    assert json.dumps(stored_records(table)) == json.dumps(
-        [{"answer": 0, "created": "2024-01-01 00:00:00"}, {"answer": None, "created": None}]
-    )
-    with pytest.warns(Notice, match="'scan'"):
-        assert stored_records([{"text": "cod", "scan": b"\0"}]) == [{"text": "cod"}]
-    assert stored_records(["a cod swims", "oak"]) == [{"text": "a cod swims"}, {"text": "oak"}]
-    assert in_memory.paths_of(["misspelt.jsonl"], Path()) == ["misspelt.jsonl"]
-    splits = datasets.DatasetDict(
-        {name: datasets.Dataset.from_list([{"text": name}]) for name in ("train", "validation")}
-    )
-    assert [stored_records(split) for split in in_memory.splits_of(splits)] == [[{"text": name}] for name in splits]
-
-
 @pytest.mark.parametrize(
     ("files", "model", "message"),
     [

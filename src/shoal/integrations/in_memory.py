@@ -2,65 +2,101 @@
 
 from __future__ import annotations
 
-import datetime
-import decimal
 import glob
-import hashlib
-import json
 import os
-import uuid
+import tempfile
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
+from shoal.data import conversion
 from shoal.data.splits import SPLIT_NAMES
 from shoal.errors import Notice, UserError
-from shoal.utils.files import write_whole
+from shoal.utils import progress
 
 _LONGEST_PATH = 4096
 
 
-def splits_of(data: Any) -> tuple[Any, Any]:
-    """The training and the validation split of a ``DatasetDict``, or else `data` and None. A test split is not used."""
+def splits_of(data: Any, validation: Any = None) -> tuple[Any, Any]:
+    """The data to train on and the data to evaluate on, which may be None.
+
+    Of a ``DatasetDict`` these are its training split and, unless `validation` is given, its validation split. A test
+    split is used only if the caller gives it as `validation`, which a `Notice` says.
+    """
     if not isinstance(data, Mapping):
-        return data, None
-    by_split = {split: data[name] for split, names in SPLIT_NAMES.items() for name in sorted(names) if name in data}
-    if "train" not in by_split:
+        return data, validation
+    names = {split: name for split, known in SPLIT_NAMES.items() for name in sorted(known) if name in data}
+    if "train" not in names:
         hint = 'give a path, a list of dicts, or splits of which one is "train"'
         raise UserError("neither paths nor records", key="data", hint=hint)
-    return by_split["train"], by_split.get("validation")
+    if validation is None and "validation" in names:
+        validation = data[names["validation"]]
+    if validation is None and "test" in names:
+        problem = f'data: the split "{names["test"]}" is not used, and a share of the training split is held out'
+        warnings.warn(f'{problem}; to evaluate on it, pass validation=data["{names["test"]}"]', Notice, stacklevel=3)
+    return data[names["train"]], validation
 
 
 def class_names(data: Any) -> dict[str, Sequence[str]]:
     """The names of the classes in each ``ClassLabel`` column of a ``datasets.Dataset``."""
-    features = getattr(data, "features", None)
-    if not isinstance(features, Mapping):
-        return {}
-    return {column: feature.names for column, feature in features.items() if hasattr(feature, "names")}
+    return conversion.class_names(data)
 
 
 def paths_of(data: Any, runs: Path) -> list[str]:
-    """The paths that `data` names, or that of a JSON Lines file in `runs` with its records, named after their content.
+    """The paths that `data` names, or that of a file or folder in `runs` with its records, named after their content.
 
     Raises:
-        UserError: it is neither.
+        UserError: it is neither, or its records cannot be stored.
     """
     if isinstance(data, str | os.PathLike):
         return [os.fspath(data)]
-    items: list[Any] = _table_rows(data) if hasattr(data, "iterrows") else list(data)
-    if items and all(isinstance(item, str | os.PathLike) for item in items):
+    if not isinstance(data, Iterable) and not hasattr(data, "__getitem__"):
+        raise _neither()
+    rest = iter(_table_rows(data) if hasattr(data, "iterrows") else _undecoded(data))
+    first = list(islice(rest, 1))
+    if not first:
+        raise _neither()
+    items: Iterable[Any] = chain(first, rest)
+    if isinstance(first[0], str | os.PathLike):
+        items = list(items)
+        if not all(isinstance(item, str | os.PathLike) for item in items):
+            raise _neither()
         if not _are_texts(items):
             return [os.fspath(item) for item in items]
         items = [{"text": item} for item in items]
-    items = [{"messages": item} if isinstance(item, list) else item for item in items]
-    if not items or not all(isinstance(item, Mapping) for item in items):
-        raise UserError("neither paths nor records", key="data", hint="give a path, or a list of dicts")
-    text = _json_lines(items)
-    path = runs / "data" / f"records-{hashlib.sha256(text.encode()).hexdigest()[:8]}.jsonl"
-    path.parent.mkdir(parents=True, exist_ok=True)
-    write_whole(path, text)
-    return [str(path)]
+    return [str(_write(_records(items), runs / "data", source=data))]
+
+
+def _neither() -> UserError:
+    return UserError("neither paths nor records", key="data", hint="give a path, or a list of dicts")
+
+
+def _undecoded(data: Any) -> Any:
+    """A ``datasets.Dataset`` that gives the files of its images, which then need not be encoded again."""
+    for column in conversion.image_columns(data):
+        data = data.with_format(None).cast_column(column, type(data.features[column])(decode=False))
+    return data
+
+
+def _records(items: Iterable[Any]) -> Iterator[conversion.Record]:
+    for item in progress.counted(items, "writing records"):
+        if not isinstance(item, list | Mapping):
+            raise _neither()
+        yield {"messages": item} if isinstance(item, list) else item
+
+
+def _write(records: Iterable[conversion.Record], folder: Path, *, source: Any) -> Path:
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=".", dir=folder) as aside:
+            images = conversion.image_columns(source)
+            converted = conversion.convert(records, Path(aside), key="data", classes=class_names(source), images=images)
+            kind = "records" if converted.images is None else "images"
+            return converted.move_to(folder / f"{kind}-{converted.digest[:8]}")
+    except OSError as error:
+        raise UserError(f"it cannot be copied to {folder} ({error})", key="data") from error
 
 
 def _are_texts(items: Sequence[Any]) -> bool:
@@ -85,43 +121,3 @@ def _table_rows(table: Any) -> list[dict[str, Any]]:
             for row, is_missing in zip(rows, column.isna(), strict=True):
                 row[name] = None if is_missing else int(row[name])
     return rows
-
-
-def _json_lines(records: Sequence[Mapping[str, Any]]) -> str:
-    """Fields that JSON cannot hold, such as images, are left out."""
-    left_out = dict[str, str]()
-    lines = list[str]()
-    for record in records:
-        try:
-            lines.append(json.dumps(dict(record), default=_plain))
-        except TypeError:
-            lines.append(json.dumps(_storable(record, left_out), default=_plain))
-    listed = ", ".join(f"{name!r} ({kind})" for name, kind in left_out.items())
-    if all(line == "{}" for line in lines):
-        raise UserError(f"no field can be stored as JSON: {listed}", key="data", hint="give a path")
-    if left_out:
-        warnings.warn(f"data: left out the fields that cannot be stored as JSON: {listed}", Notice, stacklevel=4)
-    return "".join(line + "\n" for line in lines)
-
-
-def _storable(record: Mapping[str, Any], left_out: dict[str, str]) -> dict[str, Any]:
-    kept = {}
-    for name, value in record.items():
-        try:
-            json.dumps({name: value}, default=_plain)
-        except TypeError:
-            left_out[name] = type(value).__name__
-        else:
-            kept[name] = value
-    return kept
-
-
-def _plain(value: Any) -> Any:
-    """A value of NumPy, torch or pandas, or a date, as JSON holds it."""
-    if type(value).__name__ in ("NaTType", "NAType"):
-        return None
-    if isinstance(value, datetime.date | datetime.time | datetime.timedelta | decimal.Decimal | uuid.UUID | Path):
-        return str(value)
-    if not hasattr(value, "tolist"):
-        raise TypeError(f"it holds a {type(value).__name__}")
-    return value.tolist()

@@ -2,12 +2,13 @@
 
 A folder holds one subfolder per class, with images at any depth: ``pets/cat/1.jpg``. It may first be divided into
 splits: ``pets/train/cat/1.jpg`` and ``pets/val/cat/2.jpg``. A folder without subfolders is itself a class, and a file
-that is named directly has the class of its folder.
+that is named directly has the class of its folder. A file `CLASS_NAMES` beside the folders gives them other names.
 """
 
 from __future__ import annotations
 
 import glob
+import json
 import os
 import unicodedata
 from collections.abc import Collection, Iterator, Sequence
@@ -26,6 +27,8 @@ FORMATS = {
     **{f".{name}": name.upper() for name in ("png", "webp", "bmp", "gif")},
 }
 """File extension → Pillow's name of the format. No other decoder runs, since some start programs."""
+CLASS_NAMES = ".shoal-classes.json"
+"""Maps the name of a folder to that of its class, in a folder that `shoal.data.conversion` has written."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,9 +55,13 @@ def find_images(
     found: dict[Path, tuple[str, str, str]] = {}
     for key, patterns in (("data.files", files), ("data.validation", validation or ())):
         for root in (root for pattern in patterns for root in _matches(pattern, base, key)):
+            classes = _class_names(root, key)
             for path, label, split in _classified(root):
+                if path.name == CLASS_NAMES:
+                    continue
                 name = path.relative_to(root.parent.parent if path == root else root.parent).as_posix()
-                found[path] = _as_text(name), _as_text(label), "named" if key == "data.validation" else split
+                label = classes.get(label) or _as_text(label)
+                found[path] = _as_text(name), label, "named" if key == "data.validation" else split
     wanted = ("train", "named", *["validation"] * (validates and not validation))
     made = list[ImageFile]()
     for path, (name, label, split) in found.items():
@@ -67,6 +74,17 @@ def find_images(
         else:
             made.append(ImageFile(path=path, name=name, label=label, validation=split != "train"))
     return sorted(made, key=lambda file: file.validation)
+
+
+def _class_names(root: Path, key: str) -> dict[str, str]:
+    file = root / CLASS_NAMES
+    if not file.is_file():
+        return {}
+    try:
+        return {folder: str(name) for folder, name in json.loads(file.read_bytes()).items()}
+    except (OSError, ValueError, AttributeError) as error:
+        hint = f"delete {root}, and name the dataset again"
+        raise UserError("it is damaged", file=str(file), key=key, hint=hint) from error
 
 
 def repeated_subfolders(root: Path) -> tuple[list[str], list[str]] | None:

@@ -17,7 +17,7 @@ from shoal.core.checks import with_checked_model
 from shoal.core.inputs import has_prompts
 from shoal.core.loading import with_steps
 from shoal.core.tasks import load_task
-from shoal.data import Corpus
+from shoal.data import Corpus, conversion
 from shoal.data.accounting import TRAINING, accounting_of
 from shoal.data.chat import load_template
 from shoal.data.chat.formatted import Frame
@@ -31,7 +31,7 @@ from shoal.models.untrained_tokens import untrained
 from shoal.runtime.launch.preparation import model_kinds, resuming
 from shoal.runtime.launch.preparation.arrangement import FROZEN, KERNEL_HINT, Arranger, this_machine
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
-from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
+from shoal.runtime.launch.preparation.interpretation import Invocation, interpret, reads_images
 from shoal.runtime.launch.preparation.job_writing import Setting, job_text
 from shoal.runtime.launch.preparation.slots import Slot
 from shoal.runtime.worker import RunFolder
@@ -58,6 +58,7 @@ EXPECTED_MEMBERS = 4
 smaller, since on little data more steps reach a lower loss."""
 PRIVATE_STEPS = 20
 """The fewest steps with private data: the first ones pass while the members join."""
+_DATA_KEYS = ("data.files", "data.validation")
 _KEPT_ON_RESUME = ("data.source", "data.fields", "data.labels", "data.sequence", "model.task", "model.add_tokens")
 
 
@@ -150,6 +151,7 @@ def choose(
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # they are about trial values; the run repeats those that hold
         stored = _resumed_job(draft.any_job(), resumed_in, hosted=pooled or private)
+        _choose_texts_of_images(draft)
         resumed = stored if stored is not None and _has_same_inputs(draft.any_job(), stored) else None
         invocation = Invocation(model=model, data=data, overrides=overrides, class_names=class_names, options=options)
         task = _choose_reading(draft, invocation, resumed)
@@ -199,6 +201,16 @@ def _resumed_job(job: Job, runs: Path | None, *, hosted: bool) -> Job | None:
             if (stored := resuming.stored_job(folder)) is not None:
                 return stored
     return None
+
+
+def _choose_texts_of_images(draft: _Draft) -> None:
+    """Of a dataset that has both, a model learns either the images or the text."""
+    job = draft.any_job()
+    for key in _DATA_KEYS:
+        paths = value_of(job, key) or ()
+        texts = [str(conversion.texts_beside(Path(path)) or path) for path in paths]
+        if texts != list(paths) and not reads_images(job):
+            draft.source = _with(draft.source, key, texts)
 
 
 def _has_same_inputs(job: Job, stored: Job) -> bool:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.core.tasks import saved_task, suggested_task, task_of
-from shoal.data import formats
+from shoal.data import conversion, formats
 from shoal.data.accounting import is_empty
 from shoal.data.content import plain
 from shoal.data.formats import columnar
@@ -25,6 +25,7 @@ from shoal.data.tasks import fields
 from shoal.data.tasks.fields import Records
 from shoal.data.tasks.image_folders import FORMATS as IMAGE_FORMATS
 from shoal.data.tasks.image_folders import repeated_subfolders
+from shoal.data.tokenizer import has_tokenizer
 from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.job.model import NEXT_TOKEN
@@ -106,6 +107,7 @@ def interpret(job: Job, invocation: Invocation, *, source: str | None) -> Choice
         source = choices["data.source"][0]
     if source == "images" and is_built_in:
         _check_image_folders(job, invocation)
+        choices |= _image_classes(job, invocation)
     files = _record_files(job) if source == "records" and is_built_in else []
     if not files:
         return choices
@@ -136,7 +138,7 @@ def _ambiguous(problem: str, readings: Mapping[str, str], *, key: str = "DATA") 
 
 
 def _source(job: Job, invocation: Invocation, saved: str) -> tuple[str, str]:
-    paths = find_files(invocation.data, Path.cwd(), key="DATA")
+    paths = find_files(job.data.files, Path.cwd(), key="DATA")
     images = [path for path in paths if path.suffix.lower() in IMAGE_FORMATS]
     tables = [path for path in paths if formats.reader(path) and not formats.is_metadata(path)]
     texts = [path for path in paths if path.suffix.lower() in _TEXT_SUFFIXES and not _ABOUT_THE_DATA.match(path.name)]
@@ -160,6 +162,13 @@ def _source(job: Job, invocation: Invocation, saved: str) -> tuple[str, str]:
         "learn the text": invocation.command(data=_patterns(invocation.data, texts)),
     }
     raise _ambiguous(problem, readings)
+
+
+def reads_images(job: Job) -> bool:
+    """Whether the model learns from the images of records that also have text."""
+    if "image-classification" in (job.model.task, saved_task(published.configuration(job))):
+        return True
+    return _has_image_processor(job) and not has_tokenizer(published.model_folder(job))
 
 
 def _has_image_processor(job: Job) -> bool:
@@ -203,6 +212,16 @@ def _check_image_folders(job: Job, invocation: Invocation) -> None:
             f"predict {_listed(outer)}": invocation.command("--set", f"data.labels={toml.inline(outer)}"),
         }
         raise _ambiguous(problem, readings)
+
+
+def _image_classes(job: Job, invocation: Invocation) -> Choices:
+    """The classes of a dataset's images keep their order."""
+    classes = invocation.class_names
+    label = conversion.class_field(classes, classes, job.data.fields)
+    if label is None or not all(conversion.is_converted_folder(Path(path)) for path in job.data.files):
+        return {}
+    names = list(dict.fromkeys(classes[label]))
+    return {"data.labels": (names, f'the names of the numbers in "{label}"')} if len(names) > 1 else {}
 
 
 def _listed(names: Sequence[str]) -> str:
