@@ -58,7 +58,8 @@ from shoal.runtime.elastic.spares import Notices, among
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.early_stopping import is_last_step
-from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.epoch import Epoch, RunOptions
+from shoal.runtime.loop.history import History
 from shoal.runtime.loop.log_exchange import receive_logs
 from shoal.runtime.loop.membership import LOAD, Membership
 from shoal.runtime.loop.reporting import Report
@@ -141,7 +142,9 @@ class Pool(Membership):
 
     # ---------------------------------------------------------------------------------------------- while training
 
-    async def regroup(self) -> Members:
+    async def regroup(self, *, after_serving: bool = False) -> Members:
+        if after_serving:
+            self._offset += 1
         if self._version is not None:
             if self._run_options.should_stop() and not self._leaving:
                 self._leaving = True  # the next epoch saves this member's state, and then it departs
@@ -159,7 +162,7 @@ class Pool(Membership):
         return self._offset + self._history.done
 
     def saver(
-        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
+        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
     ) -> Saver | None:
         if self._replicator is None:
             return None
@@ -167,8 +170,8 @@ class Pool(Membership):
             epoch.world,
             epoch.parts,
             self._replicator,
-            partial(self._saved, whole),
-            partial(self._saved, failed),
+            partial(self._saved, on_saved),
+            partial(self._saved, on_failed),
             self._saving,
         )
 
@@ -207,24 +210,12 @@ class Pool(Membership):
         if report.kind in Notices.FORWARDED:
             self._notices.forward(report)
 
-    def saves_on_change(self) -> bool:
-        return not self._synchronous
-
     def leader(self) -> tuple[Peer | None, str]:
         if self._waiting_since is not None and self._why:
             return None, f"waiting for members: {self._why}"
         if self._placement is None or self._placement.plan.peers[0] not in self._world.peers:
             return None, "the members are loading their layers"
         return self._placement.plan.peers[0], ""
-
-    def serves(self) -> bool:
-        return bool(self._servers)
-
-    def ends_serving(self, stopped: set[Peer]) -> bool:
-        return self._servers <= stopped
-
-    def idled(self) -> None:
-        self._offset += 1
 
     async def leave(self, parts: Parts, *, over: bool) -> None:
         self._holdings.parts = parts
@@ -235,7 +226,7 @@ class Pool(Membership):
         history = self._history
         parts = self._holdings.parts
         if self._version is not None and parts is not None and self._synchronous:
-            history.done = await parts.trainer.recover(history.done)
+            history.move_to(await parts.trainer.recover(history.done))
         self._keep_live()
         if FINISHED in error.why and not self._holdings.held() and not self._world.founder:
             raise UserError(
@@ -263,7 +254,7 @@ class Pool(Membership):
             state = resharding.newest({peer: status.held for peer, status in reports.items()})
             self._confirmed = max(status.confirmed for status in reports.values())
             self._servers = {peer for peer, status in reports.items() if status.serves and not status.leaving}
-            history.best = latest(status.best for status in reports.values())
+            history.record_best(latest(status.best for status in reports.values()))
             if state is not None and state.saved and is_last_step(self._job, state.step, history.best):
                 reports = await self._hand_over(reports, state)
             order = await self._order(reports, state)
@@ -275,8 +266,8 @@ class Pool(Membership):
                     cluster = cluster_of({peer: status.machine for peer, status in reports.items()})
                     if (saved := await self._holdings.save_live(state, cluster, history.best)) is not None:
                         self._replicated(state.step, saved)
-                    history.done = state.step
-                finished = history.is_at_end(self._job) and entered != ""  # do not wait only to evaluate
+                    history.move_to(state.step)
+                finished = history.is_at_end and entered != ""  # do not wait only to evaluate
                 if (finished and not self._servers) or all(status.leaving for status in reports.values()):
                     return None
                 self._wait(entered)
@@ -288,7 +279,7 @@ class Pool(Membership):
 
     async def _order(self, reports: Mapping[Peer, Status], state: State | None) -> Order:
         staying = [peer for peer, status in reports.items() if not status.leaving]
-        self._history.code_owners = tuple(peer for peer in staying if reports[peer].runs_shared_code)
+        self._history.record_code_owners(peer for peer in staying if reports[peer].runs_shared_code)
         has_steps_left = state is None or not is_last_step(self._job, state.step, self._history.best)
         if self._missing_code and staying and has_steps_left:
             return Order(why=self._missing_code)
@@ -302,7 +293,7 @@ class Pool(Membership):
         lacking = replication.lacking_members(state, {peer: status.held for peer, status in reports.items()})
         if replicator is None:
             return dict(reports)
-        self._history.done = state.step
+        self._history.move_to(state.step)
         if lacking:
             self._tell("waiting", text=f"copying the trained model to {', '.join(lacking)}")
         self._replicated(state.step, await replicator.hand_over(state, lacking))
@@ -401,7 +392,7 @@ class Pool(Membership):
         report_pending = (
             state is not None and not state.saved and any(reports[peer].seen_to < step for peer in state.holders)
         )
-        history.reported_step = step - 1 if report_pending else step
+        history.record_reports(step - 1 if report_pending else step)
         counts = {"again": 0, "twice": 0}
         return Epoch(
             world=active,
@@ -411,6 +402,9 @@ class Pool(Membership):
             baseline=not any(status.has_baseline for status in reports.values()),
             baseline_from=max(reports[peer].baseline_batches for peer in plan.peers),
             saves_last=True,
+            saves_on_change=not self._synchronous,
+            is_alone=self._is_alone,
+            ends_serving=self._servers.issubset if self._servers else None,
             fields=counts,
         )
 
@@ -485,11 +479,7 @@ class Pool(Membership):
         folder = self._run_options.folder
         spares = [peer for peer in world.peers if peer not in plan.peers]
         rolled_back = max(0, history.done - step)
-        if step != history.done:
-            history.since.loss = history.since.weight = 0.0
-        history.done = step
-        history.evaluated = -1
-        history.saved = -1
+        history.restart_from(step)
         self._admitted = True
         self._placement = placement
         self._planner.speeds.begin(placement)
@@ -514,7 +504,7 @@ class Pool(Membership):
             await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
 
     def _replicated(self, step: int, result: Path | str) -> None:
-        self._history.best = latest([self._history.best, self._holdings.best])
+        self._history.record_best(latest([self._history.best, self._holdings.best]))
         self._history.record_checkpoint(step, result, self._run_options.tell)
 
     def _wait(self, why: str) -> None:
@@ -537,8 +527,10 @@ class Pool(Membership):
                 self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
             elif notice.report is not None:
                 self._run_options.tell(self._with_own_traffic(notice.report))
-                history.eval_loss = notice.report.fields["loss"] if notice.report.kind == "eval" else history.eval_loss
-            history.done = history.done if notice.step is None else notice.step
+                if notice.report.kind == "eval":
+                    history.record_eval_loss(notice.report.fields["loss"])
+            if notice.step is not None:
+                history.move_to(notice.step)
             if notice.over and self._placement is not None and (logs := self._run_options.logs) is not None:
                 with suppress(PeerLost):  # the run is complete without them
                     await receive_logs(self._world, logs, self._placement.plan.peers)

@@ -26,7 +26,9 @@ from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import ReplicaSaver, Saver
-from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.epoch import Epoch, RunOptions
+from shoal.runtime.loop.history import History
+from shoal.runtime.loop.lifecycle import FinalModelShared, Phase, Signal
 from shoal.runtime.loop.membership import LOAD, Membership
 from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.reporting import Outcome, Report
@@ -91,7 +93,7 @@ class Replicas(Membership):
         """The clock less the step."""
         self._min_members = job.data.min_members
         self._assembled = False
-        self._awaits_final_model = self._restored = False
+        self._restored = False
         self._finished_with: tuple[Peer, ...] = ()
         self._waiting_since: float | None = None
         self._notices = Notices(world, world.me, ())
@@ -102,31 +104,33 @@ class Replicas(Membership):
         plan = self._plan
         own_plan = remaining(plan, world.members)
         preloaded = await self._preload(own_plan)
-        self._first = parts = self._executor(own_plan).assemble(clients=plan.peers, preloaded=preloaded)
+        self._first_parts = parts = self._executor(own_plan).assemble(clients=plan.peers, preloaded=preloaded)
         if (reader := self._reader(parts)) is not None and (restored := await world.run(reader.load_alone, LOAD)):
-            self._history.done = self._history.reported_step = restored[0]
-            self._history.best = reader.best_at(restored[0])
-            self._group.resume(parts, *restored)
-            self._restore(restored[1])
-            world.event("resume", step=restored[0])
+            step, meta = restored
+            self._history.resume(step, reader.best_at(step))
+            self._group.resume(parts, step, meta)
+            self._restore(meta)
+            world.event("resume", step=step)
         if world.members.mark == 0 or len(world.present) > len(world.peers):
             await self._group.measure(parts)  # before it asks to join, so that nobody waits for this
 
     def _restore(self, meta: Mapping[str, Any]) -> None:
-        """Restore what `_kept` has added to the group's metadata."""
+        """Restore what `_shard_meta` has added to the group's metadata."""
         history = self._history
         history.attendance.restore(meta)
-        if self._run_options.local_workers is not None and self._first.trainer.holds_whole_model:
+        if self._run_options.local_workers is not None and self._first_parts.trainer.holds_whole_model:
             serves_exhausted = self._run_options.serve and bool(meta.get("exhausted"))
-            history.finished = history.is_at_end(self._job) or serves_exhausted
-            self._restored = history.finished
+            if history.is_at_end or serves_exhausted:
+                history.record(Signal.MODEL_FINALISED)
+                self._restored = True
 
-    def _kept(self, parts: Parts, done: int) -> dict[str, Any]:
+    def _shard_meta(self, parts: Parts, done: int) -> dict[str, Any]:
         """The metadata of this member's shard."""
-        record = {attendance.KEY: asdict(self._history.attendance), "exhausted": self._history.exhausted}
+        history = self._history
+        record = {attendance.KEY: asdict(history.attendance), "exhausted": history.lifecycle.budget_exhausted}
         return self._group.kept(parts, done) | record
 
-    async def regroup(self) -> Members:
+    async def regroup(self, *, after_serving: bool = False) -> Members:
         self._depart_if_asked()
         world = self._world
         before = world.members
@@ -168,10 +172,6 @@ class Replicas(Membership):
             self._depart_if_asked()
             raise PeerLost(world.me, self._history.done, "was stopped")
 
-    @property
-    def has_model(self) -> bool:
-        return not self._awaits_final_model
-
     async def before_step(self) -> None:
         await self._group.await_transfers(self._history.done)
 
@@ -179,14 +179,16 @@ class Replicas(Membership):
         done = self._history.done
         return members_needed(self._job, done, min_members=self._min_members, assembled=self._assembled)
 
-    def lacks_members(self) -> bool:
-        return not self._history.finished and (len(self._world.peers) < self._needed() or bool(self._missing_code))
+    def _lacks_members(self) -> bool:
+        if self._history.has_final_model:
+            return False
+        return len(self._world.peers) < self._needed() or bool(self._missing_code)
 
     def stepping(self, t: int) -> None:
         self._group.doing = t
         self._waiting_since = None
 
-    async def await_members(self) -> bool:
+    async def _await_members(self) -> bool:
         world = self._world
         history = self._history
         if self._waiting_since is None:
@@ -203,7 +205,7 @@ class Replicas(Membership):
             self._depart_if_asked()
             return self._stops_all()
 
-        with history.untimed(world):
+        with history.interval.untimed():
             has_changed = await self._await_change(stopped)
         await self._end_epoch(over=not has_changed)
         return has_changed
@@ -224,7 +226,7 @@ class Replicas(Membership):
         return text
 
     async def leave(self, parts: Parts, *, over: bool) -> None:
-        if over and self._history.finished:
+        if over and self._history.has_final_model:
             self._finished_with = self._group.training_world.peers
         await self._end_epoch(over=over)
 
@@ -237,20 +239,15 @@ class Replicas(Membership):
         if report.kind in ("step", "eval"):
             self._notices.forward(report)
 
-    async def admits_standby(self) -> bool:
-        if not (self._group.standby and self._group.hands_over and self._history.finished):
-            return False
-        self._world.renew()
-        return await self._await_change(lambda: False)  # the roster excludes members that do not answer
-
-    def serves(self) -> bool:
-        return False  # a whole model answers prompts from its checkpoint
-
-    def stays(self) -> bool:
-        return self._run_options.serve and self._history.finished
-
-    async def await_latecomers(self) -> bool:
-        return await self._await_change(self._run_options.should_stop)
+    async def await_change(self, phase: Phase) -> bool:
+        match phase:
+            case Phase.WAITING:
+                return await self._await_members()
+            case Phase.HANDING_OVER:
+                self._world.renew()
+                return await self._await_change(lambda: False)  # the roster excludes members that do not answer
+            case _:
+                return await self._await_change(self._run_options.should_stop)
 
     async def _await_change(self, stopped: Callable[[], bool]) -> bool:
         """Wait, without taking a step, until the world has other members. False if `stopped` is true before."""
@@ -266,7 +263,7 @@ class Replicas(Membership):
 
     async def enter(self, last: Parts | None) -> Epoch | None:
         while (epoch := await self._enter(last)) is None:
-            if await self._stand_by(last or self._first):
+            if await self._stand_by(last or self._first_parts):
                 return None
         return epoch
 
@@ -298,43 +295,45 @@ class Replicas(Membership):
         group = self._group
         history = self._history
         members = self._world.members
-        parts = last or self._first
+        parts = last or self._first_parts
         by_member = await self._roll_call()
         calls = list(by_member.values())
-        history.best = latest(call.best for call in calls)
-        history.code_owners = tuple(peer for peer, call in by_member.items() if call.runs_shared_code)
+        history.record_best(latest(call.best for call in calls))
+        history.record_code_owners(peer for peer, call in by_member.items() if call.runs_shared_code)
         finished = any(call.finished for call in calls)
         if finished and not all(call.has_final_model(calls) for call in calls):
-            history.finished = by_member[self._world.me].has_final_model(calls)
-            self._prepare_handover(parts)
+            self._prepare_handover(parts, has_final_model=by_member[self._world.me].has_final_model(calls))
         earliest = 0 if finished or has_sites(self._job) else members.since
-        fields = {"ahead": self._ahead, "seen_to": history.reported_step, "unsaved": history.unsaved}
+        fields = {"ahead": self._ahead, "seen_to": history.reported_step, "unsaved": history.save_was_interrupted}
         fields["baseline_batches"] = history.baseline.batches
-        parts, begins = await group.enter(parts, history.done, earliest=earliest, finished=finished, **fields)
+        parts, first_step = await group.enter(parts, history.done, earliest=earliest, finished=finished, **fields)
         self._notices = Notices(self._world, group.training_world.peers[0], group.standby)
         if self._world.me in group.standby:
             self._ahead = max(0, members.since - history.done)
             return None
-        history.done = group.since
-        self._awaits_final_model = False
+        history.move_to(group.since)
         self._restored = self._restored and len(members.peers) == 1
         self._ahead = max(0, members.since - group.since)
         self._assembled = self._assembled or len(members.peers) >= self._min_members
         if finished:
-            history.finished = True
-            history.exhausted = not history.is_at_end(self._job)
-            history.evaluated = -1
+            history.record(FinalModelShared(premature=not history.is_at_end))
+            history.outdate_evaluation()
+        lacks_members = self._lacks_members()
         return Epoch(
             world=group.training_world,
             plan=group.plan,
             parts=parts,
-            begins=begins,
+            first_step=first_step,
             baseline=group.fresh or group.baseline_from > 0,
             baseline_from=group.baseline_from,
-            note="" if finished or self.lacks_members() else group.note,
+            note="" if finished or lacks_members else group.note,
             progress=group.progress,
-            saves_last=finished or history.is_at_end(self._job),
-            idle=finished and all(call.idle for call in calls),
+            saves_last=finished or history.is_at_end,
+            is_alone=self._is_alone,
+            lacks_members=lacks_members,
+            is_settled=finished and all(call.idle for call in calls),
+            hands_over=bool(group.standby) and group.hands_over,
+            awaits_latecomers=self._run_options.serve,
             report_pending=group.report_pending,
             checkpoint_pending=group.checkpoint_pending,
             fields={} if last is None else {"kept": dict(group.inherited), "again": group.again, "twice": group.twice},
@@ -352,7 +351,7 @@ class Replicas(Membership):
             attendance=history.attendance,
             min_members=self._job.data.min_members,
             assembled=self._assembled,
-            finished=history.finished,
+            finished=history.has_final_model,
             restored=self._restored,
             serves=self._run_options.serve,
             idle={*world.peers} <= {*self._finished_with},
@@ -367,13 +366,13 @@ class Replicas(Membership):
         self._assembled = any(call.assembled for call in calls.values())
         return calls
 
-    def _prepare_handover(self, parts: Parts) -> None:
+    def _prepare_handover(self, parts: Parts, *, has_final_model: bool) -> None:
         """Members without the final model take it as it is. Whatever they have trained on their own is not merged into
         it, since others may have exported it."""
-        if not self._history.finished:
+        if not has_final_model:
             self._group.forget()
-            self._awaits_final_model = True
-            self._history.done = 0
+            self._history.record(Signal.MODEL_SUPERSEDED)
+            self._history.move_to(0)
         if not parts.mixing.traits.has_global_model:
             for block in parts.blocks:
                 block.mixing_state.clear()  # or a joiner would get the model of the last outer step
@@ -382,24 +381,24 @@ class Replicas(Membership):
         """A step that waited too long for its sums is tried once more, with a method for the links as they are now."""
         is_first_time = self._overdue_step != self._history.done
         self._overdue_step = self._history.done
-        return isinstance(error, Late) and is_adaptive(self._job) and not self.is_alone and is_first_time
+        return isinstance(error, Late) and is_adaptive(self._job) and not self._is_alone and is_first_time
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         if not isinstance(error, PeerLost):
             self._group.distrust(error.peer)
-        if not self._history.finished:
-            self._history.done = await self._group.recover(last or self._first, self._history.done)
+        if not self._history.has_final_model:
+            self._history.move_to(await self._group.recover(last or self._first_parts, self._history.done))
 
     def saver(
-        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
+        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
     ) -> Saver | None:
         folder = self._run_options.folder
         local = self._run_options.local_workers
         if folder is None or epoch.parts.loaded is None:
             return None
         kind = ReplicaSaver if epoch.parts.trainer.holds_whole_model else Saver
-        saver = kind(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
-        saver.extra_meta = partial(self._kept, epoch.parts)
+        saver = kind(epoch.world, self._job, epoch.parts, folder.checkpoints, on_saved, on_failed)
+        saver.extra_meta = partial(self._shard_meta, epoch.parts)
         saver.settles = not epoch.parts.mixing.traits.alone
         if local is not None:
             saver.peers = tuple(peer for peer in saver.peers if peer in local)

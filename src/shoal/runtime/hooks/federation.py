@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from shoal.core.plan import Plan
@@ -12,6 +12,7 @@ from shoal.job import Job
 from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated, Options
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
+from shoal.runtime.loop.lifecycle import BudgetChecked
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.trainer import StepHook
 from shoal.utils import registry
@@ -30,19 +31,20 @@ class BatchLimit(StepHook):
 class Federation(LoopHook):
     """The federated algorithm of one epoch.
 
+    Args:
+        open_budget: given ε and δ, returns this worker's budget; the same in all epochs.
+
     Raises:
         UserError: the ledger of the privacy budget cannot be read.
     """
 
-    def __init__(self, training: Training, mixing: Federated) -> None:
+    def __init__(self, training: Training, mixing: Federated, open_budget: Callable[[float, float], Budget]) -> None:
         self._training = training
         self._mixing = mixing
         self._history = history = training.history
         self.global_model = mixing.global_model
         privacy = mixing.options.privacy
-        if privacy is not None and history.budget is None:
-            history.budget = Budget(privacy.epsilon, privacy.delta, training.run_options.ledger)
-        mixing.budget = history.budget
+        mixing.budget = None if privacy is None else open_budget(privacy.epsilon, privacy.delta)
         mixing.on_round = history.attendance.add_round
 
     async def begin_epoch(self, done: int) -> None:
@@ -53,7 +55,7 @@ class Federation(LoopHook):
             # The global model is unchanged during the first round, in which the members bring their held-out data.
             training.baseline_due = done < min(self._mixing.options.period, training.job.run.steps)
             if training.baseline_due:
-                self._history.evaluated = -1
+                self._history.outdate_evaluation()
 
     async def begin_waiting(self, done: int) -> None:
         await self._mixing.open(done)  # members that come may be further in the same round
@@ -72,8 +74,7 @@ class Federation(LoopHook):
         for texts, show in ((mixing.notices, training.tell), (mixing.warnings, training.run_options.tell)):
             while texts:
                 show(Report(kind="note", fields={"step": done, "text": texts.pop(0)}))
-        if not self._history.finished:
-            self._history.exhausted = mixing.exhausted
+        self._history.record(BudgetChecked(exhausted=mixing.exhausted))
         if mixing.exhausted:
             training.stopping.last_step = done - 1
         budget = mixing.budget

@@ -15,17 +15,19 @@ from shoal.core.world import Peer, Work
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.loop.checkpointing import Saver
-from shoal.runtime.loop.contributions import contribution, contribution_fields, workload_fields
 from shoal.runtime.loop.dropping import Dropping
 from shoal.runtime.loop.early_stopping import stops_early
-from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.evaluation import Evaluator
+from shoal.runtime.loop.history import History
 from shoal.runtime.loop.interludes import interlude
+from shoal.runtime.loop.lifecycle import Signal
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Activity, Report
 from shoal.runtime.loop.samples import Sampler
+from shoal.runtime.loop.step_reports import StepReporter
 from shoal.runtime.loop.stopping import Stopping
-from shoal.runtime.step.meter import Meter, Tally
+from shoal.runtime.step.meter import Meter
 from shoal.runtime.step.setup import Parts
 from shoal.utils.tensors import is_base_weight
 
@@ -60,7 +62,7 @@ class Training:
     """The training loop's state for one membership epoch.
 
     Args:
-        before: the previous epoch's `Stopping`.
+        previous_stopping: that of the previous epoch.
         hooks: makes this epoch's hooks.
     """
 
@@ -71,11 +73,11 @@ class Training:
         membership: Membership,
         run_options: RunOptions,
         history: History,
-        before: Stopping | None,
+        previous_stopping: Stopping | None,
         hooks: Callable[[Training], Sequence[LoopHook]],
     ) -> None:
         self.job = job
-        self._epoch = epoch
+        self.epoch = epoch
         self._membership = membership
         self.run_options = run_options
         self.history = history
@@ -96,10 +98,10 @@ class Training:
             tell=self.tell,
             show_activity=self._show_activity,
             global_model=next((hook.global_model for hook in self._hooks if hook.global_model is not None), None),
-            is_alone=lambda: membership.is_alone,
         )
+        self._reporter = StepReporter(epoch, run_options, history, self.meter, self.tell)
         self.saver = membership.saver(epoch, self._on_saved, self._on_save_failed)
-        self.stopping = membership.stopping(epoch, before)
+        self.stopping = membership.stopping(epoch, previous_stopping)
         self._dropping = self._new_dropping()
 
     def _new_dropping(self) -> Dropping:
@@ -122,7 +124,7 @@ class Training:
 
     async def begin(self) -> None:
         """Do the work that is due before the epoch's first step."""
-        epoch = self._epoch
+        epoch = self.epoch
         done = self.history.done
         if epoch.note:
             self.tell(Report(kind="note", fields={"step": done, "text": epoch.note}))
@@ -135,11 +137,11 @@ class Training:
                 with interlude(self.world, "samples"):
                     await sampler.before_training()
         if done == self.history.first:
-            self.history.reported_at = self.world.now()  # start-up is excluded from the throughput
+            self.history.interval.restart_clock()  # start-up is excluded from the throughput
         if epoch.report_pending:
             await self._after_step(done)
         elif self._evaluation_was_dropped(done):
-            self.history.evaluated = -1
+            self.history.outdate_evaluation()
             await self._evaluate_and_save(done)
         if epoch.checkpoint_pending:
             await self._save(done)
@@ -151,12 +153,12 @@ class Training:
         if not (run.keep_best and run.evaluation_period and done) or done % run.evaluation_period:
             return False
         can_drop = self.parts.loaded is not None and self.parts.mixing.traits.replicas_equal
-        return can_drop and not self.history.is_at_end(self.job) and (best is None or best.evaluated < done)
+        return can_drop and not self.history.is_at_end and (best is None or best.evaluated < done)
 
     async def _evaluate(self, done: int) -> None:
         """An evaluation that a stop may drop, unless the run is complete."""
         evaluation = self._evaluator.evaluate(done)
-        await (evaluation if self.history.is_at_end(self.job) else self._dropping.evaluation(done, evaluation))
+        await (evaluation if self.history.is_at_end else self._dropping.evaluation(done, evaluation))
 
     async def begin_waiting(self) -> None:
         """Instead of `begin`, in an epoch with too few members."""
@@ -169,11 +171,11 @@ class Training:
         for hook in self._hooks:
             await hook.before_step(t)
         self._membership.stepping(t)
-        if t < self._epoch.begins:
+        if t < self.epoch.first_step:
             await self.parts.trainer.skip(t)
         else:
             await self._step(t)
-        self.history.done += 1
+        self.history.record_step()
         for hook in self._hooks:
             await hook.after_step(t + 1)
         await self._after_step(t + 1)
@@ -193,7 +195,7 @@ class Training:
     async def end(self) -> None:
         """The run is over, or stopped: evaluate, save, and leave nothing in flight."""
         done = self.history.done
-        stopped = not (self.history.is_at_end(self.job) or self.history.exhausted)
+        stopped = not self.history.is_complete
         if stops_early(self.job, done, self.history.best):
             text = "stopping early: the held-out loss has not fallen for run.patience evaluations"
             self.tell(Report(kind="note", fields={"step": done, "text": text}))
@@ -201,8 +203,8 @@ class Training:
             await self.parts.trainer.complete(done)
         await self.parts.mixing.leave()
         self._evaluator.mean_is_fresh = False
-        if self.parts.mixing.traits.agreed and not self.history.finished:
-            self.history.evaluated = -1  # the last deltas have only now been applied
+        if self.parts.mixing.traits.agreed and not self.history.has_final_model:
+            self.history.outdate_evaluation()  # the last deltas have only now been applied
         if stopped:
             self.tell(Report(kind="stopping", fields={"step": done}))
         elif self.parts.loaded is not None:
@@ -210,7 +212,7 @@ class Training:
                 await self.world.run(self._adopt_agreed_weights, Work("mean", lane="update"))
             await self._evaluator.evaluate(done)
             await self._finish(done)
-        if done > self.history.first or self._epoch.saves_last:
+        if done > self.history.first or self.epoch.saves_last:
             await self._save(done)
         await self.flush()
         if self.saver is not None and self.saver.problem and self.saver.all_or_nothing:
@@ -228,23 +230,23 @@ class Training:
     @property
     def _keeps_own_result(self) -> bool:
         """Whether this member's shard is all that it has of the final model."""
-        separate = self.run_options.local_workers is not None
-        return separate and not self._membership.reshards and self.parts.trainer.holds_whole_model
+        has_own_folder = self.run_options.local_workers is not None
+        return has_own_folder and not self._membership.reshards and self.parts.trainer.holds_whole_model
 
     async def _finish(self, done: int) -> None:
         """Give all members one final model, if their shards would not."""
         history = self.history
-        if not history.finished and self._shards_differ_from_model():
+        if not history.has_final_model and self._shards_differ_from_model():
             mean = self._evaluator.mean
             if mean is None or not self._evaluator.mean_is_fresh:
                 mean = await self._evaluator.refreshed_mean(done)
             await self.world.run(mean.adopt, Work("mean", lane="update"))
-            history.saved = -1
+            history.outdate_checkpoint()
         if not self._keeps_own_result:
             return
-        history.finished = True
+        history.record(Signal.MODEL_FINALISED)
         history.attendance.add_results(done, self.peers)
-        history.saved = -1  # an earlier checkpoint of this step is out of date
+        history.outdate_checkpoint()  # an earlier checkpoint of this step is out of date
 
     def _shards_differ_from_model(self) -> bool:
         """Whether the mean of the shards on this disk would not be the run's model."""
@@ -265,8 +267,7 @@ class Training:
         await self.stopping.finish()
 
     @property
-    def unsaved(self) -> bool:
-        """Whether a checkpoint was interrupted."""
+    def save_was_interrupted(self) -> bool:
         return self.saver is not None and self.saver.interrupted
 
     @property
@@ -279,11 +280,11 @@ class Training:
         self.parts = parts
         self._evaluator.parts = parts
         self._dropping = self._new_dropping()
-        self.saver = self._membership.saver(replace(self._epoch, parts=parts), self._on_saved, self._on_save_failed)
+        self.saver = self._membership.saver(replace(self.epoch, parts=parts), self._on_saved, self._on_save_failed)
 
     async def mean_before(self, t: int) -> nn.Module:
         """The local part of the mean model before step `t`; that of the evaluation, if there has just been one."""
-        if self._evaluator.mean is not None and self.history.evaluated == t:
+        if self._evaluator.mean is not None and self.history.is_evaluated(t):
             return self._evaluator.mean.copy
         return (await self._evaluator.refreshed_mean(t)).copy
 
@@ -305,34 +306,27 @@ class Training:
         self.world.event("step", step=t, loss=float.hex(tally.loss), weight=tally.weight)
         if self.parts.loaded is not None and not self.parts.loaded.task.objective:
             self.history.divergence.observe(tally, t, self.world.me, self.job, self.plan)
-        since = self.history.since
-        since.add(tally.loss, tally.weight)
-        since.flops += tally.flops
-        since.extra_flops += tally.extra_flops
-        since.computing_s += tally.computing_s
+        self.history.interval.add(tally)
 
     async def _after_step(self, done: int) -> None:
         """The periodic work after `done` steps: reports, evaluation, checkpoints."""
         run = self.job.run
-        loaded = self.parts.loaded
-        self._warn_refused(done)
+        self._reporter.warn_refused(done, self.parts)
         if done % run.log_every == 0 or done == run.steps:
-            self._report(done)
-            if loaded is not None:
-                self._warn_unfrozen(done, loaded.model)
+            self._reporter.report(done, self.parts)
         is_left_to_end = done == run.steps and (run.keep_best or self.parts.mixing.traits.agreed)
-        if loaded is not None and not is_left_to_end:  # only `end` has the final model
+        if self.parts.loaded is not None and not is_left_to_end:  # only `end` has the final model
             await self._evaluate_and_save(done)
-        self.history.reported_step = done
+        self.history.record_reports(done)
 
     async def _evaluate_and_save(self, done: int) -> None:
         run = self.job.run
         if run.evaluation_period and done % run.evaluation_period == 0:
-            with self.history.untimed(self.world):
+            with self.history.interval.untimed():
                 await self._evaluate(done)
             if self.history.best is not None and self.history.best.step == done:
                 await self._save(done, model=self._evaluated_model())
-        saved_by_end = self.history.is_at_end(self.job) and self._keeps_own_result
+        saved_by_end = self.history.is_at_end and self._keeps_own_result
         if run.checkpoint_every and done % run.checkpoint_every == 0 and not saved_by_end:
             await self._save(done)
 
@@ -348,30 +342,8 @@ class Training:
         if saver.problem:
             folder = self.run_options.folder
             hint = "free disk space there, and continue with --resume"
-            where = str(folder and folder.checkpoints)
-            raise UserError(f"the last checkpoint could not be saved: {saver.problem}", file=where, hint=hint)
-
-    def _warn_refused(self, done: int) -> None:
-        """Warn once about each peer whose contributions this worker has excluded from a mean."""
-        for peer, why in self.parts.gate.refused.items():
-            if peer not in self.history.named:
-                self.history.named.add(peer)
-                text = f"{peer} sent what cannot be averaged, and is left out whenever it does: {why}"
-                fields = {"step": done, "source": peer, "by": self.world.me, "text": text}
-                self.run_options.tell(Report(kind="refused", fields=fields))
-
-    def _warn_unfrozen(self, done: int, model: nn.Module) -> None:
-        """Warn once about parameters that were unfrozen during the run. They are in no bucket, so are not trained."""
-        trained = {piece.name for block in self.parts.trainer.blocks for piece in block.spec.slices}
-        wanted = {name for name, p in model.named_parameters() if p.requires_grad and name not in trained}
-        if new := sorted(wanted - self.history.thawed):
-            self.history.thawed |= wanted
-            rest = f" and {len(new) - 1} more" if len(new) > 1 else ""
-            text = (
-                f"{new[0]}{rest} were frozen when the run began, and nothing trains them; to train them from here on,"
-                " let the factory leave requires_grad on, and the model's forward switch it off until then"
-            )
-            self.tell(Report(kind="untrained", fields={"step": done, "text": text}))
+            path = str(folder and folder.checkpoints)
+            raise UserError(f"the last checkpoint could not be saved: {saver.problem}", file=path, hint=hint)
 
     async def flush(self) -> None:
         """Wait for pending checkpoints and reports."""
@@ -380,58 +352,9 @@ class Training:
                 await self.saver.flush()
         await self.meter.flush()
 
-    def _report(self, done: int) -> None:
-        world = self.world
-        since = self.history.since
-        began = self.history.reported_at
-        self.history.reported_at = world.now()
-        since.seconds += world.now() - began
-        values = [since.loss, since.weight, float(world.sent_bytes), float(world.received_bytes)]
-        if world.open:  # members may be steps apart, so each measures its own throughput
-            values.append(since.weight / since.seconds if since.seconds > 0 else 0.0)
-            values += contribution(since)
-        peers = world.peers
-        counter = self.parts.trainer.pipeline.trained
-        predictions = counter.take()
-        self.history.train_loss = since.mean()
-        self.history.since = Tally()
-        self.history.reporting = since
-
-        def then(rows: list[list[float]]) -> None:
-            self.history.reporting = Tally()
-            sums = [sum(column) for column in zip(*rows, strict=True)]
-            loss, weight, sent, received, *rate = sums[: len(values)]
-            seconds = self.world.now() - began
-            mean_rate = weight / seconds if seconds > 0 else None
-            fields = {
-                "step": done,
-                "loss": loss / weight if weight else None,
-                **counter.fields(sums[len(values) :]),
-                "targets": weight,
-                "tokens_per_s": rate[0] if rate else mean_rate,
-                "sent_bytes": int(sent),
-                "received_bytes": int(received),
-                "seconds": self.world.now(),
-            }
-            if world.open:
-                contributions = {peer: row[5 : len(values)] for peer, row in zip(peers, rows, strict=True)}
-                shares = contribution_fields(contributions, world.me)
-                if shares and self.parts.trainer.pipeline.generates:
-                    shares["alone_s"] = None  # a larger batch decodes faster per token, by an unknown factor
-                world.event("contributions", step=done, own_flops=since.flops, **shares)
-                fields |= shares | workload_fields(self.plan, self.parts.trainer.pipeline)
-                fields["progress"] = self._epoch.progress
-            if (local := self.run_options.local_workers) is not None:
-                local_rows = [row for peer, row in zip(peers, rows, strict=True) if peer in local]
-                fields["local_sent_bytes"] = int(sum(row[2] for row in local_rows))
-                fields["local_received_bytes"] = int(sum(row[3] for row in local_rows))
-            self.tell(Report(kind="step", fields=fields))
-
-        self.meter.gather("metric", done, [*values, *predictions], then)
-
     async def _save(self, done: int, *, counted: bool = True, model: nn.Module | None = None) -> None:
-        if self.saver is not None and self.history.saved != done:
-            self.history.saved = done
+        if self.saver is not None and not self.history.is_saved(done):
+            self.history.record_save(done)
             self._show_activity(Activity("saving", done))
             with interlude(self.world, "checkpoints"):
                 await self.finish_updates()
@@ -442,9 +365,9 @@ class Training:
     def _on_saved(self, step: int, path: Path) -> None:
         self.history.record_checkpoint(step, path, self.tell)
 
-    def _on_save_failed(self, step: int, why: str) -> None:
-        self.world.event("unsaved", step=step, why=why)
-        self.history.record_checkpoint(step, why, self.tell)
+    def _on_save_failed(self, step: int, reason: str) -> None:
+        self.world.event("unsaved", step=step, why=reason)
+        self.history.record_checkpoint(step, reason, self.tell)
 
     def _sampler(self) -> Sampler | None:
         """None if the run generates no text."""
@@ -470,8 +393,8 @@ class Training:
         if self.parts.loaded is None:
             return ""
         model = self.parts.loaded.model
-        legacy = self.job.model.kernels == "legacy"  # the recorded digests of earlier versions cover frozen weights
-        tensors = [*(p for p in model.parameters() if legacy or not is_base_weight(p)), *model.buffers()]
+        is_legacy = self.job.model.kernels == "legacy"  # the recorded digests of earlier versions cover frozen weights
+        tensors = [*(p for p in model.parameters() if is_legacy or not is_base_weight(p)), *model.buffers()]
         digest = await self.world.run(partial(loading.digest_of, tensors), Work("digest", lane="update", slow=True))
         self.world.event("digest", step=done, digest=digest)
         return digest

@@ -17,7 +17,8 @@ from shoal.core.state import Block, best
 from shoal.core.world import Tag
 from shoal.job import Job
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
-from shoal.runtime.loop.epoch import Epoch, Evaluated, History
+from shoal.runtime.loop.epoch import Epoch
+from shoal.runtime.loop.history import Evaluated, History
 from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.reporting import Activity, Report
 from shoal.runtime.step.evaluate import OnBatch, batch_count
@@ -32,7 +33,6 @@ class Evaluator:
 
     Args:
         global_model: as in `LoopHook`.
-        is_alone: as `Membership.is_alone`.
     """
 
     def __init__(
@@ -45,7 +45,6 @@ class Evaluator:
         tell: Callable[[Report], None],
         show_activity: Callable[[Activity], None],
         global_model: Callable[[Block], Tensor] | None,
-        is_alone: Callable[[], bool],
     ) -> None:
         self._job = job
         self._epoch = epoch
@@ -55,7 +54,6 @@ class Evaluator:
         self._tell = tell
         self._show_activity = show_activity
         self._global_model = global_model
-        self._is_alone = is_alone
         self.parts = epoch.parts
         self.mean: MeanModel | None = None
         self.mean_is_fresh = False
@@ -70,7 +68,7 @@ class Evaluator:
         loaded = self.parts.loaded
         private = self._job.data.private
         peers = self._world.peers
-        if self._history.evaluated == done or loaded is None or not (private or len(loaded.corpus.held_out)):
+        if self._history.is_evaluated(done) or loaded is None or not (private or len(loaded.corpus.held_out)):
             return
         agrees = self.parts.mixing.traits.agrees
         self._show_activity(Activity("evaluating", done))
@@ -78,10 +76,9 @@ class Evaluator:
             mean = await self.refreshed_mean(done)
             evaluated = await self._held_out(done, mean.copy, own=private or not agrees)
         if evaluated.batches < batch_count(self.parts.trainer.pipeline):
-            self._history.baseline = evaluated
+            self._history.record_partial_baseline(evaluated)
             return
-        self._history.evaluated = done
-        self._history.baseline = Evaluated()
+        self._history.record_evaluation(done)
         loss, weight, *predictions = evaluated.sums
         counter = self.parts.trainer.pipeline.evaluated
         examples = counter.take_examples()
@@ -97,7 +94,7 @@ class Evaluator:
             self._losses = {name: (row[0], row[1]) for name, row in sets.items() if row[1]}
             if private and not weight:  # no member holds anything out
                 return
-            self._history.eval_loss = loss / weight if weight else None
+            self._history.record_eval_loss(loss / weight if weight else None)
             fields = {
                 "step": done,
                 "loss": self._history.eval_loss,
@@ -132,7 +129,7 @@ class Evaluator:
             return best.as_meta(best.updated(history.best, done, self._losses))
 
         decision = await decide_at_leader(world, world.peers, Tag(BEST, done), {}, decide, patient=True, counted=False)
-        history.best = best.in_meta(decision)
+        history.record_best(best.in_meta(decision))
 
     async def _held_out(self, done: int, mean: nn.Module, *, own: bool) -> Evaluated:
         """This worker's part of an evaluation. That of the initial model may be cut short."""
@@ -146,7 +143,7 @@ class Evaluator:
             return await _evaluate(trainer, done, mean, range(count), on_batch, own=own)
         first = self._epoch.baseline_from
         earlier = self._history.baseline if first else Evaluated()
-        if self._world.founder and self._is_alone():
+        if self._world.founder and self._epoch.is_alone:
             return earlier.plus(await _evaluate_until_joined(trainer, mean, first, on_batch))
         return earlier.plus(await _evaluate(trainer, done, mean, range(first, count), on_batch, own=False))
 

@@ -17,7 +17,9 @@ from shoal.core.world import Members, Peer, Work, World
 from shoal.errors import PeerError
 from shoal.job import Job
 from shoal.runtime.loop.checkpointing import Saver
-from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.epoch import Epoch, RunOptions
+from shoal.runtime.loop.history import History
+from shoal.runtime.loop.lifecycle import Phase
 from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
@@ -35,7 +37,7 @@ class Membership(ABC):
     """
 
     reshards = False
-    """Whether a worker may hold other parts of the model in the next epoch."""
+    """Whether a worker may hold other parts of the model in the next epoch, as in a `Pool`."""
 
     def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
         self._world = world
@@ -57,26 +59,18 @@ class Membership(ABC):
             last: the parts of the previous epoch.
         """
 
-    async def regroup(self) -> Members:
-        """The members of the next step."""
+    async def regroup(self, *, after_serving: bool = False) -> Members:
+        """The members of the next step. With `after_serving`, a round of serving has passed instead of a step."""
         return await self._world.regroup(self._history.done)
 
-    def lacks_members(self) -> bool:
-        """Whether this epoch has too few members to train."""
-        return False
-
-    async def await_members(self) -> bool:
-        """Wait for the next epoch, since this one `lacks_members`. False if this worker was stopped instead."""
-        return False
+    async def await_change(self, phase: Phase) -> bool:
+        """Wait for the next epoch without taking a step, in a `phase` that this policy's `Epoch` has led to. False if
+        this worker was stopped or has given up instead."""
+        raise NotImplementedError
 
     def watching(self) -> AbstractContextManager[object]:
         """Entered for each attempt of an elastic run."""
         return nullcontext()
-
-    @property
-    def has_model(self) -> bool:
-        """Whether this worker's parts hold a state that is worth saving."""
-        return True
 
     async def before_step(self) -> None:  # noqa: B027 - optional
         """Wait for whatever the next step needs."""
@@ -93,19 +87,19 @@ class Membership(ABC):
         raise error
 
     def saver(
-        self, epoch: Epoch, whole: Callable[[int, Path], None], failed: Callable[[int, str], None]
+        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
     ) -> Saver | None:
         """The checkpoint writer of `epoch`; None without a folder, and in timing mode."""
         folder = self._run_options.folder
         if folder is None or epoch.parts.loaded is None:
             return None
-        return Saver(epoch.world, self._job, epoch.parts, folder.checkpoints, whole, failed)
+        return Saver(epoch.world, self._job, epoch.parts, folder.checkpoints, on_saved, on_failed)
 
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
         """Agrees on stops and checkpoints during `epoch`."""
         run_options = self._run_options
         if before is not None:
-            return before.successor(epoch.world, forget=self._world.open)
+            return before.successor(epoch.world, forget=self._world.open)  # a joiner knows no earlier agreement
         by_clock = run_options.folder is not None and epoch.parts.loaded is not None and run_options.saves is None
         every = (self._job.run.checkpoint_interval or math.inf) if by_clock else math.inf
         return Stopping(
@@ -114,10 +108,6 @@ class Membership(ABC):
 
     def _stops_all(self) -> bool:
         return self._run_options.should_stop()
-
-    def saves_on_change(self) -> bool:
-        """Whether an epoch ends with a checkpoint."""
-        return False
 
     def stepping(self, t: int) -> None:  # noqa: B027 - optional
         """Step `t` begins."""
@@ -132,35 +122,13 @@ class Membership(ABC):
         """The first of the peers that train; or None, and why none does."""
         return self._world.members.leader, ""
 
-    def serves(self) -> bool:
-        """Whether the peers answer prompts after the last step."""
-        return self._run_options.serve
-
-    async def admits_standby(self) -> bool:
-        """After the last checkpoint, whether a further epoch has begun to give the model to members that lack it."""
-        return False
-
-    def stays(self) -> bool:
-        """Whether this worker stays after the others have finished, to give the model to members that come late."""
-        return False
-
-    async def await_latecomers(self) -> bool:
-        """Wait for the next epoch of a run that has finished. False if this worker was stopped instead."""
-        return False
-
-    def ends_serving(self, stopped: set[Peer]) -> bool:
-        """Whether serving is over once these peers were asked to stop."""
-        return bool(stopped)
-
-    def idled(self) -> None:  # noqa: B027 - optional
-        """A round of serving has passed instead of a step."""
-
     def outcome(self, outcome: Outcome) -> Outcome:
+        """`outcome` with the figures that only this policy knows."""
         return outcome
 
     @property
-    def is_alone(self) -> bool:
-        """Whether there is no other member, not even a spare."""
+    def _is_alone(self) -> bool:
+        """As in `Epoch`."""
         return len(self._world.peers) == 1
 
     @property
@@ -177,7 +145,7 @@ class Membership(ABC):
         admits them with its next number, so a clock must advance for them to take part in the first step."""
         history = self._history
         evaluating = history.has_baseline or (history.done == 0 and history.baseline.batches > 0)
-        return evaluating and self.is_alone and self._world.change_agreed()
+        return evaluating and self._is_alone and self._world.change_agreed()
 
     def _executor(self, plan: Plan) -> Executor:
         return self._run_options.executor(self._world, self._job, plan)
@@ -201,31 +169,37 @@ class Fixed(Membership):
     """All workers begin together. A failure ends the run; whole-model workers may leave at planned steps."""
 
     async def prepare(self) -> None:
-        self._first = self._executor(self._plan).assemble(preloaded=await self._preload(self._plan))
+        self._first_parts = self._executor(self._plan).assemble(preloaded=await self._preload(self._plan))
 
-    async def regroup(self) -> Members:
+    async def regroup(self, *, after_serving: bool = False) -> Members:
         before = self._plan.peers
         members = await super().regroup()
         if members.peers != before:
             for peer in sorted({*before} - {*members.peers}):
-                self._first.trainer.check_departure(peer, self._history.done)
+                self._first_parts.trainer.check_departure(peer, self._history.done)
             self._plan = remaining(self._plan, members)
         return members
 
     async def enter(self, last: Parts | None) -> Epoch:
         world = self._world
         plan = self._plan
+        ends_serving = _any_stopped if self._run_options.serve else None
+        new_epoch = partial(Epoch, world=world, plan=plan, is_alone=self._is_alone, ends_serving=ends_serving)
         if last is not None:
-            return Epoch(world=world, plan=plan, parts=self._executor(plan).assemble(before=last))
-        parts = self._first
+            return new_epoch(parts=self._executor(plan).assemble(before=last))
+        parts = self._first_parts
         fields = {}
         if parts.loaded is not None:
             reader = self._reader(parts)
             step = await agree(world, hello(plan, parts, reader.offers() if reader else []))
             if step is not None and reader is not None:
                 await world.run(partial(reader.load, step), LOAD)
-                self._history.done = self._history.saved = step
-                self._history.best = reader.best_at(step)
+                self._history.resume(step, reader.best_at(step))
+                self._history.record_save(step)
                 world.event("resume", step=step)
                 fields = {"notes": notes} if (notes := reader.notes(step)) else {}
-        return Epoch(world=world, plan=plan, parts=parts, baseline=True, fields=fields)
+        return new_epoch(parts=parts, baseline=True, fields=fields)
+
+
+def _any_stopped(stopped: set[Peer]) -> bool:
+    return bool(stopped)

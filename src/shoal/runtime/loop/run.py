@@ -1,5 +1,8 @@
 """The run loop of one worker: membership epochs, one after another, until the last step is done.
 
+The loop does the work of the current `Phase` and records the resulting event. `shoal.runtime.loop.lifecycle` decides
+which phase follows.
+
 A run with fixed membership has a single epoch, and a failure ends it. In an elastic run the failure of a member ends
 only the `World.attempt`; the survivors agree on the new membership and enter the next epoch.
 """
@@ -9,23 +12,24 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, assert_never
 
 from shoal.core.state import checkpoint
-from shoal.core.tasks import task_of
 from shoal.core.world import Members, World
-from shoal.data.accounting import accounting_of
 from shoal.errors import NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.loop.chat import Chat
 from shoal.runtime.loop.dropping import Dropped
-from shoal.runtime.loop.epoch import Epoch, History, RunOptions
+from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
+from shoal.runtime.loop.history import History
 from shoal.runtime.loop.interludes import interlude
+from shoal.runtime.loop.lifecycle import Duties, EpochBegun, Event, Model, Phase, Signal
 from shoal.runtime.loop.log_exchange import exchange_results, receive_logs, send_logs
 from shoal.runtime.loop.membership import Membership
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.served_model import served_model
+from shoal.runtime.loop.step_reports import start_fields
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.setup import Parts
 from shoal.utils.system import quoted
@@ -61,8 +65,9 @@ class Run:
         self._members: Members | None = None
         """The members of the last epoch in which this worker trained."""
         self._outcome: Outcome | None = None
+        """The result of `Phase.REPORTING`."""
 
-    async def go(self) -> Outcome:
+    async def run(self) -> Outcome:
         """From loading the model to the last checkpoint."""
         await self._membership.prepare()
         try:
@@ -95,21 +100,21 @@ class Run:
             return await self._run_epochs()
         with suppress(Dropped):
             return await self._world.attempt(self._run_until_dropped())
-        assert self._training is not None
-        await self._training.parts.trainer.recover(self._history.done)
-        await self._training.end()
-        return await self._close()
+        self._history.record(Signal.COMPLETED)  # of training
+        await self._current.parts.trainer.recover(self._history.done)
+        await self._current.end()
+        self._history.record(Signal.STOPPED)
+        return await self._report_outcome()
 
     async def _run_until_dropped(self) -> Outcome:
         """`_run_epochs`, as an attempt that ends with all its tasks when work is dropped."""
         try:
             return await self._run_epochs()
         except Dropped:
-            if self._world.open:
+            if self._world.open:  # an elastic run goes on as after a failure
                 self._membership.dropped()
                 raise PeerLost(self._world.me, self._history.done, "has dropped the step") from None
-            assert self._training is not None
-            await self._training.flush()
+            await self._current.flush()
             raise
 
     async def _run_elastic(self) -> Outcome:
@@ -123,56 +128,99 @@ class Run:
                 world.rejoin()
             except PeerError as error:
                 self._interrupt_chat(error)
-                if self._outcome is not None:
-                    return self._outcome
+                history.record(Signal.FAILED)
+                if self._phase is Phase.FINISHED:
+                    return await self._report_outcome()
                 if not isinstance(error, PeerLost):
                     await self._exclude(error)
-                doing = history.done
+                interrupted_step = history.done
                 await self._membership.recover(self._parts, error)
-                world.event("broken-off", step=doing, counts=history.done > doing)
-                history.interrupted()
-        return await self._left()
+                world.event("broken-off", step=interrupted_step, counts=history.done > interrupted_step)
+                history.record_failure()
+        history.record(Signal.DEPARTED)
+        return await self._report_departure()
 
     def _interrupt_chat(self, error: PeerError) -> None:
         if self._chat is not None:
             self._chat.interrupted(error)
 
-    async def _exclude(self, bad: PeerError) -> None:
+    async def _exclude(self, error: PeerError) -> None:
         """Treat a member that times out or sends malformed messages as failed."""
-        is_own = bad.peer == self._world.me
-        if (is_own and not self._membership.may_repeat(bad)) or bad.peer not in self._world.peers:
-            raise bad
+        is_own = error.peer == self._world.me
+        if (is_own and not self._membership.may_repeat(error)) or error.peer not in self._world.peers:
+            raise error
         if not is_own:
-            self._world.event("refused", step=self._history.done, source=bad.peer, why=bad.why)
+            self._world.event("refused", step=self._history.done, source=error.peer, why=error.why)
 
         async def lose() -> None:
-            raise PeerLost(bad.peer, bad.step, bad.why)
+            raise PeerLost(error.peer, error.step, error.why)
 
         with suppress(PeerLost):
             await self._world.attempt(lose())
 
     async def _run_epochs(self) -> Outcome:
-        """Train until the run ends or is stopped, or this worker leaves."""
+        """Go through the phases until the run ends or is stopped, or this worker leaves."""
         listening = nullcontext() if self._chat is None else self._chat.listening()
         with listening, self._membership.watching(), self._run_options.background():
-            while (epoch := await self._enter()) is not None:
-                if await self._run_epoch(epoch):
-                    break
-                del epoch  # so that its stages can be freed before the next ones are loaded
-                if self._world.me not in self._world.peers:
-                    return await self._left()
-        return self._outcome or await self._close()
+            while not self._phase.is_final:
+                self._history.record(await self._run_phase(self._phase))
+            if self._phase is Phase.LEFT:
+                return await self._report_departure()
+        return await self._report_outcome()
 
-    async def _enter(self) -> Epoch | None:
-        """Begin the next epoch, if this worker has one."""
+    async def _run_phase(self, phase: Phase) -> Event:
+        match phase:
+            case Phase.ENTERING:
+                return await self._enter()
+            case Phase.WAITING:
+                return await self._wait()
+            case Phase.TRAINING:
+                return await self._train()
+            case Phase.ENDING:
+                await self._current.end()
+                return Signal.COMPLETED
+            case Phase.HANDING_OVER:
+                return await self._hand_over()
+            case Phase.SERVING:
+                return await self._serve()
+            case Phase.REPORTING:
+                self._note_unused_serve()
+                self._outcome = await self._report_outcome()
+                return Signal.COMPLETED
+            case Phase.EXCHANGING:
+                return await self._exchange()
+            case Phase.STAYING:
+                return await self._stay()
+            case Phase.FINISHED | Phase.STOPPED | Phase.LEFT:
+                raise AssertionError(f"{phase} is final")
+            case _:
+                assert_never(phase)
+
+    @property
+    def _phase(self) -> Phase:
+        return self._history.lifecycle.phase
+
+    @property
+    def _current(self) -> Training:
+        assert self._training is not None
+        return self._training
+
+    @property
+    def _parts(self) -> Parts | None:
+        return None if self._training is None else self._training.parts
+
+    # ----------------------------------------------------------------------------------------------------- the phases
+
+    async def _enter(self) -> Event:
         history = self._history
-        history.unsaved = self._training is not None and self._training.unsaved
+        was_interrupted = self._training is not None and self._training.save_was_interrupted
+        history.record_epoch_end(save_was_interrupted=was_interrupted)
         if self._membership.reshards:
-            self._training = None  # so that its stages can be freed
+            self._training = None  # so that its stages can be freed before the next ones are loaded
         with interlude(self._world, "membership"):
             epoch = await self._membership.enter(self._parts)
         if epoch is None:
-            return None
+            return Signal.STOPPED
         self._training = Training(
             self._job, epoch, self._membership, self._run_options, history, self._stopping, self._hooks
         )
@@ -180,67 +228,96 @@ class Run:
         if self._chat is not None:
             self._chat.stopping = self._stopping
         self._announce(self._training, epoch)
-        return epoch
+        duties = Duties(
+            hands_over=epoch.hands_over,
+            answers_prompts=self._chat is not None and epoch.ends_serving is not None,
+            awaits_latecomers=epoch.awaits_latecomers,
+        )
+        is_blocked = epoch.lacks_members and (not history.is_at_end or self._last_round_interrupted)
+        return EpochBegun(duties=duties, is_blocked=is_blocked, is_settled=epoch.is_settled)
 
-    async def _run_epoch(self, epoch: Epoch) -> bool:
-        """Train, wait for members or serve the final model. True if the run has ended for this worker."""
-        training = self._training
-        history = self._history
-        assert training is not None
-        if epoch.idle:
-            await training.release()
-            return await self._stay(training)
-        if self._membership.lacks_members() and (not history.is_at_end(self._job) or self._last_round_interrupted):
-            return await self._wait(training)
-        await training.begin()
-        return await self._train(training)
-
-    async def _wait(self, training: Training) -> bool:
-        """Spend an epoch that has too few members. True if this worker was stopped as the last of them."""
+    async def _wait(self) -> Event:
+        training = self._current
         history = self._history
         await training.begin_waiting()
         await training.release()
-        if history.first < history.done and not history.is_at_end(self._job):
+        if history.first < history.done and not history.is_at_end:
             await training.save_alone()
-            history.saved = -1  # the members of the next epoch must agree on it
+            history.outdate_checkpoint()  # the members of the next epoch must agree on it
         with interlude(self._world, "membership"):
-            return not await self._membership.await_members()
+            has_changed = await self._membership.await_change(Phase.WAITING)
+        return self._change() if has_changed else Signal.STOPPED
 
-    async def _train(self, training: Training) -> bool:
-        """The steps of one epoch. True if the run has ended for this worker."""
+    async def _train(self) -> Event:
+        training = self._current
         history = self._history
-        while not history.is_at_end(self._job) and not history.finished:
+        await training.begin()
+        while not history.is_at_end and not history.has_final_model:
             if await self._membership.regroup() != self._members:
-                await training.pause(save=self._membership.saves_on_change())
-                await training.release()
-                await self._membership.leave(training.parts, over=False)
-                return False
+                await training.pause(save=training.epoch.saves_on_change)
+                return await self._leave_epoch()
             await self._membership.before_step()
             if not await training.stopping.may_begin(history.done):
                 break
             if self._chat is not None and training.stopping.pauses_before(history.done):
-                with interlude(self._world, "chat"), history.untimed(self._world):
+                with interlude(self._world, "chat"), history.interval.untimed():
                     await training.finish_updates()
                     await self._chat.answer_all(training.parts.trainer.pipeline, history.done)
             await training.advance()
-        await training.end()
-        if await self._membership.admits_standby() or not await self._serve(training):
-            await training.release()
-            await self._membership.leave(training.parts, over=False)
-            return False
-        stays = self._membership.stays()
-        if not stays:
-            self._outcome = await self._close()
-        if history.finished:
-            await self._learn_results(training)
+        return Signal.COMPLETED
+
+    async def _hand_over(self) -> Event:
+        if await self._membership.await_change(Phase.HANDING_OVER):
+            return await self._leave_epoch()
+        return Signal.COMPLETED
+
+    async def _serve(self) -> Event:
+        training = self._current
+        chat = self._chat
+        ends_serving = training.epoch.ends_serving
+        assert chat is not None
+        assert ends_serving is not None
+        done = self._history.done
+        pipeline = training.parts.trainer.pipeline
+        should_stop = self._run_options.should_stop
+        if not should_stop():
+            training.tell(Report(kind="serving", fields={"step": done, "chat": True}))
+        folder = self._run_options.folder
+        model = await served_model(pipeline, done, self._history.best, folder and folder.checkpoints)
+        while await chat.serve(pipeline, model, stop=should_stop(), over=ends_serving):
+            if await self._membership.regroup(after_serving=True) != self._members:
+                return await self._leave_epoch()
+        return Signal.COMPLETED
+
+    async def _exchange(self) -> Event:
+        training = self._current
+        if self._history.has_final_model:
+            await self._exchange_results(training)
         await training.release()
         await self._membership.leave(training.parts, over=True)
         if (logs := self._run_options.logs) is not None and not self._job.data.private:  # they have every loss
             await send_logs(self._world if self._membership.reshards else training.world, logs)
             await receive_logs(self._world, logs, training.peers, self._tell_waiting)
-        return not stays or await self._stay(training)
+        return Signal.COMPLETED
 
-    async def _learn_results(self, training: Training) -> None:
+    async def _stay(self) -> Event:
+        training = self._current
+        await training.release()
+        if not self._run_options.should_stop():
+            training.tell(Report(kind="serving", fields={"step": self._history.done, "chat": False}))
+        return self._change() if await self._membership.await_change(Phase.STAYING) else Signal.STOPPED
+
+    async def _leave_epoch(self) -> Event:
+        """The members have agreed on a further epoch."""
+        await self._current.release()
+        await self._membership.leave(self._current.parts, over=False)
+        return self._change()
+
+    def _change(self) -> Event:
+        """What the change of members means for this worker."""
+        return Signal.MEMBERS_CHANGED if self._world.me in self._world.peers else Signal.DEPARTED
+
+    async def _exchange_results(self, training: Training) -> None:
         """Count another member as having the final model only once it says so."""
         world = self._world
         history = self._history
@@ -252,99 +329,56 @@ class Run:
             on_wait=self._tell_waiting,
         )
 
+    # -------------------------------------------------------------------------------------------------------- reports
+
     def _tell_waiting(self, text: str) -> None:
         fields = {"step": self._history.done, "steps": self._job.run.steps, "text": text}
         self._run_options.tell(Report(kind="waiting", fields=fields))
 
-    async def _stay(self, training: Training) -> bool:
-        """Keep a finished run up for members that come late. True once this worker is stopped."""
-        if not self._run_options.should_stop():
-            training.tell(Report(kind="serving", fields={"step": self._history.done, "chat": False}))
-        return not await self._membership.await_latecomers()
-
-    async def _serve(self, training: Training) -> bool:
-        """Answer prompts after the last step, if that is wanted. False if the members have changed meanwhile."""
-        membership = self._membership
-        chat = self._chat
-        done = self._history.done
-        if chat is None or not membership.serves():
-            if self._run_options.serve and not membership.stays() and not self._run_options.should_stop():
-                text = "run.serve has no effect: it keeps up a model in stages, or a finished run of `shoal host`"
-                training.tell(Report(kind="note", fields={"step": done, "text": text}))
-            return True
-        pipeline = training.parts.trainer.pipeline
-        should_stop = self._run_options.should_stop
-        if not should_stop():
-            training.tell(Report(kind="serving", fields={"step": done, "chat": True}))
-        folder = self._run_options.folder
-        model = await served_model(pipeline, done, self._history.best, folder and folder.checkpoints)
-        while await chat.serve(pipeline, model, stop=should_stop(), over=membership.ends_serving):
-            membership.idled()
-            if await membership.regroup() != self._members:
-                return False
-        return True
-
-    @property
-    def _parts(self) -> Parts | None:
-        return None if self._training is None else self._training.parts
+    def _note_unused_serve(self) -> None:
+        run_options = self._run_options
+        if run_options.serve and not self._history.lifecycle.duties.answers_prompts and not run_options.should_stop():
+            text = "run.serve has no effect: it keeps up a model in stages, or a finished run of `shoal host`"
+            self._current.tell(Report(kind="note", fields={"step": self._history.done, "text": text}))
 
     def _announce(self, training: Training, epoch: Epoch) -> None:
         world = self._world
         done = self._history.done
-        before = self._members
+        previous = self._members
         self._members = world.members
-        if before is None:
-            self._history.first = done
+        if previous is None:
+            self._history.record_start()
             world.event("start", step=done)
-            training.tell(Report(kind="start", fields=self._start_fields(epoch) | dict(epoch.fields)))
+            training.tell(Report(kind="start", fields=start_fields(self._job, epoch, done) | dict(epoch.fields)))
             return
         fields: dict[str, Any] = {"step": done, "peers": list(world.peers)}
-        if world.open:
+        if world.open:  # only an elastic run tells its user
             fields |= {
-                "came": sorted({*world.peers} - {*before.peers}),
-                "left": sorted({*before.peers} - {*world.peers}),
+                "came": sorted({*world.peers} - {*previous.peers}),
+                "left": sorted({*previous.peers} - {*world.peers}),
             }
             training.tell(Report(kind="members", fields=fields | dict(epoch.fields)))
         world.event("members", **fields, **epoch.fields)
 
-    def _start_fields(self, epoch: Epoch) -> dict[str, Any]:
-        job = self._job
-        plan = epoch.plan
-        loaded = epoch.parts.loaded
-        task = task_of(job)
-        accounting = None if loaded is None else accounting_of(loaded.corpus)
-        tokens = plan.tokens_per_sample
-        if loaded is not None and epoch.parts.trainer.pipeline.costs is None:
-            tokens = loaded.corpus.tokens_per_sample
-        return {
-            "peers": list(plan.peers),
-            "steps": job.run.steps,
-            "first_step": self._history.done,
-            "parameters": sum(piece.numel for spec in plan.blocks for piece in spec.slices),
-            "tokens_per_step": job.batch.size * tokens,
-            "task": task,
-            "samples_per_step": job.batch.size,
-            "baselines": {} if loaded is None else dict(loaded.corpus.baselines()),
-            "data": None if accounting is None else accounting.to_json(lengths=False),
-        }
-
-    async def _left(self) -> Outcome:
-        """Finish after leaving the run. Saves a checkpoint if this worker holds the whole model or was the last."""
+    async def _report_departure(self) -> Outcome:
+        """Finish after leaving the run. One of `Replicas` saves if it holds the whole model or was the last."""
         training = self._training
-        keeps = training is not None and (training.parts.trainer.holds_whole_model or not self._world.peers)
-        keeps = keeps and self._membership.has_model and not self._last_round_interrupted
-        if training is not None and keeps and self._world.open and not self._membership.reshards:
+        if training is None or not self._world.open or self._membership.reshards:
+            return await self._report_outcome()
+        holds_whole_model = training.parts.trainer.holds_whole_model
+        is_worth_saving = self._history.lifecycle.model is not Model.SUPERSEDED and not self._last_round_interrupted
+        if is_worth_saving and (holds_whole_model or not self._world.peers):
             await training.save_alone()
-            if not self._history.finished and training.parts.trainer.holds_whole_model:
+            if holds_whole_model and not self._history.has_final_model:
                 # Even after the last step: the others go on to agree on the final model without this worker.
-                return replace(await self._close(), stopped=True)
-        return await self._close()
+                return replace(await self._report_outcome(), stopped=True)
+        return await self._report_outcome()
 
     @property
     def _last_round_interrupted(self) -> bool:
-        """Whether all steps are done, but the model is not final."""
+        """Whether all steps are done, but federation has yet to complete their last round."""
         training = self._training
-        return training is not None and self._history.is_at_end(self._job) and training.round_interrupted
+        return training is not None and self._history.is_at_end and training.round_interrupted
 
     def _earlier_checkpoint(self) -> str | None:
         """The newest checkpoint of a member that has saved none since it returned, as a spare or to wait."""
@@ -354,19 +388,22 @@ class Run:
         steps = checkpoint.committed(folder.checkpoints)
         return str(checkpoint.step_folder(folder.checkpoints, steps[-1])) if steps else None
 
-    async def _close(self) -> Outcome:
+    async def _report_outcome(self) -> Outcome:
+        """Tell the user that this worker is done, unless it has done so before."""
+        if self._outcome is not None:
+            return self._outcome
         world = self._world
         history = self._history
         training = self._training
         digest = "" if training is None else await training.digest(history.done)
-        if world.open or world.me == world.members.leader:
+        if world.open or world.me == world.members.leader:  # every elastic member has a user
             fields = {"step": history.done, "seconds": world.now(), "loss": history.eval_loss}
             self._run_options.tell(Report(kind="done", fields=fields))
         outcome = Outcome(
             peer=world.me,
             step=history.done,
-            stopped=not (history.is_at_end(self._job) or history.exhausted) or self._last_round_interrupted,
-            train_loss=history.train_loss,
+            stopped=not history.is_complete or self._last_round_interrupted,
+            train_loss=history.interval.last_loss,
             eval_loss=history.eval_loss,
             digest=digest,
             seconds=world.now(),

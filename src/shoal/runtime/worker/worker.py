@@ -7,12 +7,12 @@ them only as `Membership`, `Executor`, `LoopHook` and `StepHook`.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
+from functools import cache, partial
 
 from shoal.cluster import Cluster
 from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.plan import Plan
-from shoal.core.privacy.noise import Ledger
+from shoal.core.privacy.noise import Budget, Ledger
 from shoal.core.world import Peer, World
 from shoal.job import Job
 from shoal.mixing import traits_of
@@ -40,9 +40,10 @@ from shoal.runtime.hooks.task_batches import TaskBatches
 from shoal.runtime.hooks.transfer_order import with_transfer_order
 from shoal.runtime.hooks.windows import WindowedExecutor
 from shoal.runtime.loop.chat import Mailbox
-from shoal.runtime.loop.epoch import History, RunOptions
+from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.folder import RunFolder
+from shoal.runtime.loop.history import History
 from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.membership import Fixed, Membership
 from shoal.runtime.loop.reporting import Activity, Outcome, Report
@@ -101,7 +102,7 @@ async def work(
     pooled = world.open and is_pooled(job)
     refuse_unfederated_plan(job, plan, pooled=pooled)
     monitors = (SpeedMonitor(world, job.run.steps), LinkMonitor(world)) if world.open and not pooled else None
-    history = History(reported_at=world.now())
+    history = History(world, job)
     float16 = None if pooled else own_float16.Float16State(tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
     run_options = RunOptions(
@@ -146,7 +147,9 @@ async def _run(
         membership = Replicas(world, job, plan, run_options, history, group(world, job, plan, run_options, *monitors))
     else:
         membership = Fixed(world, job, plan, run_options, history)
-    return await Run(world, job, run_options, history, membership, _loop_hooks).go()
+    open_budget = cache(partial(Budget, ledger=run_options.ledger))
+    hooks = partial(_loop_hooks, open_budget=open_budget)
+    return await Run(world, job, run_options, history, membership, hooks).run()
 
 
 def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None) -> Parts:
@@ -202,14 +205,14 @@ def _step_hooks(trainer: Trainer, *, monitors: Sequence[StepHook], scoring: Scor
     return hooks
 
 
-def _loop_hooks(training: Training) -> list[LoopHook]:
+def _loop_hooks(training: Training, *, open_budget: Callable[[float, float], Budget]) -> list[LoopHook]:
     parts = training.parts
     hooks: list[LoopHook] = []
     adaptive = training.world.open and is_adaptive(training.job)
     if (phases := phases_of(training.job, training.plan, parts, adaptive=adaptive)) is not None:
         hooks.append(AlternatingFactors(training, phases))
     if isinstance(parts.mixing, Federated):
-        hooks.append(Federation(training, parts.mixing))
+        hooks.append(Federation(training, parts.mixing, open_budget))
     if parts.loaded is not None and lossy_activation_codecs(training.plan):
         hooks.append(codec_check(training))
     return hooks

@@ -1,0 +1,125 @@
+"""The report of a worker's start, its progress reports, and the warnings that come with them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from shoal.core.tasks import task_of
+from shoal.data.accounting import accounting_of
+from shoal.job import Job
+from shoal.runtime.loop.contributions import contribution, contribution_fields, workload_fields
+from shoal.runtime.loop.epoch import Epoch, RunOptions
+from shoal.runtime.loop.history import History
+from shoal.runtime.loop.reporting import Report
+from shoal.runtime.step.meter import Meter
+from shoal.runtime.step.setup import Parts
+
+
+def start_fields(job: Job, epoch: Epoch, first_step: int) -> dict[str, Any]:
+    """The fields of the report that announces a worker's first epoch."""
+    plan = epoch.plan
+    loaded = epoch.parts.loaded
+    task = task_of(job)
+    accounting = None if loaded is None else accounting_of(loaded.corpus)
+    tokens = plan.tokens_per_sample
+    if loaded is not None and epoch.parts.trainer.pipeline.costs is None:
+        tokens = loaded.corpus.tokens_per_sample
+    return {
+        "peers": list(plan.peers),
+        "steps": job.run.steps,
+        "first_step": first_step,
+        "parameters": sum(piece.numel for spec in plan.blocks for piece in spec.slices),
+        "tokens_per_step": job.batch.size * tokens,
+        "task": task,
+        "samples_per_step": job.batch.size,
+        "baselines": {} if loaded is None else dict(loaded.corpus.baselines()),
+        "data": None if accounting is None else accounting.to_json(lengths=False),
+    }
+
+
+class StepReporter:
+    """One worker's part in the progress reports.
+
+    Args:
+        tell: as `Training.tell`.
+    """
+
+    def __init__(
+        self, epoch: Epoch, run_options: RunOptions, history: History, meter: Meter, tell: Callable[[Report], None]
+    ) -> None:
+        self._epoch = epoch
+        self._world = epoch.world
+        self._run_options = run_options
+        self._history = history
+        self._meter = meter
+        self._tell = tell
+
+    def report(self, done: int, parts: Parts) -> None:
+        """Sum the losses since the last report over all workers, in the background, and report them."""
+        world = self._world
+        peers = world.peers
+        pipeline = parts.trainer.pipeline
+        tally, began = self._history.interval.close()
+        values = [tally.loss, tally.weight, float(world.sent_bytes), float(world.received_bytes)]
+        if world.open:  # elastic members may be steps apart, so each measures its own throughput
+            values.append(tally.weight / tally.seconds if tally.seconds > 0 else 0.0)
+            values += contribution(tally)
+        counter = pipeline.trained
+        predictions = counter.take()
+
+        def report_sums(rows: list[list[float]]) -> None:
+            self._history.interval.confirm()
+            sums = [sum(column) for column in zip(*rows, strict=True)]
+            loss, weight, sent, received, *rate = sums[: len(values)]
+            seconds = world.now() - began
+            mean_rate = weight / seconds if seconds > 0 else None
+            fields: dict[str, Any] = {
+                "step": done,
+                "loss": loss / weight if weight else None,
+                **counter.fields(sums[len(values) :]),
+                "targets": weight,
+                "tokens_per_s": rate[0] if rate else mean_rate,
+                "sent_bytes": int(sent),
+                "received_bytes": int(received),
+                "seconds": world.now(),
+            }
+            if world.open:  # an elastic run shows what each member contributes
+                contributions = {peer: row[5 : len(values)] for peer, row in zip(peers, rows, strict=True)}
+                shares = contribution_fields(contributions, world.me)
+                if shares and pipeline.generates:  # rollouts
+                    shares["alone_s"] = None  # a larger batch decodes faster per token, by an unknown factor
+                world.event("contributions", step=done, own_flops=tally.flops, **shares)
+                fields |= shares | workload_fields(self._epoch.plan, pipeline)
+                fields["progress"] = self._epoch.progress
+            if (local_workers := self._run_options.local_workers) is not None:
+                local_rows = [row for peer, row in zip(peers, rows, strict=True) if peer in local_workers]
+                fields["local_sent_bytes"] = int(sum(row[2] for row in local_rows))
+                fields["local_received_bytes"] = int(sum(row[3] for row in local_rows))
+            self._tell(Report(kind="step", fields=fields))
+
+        self._meter.gather("metric", done, [*values, *predictions], report_sums)
+        self._warn_unfrozen(done, parts)
+
+    def warn_refused(self, done: int, parts: Parts) -> None:
+        """Warn once about each peer whose contributions this worker has excluded from a mean."""
+        for peer, reason in parts.gate.refused.items():
+            if self._history.is_new_warning("refused", peer):
+                text = f"{peer} sent what cannot be averaged, and is left out whenever it does: {reason}"
+                fields = {"step": done, "source": peer, "by": self._world.me, "text": text}
+                self._run_options.tell(Report(kind="refused", fields=fields))
+
+    def _warn_unfrozen(self, done: int, parts: Parts) -> None:
+        """Warn once about parameters that were unfrozen during the run. They are in no bucket, so are not trained."""
+        if parts.loaded is None:
+            return
+        trained = {piece.name for block in parts.trainer.blocks for piece in block.spec.slices}
+        parameters = parts.loaded.model.named_parameters()
+        unfrozen = sorted(name for name, p in parameters if p.requires_grad and name not in trained)
+        if new_names := [name for name in unfrozen if self._history.is_new_warning("untrained", name)]:
+            rest = f" and {len(new_names) - 1} more" if len(new_names) > 1 else ""
+            text = (
+                f"{new_names[0]}{rest} were frozen when the run began, and nothing trains them; to train them from here"
+                " on, let the factory leave requires_grad on, and the model's forward switch it off until then"
+            )
+            self._tell(Report(kind="untrained", fields={"step": done, "text": text}))
