@@ -55,6 +55,7 @@ from shoal.runtime.elastic.pool_plans import free_link_share, waits_for_links
 from shoal.runtime.elastic.replication import Replicator
 from shoal.runtime.elastic.resharding import Shard, State, Version
 from shoal.runtime.elastic.spares import Notices, among
+from shoal.runtime.flows.flow_trainer import continue_step, unfinished_paths
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.early_stopping import is_last_step
@@ -307,7 +308,6 @@ class Pool(Membership):
         unmeasured = await self._gather("links", Unmeasured(tuple(self._links.unmeasured())))
         await self._links.measure({peer: report.peers for peer, report in unmeasured.items()})
         self._leaving = self._leaving or self._run_options.should_stop()
-        parts = self._holdings.parts
         own_status = Status(
             machine=Machine.of(self._own, world.me, self._links.links()),
             admitted=self._admitted or bool(self._holdings.held()),
@@ -325,7 +325,7 @@ class Pool(Membership):
             has_baseline=self._history.has_baseline,
             baseline_batches=self._history.baseline.batches,
             best=latest([self._history.best, self._holdings.best]),
-            ways=None if parts is None else parts.trainer.unfinished(self._history.done),
+            ways=unfinished_paths(self._holdings.parts, self._history.done),
         )
         reports = await self._gather("status", own_status)
         if not any(status.admitted for status in reports.values()):
@@ -441,9 +441,7 @@ class Pool(Membership):
         if before is None:
             loaded = await world.run(partial(_load_part, executor), LOAD)
         parts = executor.assemble(before=before, preloaded=loaded)
-        if before is not None and ways is None:
-            await before.trainer.discard_unfinished()
-        parts.trainer.take_over(None if before is None else before.trainer, step, ways)
+        await continue_step(before, parts, step, ways)
         self._holdings.parts = parts
         if state is not None:
             links = machine.links

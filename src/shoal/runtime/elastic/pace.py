@@ -16,6 +16,7 @@ from shoal.core.world import World
 from shoal.mixing._spares import window_of
 from shoal.runtime.elastic.tuning import Choice, Tuner
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
+from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.trainer import StepHook, Trainer
 
 RECENT = 9
@@ -71,10 +72,11 @@ class SpeedMonitor(StepHook):
 
     async def measure(self, trainer: Trainer, sizes: Sequence[int]) -> None:
         """Between steps, replace all earlier timings by that of `Trainer.probe`."""
-        seconds = await trainer.probe(sizes)
+        micros = [_probe_batch(trainer.pipeline, size) for size in sizes]
+        seconds = await trainer.probe(micros)
         self._recent.clear()
         self._probe_at = self._world.now() + PROBE_EVERY * max(seconds, self._change_s)
-        self._record(trainer.pipeline.amount(trainer.probe_samples(sizes[-1])), seconds)
+        self._record(trainer.pipeline.amount(micros[-1]), seconds)
 
     async def measure_alone(self, trainer: Trainer) -> None:
         """The first measurement, if no other member waits for it."""
@@ -194,3 +196,11 @@ class SpeedMonitor(StepHook):
         await self._world.sleep(seconds)
         self._alarmed = True
         self._world.renew()
+
+
+def _probe_batch(pipeline: Pipeline, size: int) -> Sequence[int]:
+    """The micro-batch by which `size` samples are timed."""
+    if pipeline.costs is None or pipeline.loaded is None:
+        return range(size)
+    count = len(pipeline.loaded.corpus.train)
+    return pipeline.micro_batches([k % count for k in range(size)])[-1]

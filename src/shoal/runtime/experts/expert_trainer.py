@@ -24,6 +24,7 @@ from shoal.runtime.experts.local_experts import Backup, ExpertMove, LocalExperts
 from shoal.runtime.experts.placement import Name
 from shoal.runtime.step.compute import precision
 from shoal.runtime.step.evaluate import OnBatch, announced, batches
+from shoal.runtime.step.hosted_state import HostedState
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.offloading import OffloadManager
 from shoal.runtime.step.pipeline import Pipeline
@@ -146,6 +147,24 @@ class ExpertStep:
             self.ready(key)
 
 
+class HostedExperts(HostedState):
+    def __init__(self, host: Host, local_experts: LocalExperts) -> None:
+        self._host = host
+        self._local_experts = local_experts
+
+    def updates_paused(self) -> AbstractAsyncContextManager[object]:
+        return self._host.updates_paused()
+
+    def backups(self) -> State:
+        return self._local_experts.kept()
+
+    def allocate(self, names: Collection[str]) -> None:
+        self._local_experts.hold(names)
+
+    def check_departure(self, peer: Peer, t: int) -> None:
+        raise PeerLost(peer, t, "it has left, and held experts")
+
+
 class ExpertTrainer(Trainer):
     """A `Trainer` for plans with experts. `components` are passed to it."""
 
@@ -161,6 +180,7 @@ class ExpertTrainer(Trainer):
         self.host = Host(world, local_experts.experts, rate=self._rate, clip=job.optimizer.clip, within=within)
         self._asking = Asking(world, self.host, plan.peers, grace_s=wanted.grace_s, expiry_s=wanted.expiry_s)
         self.local_experts = local_experts
+        self.hosted = HostedExperts(self.host, local_experts)
         self._copy_every = wanted.copy_every
         self._serving: list[Task[None]] = []
         self._backup: Task[None] | None = None
@@ -176,12 +196,6 @@ class ExpertTrainer(Trainer):
 
     def holders(self, peer: Peer) -> tuple[Peer, ...]:
         return self.plan.peers
-
-    def check_departure(self, peer: Peer, t: int) -> None:
-        raise PeerLost(peer, t, "it has left, and held experts")
-
-    def updates_paused(self) -> AbstractAsyncContextManager[object]:
-        return self.host.updates_paused()
 
     def serve(self) -> None:
         """Start answering other peers' requests."""
@@ -242,7 +256,7 @@ class ExpertTrainer(Trainer):
 
         snapshot = {}
         for name in sorted(experts.experts):
-            async with self.updates_paused():
+            async with self.host.updates_paused():
                 snapshot[name] = await self.world.run(partial(copy, name), Work("copy", lane="serve", slow=True))
         return snapshot
 
@@ -261,12 +275,6 @@ class ExpertTrainer(Trainer):
         if self.world.open:
             await self._all_done()
             await self._exchange(t, hosts=self.plan.peers, receivers=self.plan.peers)
-
-    def copies(self) -> State:
-        return self.local_experts.kept()
-
-    def hold(self, names: Collection[str]) -> None:
-        self.local_experts.hold(names)
 
     async def step(self, t: int) -> Tally:
         others = [peer for peer in self.plan.peers if peer != self.world.me]

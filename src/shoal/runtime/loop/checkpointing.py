@@ -115,7 +115,7 @@ class Saver:
             await self.flush()
             await self._mixing.settle()
         try:
-            async with self._trainer.updates_paused():
+            async with self._trainer.hosted.updates_paused():
                 own_report = await self._world.run(
                     lambda: self._write(step), Work("checkpoint", lane="to_host", slow=True)
                 )
@@ -181,7 +181,7 @@ class Saver:
                 with suppress(checkpoint.DamagedError):  # or on another peer's disk
                     shard = checkpoint.read_shard(stored, peer)
                     refuse_other_job(shard.meta.get("job", {}), trained_by(self._job), where=str(self._folder))
-                    self._trainer.hold(merge.names_of(shard.tensors))
+                    self._trainer.hosted.allocate(merge.names_of(shard.tensors))
                     snapshot.restore(self._model, self._trainer.blocks, shard.tensors, shard.scalars)
                     return step, shard.meta
         return None
@@ -204,7 +204,7 @@ class Saver:
             named = (*model.named_parameters(), *model.named_buffers())
             values = {f"{snapshot.MODEL}/{name}": tensor.detach() for name, tensor in named}
             tensors = {key: values.get(key, tensor) for key, tensor in tensors.items()}
-        for key, value in self._trainer.copies().items():
+        for key, value in self._trainer.hosted.backups().items():
             if isinstance(value, Tensor):
                 tensors[key] = value
             else:

@@ -176,7 +176,7 @@ class Fixed(Membership):
         members = await super().regroup()
         if members.peers != before:
             for peer in sorted({*before} - {*members.peers}):
-                self._first_parts.trainer.check_departure(peer, self._history.done)
+                self._first_parts.trainer.hosted.check_departure(peer, self._history.done)
             self._plan = remaining(self._plan, members)
         return members
 

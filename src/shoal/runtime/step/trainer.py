@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Hashable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Hashable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any, cast
@@ -12,7 +12,7 @@ from typing import Any, cast
 from torch import nn
 
 from shoal.core.plan import Plan
-from shoal.core.state import Block, Gate, transfer
+from shoal.core.state import Block, Gate
 from shoal.core.state.lookups import head_key
 from shoal.core.world import Key, Peer, Task, Work, World
 from shoal.data import Drawn, Leases, samples_at
@@ -24,6 +24,7 @@ from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
 from shoal.runtime.step.evaluate import OnBatch, batches, held_out_loss
+from shoal.runtime.step.hosted_state import HostedState
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.step import Computation, Ready, Step
@@ -112,6 +113,7 @@ class Trainer:
         self._computed_samples = 0.0
         self._computing_s = 0.0
         self.hooks: Sequence[StepHook] = ()
+        self.hosted = HostedState()
         self.shares = plan.shares
         """Each replica's samples in the next step. Hooks may replace it, equally at all workers."""
         self.speeds: Mapping[str, float] = {}
@@ -282,23 +284,15 @@ class Trainer:
         for hook in self.hooks:
             await hook.skipped(t)
 
-    def probe_samples(self, size: int) -> Sequence[int]:
-        """The micro-batch that `probe` computes for `size`."""
-        if self.pipeline.costs is None or self.pipeline.loaded is None:
-            return range(size)
-        count = len(self.pipeline.loaded.corpus.train)
-        return self.pipeline.micro_batches([k % count for k in range(size)])[-1]
+    async def probe(self, micros: list[Sequence[int]]) -> float:
+        """Compute these micro-batches and discard the gradients. Returns the seconds that the last took.
 
-    async def probe(self, sizes: Sequence[int]) -> float:
-        """Compute micro-batches of these sizes and discard the gradients. Returns the seconds that the last took.
-
-        A pipeline that `generates` takes one size.
+        A pipeline that `generates` takes only one.
         """
         loaded = self.pipeline.loaded
         buffers = [] if loaded is None else [(b, b.detach().clone()) for b in loaded.model.buffers()]
         if self.world.numeric:
             self._prepare_step(0)
-        micros = [self.probe_samples(size) for size in sizes]
         self._computed_samples = self.pipeline.amount(micros[-1])
         micros, batching_s = await self._batches_from_hooks(0, micros)
         step = Step(self.pipeline, 0, micros, lambda key: None, drops=self._drops, on_sent=self._on_sent)
@@ -338,17 +332,6 @@ class Trainer:
         """The peers that hold the parts of the model of `peer`, including itself."""
         return self.plan.route_of(peer).devices
 
-    def updates_paused(self) -> AbstractAsyncContextManager[object]:
-        """A context in which `blocks` do not change between steps."""
-        return nullcontext()
-
-    def copies(self) -> transfer.State:
-        """Backups of other peers' state, which are included in this worker's checkpoints."""
-        return {}
-
-    def hold(self, names: Collection[str]) -> None:
-        """Allocate the parameters `names` before a checkpoint that contains them is restored."""
-
     def tuned_state(self) -> dict[str, Any]:
         """The shares and what the hooks have learned, as JSON-serialisable data."""
         state: dict[str, Any] = {"shares": dict(self.shares)}
@@ -364,9 +347,6 @@ class Trainer:
 
     # ---------------------------------------------------------------------------------------------- the end of an epoch
 
-    def check_departure(self, peer: Peer, t: int) -> None:
-        """Raise `PeerLost` if `peer`, which leaves a run of fixed membership before step `t`, has state of its own."""
-
     async def complete(self, t: int) -> None:
         """After all workers have done the last of `t` steps, copy the state that only others have."""
 
@@ -381,16 +361,6 @@ class Trainer:
             finish = block.drop if scale is None else partial(_finish_update, block, scale)
             await self.world.run(finish, Work("recover", touched_bytes=block.update_bytes, lane="update"))
         return t if scale is None else t + 1
-
-    def unfinished(self, t: int) -> Any:
-        """What the next epoch's trainers need to continue step `t`, if `recover` has kept its work; otherwise None."""
-        return None
-
-    async def discard_unfinished(self) -> None:
-        """Discard the work that `recover` has kept."""
-
-    def take_over(self, before: Trainer | None, t: int, unfinished: Any) -> None:
-        """Take the place of `before` from step `t` on, of which some peer may have `unfinished` work."""
 
 
 def _finish_update(block: Block, scale: float) -> None:
