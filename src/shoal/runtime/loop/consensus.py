@@ -228,8 +228,9 @@ class MeanModel(MeanValues):
         super().__init__(world, model, blocks, parameters=dict(self.copy.named_parameters()), **settings)
 
     def adopt(self) -> None:
-        """Replace the trained model's parameters and buffers with their mean. Call it inside a computation."""
-        if self.average_parameters or self._known:
+        """Give the trained model the mean buffers, and the mean parameters if they are averaged. Call it inside a
+        computation."""
+        if self.average_parameters:
             for block in self._blocks:
                 values = torch.empty_like(block.x)
                 for name, piece in block.pieces(values):
