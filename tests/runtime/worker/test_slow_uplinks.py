@@ -13,6 +13,7 @@ from shoal.mixing._delta_messages import AGREED
 from shoal.mixing._deltas import StreamedDeltas
 from shoal.runtime.elastic.replicas import LEFT_OUT
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition, Strain
+from shoal.simulation.virtual.world import VirtualWorld
 from soak import some
 
 pytestmark = pytest.mark.system
@@ -260,6 +261,17 @@ def test_a_member_that_cannot_be_given_the_final_model_is_told_how_to_get_it(job
     assert session.outcomes[A].missing == (B,)
     assert session.fields(B, "note")[-1]["text"] == LEFT_OUT
     assert session.fields(B, "step")[-1]["step"] == STEPS
+
+
+def test_the_run_ends_at_the_deadline_if_no_handover_is_agreed(job, tmp_path, monkeypatch):
+    members = hosted(job.with_values({"run.wait_deadline": 30.0}), tmp_path, homes(2, (0.02, 5e3)))
+    requests = []
+    monkeypatch.setattr(VirtualWorld, "renew", lambda world: requests.append(world.now()))
+    session = members.run((A,), Arrive(B, (STEPS - 6) * ALONE_S))
+    assert 30.0 < session.ended_at[A] - requests[-1] < 32.0
+    assert session.outcomes[A].missing == (B,)
+    assert not session.outcomes[A].stopped
+    assert session.fields(B, "note")[-1]["text"] == LEFT_OUT
 
 
 def test_a_member_on_standby_gets_the_model_of_a_run_that_stops_early(job, tmp_path):

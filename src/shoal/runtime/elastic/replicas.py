@@ -244,10 +244,16 @@ class Replicas(Membership):
             case Phase.WAITING:
                 return await self._await_members()
             case Phase.HANDING_OVER:
-                self._world.renew()
-                return await self._await_change(lambda: False)  # the roster excludes members that do not answer
+                return await self._await_handover()
             case _:
                 return await self._await_change(self._run_options.should_stop)
+
+    async def _await_handover(self) -> bool:
+        """Ask for an epoch with the members on standby. If none is agreed in time, the run ends without them."""
+        world = self._world
+        deadline = world.now() + self._job.run.wait_deadline
+        world.renew()
+        return await self._await_change(lambda: world.now() > deadline)
 
     async def _await_change(self, stopped: Callable[[], bool]) -> bool:
         """Wait, without taking a step, until the world has other members. False if `stopped` is true before."""
