@@ -155,6 +155,7 @@ class Saver:
         if same_way and same_devices and names == merge.names_of(shard.tensors):
             snapshot.restore(self._model, self._blocks, shard.tensors, shard.scalars)
             return
+        # Federation keeps its global model in the mixing state.
         global_model = ("mixing", "mixing-number") if self._mixing.traits.has_global_model else ()
         tensors, scalars = merge.merged(stored, names, fields=(*merge.KEPT, *global_model))
         snapshot.restore(self._model, self._blocks, tensors, scalars)

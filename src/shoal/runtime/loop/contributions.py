@@ -44,7 +44,7 @@ def contribution_fields(rows: Mapping[Peer, Sequence[float]], me: Peer) -> dict[
 def workload_fields(plan: Plan, pipeline: Pipeline) -> dict[str, Any]:
     """The field ``workload`` of a progress report: the FLOPs of an average step and of an evaluation, whoever computes
     them. A task that generates has none, since a larger batch decodes faster per token by an unknown factor."""
-    if pipeline.generates:
+    if pipeline.generates:  # rollouts
         return {}
     works = [plan.work(segment) for segment in pipeline.route.segments]
     forward_flops = sum(work.forward_flops for work in works)

@@ -56,6 +56,7 @@ class Dropping:
     def _is_possible(self) -> bool:
         trainer = self._parts.trainer
         traits = self._parts.mixing.traits
+        # Flows, experts and local losses may update before the whole step is checked.
         has_one_gate = not (trainer.plan.flows or trainer.plan.experts or trainer.pipeline.job.model.local.wanted)
         is_synchronous = traits.replicas_equal and traits.gradients and not traits.lags
         if not (self._is_allowed and has_one_gate and traits.reforms and (is_synchronous or self._leaves_alone)):
@@ -79,7 +80,7 @@ class Dropping:
             return await self._run(t, work, self._can_give_up_step)
         except Dropped:
             self._restore(buffers)
-            if self._parts.mixing.traits.lags:
+            if self._parts.mixing.traits.lags:  # adaptive's late updates
                 await cast(Lagging, self._parts.mixing).decide(t - 1)
             raise
         except (asyncio.CancelledError, PeerError):  # the attempt may end before the next poll

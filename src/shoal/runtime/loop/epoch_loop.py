@@ -105,7 +105,7 @@ class Training:
         self._dropping = self._new_dropping()
 
     def _new_dropping(self) -> Dropping:
-        leaves_alone = self.world.open and not self._membership.reshards
+        leaves_alone = self.world.open and not self._membership.reshards  # the policy `Replicas`
         return Dropping(self.world, self.parts, self.run_options, leaves_alone=leaves_alone)
 
     @property
@@ -182,7 +182,7 @@ class Training:
 
     async def finish_updates(self) -> None:
         """Complete the parameters, before anything but a step reads them."""
-        if self.parts.mixing.traits.windows or self.parts.mixing.traits.gathers:
+        if self.parts.mixing.traits.windows or self.parts.mixing.traits.gathers:  # Caramel; ZeRO
             await self.parts.mixing.settle()
 
     async def pause(self, *, save: bool = False) -> None:
@@ -199,16 +199,16 @@ class Training:
         if stops_early(self.job, done, self.history.best):
             text = "stopping early: the held-out loss has not fallen for run.patience evaluations"
             self.tell(Report(kind="note", fields={"step": done, "text": text}))
-        if not stopped and self.world.open:
+        if not stopped and self.world.open:  # elastic members with experts copy those that they lack
             await self.parts.trainer.complete(done)
         await self.parts.mixing.leave()
         self._evaluator.mean_is_fresh = False
         if self.parts.mixing.traits.agreed and not self.history.has_final_model:
-            self.history.outdate_evaluation()  # the last deltas have only now been applied
+            self.history.outdate_evaluation()  # the last streamed deltas have only now been applied
         if stopped:
             self.tell(Report(kind="stopping", fields={"step": done}))
         elif self.parts.loaded is not None:
-            if self.parts.mixing.traits.agreed:
+            if self.parts.mixing.traits.agreed:  # streamed deltas
                 await self.world.run(self._adopt_agreed_weights, Work("mean", lane="update"))
             await self._evaluator.evaluate(done)
             await self._finish(done)
@@ -250,14 +250,14 @@ class Training:
 
     def _shards_differ_from_model(self) -> bool:
         """Whether the mean of the shards on this disk would not be the run's model."""
-        if self.parts.mixing.traits.agreed:
+        if self.parts.mixing.traits.agreed:  # streamed deltas
             return True
         return self._keeps_own_result and len(self.peers) > 1 and self._replicas_differ()
 
     def _replicas_differ(self) -> bool:
         """Whether the members' parameters or buffers may differ, although their mean is the run's model."""
         traits = self.parts.mixing.traits
-        if self.parts.loaded is None or traits.has_global_model or not traits.agrees:
+        if self.parts.loaded is None or traits.has_global_model or not traits.agrees:  # federation; no mixing
             return False
         return not traits.replicas_equal or bool(transfer.buffers(self.parts.loaded.model))
 
@@ -315,7 +315,7 @@ class Training:
         if done % run.log_every == 0 or done == run.steps:
             self._reporter.report(done, self.parts)
         is_left_to_end = done == run.steps and (run.keep_best or self.parts.mixing.traits.agreed)
-        if self.parts.loaded is not None and not is_left_to_end:  # only `end` has the final model
+        if self.parts.loaded is not None and not is_left_to_end:  # with streamed deltas, only `end` has the final model
             await self._evaluate_and_save(done)
         self.history.record_reports(done)
 

@@ -66,11 +66,11 @@ class Evaluator:
     async def evaluate(self, done: int) -> None:
         """Held-out loss of the mean model and the workers' distance from it; once per step at most."""
         loaded = self.parts.loaded
-        private = self._job.data.private
+        private = self._job.data.private  # federation: each member has its own held-out data
         peers = self._world.peers
         if self._history.is_evaluated(done) or loaded is None or not (private or len(loaded.corpus.held_out)):
             return
-        agrees = self.parts.mixing.traits.agrees
+        agrees = self.parts.mixing.traits.agrees  # false only for the mixing "none"
         self._show_activity(Activity("evaluating", done))
         with interlude(self._world, "evaluation"):
             mean = await self.refreshed_mean(done)
@@ -139,7 +139,7 @@ class Evaluator:
         def on_batch(number: int, total: int) -> None:
             self._show_activity(Activity("evaluating", done, number, total))
 
-        if done or own or not self._world.open:
+        if done or own or not self._world.open:  # only an elastic run has joiners
             return await _evaluate(trainer, done, mean, range(count), on_batch, own=own)
         first = self._epoch.baseline_from
         earlier = self._history.baseline if first else Evaluated()
@@ -158,7 +158,7 @@ class Evaluator:
         """The mean of the workers' models after `done` steps. All workers call it."""
         assert self.parts.loaded is not None
         traits = self.parts.mixing.traits
-        if traits.windows or traits.lags or traits.gathers:
+        if traits.windows or traits.lags or traits.gathers:  # Caramel; adaptive's late updates; ZeRO
             await self.parts.mixing.settle()
         if self.mean is None:
             offload = self.parts.offload
@@ -182,7 +182,7 @@ class Evaluator:
 
     def _known_model(self) -> Callable[[Block], Tensor] | None:
         """Gives a copy of a bucket's values in the run's model, if every worker has them."""
-        if key := self.parts.mixing.traits.agreed:
+        if key := self.parts.mixing.traits.agreed:  # streamed deltas
             return lambda block: block.mixing_state.get(key, block.x).detach().to(block.x.dtype, copy=True)
         return self._global_model
 

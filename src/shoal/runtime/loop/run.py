@@ -295,7 +295,8 @@ class Run:
             await self._exchange_results(training)
         await training.release()
         await self._membership.leave(training.parts, over=True)
-        if (logs := self._run_options.logs) is not None and not self._job.data.private:  # they have every loss
+        if (logs := self._run_options.logs) is not None and not self._job.data.private:  # private losses stay local
+            # A pool's spares get the logs too, but members on standby do not.
             await send_logs(self._world if self._membership.reshards else training.world, logs)
             await receive_logs(self._world, logs, training.peers, self._tell_waiting)
         return Signal.COMPLETED

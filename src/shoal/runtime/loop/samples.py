@@ -92,7 +92,7 @@ class Sampler:
     def _second(self) -> Peer:
         """The member that generates with the base model: another one if it is more than half as fast as the leader."""
         leader = self._leader
-        if self.job.data.private or not self.parts.trainer.holds_whole_model:
+        if self.job.data.private or not self.parts.trainer.holds_whole_model:  # federation; pipelines and experts
             return leader
         shares = {route.devices[0]: route.share for route in self.plan.routes}
         leaders_share = shares.pop(leader, 0)

@@ -184,7 +184,7 @@ def batches(pipeline: Pipeline, *, own: bool, part: range | None = None) -> list
             samples = [samples[k] for k in places]
         return [*pipeline.micro_batches(samples, train=False)]
     numbers = part if own else part[routes.index(pipeline.route) :: len(routes)]
-    if pipeline.world.open and not own and any(route.share for route in routes):
+    if pipeline.world.open and not own and any(route.share for route in routes):  # elastic shares follow speeds
         places = _assigned(len(part), [route.share for route in routes], routes.index(pipeline.route))
         numbers = [part[k] for k in places]
     assigned: list[Sequence[int]] = [range(k * micro, min((k + 1) * micro, len(held_out))) for k in numbers]

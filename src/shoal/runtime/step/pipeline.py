@@ -146,8 +146,9 @@ class Pipeline:
         loaded = self.loaded
         train = None if loaded is None else dynamically_packed(loaded.corpus.train)
         pads = any(segment.ops and segment.span is None for route in plan.routes for segment in route.segments)
-        if loaded is None or train is None or pads or self.generates:
+        if loaded is None or train is None or pads or self.generates:  # rollouts make their own batches
             return None
+        # An elastic member may be left with the whole batch.
         largest_share = self.job.batch.size if self.world.open else max(plan.shares.values())
         device = self.world.device
         is_free = len({*self.devices}) == 1 and self.job.batch.drop_after is None  # stages must agree on their rows

@@ -109,7 +109,7 @@ class Executor:
         self._check_peers()
         if before is None:
             local = preloaded or self.load()
-            if local.loaded is not None and job.data.private:
+            if local.loaded is not None and job.data.private:  # federation
                 corpus = own_corpus(job, local.loaded.corpus, clients or plan.peers, world.me)
                 local = local._replace(loaded=replace(local.loaded, corpus=corpus))
             corpus_digest = "" if local.loaded is None else local.loaded.corpus.digest()
@@ -125,7 +125,7 @@ class Executor:
             max_bad_steps=job.run.max_bad_steps,
             deadline_s=job.run.wait_deadline,
             route=plan.peers if plan.pooled else route.partners_of(world.me),
-            copies=plan.pooled,
+            copies=plan.pooled,  # flows, or replicas that share devices
             scaling=job.run.precision == "float16",
         )
         transfers = self.transfer_world(world, job, plan)
@@ -263,6 +263,7 @@ def hello(plan: Plan, parts: Parts, checkpoints: list[int]) -> Hello:
     return Hello(
         plan=plan.digest(),
         corpus=parts.corpus,
+        # Elastic members may differ in their version of torch.
         engine=engine(any_torch=parts.trainer.world.open and not plan.runs_operator_graph),
         checkpoints=tuple(checkpoints),
         model=tuple(parts.described),
@@ -292,7 +293,7 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate,
             samples=1 if loaded is None else len(loaded.corpus.train),
             steps=job.run.steps,
             batch=plan.route_of(world.me).share,
-            machines=plan.island if world.open else {},
+            machines=plan.island if world.open else {},  # streamed deltas send one per machine
             loaded=loaded,
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))

@@ -107,7 +107,7 @@ class Trainer:
         self._blocks = {block.key: block for block in blocks}
         self._gate = gate
         self._tied_block = next((b for b in blocks if b.spec.head and mixing_of(mixing, b).traits.early_head), None)
-        """The bucket whose dense gradient is summed early."""
+        """The bucket whose dense gradient the adaptive mixing sums early."""
         self._rate = rate
         self._updates: dict[Any, Task[None]] = {}
         self._computed_samples = 0.0
@@ -159,7 +159,7 @@ class Trainer:
 
         micros = self._micro_batches(t)
         count = sum(map(self.pipeline.amount, micros))
-        with self.world.undisturbed() if self.mixing.traits.alone else nullcontext():
+        with self.world.undisturbed() if self.mixing.traits.alone else nullcontext():  # decoupled DiLoCo
             with ExitStack() as contexts:
                 for hook in self.hooks:
                     contexts.enter_context(hook.computing(count))
@@ -190,11 +190,12 @@ class Trainer:
 
     def _prepare_step(self, t: int) -> None:
         """Prepare the stages for a step, and set the learning rates of step `t`."""
-        is_weighted = self.world.open and self.mixing.traits.weighs  # fixed-membership runs keep their results
+        # Streamed deltas and decoupled DiLoCo weight their mean. Fixed-membership runs keep their earlier results.
+        is_weighted = self.world.open and self.mixing.traits.weighs
 
         @cache
         def lr_multiplier(traits: Traits) -> float:
-            if traits.corrects_lr:
+            if traits.corrects_lr:  # streamed deltas
                 is_adaptive = self.pipeline.job.optimizer.name in ADAPTIVE_OPTIMIZERS
                 return lr_factor(self.shares[self.pipeline.route.name], sum(self.shares.values())) if is_adaptive else 1
             return 1.0 if is_weighted else step_length(traits, self.shares, self.pipeline.route.name, self.plan.island)
@@ -229,6 +230,7 @@ class Trainer:
         job = self.pipeline.job
         if share and self.divides_by_cost:
             return self._part_by_cost(t, name)
+        # Under federation each worker has its own data.
         spans = [(t * share, (t + 1) * share)] if job.data.private else self.drawn.spans(t, name)
         return samples_at(loaded.corpus.train, job.run.seed, spans)
 
@@ -237,7 +239,7 @@ class Trainer:
         """Whether a step is divided by the samples' costs. That needs a step that counts for all replicas or none."""
         plan = self.plan
         traits = self.mixing.traits
-        if self.pipeline.costs is None or self.pipeline.job.data.private or plan.pooled:
+        if self.pipeline.costs is None or self.pipeline.job.data.private or plan.pooled:  # federation; e.g. flows
             return False
         return traits.replicas_equal and traits.gradients and len(plan.routes) > 1
 
@@ -302,7 +304,7 @@ class Trainer:
         for buffer, before in buffers:
             fill(buffer, before)
         self._computing_s = step.clock[-1] - step.clock[-2]
-        if self.pipeline.generates:
+        if self.pipeline.generates:  # rollouts
             self.pipeline.trained.take()
             self._computing_s = batching_s + step.clock[-1] - step.clock[0]
         return self._computing_s
@@ -384,9 +386,9 @@ def step_length(traits: Traits, shares: Mapping[str, int], me: str, island: Mapp
     """
     if traits.replicas_equal or traits.gradients or traits.owns_optimizer or not traits.agrees:
         return 1.0  # one common step, gradients that are already weighted, or independent models
-    if traits.has_global_model:
+    if traits.has_global_model:  # federation
         return 1.0  # updates are weighted by the sizes of the training sets
-    island_of = island if traits.islands and island is not None else {}
+    island_of = island if traits.islands and island is not None else {}  # hierarchical mixing
     samples = Counter[str | int]()
     for worker, share in shares.items():
         samples[island_of.get(worker, worker)] += share
