@@ -217,7 +217,7 @@ class Plan:
         codecs: link (``"from>to"``) → codec of its activations and gradients; other links are uncompressed.
         graph_digest: digest of the graph whose operators `Segment.ops` names; empty if none are named.
         tokens_per_sample: the positions that are computed for an average sample; 1 if samples are not sequences.
-        flows: each micro-batch is routed on its own through a pool of peers per stage, made of the devices that any
+        flows: each micro-batch is routed on its own through stage replicas, which are the devices that any
             route has for that stage. All routes then have the same cuts, and a device may be in several.
         experts: the placement of experts; None: every device holds all that it trains.
         splits: tensor-parallel region → the units in each of its parts. The graph was rewritten with these before it
@@ -288,7 +288,7 @@ class Plan:
         return bool(self.flows or self.shared)
 
     def seed_key(self, device: str) -> str:
-        """Names the random numbers of the micro-batches on `device`. Pooled routes number theirs together."""
+        """Names the random numbers of the micro-batches on `device`. Stage replicas number theirs together."""
         return "flows" if self.pooled else self.route_of(device).name
 
     @cached_property

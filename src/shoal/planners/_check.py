@@ -46,7 +46,7 @@ def check(graph: OpGraph, cluster: Cluster, draft: Draft, *, batch: int, memory:
     if draft.flows:
         _check_pools(draft)
     if graph.ends and (draft.flows or draft.shared):
-        problem, hint = "local losses do not work with pools of devices", "remove it, or choose another planner"
+        problem, hint = "local losses do not work with stage replicas", "remove it, or choose another planner"
         raise UserError(problem, key="model.local", hint=hint)
     for n, (_, stages) in enumerate(draft.routes):
         _check_layers(graph, stages, n)

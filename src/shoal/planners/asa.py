@@ -3,7 +3,7 @@
 It suits models whose parameters and compute are in different layers, such as VGG-16. Layers with much compute and few
 parameters are replicated widely; layers with many parameters stay in one place, unless moving the activations there
 takes longer. Dynamic programming over the layers minimises the total time. By the cost model, the result is never
-slower than one placement for all layers. Every stage has a pool of devices, which works as described for ``zorse``.
+slower than one placement for all layers. Its stage replicas work as described for ``zorse``.
 
 Under ``shoal host`` the strategy changes during the run. Members time their computation, and if their speeds depart
 from the plan's, the layers are placed again, provided that the remaining steps repay moving them.

@@ -1,9 +1,10 @@
-"""GWTF: a pool of devices for every stage, with each micro-batch routed individually through the pools.
+"""GWTF: several replicas of every stage, with each micro-batch routed individually through the stage replicas.
 
 Data nodes hold the first and last layers. The layers between are cut into stages of equal work, and devices are
-assigned so that the slowest pool is as fast as possible.
+assigned so that the slowest stage is as fast as possible.
 
-Source: GWTF (arXiv 2509.21221) for data nodes, pools and flows. The search for the number of stages is Shoal's own.
+Source: GWTF (arXiv 2509.21221) for data nodes, stage replicas and flows. The search for the number of stages is
+Shoal's own.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.utils import registry
 
 LEAST = 2
-"""The minimum pool size if there are enough devices: a single device could not be replaced after a failure."""
+"""The fewest replicas of a stage if there are enough devices: a single device could not be replaced after a failure."""
 MOST = 12
 """The maximum number of intermediate stages to try."""
 

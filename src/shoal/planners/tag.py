@@ -2,8 +2,8 @@
 
 For each group, heaviest first, the search chooses a subset of up to four machines (neighbours are merged if there are
 more), and whether to replicate the group on their devices or pipeline it across them. Undecided groups follow a decided
-neighbour. A graph network that was trained on other models and clusters suggests which choices to try first. Every
-stage has a pool of devices, which works as described for ``zorse``.
+neighbour. A graph network that was trained on other models and clusters suggests which choices to try first. The
+stage replicas work as described for ``zorse``.
 
 A linear map's weight gradient is the product of its inputs and its output gradients. For a wide map and few rows, as in
 a classifier's last layers, these factors are much smaller than the gradient. They are sent instead where that is

@@ -3,9 +3,9 @@
 The cluster is split into 1, 2, 3, … groups by minimum bandwidth cuts. The groups take layers round-robin, in proportion
 to their speed or memory. Gradients are synchronised only within a group; only activations cross between groups.
 
-Each group is a pool of any size, whose devices take samples in proportion to their speed. From stage to stage a sample
-stays on its device if it can, else on its host or island. The devices of a pool hold the same weights, so the
-synchronisation algorithm must sum gradients, as ``all-reduce`` and ``zero`` do. If a device has several stages, the
+A group may have any size. Its devices are stage replicas, which take samples in proportion to their speed. From stage
+to stage a sample stays on its device if it can, else on its host or island. Stage replicas hold the same weights, so
+the synchronisation algorithm must sum gradients, as ``all-reduce`` and ``zero`` do. If a device has several stages, the
 schedule is ``ministages``, or the job's own if that does not fit into memory.
 
 Source: Zorse (arXiv 2507.10392).
