@@ -46,7 +46,7 @@ $(BIN)/uv: constraints.txt | $(BIN)/python
 $(READY): pyproject.toml constraints.txt | $(firstword $(INSTALL))
 	@echo "Installing Shoal into $(VENV) (a few minutes the first time)"
 	@$(INSTALL) --constraint constraints.txt \
-		--editable '.[dev,hf,lightning,tensorboard,open,parquet,excel,exact,privacy,zstd,serve]'
+		--editable '.[dev,hf,lightning,tensorboard,open,parquet,datasets,excel,exact,privacy,zstd,serve]'
 	@$(BIN)/python -c 'import torch._dynamo'
 	@touch $@
 

@@ -69,7 +69,7 @@ class Handler(BaseHTTPRequestHandler):
         for name, value in {"Content-Length": str(len(content)), **(headers or {})}.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(content if self.command == "GET" else b"")
+        self.wfile.write(b"" if self.command == "HEAD" else content)
 
     def log_message(self, format: str, *args: Any) -> None:
         pass

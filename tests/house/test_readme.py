@@ -56,6 +56,13 @@ ELSEWHERE = {
         "cli/test_finetune_command.py::test_the_command_trains_resumes_and_its_job_file_gives_the_same_run"
     ),
     'shoal chat runs/bookings "A table for two on Friday at 8 pm"': ADAPTER,
+    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct openai/gsm8k:main:train:1000"
+    " --validation openai/gsm8k:main:test": (
+        "cli/test_hub_datasets.py::test_a_run_keeps_its_commit_from_training_to_the_model_card"
+    ),
+    "shoal export runs/bookings --push USER/bookings": (
+        "cli/test_pushing.py::test_a_push_creates_a_private_repository_without_paths_or_data"
+    ),
     "shoal evaluate runs/bookings": USED,
     "shoal serve runs/bookings": USED,
     "shoal train examples/finetune/job.toml": FINETUNE,

@@ -171,7 +171,7 @@ def test_the_cache_serves_without_the_hub(server: Server, monkeypatch: pytest.Mo
 def test_progress_reaches_a_pipe(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(hub, "REPORT_S", 0.02)
     monkeypatch.setattr(library.utils, "are_progress_bars_disabled", lambda: False)
-    transfer = hub._Transfer("downloading")
+    transfer = hub.Transfer("downloading")
 
     def download() -> None:
         with transfer.bar()(total=9e6, disable=None) as bar, transfer.bar()(total=9e6, disable=None) as second:
@@ -196,9 +196,9 @@ def test_waiting_for_another_process_counts_as_progress_while_it_writes(
             time.sleep(0.05)
         return "done"
 
-    assert hub._Transfer("downloading", tmp_path).run(lambda: wait_for_the_lock(True), 0.75) == "done"
+    assert hub.Transfer("downloading", tmp_path).run(lambda: wait_for_the_lock(True), 0.75) == "done"
     with pytest.raises(TimeoutError):
-        hub._Transfer("downloading", tmp_path).run(lambda: wait_for_the_lock(False), 0.2)
+        hub.Transfer("downloading", tmp_path).run(lambda: wait_for_the_lock(False), 0.2)
 
 
 def test_building_gpt_neo_asks_for_no_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -223,7 +223,7 @@ def test_an_interrupt_deletes_only_its_own_partial_download(
             raise KeyboardInterrupt
 
     monkeypatch.setattr(hub, "REPORT_S", 0.02)
-    monkeypatch.setattr(hub._Transfer, "_note_other_downloads", interrupt)
+    monkeypatch.setattr(hub.Transfer, "_note_other_downloads", interrupt)
     with pytest.raises(KeyboardInterrupt):
         hub.snapshot("owner/stalls", None, "weights", key="key")
     assert [*blobs.glob("*.incomplete")] == [foreign]

@@ -26,6 +26,7 @@ Examples:
   shoal data job.toml
   shoal data job.toml --held-out --count 10
   shoal data HuggingFaceTB/SmolLM2-135M-Instruct questions.jsonl
+  shoal data HuggingFaceTB/SmolLM2-135M-Instruct openai/gsm8k:main:100
 """
 
 

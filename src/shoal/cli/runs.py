@@ -31,6 +31,7 @@ Examples:
   shoal export runs/job/1 --layout huggingface      for from_pretrained
   shoal export runs/job/1 --merge                   the base model with the adapter merged in
   shoal export runs/job/1 --gguf                    the same, also for llama.cpp and Ollama
+  shoal export runs/job/1 --push anna/bookings      also to a private repository on the Hugging Face Hub
 """
 COMPARE_EXAMPLES = """\
 \b
@@ -146,7 +147,14 @@ def export(
             autocompletion=lambda: ["float32", "bfloat16", "float16"],
         ),
     ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Overwrite existing files, also in the repository.")] = False,
+    push: Annotated[
+        str | None,
+        typer.Option("--push", metavar="USER/NAME", help="Upload it to this repository on the Hugging Face Hub too."),
+    ] = None,
+    public: Annotated[
+        bool, typer.Option("--public", help="With --push: create or accept a public repository (default: private).")
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
     """Export a run's trained model, averaged over its workers and assembled from all pipeline stages.
@@ -161,7 +169,17 @@ def export(
 
     with waiting("writing the model", silent=as_json):
         result = export_run(
-            run, out=out, step=step, peer=peer, layout=layout, merge=merge, gguf=gguf, dtype=dtype, force=force
+            run,
+            out=out,
+            step=step,
+            peer=peer,
+            layout=layout,
+            merge=merge,
+            gguf=gguf,
+            dtype=dtype,
+            force=force,
+            push=push,
+            public=public,
         )
     typer.echo(json.dumps(_export_json(result)) if as_json else "\n".join(_export_lines(result)))
 
@@ -169,6 +187,8 @@ def export(
 def _export_json(result: ExportResult) -> dict[str, Any]:
     fields = {"path": str(result.path), "step": result.step, "peers": result.peers, "parameters": result.parameters}
     optional = {"gguf": result.gguf, "modelfile": result.modelfile}
+    if result.url is not None:
+        fields |= {"url": result.url, "private": result.is_private}
     return fields | {name: str(value) for name, value in optional.items() if value is not None}
 
 
@@ -183,6 +203,8 @@ def _export_lines(result: ExportResult) -> Iterator[str]:
     if result.gguf is not None:
         yield f"  {command_line(['llama-cli', '-m', str(result.gguf)])}"
         yield f"  {command_line(['ollama', 'create', 'NAME', '-f', str(result.modelfile)])}"
+    if result.url is not None:
+        yield f"pushed it to {result.url}, which is {'private' if result.is_private else 'public'}"
 
 
 def compare(

@@ -100,7 +100,7 @@ def _features(dataset: Any) -> Mapping[str, Any]:
     return features if isinstance(features, Mapping) else {}
 
 
-def class_field(names: Iterable[str], classes: ClassNames, given: Sequence[str] | None = None) -> str | None:
+def class_field(names: Iterable[str], classes: ClassNames, given: Sequence[str] = ()) -> str | None:
     """Which of the fields `names` holds the class of an image; None if that is not clear.
 
     Args:
@@ -131,7 +131,7 @@ def convert(
     key: str,
     classes: ClassNames,
     images: Sequence[str] = (),
-    given_fields: Sequence[str] | None = None,
+    given_fields: Sequence[str] = (),
     read: Callable[[str], bytes] = read_file,
 ) -> Converted:
     """Write `records` into the empty `folder`. Fields that cannot be stored are left out, with a `Notice`.
@@ -155,14 +155,14 @@ def convert(
     label = class_field(names, classes, given_fields) if images else None
     if label is not None and any(isinstance(record.get(label), list | Mapping) for record in first):
         label = None
-    has_text = _has_text(first, ignored=[*images, label])
+    has_text = _has_text(first, ignored=[*images, *classes, label])
     if images and label is None and not has_text:
         listed = ", ".join(json.dumps(name, ensure_ascii=False)[:40] for name in names[:20])
         hint = 'call it "label", or for a dataset on the Hub set data.fields to the image and its class'
         raise UserError(f"it has {listed}, and it is not clear which is the class of an image", key=key, hint=hint)
     image_writer = None
     if label is not None:
-        image = next((name for name in given_fields or () if name in images), images[0])
+        image = next((name for name in given_fields if name in images), images[0])
         image_writer = _ImageWriter(folder / _IMAGES, image=image, label=label, names=classes.get(label), read=read)
     encoder = _Encoder(images, are_stored=image_writer is not None)
     has_records = has_text or image_writer is None

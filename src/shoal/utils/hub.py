@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, wait
 from contextlib import suppress
 from dataclasses import dataclass
@@ -112,7 +112,7 @@ def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
     Raises:
         UserError: the repository is gated, unknown, unreachable or lacks the files.
     """
-    where = (name, revision, _library().constants.HF_HUB_CACHE)
+    where = (name, revision, library().constants.HF_HUB_CACHE)
     asked = _Repository(name, _resolved.get(where, revision), key)
     cached = asked.cached(want)
     # Other vocabularies may be only a part of a tokenizer, whose download was interrupted.
@@ -120,10 +120,10 @@ def snapshot(name: str, revision: str | None, want: Want, *, key: str) -> Path:
     if cached is None or not (suffices or _COMMIT.fullmatch(asked.revision or "")):
         try:
             cached = asked.download(want, patient=cached is None)
-        except (OSError, ValueError, _library().errors.HTTPError) as error:
+        except (OSError, ValueError, library().errors.HTTPError) as error:
             if cached is None:
                 raise asked.explain(error) from error
-            if not _library().constants.HF_HUB_OFFLINE:
+            if not library().constants.HF_HUB_OFFLINE:
                 warnings.warn(
                     f"cannot check the Hub for changes to {name}: using the cached copy", Notice, stacklevel=2
                 )
@@ -156,7 +156,7 @@ class Unavailable(Exception):
 def cached_file(name: str, commit: str, file: str) -> Path | None:
     """Where the Hugging Face cache has this file of a repository. Does not use the network."""
     try:
-        found = _library().try_to_load_from_cache(name, file, revision=commit)
+        found = library().try_to_load_from_cache(name, file, revision=commit)
     except (UserError, ValueError):
         return None
     return Path(found) if isinstance(found, str) else None
@@ -169,7 +169,7 @@ def read_range(name: str, commit: str, file: str, start: int, stop: int, chunk: 
         Unavailable: the Hub refuses, is silent for `ANSWER_S`, or offline mode is on.
     """
     try:
-        hub = _library()
+        hub = library()
     except UserError as error:
         raise Unavailable("huggingface_hub is not installed") from error
     if hub.constants.HF_HUB_OFFLINE:
@@ -198,16 +198,16 @@ class _Repository:
     key: str
 
     def cached(self, want: Want) -> Path | None:
-        paths = (_library().try_to_load_from_cache(self.name, file, revision=self.revision) for file in _markers(want))
+        paths = (library().try_to_load_from_cache(self.name, file, revision=self.revision) for file in _markers(want))
         if (found := next((path for path in paths if isinstance(path, str)), None)) is None:
             return None
         return Path(found).parent if want != "weights" or has_weights(Path(found).parent) else None
 
     def download(self, want: Want, *, patient: bool) -> Path:
         """If `patient`, wait for the end of a rate limit."""
-        hub = _library()
+        hub = library()
         ask = partial(hub.model_info, self.name, revision=self.revision, timeout=ANSWER_S)
-        info = _Transfer(f"asking the Hub for {self.name}").run(ask, ANSWER_S, retries=patient)
+        info = Transfer(f"asking the Hub for {self.name}").run(ask, ANSWER_S, retries=patient)
         there = {file.rfilename for file in info.siblings or ()}
         if (marker := next((file for file in _markers(want) if file in there), None)) is None:
             raise self._lacks("tokenizer" if want == "tokenizer" else _markers(want)[0], there)
@@ -227,11 +227,11 @@ class _Repository:
     def _get(self, files: Sequence[str], revision: str | None) -> Path:
         """Download `files`; returns the last."""
         path = ""
-        blobs = Path(_library().constants.HF_HUB_CACHE, f"models--{self.name.replace('/', '--')}", "blobs")
+        blobs = Path(library().constants.HF_HUB_CACHE, f"models--{self.name.replace('/', '--')}", "blobs")
         for number, file in enumerate(files, start=1):
             position = f" ({number} of {len(files)})" if len(files) > 1 else ""
-            transfer = _Transfer(f"downloading {self.name}: {file}{position}", blobs)
-            get = partial(_library().hf_hub_download, self.name, file, revision=revision, tqdm_class=transfer.bar())
+            transfer = Transfer(f"downloading {self.name}: {file}{position}", blobs)
+            get = partial(library().hf_hub_download, self.name, file, revision=revision, tqdm_class=transfer.bar())
             path = transfer.run(get, STALL_S)
         return Path(path)
 
@@ -244,23 +244,17 @@ class _Repository:
         return kind(f"this repository has no {what}", key=self.key, value=self.name, hint=hint)
 
     def explain(self, error: BaseException) -> UserError:
-        hub, causes = _library(), _causes(error)
-        said = f"{type(error).__name__}: {error}".partition("\n")[0][:160]
-        if any(isinstance(cause, hub.errors.RevisionNotFoundError) for cause in causes):
+        hub = library()
+        said = summary(error)
+        if is_caused_by(error, hub.errors.RevisionNotFoundError):
             problem, hint = f"{self.name} has no such revision", "write a branch, tag or commit of it, or leave it out"
             return UserError(problem, key="model.revision", value=self.revision, hint=hint)
-        if any(isinstance(cause, hub.errors.GatedRepoError) for cause in causes):
+        if is_caused_by(error, hub.errors.GatedRepoError):
             problem = "this model is gated"
             hint = f"request access at {hub.constants.ENDPOINT}/{self.name}, then {TOKEN_HINT}"
-        elif isinstance(error, _RateLimited) or _status(error) == HTTPStatus.TOO_MANY_REQUESTS:
-            problem = "the Hugging Face Hub limits this machine's requests"
-            hint = f"try again in a few minutes; for a higher limit {TOKEN_HINT}"
-        elif _status(error) == HTTPStatus.FORBIDDEN:
-            messages = filter(None, (getattr(cause, "server_message", None) for cause in causes))
-            message = " ".join(next(messages, "403 Forbidden").split())[:300]
-            problem = f"the Hugging Face Hub refuses access ({printable(message)})"
-            hint = f"check the name, and your token's permissions at {hub.constants.ENDPOINT}/settings/tokens"
-        elif _status(error) is not None or isinstance(error, hub.errors.HFValidationError):
+        elif (denied := denial(error)) is not None:
+            problem, hint = denied
+        elif refusal_status(error) is not None or isinstance(error, hub.errors.HFValidationError):
             problem = "no such folder here, and no such repository on the Hugging Face Hub"
             hint = f"check the spelling; for a private one {TOKEN_HINT}"
         elif hub.constants.HF_HUB_OFFLINE:
@@ -279,14 +273,18 @@ class _RateLimited(TimeoutError):
     """A rate limit has outlasted `RATE_LIMIT_S`."""
 
 
-class _Transfer:
+class Transfer:
     """A request that is abandoned when it makes no progress, whatever the library's own timeouts are.
 
     Args:
         blobs: the folder of the download. The library waits silently while another process downloads the same file.
+        is_silent: the caller shows the progress.
     """
 
-    def __init__(self, label: str, blobs: Path | None = None) -> None:
+    def __init__(self, label: str, blobs: Path | None = None, *, is_silent: bool = False) -> None:
+        self._is_silent = is_silent
+        self._response: Any = None
+        self._received = 0
         self._label = label
         self._blobs = blobs
         self._done = 0.0
@@ -302,7 +300,7 @@ class _Transfer:
         """The library's progress bar, which also reports to this."""
         transfer = self
 
-        class Bar(_library().utils.tqdm):
+        class Bar(library().utils.tqdm):
             def __init__(self, *args: Any, **kwargs: Any) -> None:
                 if transfer._counted is None:
                     transfer._counted = self
@@ -319,6 +317,20 @@ class _Transfer:
                 return super().update(n)
 
         return Bar
+
+    def watched(self, items: Iterable[T]) -> Iterator[T]:
+        """`items`, each of which counts as progress. They end with an error once the request is abandoned."""
+        for item in items:
+            if self._abandoned.is_set():
+                raise CancelledError
+            self._active = time.monotonic()
+            yield item
+
+    def _note_received_bytes(self) -> None:
+        """Those of the latest response, for a download without a bar."""
+        if self._response is not None and (received := self._response.num_bytes_downloaded) != self._received:
+            self._received = received
+            self._active = time.monotonic()
 
     def _note_other_downloads(self) -> None:
         with suppress(OSError):
@@ -340,11 +352,11 @@ class _Transfer:
                 try:
                     result.set_result(request())
                 except BaseException as error:
-                    is_limited = _status(error) == HTTPStatus.TOO_MANY_REQUESTS
+                    is_limited = refusal_status(error) == HTTPStatus.TOO_MANY_REQUESTS
                     if not (retries and is_limited) or self._abandoned.wait(RETRY_S):
                         result.set_exception(error)
 
-        hooks = _library().get_session().event_hooks["response"]
+        hooks = library().get_session().event_hooks["response"]
         hooks.append(self._note_response)
         try:
             threading.Thread(target=work, daemon=True, name="hub").start()
@@ -360,6 +372,8 @@ class _Transfer:
         return result.result()
 
     def _note_response(self, response: Any) -> None:
+        if response.is_success:
+            self._response = response
         if response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
             self._limited_since = self._limited_since or time.monotonic()
         elif self._limited_since is not None:
@@ -377,9 +391,12 @@ class _Transfer:
                 )
             return
         self._note_other_downloads()
+        self._note_received_bytes()
         if time.monotonic() - self._active >= deadline_s:
             raise TimeoutError(f"no answer for {deadline_s:g} s")
-        if not (self._total and sys.stderr.isatty()) and not _library().utils.are_progress_bars_disabled():
+        if self._is_silent:
+            return
+        if not (self._total and sys.stderr.isatty()) and not library().utils.are_progress_bars_disabled():
             amount = f", {self._done / 1e6:,.0f} of {self._total / 1e6:,.0f} MB" if self._total else ""
             sys.stderr.write(f"{self._label}{amount}\n")
             sys.stderr.flush()
@@ -403,14 +420,37 @@ def _causes(error: BaseException | None) -> list[BaseException]:
     return [] if error is None else [error, *_causes(error.__cause__)]
 
 
-def _status(error: BaseException) -> int | None:
+def is_caused_by(error: BaseException, *kinds: type[BaseException]) -> bool:
+    return any(isinstance(cause, kinds) for cause in _causes(error))
+
+
+def summary(error: BaseException) -> str:
+    """The kind of `error` and the beginning of its message."""
+    return printable(f"{type(error).__name__}: {error}".partition("\n")[0][:160])
+
+
+def denial(error: BaseException) -> tuple[str, str] | None:
+    """The problem and a hint, if the Hub has refused because of a rate limit or the token's permissions."""
+    if isinstance(error, _RateLimited) or refusal_status(error) == HTTPStatus.TOO_MANY_REQUESTS:
+        hint = f"try again in a few minutes; for a higher limit {TOKEN_HINT}"
+        return "the Hugging Face Hub limits this machine's requests", hint
+    if refusal_status(error) != HTTPStatus.FORBIDDEN:
+        return None
+    messages = filter(None, (getattr(cause, "server_message", None) for cause in _causes(error)))
+    message = " ".join(next(messages, "403 Forbidden").split())[:300]
+    hint = f"check the name, and your token's permissions at {library().constants.ENDPOINT}/settings/tokens"
+    return f"the Hugging Face Hub refuses access ({printable(message)})", hint
+
+
+def refusal_status(error: BaseException) -> int | None:
     """The HTTP status with which the Hub refused; None if it failed or did not answer."""
     codes = (getattr(getattr(cause, "response", None), "status_code", None) for cause in _causes(error))
     return next((code for code in codes if code in (401, 403, 404, 429)), None)
 
 
 @cache
-def _library() -> Any:
+def library() -> Any:
+    """`huggingface_hub`. Raises a `UserError` if it is not installed."""
     try:
         import huggingface_hub
         import huggingface_hub.constants

@@ -22,6 +22,17 @@ def shown_by(show: Callable[[str], None]) -> Iterator[None]:
         _show.reset(token)
 
 
+@contextmanager
+def activity(text: str) -> Iterator[None]:
+    """Show `text` during work that has nothing to count."""
+    show = _show.get()
+    show(text)
+    try:
+        yield
+    finally:
+        show("")
+
+
 def counted(items: Iterable[T], activity: str, total: int | None = None) -> Iterator[T]:
     """`items`, while their count is shown as in "tokenising records: 1,500 of 20,000"."""
     show = _show.get()

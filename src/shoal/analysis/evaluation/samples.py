@@ -15,7 +15,8 @@ import numpy as np
 from shoal.analysis.evaluation.results import HELD_OUT
 from shoal.core import loading
 from shoal.core.tasks import load_task
-from shoal.data import Corpus
+from shoal.data import Corpus, conversion
+from shoal.data.hub_datasets import copies, names
 from shoal.data.records.system_prompts import system_prompt_of
 from shoal.data.splits import SPLIT_NAMES, find_splits
 from shoal.errors import Notice, UserError
@@ -53,7 +54,7 @@ def held_out(job: Job) -> Samples:
 
 
 def from_files(job: Job, patterns: Sequence[str]) -> Samples:
-    """All samples in these files, folders or globs. Of a folder with splits, those of its test or validation split.
+    """All samples in these files, folders, globs or datasets on the Hub. Of several splits, the test or validation one.
 
     Raises:
         UserError: they cannot be read, or do not suit the run's task.
@@ -62,6 +63,7 @@ def from_files(job: Job, patterns: Sequence[str]) -> Samples:
         raise UserError("the run reads its data with a source of your own", key=_ARGUMENT, hint="leave it out")
     outline = loading.outline(job)
     is_images = job.data.source == "images"
+    patterns = [_local_path(job, pattern) for pattern in patterns]
     try:
         files = _image_folders(patterns) if is_images else _record_files(patterns)
         values: dict[str, Any] = {"data.files": [str(file) for file in files], "data.validation": None}
@@ -76,10 +78,25 @@ def from_files(job: Job, patterns: Sequence[str]) -> Samples:
             raise
         problem, hint = _ERRORS[error.key]
         raise UserError(problem or error.problem, key=_ARGUMENT, value=error.value, hint=hint or error.hint) from error
-    name = files[0].name + f" and {len(files) - 1:,} more" * (len(files) > 1)
+    dataset = next(iter(names.origins_of([str(files[0])])), None)
+    name = str(dataset or files[0].name) + f" and {len(files) - 1:,} more" * (len(files) > 1)
     stem = re.sub(r"[^A-Za-z0-9_-]+", "-", files[0].name.partition(".")[0]).strip("-")[:40] or "data"
     digest = hashlib.sha256(repr(files).encode(errors="replace")).hexdigest()[:6]
     return Samples(corpus=corpus, dataset=corpus.train, name=name, folder_name=f"{stem}-{digest}")
+
+
+def _local_path(job: Job, pattern: str) -> str:
+    """A dataset that the run has trained on keeps its commit, unless `pattern` names a revision."""
+    path = pattern
+    if (name := names.parse(pattern)) is not None:
+        trained_on = names.origins_of(job.data.files)
+        earlier = trained_on if name.revision is None else ()
+        fields = next((dataset.fields for dataset in trained_on if dataset.repository == name.repository), ())
+        splits = ("test", "validation", "train")
+        copy = copies.fetch(name, key=_ARGUMENT, default_splits=splits, earlier=earlier, fields=fields)
+        path = str(copy.path)
+    texts = None if job.data.source == "images" else conversion.texts_beside(Path(path))
+    return str(texts or path)
 
 
 def _record_files(patterns: Sequence[str]) -> list[Path]:
@@ -93,8 +110,8 @@ def _image_folders(patterns: Sequence[str]) -> list[Path]:
     for pattern in patterns:
         root = Path(pattern).expanduser().absolute()
         inner = sorted(root.iterdir()) if root.is_dir() else []
-        names = {path: {*re.split(r"[-._ 0-9]+", path.name.casefold())} for path in inner if path.is_dir()}
-        splits = {split: [path for path in names if names[path] & words] for split, words in SPLIT_NAMES.items()}
+        words_of = {path: {*re.split(r"[-._ 0-9]+", path.name.casefold())} for path in inner if path.is_dir()}
+        splits = {split: [path for path in words_of if words_of[path] & words] for split, words in SPLIT_NAMES.items()}
         folders += (splits["train"] and (splits["test"] or splits["validation"])) or [root]
     return folders
 

@@ -26,6 +26,7 @@ from shoal.core.state import best, checkpoint, merge, snapshot
 from shoal.core.state.checkpoint import Found
 from shoal.core.world import Peer
 from shoal.data import Corpus
+from shoal.data.hub_datasets.names import origins_of
 from shoal.data.records.system_prompts import system_prompt_of
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
@@ -48,12 +49,19 @@ COMPILED = "_orig_mod."
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exported:
-    """The result of an export. `peers` are the workers whose state it contains."""
+    """The result of an export.
+
+    Args:
+        peers: the workers whose state it contains.
+        files: the names of its files, without that of the `card`, which the plain layout does not write.
+    """
 
     path: Path
     step: int
     peers: tuple[Peer, ...]
     parameters: int
+    files: Sequence[str]
+    card: ModelCard
 
 
 def newest(folder: Path, step: int | None) -> Found:
@@ -184,21 +192,31 @@ def export(
             _remove(out, export_files.GGUF, export_files.MODELFILE)
         _hugging_face(job, model, out, metadata, dtype)
     system = system_prompt_of(loaded.corpus) or job.data.system
+    card = ModelCard(
+        task=loaded.task,
+        step=saved.step,
+        base=_origin(job),
+        is_adapter=adapter_only,
+        is_plain=layout == "plain",
+        datasets=() if job.data.private else origins_of(job.data.files),
+        validation=() if job.data.private else origins_of(job.data.validation or ()),
+        labels=getattr(loaded.corpus, "labels", None) or (),
+        system=system,
+        held_out_losses=held_out_losses,
+    )
     if layout == "huggingface":
         export_files.write_files(job, loaded.corpus, model, out)
-        card = ModelCard(
-            task=loaded.task,
-            step=saved.step,
-            base=_origin(job),
-            is_adapter=adapter_only,
-            labels=getattr(loaded.corpus, "labels", None) or (),
-            system=system,
-            held_out_losses=held_out_losses,
-        )
         write_whole(out / export_files.CARD, card.text())
     if gguf:
         export_files.write_gguf(job, out, system)
-    return Exported(path=path, step=saved.step, peers=peers, parameters=sum(p.numel() for p in model.parameters()))
+    return Exported(
+        path=path,
+        step=saved.step,
+        peers=peers,
+        parameters=sum(parameter.numel() for parameter in model.parameters()),
+        files=[FILE] if layout == "plain" else export_files.written_in(out, is_adapter=adapter_only, gguf=gguf),
+        card=card,
+    )
 
 
 def _remove_whole_export(job: Job, out: Path) -> None:

@@ -40,15 +40,32 @@ LABELS = "classifier_config.json"
 _PROCESSORS = ("preprocessor_config.json", "processor_config.json")
 
 
-def first_in_the_way(out: Path, *, layout: str, gguf: bool) -> Path | None:
-    """A file in the folder `out` that an export may replace, or that belongs to another model."""
+def names_of(*, layout: str, gguf: bool) -> list[str]:
+    """The files that an export may replace, or that belong to another model."""
     names = [*hub.WEIGHT_FILES, *hub.ADAPTER_WEIGHTS, *(f"{name}.index.json" for name in hub.WEIGHT_FILES)]
     if layout == "huggingface":
         names += [CONFIG, GENERATION, LABELS, CARD, TOOL_TEMPLATE, hub.ADAPTER_CONFIG]
         names += [*hub.TOKENIZER_FILES, *_PROCESSORS]
     if gguf:
         names += [GGUF, MODELFILE]
-    return next((out / name for name in names if os.path.lexists(out / name)), None)
+    return names
+
+
+def first_in_the_way(out: Path, *, layout: str, gguf: bool) -> Path | None:
+    """The first of `names_of` that the folder `out` has."""
+    return next((out / name for name in names_of(layout=layout, gguf=gguf) if os.path.lexists(out / name)), None)
+
+
+def written_in(out: Path, *, is_adapter: bool, gguf: bool) -> list[str]:
+    """The files of an export in the huggingface layout. The folder `out` may have others, such as the user's data."""
+    names = [GENERATION, TOOL_TEMPLATE, *hub.TOKENIZER_FILES, *_PROCESSORS]
+    if is_adapter:
+        names += [hub.ADAPTER_CONFIG, hub.ADAPTER_WEIGHTS[0], LABELS]
+    else:
+        names += [CONFIG, f"{hub.WEIGHT_FILES[0]}.index.json", *(file.name for file in hub.weight_files(out))]
+    if gguf:
+        names += [GGUF, MODELFILE]
+    return [name for name in names if (out / name).is_file()]
 
 
 def restore_settings(job: Job, model: nn.Module) -> None:

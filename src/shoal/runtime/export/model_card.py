@@ -7,6 +7,7 @@ import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from shoal.data.hub_datasets.names import PinnedDataset
 from shoal.models import heads
 from shoal.tasks import Task
 from shoal.utils.text import plural
@@ -26,6 +27,8 @@ class ModelCard:
     Args:
         base: the name and commit of the pretrained model, if it is on the Hub.
         is_adapter: the export holds only an adapter.
+        is_plain: it is a file with the model's ``state_dict``.
+        datasets, validation: those on the Hub among the data that it was trained and evaluated on.
         system: the system prompt of training.
         held_out_losses: by step.
     """
@@ -34,6 +37,9 @@ class ModelCard:
     step: int
     base: tuple[str, str | None] | None
     is_adapter: bool
+    is_plain: bool
+    datasets: Sequence[PinnedDataset]
+    validation: Sequence[PinnedDataset]
     labels: Sequence[str]
     system: str | None
     held_out_losses: Mapping[int, float]
@@ -49,9 +55,13 @@ class ModelCard:
         return "\n\n".join(sections) + "\n"
 
     def _metadata(self) -> str:
-        fields: dict[str, object] = {"library_name": "peft" if self.is_adapter else "transformers"}
+        fields = dict[str, object]()
+        if not self.is_plain:
+            fields["library_name"] = "peft" if self.is_adapter else "transformers"
         if self.base is not None:
             fields["base_model"] = self.base[0]
+        if self.datasets:
+            fields["datasets"] = list(dict.fromkeys(dataset.repository for dataset in self.datasets))
         if (pipeline := self._pipeline()) is not None:
             fields["pipeline_tag"] = pipeline
         fields["tags"] = ["shoal", "lora"] if self.is_adapter else ["shoal"]
@@ -72,7 +82,8 @@ class ModelCard:
             base = f"`{name}`" if commit is None else f"`{name}` at `{commit}`"
         if self.is_adapter:
             return f"This is a LoRA adapter for {base}, trained with Shoal. Load it with `peft`."
-        return f"This is a version of {base} that was fine-tuned with Shoal. Load it with `transformers`."
+        loader = "safetensors.torch.load_file" if self.is_plain else "transformers"
+        return f"This is a version of {base} that was fine-tuned with Shoal. Load it with `{loader}`."
 
     def _training(self) -> str:
         job = self.task.job
@@ -83,6 +94,9 @@ class ModelCard:
             "length": f"{plural(self.step, 'step')} of {plural(job.batch.size, 'sample')}",
             "optimizer": f"{job.optimizer.name}, with a peak learning rate of {job.optimizer.lr:g}",
         }
+        for label, datasets in (("dataset", self.datasets), ("held-out data", self.validation)):
+            if datasets:
+                rows[label] = ", ".join(f"`{dataset}`" for dataset in datasets)
         name = f"held-out {self.task.objective or 'loss'}"
         for label, step in ((f"{name} before training", 0), (name, self.step)):
             if (loss := self.held_out_losses.get(step)) is not None:

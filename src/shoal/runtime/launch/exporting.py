@@ -1,4 +1,4 @@
-"""Exports a run: chooses the checkpoint and the kind of export, and writes it."""
+"""Exports a run: chooses the checkpoint and the kind of export, writes it, and pushes it to the Hub."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from shoal.core.tasks import load_task
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
-from shoal.runtime.export import export, export_files
+from shoal.runtime.export import export, export_files, publishing
 from shoal.runtime.launch.logs import objects
 from shoal.runtime.launch.preparation.prepare import read
 from shoal.runtime.launch.preparation.relocation import check_base_model
@@ -34,6 +34,8 @@ class ExportResult:
         is_adapter: it holds only the adapter.
         is_assembled: the workers held pipeline stages. Otherwise the model is their mean.
         gguf, modelfile: the files for llama.cpp and Ollama, if they were asked for.
+        url: of the repository on the Hub, if it was pushed.
+        is_private: whether that repository is private; None without one.
     """
 
     folder: Path
@@ -45,6 +47,8 @@ class ExportResult:
     is_assembled: bool
     gguf: Path | None
     modelfile: Path | None
+    url: str | None
+    is_private: bool | None
 
 
 def export_run(
@@ -58,6 +62,8 @@ def export_run(
     gguf: bool = False,
     dtype: str | None = None,
     force: bool = False,
+    push: str | None = None,
+    public: bool = False,
 ) -> ExportResult:
     """Write the trained model of `run`, which is a run's folder or that of its job.
 
@@ -69,11 +75,16 @@ def export_run(
         merge: merge the adapter into the base model (default: only a classifier's).
         gguf: write the whole model, with a GGUF file and an Ollama Modelfile.
         dtype: a name in `DTYPES`, for a whole Hugging Face model (default: as the pretrained one).
-        force: overwrite existing files.
+        force: overwrite existing files, also a model in the repository.
+        push: ``USER/NAME`` of a repository on the Hub, which gets the export too. A new one is private.
+        public: create a public repository, or accept that it is public.
 
     Raises:
-        UserError: there is no such run or checkpoint, the options contradict each other, or `out` is taken.
+        UserError: there is no such run or checkpoint, the options contradict each other, `out` is taken, or the
+            push is refused. If only the upload fails, the export stays in `out`.
     """
+    if public and push is None:
+        raise UserError("only used for a repository on the Hub", key="--public", hint="add --push USER/NAME")
     _check_options(layout=layout, merge=merge, gguf=gguf, dtype=dtype)
     folder = RunFolder.at(Path(run))
     prepared = read(folder)
@@ -88,9 +99,11 @@ def export_run(
         merge = is_adapted and layout != "plain" and (gguf or load_task(job).classifies)
     target = folder.root / ("gguf" if gguf else "export") if out is None else Path(out)
     _check_target(target, layout=layout, gguf=gguf, force=force)
+    checkpoint = export.chosen(folder.checkpoints, step)
+    repository = None if push is None else publishing.open_repository(push, public=public, force=force)
     exported = export.export(
         job,
-        export.chosen(folder.checkpoints, step),
+        checkpoint,
         target,
         peer=peer,
         layout=layout,
@@ -99,6 +112,9 @@ def export_run(
         gguf=gguf,
         held_out_losses=_held_out_losses(folder),
     )
+    if repository is not None:
+        message = f"Upload step {exported.step} of {job.name}"
+        publishing.push(repository, target, exported.files, card=exported.card.text(), message=message)
     return ExportResult(
         folder=target,
         path=exported.path,
@@ -109,6 +125,8 @@ def export_run(
         is_assembled=prepared.plan.pipelined or is_pooled(job),
         gguf=target / export_files.GGUF if gguf else None,
         modelfile=target / export_files.MODELFILE if gguf else None,
+        url=None if repository is None else repository.url,
+        is_private=None if repository is None else repository.is_private,
     )
 
 

@@ -17,10 +17,11 @@ from shoal.core.checks import with_checked_model
 from shoal.core.inputs import has_prompts
 from shoal.core.loading import with_steps
 from shoal.core.tasks import load_task
-from shoal.data import Corpus, conversion
+from shoal.data import Corpus
 from shoal.data.accounting import TRAINING, accounting_of
 from shoal.data.chat import load_template
 from shoal.data.chat.formatted import Frame
+from shoal.data.hub_datasets import names as dataset_names
 from shoal.data.packing import DYNAMIC
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
@@ -28,10 +29,10 @@ from shoal.job.job import from_source
 from shoal.job.paths import absolute, value_of
 from shoal.models import dequantized, hugging_face
 from shoal.models.untrained_tokens import untrained
-from shoal.runtime.launch.preparation import model_kinds, resuming
+from shoal.runtime.launch.preparation import data_names, model_kinds, resuming
 from shoal.runtime.launch.preparation.arrangement import FROZEN, KERNEL_HINT, Arranger, this_machine
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
-from shoal.runtime.launch.preparation.interpretation import Invocation, interpret, reads_images
+from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
 from shoal.runtime.launch.preparation.job_writing import Setting, job_text
 from shoal.runtime.launch.preparation.slots import Slot
 from shoal.runtime.worker import RunFolder
@@ -58,7 +59,6 @@ EXPECTED_MEMBERS = 4
 smaller, since on little data more steps reach a lower loss."""
 PRIVATE_STEPS = 20
 """The fewest steps with private data: the first ones pass while the members join."""
-_DATA_KEYS = ("data.files", "data.validation")
 _KEPT_ON_RESUME = ("data.source", "data.fields", "data.labels", "data.sequence", "model.task", "model.add_tokens")
 
 
@@ -119,7 +119,7 @@ def choose(
 
     Args:
         model: a name on the Hugging Face Hub, or a folder.
-        data: files, folders or globs.
+        data: files, folders, globs or names of datasets on the Hub, as in ``data.validation``.
         overrides: ``"optimizer.lr=1e-4"``, as given to ``--set``. The other values adapt to them.
         pooled: other machines will join, and train on the same data.
         private: other machines will train on their own data, and receive nothing of `data`.
@@ -148,10 +148,13 @@ def choose(
             raise UserError("it contradicts --private", key="data.private", hint="leave it out")
     if draft.has("model.adapt"):
         draft.default("model.adapt.name", "lora", "its settings are given")
+    as_typed = draft.any_job()
+    with warnings.catch_warnings(action="ignore", category=Notice):  # the run shows them
+        stored_jobs = _stored_jobs(as_typed, resumed_in, hosted=pooled or private)
+    stored = next(iter(stored_jobs), None)
+    class_names = {**_choose_files(draft, as_typed, stored_jobs), **class_names}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # they are about trial values; the run repeats those that hold
-        stored = _resumed_job(draft.any_job(), resumed_in, hosted=pooled or private)
-        _choose_texts_of_images(draft)
         resumed = stored if stored is not None and _has_same_inputs(draft.any_job(), stored) else None
         invocation = Invocation(model=model, data=data, overrides=overrides, class_names=class_names, options=options)
         task = _choose_reading(draft, invocation, resumed)
@@ -188,29 +191,36 @@ def choose(
 
 def _name_of(path: str) -> str:
     """A job's name from that of its data."""
-    named = Path(re.split(r"[*?]", path)[0] or ".").resolve()
-    return re.sub(r"[^A-Za-z0-9_-]+", "-", named.name.partition(".")[0]).strip("-_")[:60] or "finetune"
+    if (dataset := dataset_names.parse(path)) is not None:
+        name = dataset.short
+    else:
+        name = Path(re.split(r"[*?]", path)[0] or ".").resolve().name.partition(".")[0]
+    return re.sub(r"[^A-Za-z0-9_-]+", "-", name).strip("-_")[:60] or "finetune"
 
 
-def _resumed_job(job: Job, runs: Path | None, *, hosted: bool) -> Job | None:
-    """The stored job of the newest run of this name."""
+def _stored_jobs(job: Job, runs: Path | None, *, hosted: bool) -> list[Job]:
+    """Those of the runs of this name, the newest first."""
     if runs is None:
-        return None
+        return []
     with suppress(OSError):  # reported when the run is prepared
-        for folder in RunFolder.newest_first(runs, resuming.run_name(job, "open" if hosted else "processes")):
-            if (stored := resuming.stored_job(folder)) is not None:
-                return stored
-    return None
+        folders = RunFolder.newest_first(runs, resuming.run_name(job, "open" if hosted else "processes"))
+        return [stored for stored in map(resuming.stored_job, folders) if stored is not None]
+    return []
 
 
-def _choose_texts_of_images(draft: _Draft) -> None:
-    """Of a dataset that has both, a model learns either the images or the text."""
-    job = draft.any_job()
-    for key in _DATA_KEYS:
-        paths = value_of(job, key) or ()
-        texts = [str(conversion.texts_beside(Path(path)) or path) for path in paths]
-        if texts != list(paths) and not reads_images(job):
-            draft.source = _with(draft.source, key, texts)
+def _choose_files(draft: _Draft, job: Job, stored_jobs: Sequence[Job]) -> dict[str, Sequence[str]]:
+    """Put the copies of datasets in the place of their names, and return the names of their classes by field."""
+    classes = dict[str, Sequence[str]]()
+    for key, local in data_names.localised(job, stored_jobs).items():
+        draft.source = _with(draft.source, key, local.paths)
+        if local.datasets:
+            draft.reasons[key] = f"from the Hub: {' '.join(str(copy.dataset) for copy in local.datasets)}"
+        for copy in local.datasets:
+            classes = {**copy.classes, **classes}
+            if copy.dataset.fields:  # they have selected the images of the copy, which has no fields
+                table = {name: value for name, value in draft.source.value(("data",)).items() if name != "fields"}
+                draft.source = _with(draft.source, "data", table)
+    return classes
 
 
 def _has_same_inputs(job: Job, stored: Job) -> bool:

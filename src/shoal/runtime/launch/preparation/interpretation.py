@@ -217,7 +217,7 @@ def _check_image_folders(job: Job, invocation: Invocation) -> None:
 def _image_classes(job: Job, invocation: Invocation) -> Choices:
     """The classes of a dataset's images keep their order."""
     classes = invocation.class_names
-    label = conversion.class_field(classes, classes, job.data.fields)
+    label = conversion.class_field(classes, classes)
     if label is None or not all(conversion.is_converted_folder(Path(path)) for path in job.data.files):
         return {}
     names = list(dict.fromkeys(classes[label]))

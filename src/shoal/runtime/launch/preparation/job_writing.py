@@ -11,6 +11,9 @@ from typing import Any
 from shoal.errors import UserError
 from shoal.utils import toml
 
+ALIGNED = 60
+"""A longer setting, such as a path in the cache, does not move the reasons of the others."""
+
 
 @dataclass(frozen=True, slots=True)
 class Setting:
@@ -63,5 +66,5 @@ def write_job(settings: Sequence[Setting]) -> Path:
 def describe(settings: Sequence[Setting], file: Path) -> list[str]:
     """The chosen settings as aligned lines."""
     chosen = [(f"{each.key} = {toml.inline(each.value)}", each.reason) for each in settings if each.reason]
-    width = max((len(line) for line, _ in chosen), default=0)
+    width = max((len(line) for line, _ in chosen if len(line) <= ALIGNED), default=0)
     return [f"wrote {file}, with these choices:", *(f"  {line:<{width}}   {reason}" for line, reason in chosen)]

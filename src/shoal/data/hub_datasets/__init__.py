@@ -1,0 +1,1 @@
+"""Datasets on the Hugging Face Hub: their names, and their copies in Shoal's cache."""

@@ -1,0 +1,212 @@
+"""Asks the Hub about a dataset and streams its records, through `huggingface_hub` and `datasets`.
+
+Every request names the commit and has a deadline, and every failure becomes a `UserError`.
+"""
+
+from __future__ import annotations
+
+import logging
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import copy_context
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any, TypedDict, TypeVar
+
+from shoal.data import conversion
+from shoal.data.hub_datasets.names import DatasetName, PinnedDataset
+from shoal.errors import UserError
+from shoal.utils import hub, progress
+from shoal.utils.installation import install_command
+
+ANSWER_S = 10.0
+"""Deadline for the Hub's first answer. It is short, because the name may be a misspelt path."""
+_FIRST_WITHOUT_SCRIPTS = 4
+"""The release of `datasets` from which on it cannot run a dataset's code."""
+
+T = TypeVar("T")
+
+
+class Unreachable(UserError):
+    """The Hub has not answered, or offline mode is on."""
+
+
+class Columns(TypedDict):
+    """What the columns of a split hold."""
+
+    classes: conversion.ClassNames
+    images: list[str]
+
+
+class DatasetSource:
+    """The dataset `name` on the Hub. `key` is the argument that has named it, for errors."""
+
+    def __init__(self, name: DatasetName, key: str) -> None:
+        self._name = name
+        self._key = key
+        self._streams = dict[str, Any]()
+
+    def commit(self, revision: str | None) -> str:
+        """The commit of `revision`, after checking that the user may read the dataset and that it needs no code."""
+        library = hub.library()
+        repository = self._name.repository
+
+        def ask() -> Any:
+            api = library.HfApi()
+            info = api.dataset_info(repository, revision=revision, timeout=ANSWER_S)
+            if info.gated:
+                api.auth_check(repository, repo_type="dataset")
+            return info
+
+        try:
+            info = hub.Transfer(f"asking the Hub for {repository}", is_silent=True).run(ask, ANSWER_S)
+        except (OSError, ValueError, library.errors.HTTPError) as error:
+            raise self._refusal(error) from error
+        if f"{self._name.short}.py" in {file.rfilename for file in info.siblings or ()}:
+            hint = "name a copy of it that has data files, such as Parquet"
+            raise self._error("this dataset is built by a script, and Shoal runs no code from the Hub", hint)
+        return info.sha
+
+    def configurations(self, commit: str) -> tuple[list[str], str | None]:
+        """Their names, and the default one if there is one."""
+
+        def ask(datasets: Any, options: dict[str, str], _: hub.Transfer) -> tuple[list[str], str | None]:
+            names = datasets.get_dataset_config_names(self._name.repository, **options)
+            if len(names) == 1:
+                return names, names[0]
+            return names, datasets.get_dataset_default_config_name(self._name.repository, **options)
+
+        return self._run(ask, commit)
+
+    def splits(self, commit: str, configuration: str) -> dict[str, Columns]:
+        """The splits of `configuration`."""
+
+        def ask(datasets: Any, options: dict[str, str], _: hub.Transfer) -> dict[str, Columns]:
+            streams = self._open(datasets, configuration, options)
+            return {str(split): _columns(stream) for split, stream in streams.items()}
+
+        return self._run(ask, commit)
+
+    def copy(self, dataset: PinnedDataset, folder: Path) -> conversion.Converted:
+        """Write the records into the empty `folder`, with the names of their classes instead of the numbers."""
+
+        def download(datasets: Any, options: dict[str, str], transfer: hub.Transfer) -> conversion.Converted:
+            stream = self._open(datasets, dataset.configuration, options)[dataset.split]
+            classes = conversion.class_names(stream)
+            images = conversion.image_columns(stream)
+            if any(getattr(feature, "decode", False) for feature in (stream.features or {}).values()):
+                stream = stream.decode(False)  # images are copied as they are, and recordings need further libraries
+            records = transfer.watched(stream)
+            if dataset.rows is not None:
+                records = islice(records, dataset.rows.start, dataset.rows.stop)
+            name = self._name.text
+            named = map(partial(_with_class_names, classes), progress.counted(records, f"downloading {name}"))
+            return conversion.convert(
+                named, folder, key=name, classes=classes, images=images, given_fields=dataset.fields, read=_read_image
+            )
+
+        return self._run(download, dataset.commit)
+
+    def _open(self, datasets: Any, configuration: str, options: dict[str, str]) -> Any:
+        """Streams download only the records that are read, and leave no second copy of them."""
+        if configuration not in self._streams:
+            streams = datasets.load_dataset(self._name.repository, configuration, streaming=True, **options)
+            self._streams[configuration] = streams
+        return self._streams[configuration]
+
+    def _run(self, request: Callable[[Any, dict[str, str], hub.Transfer], T], commit: str) -> T:
+        datasets = self._library()
+        transfer = hub.Transfer(f"reading {self._name.repository}", is_silent=True)
+        # After a failure the library would take any revision that it finds in its cache, so it gets an empty one.
+        with _quiet(datasets), tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as empty:
+            options = {"revision": commit, "cache_dir": empty}
+            context = copy_context()  # the thread shows its progress where this one would
+            try:
+                return transfer.run(lambda: context.run(request, datasets, options, transfer), hub.STALL_S)
+            except UserError:
+                raise
+            except Exception as error:  # each file format's reader raises its own
+                raise self._failure(error) from None  # pyarrow's frames would be shown as the user's code
+
+    def _library(self) -> Any:
+        try:
+            import datasets
+        except ImportError as error:
+            raise self._error("datasets on the Hub need the datasets library", install_command("datasets")) from error
+        if int(datasets.__version__.partition(".")[0]) < _FIRST_WITHOUT_SCRIPTS:
+            problem = f"version {datasets.__version__} of the datasets library may run code from the Hub"
+            raise self._error(problem, install_command("datasets"))
+        return datasets
+
+    def _error(self, problem: str, hint: str, kind: type[UserError] = UserError) -> UserError:
+        return kind(problem, key=self._key, value=self._name.text, hint=hint)
+
+    def _refusal(self, error: BaseException) -> UserError:
+        library = hub.library()
+        repository = self._name.repository
+        no_path = "no such file or folder here, and " if self._name.may_be_a_path else ""
+        if hub.is_caused_by(error, library.errors.RevisionNotFoundError):
+            return self._error(f"{repository} has no such revision", "write a branch, tag or commit, or leave it out")
+        if hub.is_caused_by(error, library.errors.GatedRepoError):
+            hint = f"request access at {library.constants.ENDPOINT}/datasets/{repository}, then {hub.TOKEN_HINT}"
+            return self._error("this dataset is gated", hint)
+        if (denial := hub.denial(error)) is not None:
+            return self._error(*denial)
+        if hub.refusal_status(error) is not None or isinstance(error, library.errors.HFValidationError):
+            hint = f"check the spelling; for a private one {hub.TOKEN_HINT}"
+            return self._error(f"{no_path}no such dataset on the Hugging Face Hub", hint)
+        spelling = "check the path, or " if no_path else ""
+        if library.constants.HF_HUB_OFFLINE:
+            problem = f"{no_path}the dataset is not in the cache while offline mode is on"
+            return self._error(problem, f"{spelling}unset HF_HUB_OFFLINE to download it", Unreachable)
+        problem = f"{no_path}the Hugging Face Hub cannot be reached ({hub.summary(error)})"
+        return self._error(problem, f"{spelling}check the connection and try again", Unreachable)
+
+    def _failure(self, error: BaseException) -> UserError:
+        library = hub.library()
+        if hub.denial(error) is not None or hub.is_caused_by(error, library.errors.GatedRepoError):
+            return self._refusal(error)
+        if hub.is_caused_by(error, ConnectionError, TimeoutError, library.errors.HTTPError):
+            return self._error(f"the download has failed ({hub.summary(error)})", "check the connection and try again")
+        if isinstance(error, OSError) and error.errno is not None and not isinstance(error, FileNotFoundError):
+            return self._error(f"it cannot be stored ({hub.summary(error)})", "free some space for Shoal's cache")
+        hint = "download its files, and name those"
+        return self._error(f"the datasets library cannot read it ({hub.summary(error)})", hint)
+
+
+def _columns(stream: Any) -> Columns:
+    return Columns(classes=conversion.class_names(stream), images=conversion.image_columns(stream))
+
+
+def _with_class_names(classes: conversion.ClassNames, record: conversion.Record) -> conversion.Record:
+    """A record without a class, which has -1, gets None."""
+    named = dict(record)
+    for field, names in classes.items():
+        if isinstance(number := record.get(field), int):
+            named[field] = names[number] if 0 <= number < len(names) else None
+    return named
+
+
+def _read_image(path: str) -> bytes:
+    """A stranger's dataset must not select this machine's files, which a hosted run would send to its members."""
+    if not path.rpartition("::")[2].startswith("hf://"):
+        raise ValueError("has an image that is not on the Hub")
+    return conversion.read_file(path)
+
+
+@contextmanager
+def _quiet(datasets: Any) -> Iterator[None]:
+    """Without the libraries' logs and bars, and without the request that reports the dataset's name to another host."""
+    with ExitStack() as stack:
+        for logger in map(logging.getLogger, ("datasets", "huggingface_hub")):
+            stack.callback(logger.setLevel, logger.level)
+            logger.setLevel(logging.CRITICAL)
+        if datasets.is_progress_bar_enabled() and datasets.config.HF_DATASETS_DISABLE_PROGRESS_BARS is None:
+            stack.callback(datasets.enable_progress_bars)
+            datasets.disable_progress_bars()
+        is_counted = datasets.config.HF_UPDATE_DOWNLOAD_COUNTS
+        stack.callback(setattr, datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", is_counted)
+        datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = False
+        yield

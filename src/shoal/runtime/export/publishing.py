@@ -1,0 +1,166 @@
+"""Pushes an export to a model repository on the Hugging Face Hub, in one commit."""
+
+from __future__ import annotations
+
+import json
+import re
+import warnings
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
+from http import HTTPStatus
+from pathlib import Path, PureWindowsPath
+from typing import Any, TypeVar
+
+from shoal.errors import Notice, UserError
+from shoal.runtime.export import export_files
+from shoal.utils import hub, progress
+
+KEY = "--push"
+SLOWEST_BYTES_PER_S = 25e3
+"""An upload is abandoned once it has taken longer than it would at this rate, since it reports no progress."""
+_WRITE_HINT = "run `hf auth login` or set HF_TOKEN, with a token that may write"
+_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*", re.ASCII)
+_WEIGHTS = re.compile(r"(model|pytorch_model|adapter_model)(-\d+-of-\d+)?\.(safetensors|bin|gguf)(\.index\.json)?")
+_PATH_KEYS = ("base_model_name_or_path", "_name_or_path", "name_or_path")
+"""Under these keys the libraries record where a model was loaded from."""
+_CONFIGURATIONS = (hub.ADAPTER_CONFIG, export_files.CONFIG, export_files.LABELS, export_files.TOKENIZER)
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Repository:
+    """A repository that exists, and that the user may write. `files` are those that it has."""
+
+    name: str
+    url: str
+    is_private: bool
+    files: Collection[str]
+
+
+def open_repository(name: str, *, public: bool, force: bool) -> Repository:
+    """Check the name and the token, and create the repository if there is none. Its visibility is never changed.
+
+    Args:
+        public: create it as a public one, or accept that it is.
+        force: accept that it holds a model.
+
+    Raises:
+        UserError: a push would fail, or would publish or replace something that the user has not asked for.
+    """
+    library = hub.library()
+    _check_name(name)
+    if library.constants.HF_HUB_OFFLINE:
+        raise UserError("offline mode is on", key=KEY, hint="unset HF_HUB_OFFLINE")
+    if (token := library.get_token()) is None:
+        raise UserError("you are not logged in to the Hugging Face Hub", key=KEY, hint=_WRITE_HINT)
+    api = library.HfApi(token=token)
+    info = _request(name, partial(_existing, api, name))
+    if info is None:
+        _check_owner(name, _request(name, api.whoami))
+        _request(name, partial(api.create_repo, name, private=not public))
+        return Repository(name=name, url=f"{api.endpoint}/{name}", is_private=not public, files=())
+    _request(name, partial(api.auth_check, name, write=True))
+    files = [file.rfilename for file in info.siblings or ()]
+    if not info.private and not public:
+        hint = "add --public to publish the model there, or name another repository"
+        raise UserError("this repository is public", key=KEY, value=name, hint=hint)
+    if not force and any(map(_WEIGHTS.fullmatch, files)):
+        hint = "add --force to replace it, or name another repository"
+        raise UserError("this repository holds a model already", key=KEY, value=name, hint=hint)
+    if info.private and public:
+        text = f"{name} exists and stays private; to publish it with its history, see {api.endpoint}/{name}/settings"
+        warnings.warn(text, Notice, stacklevel=2)
+    return Repository(name=name, url=f"{api.endpoint}/{name}", is_private=bool(info.private), files=files)
+
+
+def _check_name(name: str) -> None:
+    library = hub.library()
+    try:
+        library.utils.validate_repo_id(name)
+    except library.errors.HFValidationError:
+        pass
+    else:
+        if _NAME.fullmatch(name):
+            return
+    hint = "write USER/NAME, with letters, digits and single hyphens, dots or underscores"
+    raise UserError("not the name of a repository", key=KEY, value=name, hint=hint)
+
+
+def _existing(api: Any, name: str) -> Any:
+    """The description of the repository; None if there is none that the token may read."""
+    try:
+        return api.model_info(name, timeout=hub.ANSWER_S)
+    except hub.library().errors.RepositoryNotFoundError:
+        return None
+
+
+def _check_owner(name: str, account: Mapping[str, Any]) -> None:
+    owners = [account["name"], *(organisation["name"] for organisation in account.get("orgs", ()))]
+    owner, _, model = name.partition("/")
+    if owner.casefold() not in map(str.casefold, owners):
+        problem = f"you are logged in as {owners[0]}, who cannot create repositories for {owner}"
+        raise UserError(problem, key=KEY, value=name, hint=f"write {owners[0]}/{model}")
+
+
+def push(repository: Repository, folder: Path, files: Collection[str], *, card: str, message: str) -> None:
+    """Upload these `files` of `folder` and the model `card`, and delete the files of a model that they replace.
+
+    Raises:
+        UserError: the upload has failed. `folder` is unchanged.
+    """
+    library = hub.library()
+    contents = {name: _content(folder / name) for name in files} | {export_files.CARD: card.encode()}
+    replaceable = export_files.names_of(layout="huggingface", gguf=True)
+    stale = [name for name in repository.files if name in replaceable or _WEIGHTS.fullmatch(name)]
+
+    def commit() -> None:
+        operations = [library.CommitOperationAdd(name, content) for name, content in contents.items()]
+        operations += [library.CommitOperationDelete(name) for name in stale if name not in contents]
+        api = library.HfApi(token=library.get_token())
+        api.create_commit(repository.name, operations, commit_message=message)
+
+    nbytes = sum((folder / name).stat().st_size for name in files)
+    try:
+        with progress.activity(f"uploading {nbytes / 1e6:,.0f} MB to {repository.name}"):
+            _request(repository.name, commit, deadline_s=hub.STALL_S + nbytes / SLOWEST_BYTES_PER_S)
+    except UserError as error:
+        hint = f"the export is in {folder}; {error.hint}, with --force"
+        raise UserError(error.problem, key=KEY, value=repository.name, hint=hint) from error
+
+
+def _content(file: Path) -> Path | bytes:
+    """`file`, or its content without this machine's path of the base model."""
+    if file.name not in _CONFIGURATIONS:
+        return file
+    settings = json.loads(file.read_bytes())
+    if (cleaned := _without_paths(settings)) == settings:
+        return file
+    return (json.dumps(cleaned, indent=2) + "\n").encode()
+
+
+def _without_paths(value: Any) -> Any:
+    if not isinstance(value, dict):
+        return value
+    paths = {key: value[key] for key in _PATH_KEYS if isinstance(value.get(key), str) and value[key]}
+    names = {key: PureWindowsPath(path).name for key, path in paths.items() if not hub.is_name(path, Path.cwd())}
+    return {key: _without_paths(inner) for key, inner in value.items()} | names
+
+
+def _request(name: str, request: Callable[[], T], *, deadline_s: float | None = None) -> T:
+    transfer = hub.Transfer(f"asking the Hub for {name}", is_silent=True)
+    try:
+        return transfer.run(request, deadline_s or hub.ANSWER_S)
+    except (OSError, ValueError, RuntimeError, hub.library().errors.HTTPError) as error:
+        status = hub.refusal_status(error)
+        if status == HTTPStatus.UNAUTHORIZED:
+            problem = "the Hugging Face Hub does not accept your token"
+            hint = f"{_WRITE_HINT}, and try again"
+        elif (denial := hub.denial(error)) is not None:
+            problem = denial[0]
+            hint = f"{_WRITE_HINT}, and try again" if status == HTTPStatus.FORBIDDEN else "try again in a few minutes"
+        else:
+            problem = f"the request to the Hugging Face Hub has failed ({hub.summary(error)})"
+            hint = "check the connection and try again"
+        raise UserError(problem, key=KEY, value=name, hint=hint) from error
