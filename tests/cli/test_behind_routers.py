@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.test_joining import JOB, members, started, until
+from cli.test_joining import ALL_REDUCE, JOB, members, started, until
 from forks import Program
 from shoal.simulation import lab as labs
 from simulation.lab.conftest import own_labs
@@ -37,7 +37,7 @@ def test_the_first_host_leaves_and_returns_through_a_relay(
             return started[-1]
 
         line = json.loads(start("h-0", "relay", "--name", "hub").stdout.readline())["invitation"]
-        host = start("h-1", "host", "job.toml", "--name", "host", "--relay", line)
+        host = start("h-1", "host", "job.toml", "--name", "host", "--relay", line, *ALL_REDUCE)
         friend = start("h-2", "join", until(host, "invitation")["invitation"], "--name", "friend")
         peers = until(friend, "start")["peers"]
         until(friend, "step")

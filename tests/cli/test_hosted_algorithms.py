@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cli.test_joining import JOB, Machine, gate, machines, node_a, started, until
+from cli.test_joining import ALL_REDUCE, JOB, Machine, gate, machines, node_a, started, until
 from forks import Program
 from pacing import Gate
 
@@ -35,7 +35,7 @@ def test_a_joiner_explains_the_whole_run(
     other = machines("b")
     (node_a.home / "job.toml").write_text(JOB.replace("1000000", "16"))
     gate.hold(2)
-    started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json"))
+    started.append(host := node_a.start("host", "job.toml", "--name", "a", "--json", *ALL_REDUCE))
     invitation = until(host, "invitation")["invitation"]
     started.append(friend := other.start("join", invitation, "--name", "b", "--json"))
     peers = until(friend, "start")["peers"]

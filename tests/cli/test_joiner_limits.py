@@ -9,7 +9,17 @@ from collections.abc import Callable
 
 import pytest
 
-from cli.test_joining import INSIDE, JOB, Machine, gate, machines, node_a, started, until  # noqa: F401 - fixtures
+from cli.test_joining import (  # noqa: F401 - fixtures
+    INSIDE,
+    JOB,
+    NO_STANDBY,
+    Machine,
+    gate,
+    machines,
+    node_a,
+    started,
+    until,
+)
 from forks import Program
 from offline import CLONE_NEWNET
 from pacing import Gate
@@ -45,7 +55,7 @@ def test_a_friend_with_less_memory_takes_smaller_micro_batches_or_is_told_its_ne
     invitation = until(hosting, "invitation")["invitation"]
 
     node_b = machines("node-b")
-    started.append(joining := join(node_b, invitation, GATED + data_limit(1e9)))
+    started.append(joining := join(node_b, invitation, GATED + NO_STANDBY + data_limit(1e9)))
     start = until(joining, "start")
     assert len(start["peers"]) == 2
     hosting.kill()  # now it computes the whole batch, and evaluates

@@ -36,6 +36,11 @@ main()
 """
 SHORT_BURSTS = "from shoal.runtime.elastic import links; links.BURST_BYTES = links.BURST_BYTES[:-1]\n"
 """Members time their links with at most a megabyte, as on a slow link."""
+NO_STANDBY = "from shoal.runtime.elastic import tuning; tuning.SPARE = float('inf'); tuning.PERIODS = ()\n"
+"""With the default algorithm, measured times decide whether a member of a tiny job has the current model. With this
+prelude it always has, as a worker or as a spare. All members of a run need it, or none."""
+ALL_REDUCE = ("--set", "mixing.name=all-reduce")
+"""For a host whose members must all compute, or must sum exact gradients, or do not all have that prelude."""
 JOB = """
 name = "tiny"
 [model]
@@ -78,7 +83,7 @@ class Machine:
         argv = [
             sys.executable,
             "-c",
-            SHORT_BURSTS + prelude + INSIDE.format(flag=CLONE_NEWNET),
+            SHORT_BURSTS + NO_STANDBY + prelude + INSIDE.format(flag=CLONE_NEWNET),
             self._network,
             *map(str, words),
         ]
@@ -175,10 +180,9 @@ def test_a_friend_joins_with_one_line_and_leaves(
 def test_everybody_knows_what_the_others_spend_their_time_on(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
-    """Also of one who has left. The job names its algorithm, because the default may leave a member without samples."""
+    """Also of one who has left."""
     node_b = machines("node-b")
-    algorithm = ("--set", "mixing.name=all-reduce")
-    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json", *algorithm))
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json", *ALL_REDUCE))
     invitation = until(hosting, "invitation")["invitation"]
     started.append(joining := node_b.start("join", invitation, "--name", "node-b", "--json"))
     peers = until(joining, "start")["peers"]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.test_joining import JOB, Machine, machines, node_a, started, until
+from cli.test_joining import ALL_REDUCE, JOB, Machine, machines, node_a, started, until
 from forks import Program
 from shoal.runtime.launch.logs import read_events
 
@@ -35,7 +35,7 @@ def test_a_mac_joins_trains_and_leaves(
     node_a: Machine, machines: Callable[[str], Machine], started: list[Program]
 ) -> None:
     mac = machines("mac")
-    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json"))
+    started.append(hosting := node_a.start("host", "job.toml", "--name", "node-a", "--json", *ALL_REDUCE))
     joining = as_on_macos(mac, "join", until(hosting, "invitation")["invitation"], "--name", "mac")
     try:
         assert len(until(joining, "start")["peers"]) == 2

@@ -14,7 +14,7 @@ import torch
 import transformers
 
 import reward_jobs
-from cli.test_joining import gate, started, until
+from cli.test_joining import ALL_REDUCE, gate, started, until
 from forks import Program
 from runtime.launch.test_manifest import hand_over
 from shoal import job as jobs
@@ -162,7 +162,7 @@ def friend_of_a_killed_host(start, gate, *options):
     gate.hold(0)
     relay = json.loads(start("h-0", "relay").stdout.readline())["invitation"]
     job = ("../model", "../data.jsonl", "--reward", "scores:brief", "--steps", str(HOSTED_STEPS), *SMALL)
-    job += ("--set", "run.log_every=1", "--set", "batch.size=4")
+    job += ("--set", "run.log_every=1", "--set", "batch.size=4", *ALL_REDUCE)
     host = start("h-1", "finetune", *job, "--host", "--name", "host", "--relay", relay)
     invitation = until(host, "invitation")["invitation"]
     friend = start("h-2", "join", invitation, "--name", "friend", "--threads", "1", *options)

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 import tiny_llama
-from cli.test_joining import JOB, Machine, machines, started, until
+from cli.test_joining import ALL_REDUCE, JOB, Machine, machines, started, until
 
 FOLDER = Path(sys.prefix) / "windows"
 PYTHON = FOLDER / "python" / "python.exe"
@@ -164,7 +164,7 @@ def test_two_workers_train_and_a_host_is_joined_and_leaves(
     summary = json.loads(windows.run("train", "job.toml", "--steps", 20, "--json").splitlines()[-1])
     assert (summary["status"], summary["workers"]) == ("done", 2)
 
-    started.append(hosting := windows.start("host", "job.toml", "--json"))
+    started.append(hosting := windows.start("host", "job.toml", "--json", *ALL_REDUCE))
     started.append(friend := machines("friend").start("join", until(hosting, "invitation")["invitation"], "--json"))
     assert len(until(friend, "start")["peers"]) == 2
     until(friend, "step")
