@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from asyncio import AbstractEventLoop, Future
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from shoal.core.world import Members, Peer
@@ -76,6 +76,10 @@ def first_members(peers: Iterable[Peer]) -> Members:
     """The initial membership of an elastic run."""
     members = tuple(sorted(peers))
     return Members(0, members, 0, mark_of(0, members))
+
+
+def without(members: Members, absent: Collection[Peer]) -> Members:
+    return replace(members, peers=tuple(peer for peer in members.peers if peer not in absent))
 
 
 def rank(members: Members) -> tuple[int, int, int]:

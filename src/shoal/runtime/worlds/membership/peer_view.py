@@ -10,6 +10,21 @@ from typing import Any
 from shoal.core.world import Members, Peer
 from shoal.runtime.worlds.membership.ballot import rank
 
+EMPTY_NOTE: Mapping[str, Any] = {
+    "members": None,
+    "absent": [],
+    "knocks": False,
+    "with": [],
+    "answered": -1,
+    "torn": {},
+    "leavers": [],
+    "renew": False,
+    "where": {},
+    "ask": None,
+    "here": None,
+}
+"""The fields of a message. Those with these values are not sent, since its link may have become very slow."""
+
 
 @dataclass(slots=True)
 class PeerView:
@@ -102,6 +117,11 @@ class PeerView:
         self.elsewhere = {p: other for p, other in self.elsewhere.items() if p not in members.peers}
 
 
+def read_note(text: str) -> dict[str, Any]:
+    """A message of `NoteChannel.send`, with all its fields."""
+    return {**EMPTY_NOTE, **json.loads(text)}
+
+
 class NoteChannel:
     """Numbers the protocol's messages, drops duplicate and stale ones, and spreads peer addresses.
 
@@ -138,7 +158,8 @@ class NoteChannel:
         if self._last_sent.get(to) != text:
             self._last_sent[to] = text
             self._number += 1
-            self._send(to, json.dumps({"n": self._number, **note}))
+            filled = {key: value for key, value in note.items() if value != EMPTY_NOTE[key]}
+            self._send(to, json.dumps({"n": self._number, **filled}, separators=(",", ":")))
 
     def is_new(self, peer: Peer, number: int) -> bool:
         if number <= self._last_received.get(peer, 0):

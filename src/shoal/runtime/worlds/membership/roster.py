@@ -21,10 +21,9 @@ This is a state machine without I/O: the world reports events to it and sends it
 
 from __future__ import annotations
 
-import json
 from asyncio import AbstractEventLoop
-from collections.abc import Callable, Iterable
-from dataclasses import asdict, replace
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import asdict
 from typing import Any
 
 from shoal.core.world import Members, Peer
@@ -37,8 +36,9 @@ from shoal.runtime.worlds.membership.ballot import (
     listed,
     mark_of,
     members_of,
+    without,
 )
-from shoal.runtime.worlds.membership.peer_view import NoteChannel, PeerView
+from shoal.runtime.worlds.membership.peer_view import NoteChannel, PeerView, read_note
 
 NOBODY = ""
 """Stands for the failed peer when an attempt was aborted although all members are connected."""
@@ -52,6 +52,9 @@ GUEST_S = 1.0
 """Time limit for a newcomer's answer."""
 REMIND_S = 0.5
 """Retransmission interval while a change is undecided."""
+BACKOFF = (2, 6, 14)
+"""After a failure, notes are repeated only after these intervals and multiples of the last. The cause may be a link so
+slow that the repetitions would fill it."""
 
 
 class Roster:
@@ -105,6 +108,7 @@ class Roster:
         self._current = view.members  # the membership of the step in progress
         self._coming: list[Members] = []  # agreed memberships whose first step is still ahead
         self._torn: dict[Peer, str] = {}  # members that have failed since the newest decision → the reason
+        self._torn_reminders = 0  # reminders since the first of these failures
         self._begun = 0  # the first step that this peer has not begun
         self._stopped = True  # no step is in progress or promised
         self._interrupted: tuple[Peer, str] | None = None  # set when the work begun under `_current` cannot finish
@@ -247,18 +251,18 @@ class Roster:
         Raises:
             ValueError, TypeError, LookupError: it is malformed.
         """
-        note = json.loads(text)
+        note = read_note(text)
         if self._over or peer not in self.here or not self._notes.is_new(peer, note["n"]):
             return
         self._notes.learn(peer, note["where"], self.here)
         reported = None if note["members"] is None else members_of(note["members"])
-        self._compare(peer, reported, note["there"])
+        self._compare(peer, reported, note["absent"])
         if reported is not None and reported == self.members:
             self._view.leavers |= set(note["leavers"])
-            self._renewing |= bool(note.get("renew"))
+            self._renewing |= bool(note["renew"])
             for other, why in note["torn"].items():
                 self._tear(NOBODY if other == self._me else other, f"{why} (says {peer!r})")  # may start a ballot
-        if reported is None and self._view.was_just_admitted(peer, note.get("answered", -1)):
+        if reported is None and self._view.was_just_admitted(peer, note["answered"]):
             self._notify(peer)
             return
         if reported is None and self._view.is_member(peer):
@@ -266,7 +270,7 @@ class Roster:
             self._tear(peer, "was relaunched")
         elif reported is not None:
             self._view.restarted.discard(peer)
-        self._view.knocks(peer, bool(note["knocks"]), note.get("with", ()))
+        self._view.knocks(peer, bool(note["knocks"]), note["with"])
         if not self._view.is_member(peer):
             self._notify(peer)  # its view of this membership may be outdated, so that it asks the wrong coordinator
         if (proposal := note["ask"]) is not None:
@@ -313,7 +317,8 @@ class Roster:
         first = self._view.first()
         if first != self._me:
             self._put(None)
-            self._notify(first)
+            if first not in self._proposals:  # or else the answer tells it everything
+                self._notify(first)
         elif self._ballot is None or (self._ballot.peers, self._ballot.leavers) != (peers, leavers):
             if guests and not broken and not self._gathered:
                 self._loop.call_later(GATHER_S, self._gather)
@@ -431,6 +436,7 @@ class Roster:
             self._coming = []
         self._coming.append(members)
         self._torn = {}
+        self._torn_reminders = 0
         self._renewing = False
         self._proposals = {}
         self._promised = None
@@ -444,7 +450,7 @@ class Roster:
                     self._tear(peer, "is not connected")
         self._changed.ring()
 
-    def _compare(self, peer: Peer, reported: Members | None, there: Iterable[Peer]) -> None:
+    def _compare(self, peer: Peer, reported: Members | None, absent: Collection[Peer]) -> None:
         """Reconcile the newest membership that `peer` reports with the local one."""
         local = self.members
         if reported is None or reported == local:
@@ -457,7 +463,7 @@ class Roster:
         elif local is not None and reported.epoch < local.epoch and (peer in local.peers or self._me in reported.peers):
             self._view.elsewhere.pop(peer, None)
             self._notify(peer)  # its membership is outdated
-        elif self._view.elsewhere.get(peer) != (reachable := replace(reported, peers=tuple(there))):
+        elif self._view.elsewhere.get(peer) != (reachable := without(reported, absent)):
             self._view.elsewhere[peer] = reachable
             self._tear(peer, "takes part in another run of these members")
             self._notify(peer)
@@ -500,13 +506,18 @@ class Roster:
             return
         if self.members is None:
             self._await_members()
+        self._torn_reminders += bool(self._torn)
+        if not self._torn or self._torn_reminders in BACKOFF or self._torn_reminders % BACKOFF[-1] == 0:
+            self._repeat()
+        self._consider()
+
+    def _repeat(self) -> None:
         self._notes.again()
         recipients = set(self._view.elsewhere)
         if self._ballot is not None:
             recipients |= self._ballot.voters
         for peer in sorted(recipients - {self._me}):
             self._notify(peer)
-        self._consider()
 
     def _await_members(self) -> None:
         """End a newcomer's wait if no member is connected. Time is counted in reminders, which a suspension stops."""
@@ -528,20 +539,19 @@ class Roster:
         if to not in self.here or to == self._me or self._over:
             return
         ballot = self._ballot
+        members = self.members
+        knocks = self._view.preferred() is not None
         note = {
-            "members": None if self.members is None else listed(self.members),
-            "there": [] if self.members is None else sorted(self._view.there()),
-            "knocks": self._view.preferred() is not None,
+            "members": None if members is None else listed(members),
+            "absent": [] if members is None else sorted({*members.peers} - self._view.there()),
+            "knocks": knocks,
+            "with": self._siblings if knocks else [],
+            "answered": self._view.answered if members is None else -1,
             "torn": self._torn,
             "leavers": sorted(self._view.leavers),
+            "renew": self._renewing,
             "where": self._notes.where(self._view.unknown_to(to)),
             "ask": asdict(ballot.proposal) if ballot is not None and ballot.asks(to) else None,
             "here": here,
         }
-        if self._renewing:
-            note["renew"] = True
-        if self.members is None and self._view.answered >= 0:
-            note["answered"] = self._view.answered
-        if self._siblings and note["knocks"]:
-            note["with"] = self._siblings
         self._notes.send(to, note)
