@@ -15,7 +15,7 @@ import json
 import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import MISSING, asdict, fields
 from functools import cache, partial
 from typing import Any, TypeVar, cast
 
@@ -126,8 +126,13 @@ async def all_gather(world: World, tag: Tag, report: T, *, within: float | None 
         BadMessage: a report is malformed.
     """
     leader, *others = world.peers
-    own = asdict(cast(Any, report))
-    if world.me == leader:
+    own = _without_defaults(report)
+    if len(others) == 1:  # nothing needs to be passed on, so both send at once
+        other = others[0] if world.me == leader else leader
+        await _send_object(world, tag, other, own)
+        received = await _receive_object(world, tag, other, within)
+        reports = [own, received] if world.me == leader else [received, own]
+    elif world.me == leader:
         reports = [own, *[await _receive_object(world, tag, peer, within) for peer in others]]
         for peer in others:
             await _send_object(world, tag, peer, {"reports": reports})
@@ -136,6 +141,16 @@ async def all_gather(world: World, tag: Tag, report: T, *, within: float | None 
         answer = await with_retries(partial(_receive_object, world, tag, leader, within), len(others) - 1)
         reports = checked(leader, tag, lambda: [answer["reports"][n] for n in range(len(world.peers))])
     return {peer: validated(peer, tag, type(report), raw) for peer, raw in zip(world.peers, reports, strict=True)}
+
+
+def _without_defaults(report: Any) -> dict[str, Any]:
+    """A dataclass as a JSON object, without the fields that `validated` fills in."""
+    values = asdict(report)
+    for field in fields(report):
+        default = field.default if field.default_factory is MISSING else field.default_factory()
+        if getattr(report, field.name) == default:
+            del values[field.name]
+    return values
 
 
 async def _send_object(world: World, tag: Tag, to: Peer, value: Mapping[str, Any]) -> None:
@@ -148,7 +163,7 @@ async def _receive_object(world: World, tag: Tag, source: Peer, within: float | 
 
 def pack_object(world: World, value: Mapping[str, Any], *, counted: bool = True) -> Payload:
     """A JSON object that arrives in timing mode too. It is compressed, since its link may have become very slow."""
-    text = json.dumps(value)
+    text = json.dumps(value, separators=(",", ":"))
     packed = zlib.compress(text.encode())
     nbytes = len(packed) if counted else 0
     if not world.numeric:  # a message has no tensors then

@@ -16,7 +16,7 @@ from collections.abc import Generator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import partial
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from pydantic import TypeAdapter
 
@@ -37,7 +37,7 @@ from shoal.runtime.elastic.choice_text import describe
 from shoal.runtime.elastic.late_joiners import first_step
 from shoal.runtime.elastic.link_monitor import LinkMonitor
 from shoal.runtime.elastic.links import LinkMeter
-from shoal.runtime.elastic.member_state import NEW, MemberState, RecoveryPlan, owed, sides_of
+from shoal.runtime.elastic.member_state import NEW, Addendum, MemberState, RecoveryPlan, owed, sides_of
 from shoal.runtime.elastic.pace import SpeedMonitor
 from shoal.runtime.elastic.pending_transfers import PendingTransfers
 from shoal.runtime.elastic.replica_transfer import ReplicaTransfer, state_digest
@@ -52,6 +52,8 @@ from shoal.runtime.step.handshake import align_members, brief, refuse_mismatch
 from shoal.runtime.step.setup import Parts, hello
 from shoal.runtime.step.state_transfer import ProgressText
 from shoal.utils import registry
+
+T = TypeVar("T")
 
 MEMBER_STATE = "standing"
 RESUMED = "resumed"
@@ -333,20 +335,24 @@ class Group:
         self._clocked_at = self._world.now()
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
         requests = {"unmeasured": unmeasured, "remeasures": self._monitor.is_outdated}
-        reports = await self._exchange(parts, replace(self._own_state(parts, done), starts={}, **requests, **fields), 0)
+        own = replace(self._own_state(parts, done), starts={}, **requests, **fields)
+        reports = self._checked(parts, await self._exchange(own, 0))
         wanted = {peer: report.unmeasured for peer, report in reports.items() if report.unmeasured}
         again = any(report.remeasures for report in reports.values())
-        if not wanted and not again and len(sides_of(reports)) < 2:
+        merges = len(sides_of(reports)) > 1
+        if not wanted and not again and not merges:
             return reports
         await self._links.measure(dict.fromkeys(reports, tuple(reports)) if again else wanted, again=again)
-        reports = await self._exchange(parts, replace(self._own_state(parts, done), **fields), 1)
+        addenda = await self._exchange(Addendum(near=self._near(), starts=self._state.starts if merges else {}), 1)
         self._monitor.measured(self._world.now() - self._clocked_at)
-        return reports
+        return self._checked(parts, {peer: addenda[peer].added_to(report) for peer, report in reports.items()})
 
-    async def _exchange(self, parts: Parts, own: MemberState, turn: int) -> dict[Peer, MemberState]:
+    async def _exchange(self, own: T, turn: int) -> dict[Peer, T]:
         members = self._world.members
-        tag = Tag(MEMBER_STATE, members.since, (members.epoch, turn))
-        reports = await all_gather(self.world, tag, own)
+        return await all_gather(self.world, Tag(MEMBER_STATE, members.since, (members.epoch, turn)), own)
+
+    def _checked(self, parts: Parts, reports: dict[Peer, MemberState]) -> dict[Peer, MemberState]:
+        members = self._world.members
         for peer, report in reports.items():
             if any(report.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: a link without bandwidth")
@@ -429,8 +435,7 @@ class Group:
     # ------------------------------------------------------------------------------------------- this member's report
 
     def _own_state(self, parts: Parts, done: int) -> MemberState:
-        links = self._links.links()
-        near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in links.items()}
+        near = self._near()
         if not self._brief and parts.loaded is not None:
             self._brief = brief(hello(self._first_plan.with_memory_settings(), parts, []))
             self._brief["number of steps"] = str(self._job.run.steps)
@@ -461,6 +466,9 @@ class Group:
             snapshot=self._catch_up.snapshot,
             hello=compared,
         )
+
+    def _near(self) -> dict[Peer, tuple[float, float]]:
+        return {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in self._links.links().items()}
 
     def _durations(self) -> Mapping[str, float]:
         """`MemberState.durations` up to now."""

@@ -111,6 +111,17 @@ class MemberState:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Addendum:
+    """The fields of a `MemberState` that follow in a second round, if the first shows that they are needed."""
+
+    near: Mapping[Peer, tuple[float, float]]
+    starts: Mapping[str, Leases] = field(default_factory=dict)
+
+    def added_to(self, report: MemberState) -> MemberState:
+        return replace(report, near=self.near, starts=self.starts)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BucketMove(Move):
     """Peer `to` replaces a bucket with the weighted mean of the senders' copies.
 

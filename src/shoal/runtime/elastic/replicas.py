@@ -63,11 +63,11 @@ class RollCall:
 
     attendance: Attendance
     min_members: int
-    assembled: bool
-    finished: bool
-    restored: bool
-    serves: bool
-    idle: bool
+    assembled: bool = False
+    finished: bool = False
+    restored: bool = False
+    serves: bool = False
+    idle: bool = False
     best: Best | None = None
     runs_shared_code: bool = True
 
