@@ -20,7 +20,7 @@ from shoal.utils.tensors import to_bytes
 AGREED = "adaptive.agreed"
 SIGNS = Sign(Options(block=512))
 MOST_FRAMES = 16
-FRAME_BYTES = 1 << 12
+FRAME_BYTES = 1 << 10
 """A message travels in several frames, because one that has begun cannot be withdrawn from a stalled link."""
 
 

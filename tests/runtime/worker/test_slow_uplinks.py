@@ -11,8 +11,10 @@ from runtime.worlds.clusters import flat
 from shoal.core.loading import digest_of
 from shoal.mixing._delta_messages import AGREED
 from shoal.mixing._deltas import StreamedDeltas
+from shoal.runtime.elastic.loss_costs import MEASURED_STEPS, steps_per_exact_step
 from shoal.runtime.elastic.replicas import LEFT_OUT
-from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition, Strain
+from shoal.runtime.worlds.peer import ROSTER
+from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Freeze, Partition, Strain
 from shoal.simulation.virtual.world import VirtualWorld
 from soak import some
 
@@ -47,6 +49,10 @@ def sent_bytes(played, *kinds):
 
 def periods(played):
     return [choice["mixing"].get("period") for choice in played.choices]
+
+
+def stalls(played):
+    return sum(event.kind == "link-stalled" for event in played.simulation.traces[A].events)
 
 
 @pytest.fixture(scope="module")
@@ -85,6 +91,44 @@ def test_a_link_that_drops_fiftyfold_costs_less_than_one_machine_would(long_job,
     assert played.seconds < alone_s / (0.95 if at_end == "alone" else 1.5)
 
 
+@pytest.fixture(scope="module")
+def short_job(make_job):
+    """It takes one machine 53 s, so a stall may cost less than 3 s."""
+    return make_job(*RUN, WIDER, f"run.steps={MEASURED_STEPS}", "run.keep_best=true", 'mixing.bucket="1 MiB"')
+
+
+def exact_steps(played):
+    """The progress of a run of two members."""
+    firsts = [choice["step"] for choice in played.choices]
+    lengths = [after - before for before, after in pairwise([*firsts, MEASURED_STEPS])]
+    costs = [steps_per_exact_step(choice["mixing"], members=2, steps=MEASURED_STEPS) for choice in played.choices]
+    return sum(length / cost for length, cost in zip(lengths, costs, strict=True))
+
+
+@pytest.mark.parametrize("at", [0.0, 1.0, 3.0, 26.5])  # the greeting, the first steps, and the last deltas
+def test_a_friend_is_worth_no_less_than_one_machine_whenever_its_link_drops(short_job, at):
+    played = train(short_job, cards(2, 0.2), dropped(0.2, 50, at=at), numeric=False)
+    assert stalls(played) == 1
+    assert exact_steps(played) * STEP_S / played.seconds > 0.96
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [Delay(0.3), slowdown(2, at=0.8, bandwidth=1.0, seconds=1.0), slowdown(2, at=20.0, bandwidth=1.0, seconds=2.0)],
+    ids=["jitter", "early outage", "later outage"],
+)
+def test_jitter_and_short_outages_are_not_taken_for_a_slow_link(short_job, fault):
+    played = train(short_job, cards(2, 0.2), fault, numeric=False)
+    assert not stalls(played)
+    assert periods(played) == [6]
+
+
+def test_the_ballot_after_a_stall_does_not_fill_the_link_with_repetitions(short_job):
+    played = train(short_job, cards(2, 0.2), dropped(0.2, 400, at=5.0), numeric=False)
+    assert played.choices[-1]["standby"] == (B,)
+    assert sent_bytes(played, ROSTER) < 700
+
+
 def test_a_step_that_outlasts_the_wait_deadline_on_a_slowed_link_is_not_repeated_for_ever(long_job):
     cluster = flat(2, latency=0.02, bandwidth=1e5, flops=2e6, memory_bandwidth=1e11)
     played = train(long_job, cluster, slowdown(2, at=2000.0, bandwidth=2e3), numeric=False)
@@ -115,7 +159,7 @@ def test_a_friend_on_standby_trains_again_when_its_device_recovers(make_job):
 
 def test_a_member_that_only_pauses_is_not_taken_for_a_slow_link(long_job):
     played = train(long_job, cards(2, 2.0), Freeze(B, 10.0, 0.4), slow=(B, 20.0, 21.0), numeric=False)
-    assert not any(event.kind == "link-stalled" for event in played.simulation.traces[A].events)
+    assert not stalls(played)
     assert {choice["standby"] for choice in played.choices} == {()}
 
 

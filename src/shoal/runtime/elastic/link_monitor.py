@@ -31,6 +31,11 @@ MAX_PING_BYTES = 1 << 18
 STALL_S = 2.0
 LONGEST_STALL_S = 30.0
 """A burst has stalled after the time of a step, within these bounds."""
+RUN_SHARE = 0.01
+DONE_SHARE = 0.1
+SHORTEST_STALL_S = 0.5
+"""A short run cannot afford that until its members have saved some time. With streamed deltas, where an interrupted
+step still counts, it waits for only these shares of all its steps and of those done, but for at least these seconds."""
 RECENT = 4
 SLOW_STEPS = 2
 """The links are measured again if they have delayed this many of the `RECENT` steps."""
@@ -59,6 +64,7 @@ class LinkMonitor(StepHook):
         self._delayed = deque[bool](maxlen=RECENT)
         self._pings = 0
         self._steps = 0.0
+        self._done = 0
         self._caution = 1
         """Doubles with each measurement that changes nothing."""
 
@@ -75,6 +81,7 @@ class LinkMonitor(StepHook):
             self._caution = min(MOST_CAUTION, 2 * self._caution) if chosen == self._chosen else 1
         self._chosen = chosen
         self._steps = tuner.done + tuner.steps
+        self._done = tuner.done
         self.is_outdated = self._was_slow = False
         self._delayed.clear()
         self._step_began = self._world.now()
@@ -105,6 +112,7 @@ class LinkMonitor(StepHook):
     async def after_step(self, t: int, clock: Sequence[float]) -> None:
         now = self._world.now()
         self._step_began = now
+        self._done = t + 1
         choice = self._choice
         if choice is None or self.is_outdated:
             return
@@ -141,7 +149,7 @@ class LinkMonitor(StepHook):
     async def _test_links(self, choice: Choice) -> None:
         """If a link has stalled, raise `PeerLost` of this member, which ends the attempt of all."""
         world = self._world
-        stall_s = self._caution * min(max(STALL_S, choice.step_s), LONGEST_STALL_S)
+        stall_s = self._caution * self._stall_s(choice)
         for peer, (latency_s, bandwidth) in self._links.items():
             nbytes = max(1, min(MAX_PING_BYTES, int(PING_S * bandwidth)))
             expected_s = 2 * latency_s + nbytes / bandwidth
@@ -152,10 +160,18 @@ class LinkMonitor(StepHook):
                 if self._choice is choice:
                     self.is_outdated = True
                     world.event("link-stalled", to=peer)
-                    raise PeerLost(world.me, 0, f"has a stalled link to {peer!r}") from None
+                    raise PeerLost(world.me, 0, "has a stalled link") from None
             except PeerLost:  # the roster reports it, unless the peer has only finished
                 continue
             self._was_slow |= world.now() - began > 2 * expected_s + PING_S / 2
+
+    def _stall_s(self, choice: Choice) -> float:
+        """How much longer than expected a burst may take."""
+        usual_s = min(max(STALL_S, choice.step_s), LONGEST_STALL_S)
+        if not choice.period:
+            return usual_s
+        affordable_s = (RUN_SHARE * self._steps + DONE_SHARE * self._done) * choice.step_s
+        return min(usual_s, max(SHORTEST_STALL_S, affordable_s))
 
     async def _ping(self, peer: Peer, nbytes: int, within: float) -> None:
         world = self._world

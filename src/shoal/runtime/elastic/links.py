@@ -18,7 +18,7 @@ BURST = "link-burst"
 ACK = "link-ack"
 BURST_BYTES = (1, 1 << 16, 1 << 18, 1 << 20, 1 << 22)
 """The first one gives the round-trip time."""
-SMALL_BURST_BYTES = (1 << 10, 1 << 12, 1 << 14)
+SMALL_BURST_BYTES = (1 << 9, 1 << 11, 1 << 13, 1 << 15)
 """Tried before the others on a link that may have become very slow."""
 LONG_ENOUGH_S = 0.25
 """The least duration of a burst that is timed."""
