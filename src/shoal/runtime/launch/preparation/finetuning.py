@@ -348,6 +348,8 @@ def _choose_adapter(draft: _Draft, task: Task, parameters: int, resumed: Job | N
         if draft.job().model.adapt.name == "lora":
             draft.default("model.adapt.rank", task.defaults.rank, "raise it if the model underfits")
             draft.default("model.adapt.alpha", 32.0, "the same learning rate suits any rank")
+    else:
+        draft.default("model.adapt.name", "lora", "the given adapter is trained further")
     job = draft.job()
     quantization = dequantized.settings_in(published.configuration(job))
     if job.model.adapt.name == "lora" and quantization.get("load_in_4bit") and resumed is None:
