@@ -39,7 +39,7 @@ READY = [
     "torch.export._trace",
     "shoal.dropin",
     "shoal.runtime.worlds.process",
-    "shoal.cli.running",
+    "shoal.launcher.internal.fixed",
     __name__,
 ]
 _preloaded = list(READY)
@@ -202,8 +202,7 @@ def _become(folder: str, kind: str, what: str, *arguments: str) -> None:
     os.chdir(folder)
     sys.stdin = open(0, closefd=False)  # noqa: SIM115 - multiprocessing has put an empty one in its place
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FROM_SYSTEM)
-    early = forkserver._started_early
-    ForkServer.start = lambda *_: early.pop() if early else ForkServer.begin()  # torch is here, but has not computed
+    ForkServer.start = lambda *_: ForkServer.begin()  # torch is here, but has not computed
     try:
         if kind == "-m":
             run_module([sys.executable, kind, what, *arguments])

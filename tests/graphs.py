@@ -21,6 +21,9 @@ from shoal.utils import kernels, placeholders
 
 UNRELATED = (
     "shoal.cli",
+    "shoal.api",
+    "shoal.launcher",
+    "shoal.utils.waiting",
     "shoal.runtime",
     "shoal.compress",
     "shoal.mixing",

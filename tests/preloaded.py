@@ -16,13 +16,14 @@ import shortcuts
 from shoal.cli.main import app
 from shoal.core.checks import verdicts
 from shoal.errors import UserError
-from shoal.runtime.launch import forkserver
+from shoal.runtime.launch import preloading
 from shoal.runtime.launch.preparation import resources
 from shoal.utils import registry
 
 PACKAGES = (
     "analysis",
     "cli",
+    "launcher",
     "core",
     "data",
     "memory",
@@ -66,12 +67,12 @@ def is_program(name):
 def preload():
     os.environ.setdefault("USE_HUB_KERNELS", "NO")  # as the product does before it imports transformers
     names = [*LIBRARIES, *(name for package in PACKAGES for name in modules_of(package))]
-    if forkserver.pretrained_modules():
+    if preloading.pretrained_modules():
         names += PRETRAINED
     for name in names:
         with suppress(ImportError, UserError):  # an extra is missing
             importlib.import_module(name)
-    if forkserver.pretrained_modules():  # with a GPU, a backward pass starts threads
+    if preloading.pretrained_modules():  # with a GPU, a backward pass starts threads
         importlib.import_module("warm_up").run()
     for seam in registry.SEAMS:
         registry.names(seam)

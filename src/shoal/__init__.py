@@ -11,8 +11,12 @@ from typing import TYPE_CHECKING, Any
 from shoal.utils import compat
 
 if TYPE_CHECKING:
+    from shoal.api import Run as Run
+    from shoal.api import finetune as finetune
+    from shoal.api import join as join
+    from shoal.api import open as open
+    from shoal.api import start as start
     from shoal.dropin import DecentralizedDataParallel as DecentralizedDataParallel
-    from shoal.integrations.notebook import finetune as finetune
 
 compat.install()
 
@@ -22,10 +26,17 @@ PROTOCOL = 4
 """Peers with the same protocol can train together, whatever their `__version__`. Increase it when a message, job or
 plan that peers exchange changes its format or meaning. docs/formats.md lists the releases' protocols."""
 
-_LAZY = {"DecentralizedDataParallel": "shoal.dropin", "finetune": "shoal.integrations.notebook"}
+_LAZY = {"DecentralizedDataParallel": "shoal.dropin"} | dict.fromkeys(
+    ("Run", "finetune", "join", "open", "start"), "shoal.api"
+)
 
 
 def __getattr__(name: str) -> Any:
     if name not in _LAZY:
         raise AttributeError(f"module 'shoal' has no attribute {name!r}")
     return getattr(import_module(_LAZY[name]), name)
+
+
+def __dir__() -> list[str]:
+    """With the lazy names, so that a notebook completes them."""
+    return sorted({*globals(), *_LAZY})

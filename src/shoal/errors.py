@@ -5,6 +5,10 @@ Any other exception that escapes is a bug in Shoal or in the model's own code.
 
 from __future__ import annotations
 
+import errno
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 
 class ShoalError(Exception):
     """Base class of expected errors. `code` is stable and documented; a command exits with `exit_status`."""
@@ -122,3 +126,16 @@ class Diverged(ShoalError):
 
     code = "diverged"
     exit_status = 4
+
+
+@contextmanager
+def explaining_a_full_disk() -> Iterator[None]:
+    """Any write may find the disk full, which is no defect."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        file = None if error.filename is None else str(error.filename)
+        hint = "free some disk space, and repeat the command"
+        raise UserError(f"cannot write: {error.strerror}", file=file, hint=hint) from None

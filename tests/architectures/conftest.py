@@ -20,7 +20,7 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def shoal(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Callable[..., SimpleNamespace]:
     """Run the command line in this process, without progress lines. Its notices are part of ``err``."""
-    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
+    monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 3600.0)
 
     def run(*arguments: object) -> SimpleNamespace:
         capsys.readouterr()

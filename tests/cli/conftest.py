@@ -22,7 +22,7 @@ class Ran:
 def shoal(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Ran]]:
     """Run the command line in this process: ``shoal("list", "topology").out``. However slow, it shows no progress, and
     workers start as they do for a launcher that has not computed before."""
-    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
+    monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 3600.0)
     servers = []
 
     def start(*_: object) -> ForkServer | None:

@@ -9,9 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from shoal.cli.elastic import _MembershipNotifier
-from shoal.cli.members import invitation_text
-from shoal.cli.running import Shown
+from shoal.launcher.internal.notifier import MembershipNotifier
+from shoal.launcher.invitation_texts import invitation_text
 from shoal.runtime.launch.credentials import NetworkFolder, View
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Invitation, RunCredentials
@@ -22,12 +21,12 @@ KEY = bytes(32)
 
 def test_the_invitation_is_printed_again_when_the_router_has_opened_a_port(tmp_path: Path) -> None:
     network, printed = NetworkFolder(tmp_path).make(RunCredentials.new()), list[str]()
-    watching = cast(Any, SimpleNamespace(note=printed.append))
-    notifier = _MembershipNotifier(network, watching, Shown(world="open", command=""), 3600, joined=False)
+    recorder = cast(Any, SimpleNamespace(note=lambda text, data: printed.append(text)))
+    notifier = MembershipNotifier(network, recorder, 3600, joined=False)
 
     def known_at(*places: str) -> None:
         network.show(View(me=peer_name("host", KEY), address=str(Address(KEY, places)), at=time.time(), doing={}))
-        notifier._reprint_invitation(notifier._made) if notifier._made else notifier._invite(3600)
+        notifier._renew_invitation(notifier._invitation) if notifier._invitation else notifier._invite(3600)
 
     known_at("192.168.1.5:4433")
     known_at("192.168.1.5:4433", "10.0.0.2:4433")

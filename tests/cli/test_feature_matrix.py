@@ -50,8 +50,8 @@ def refusal(shoal: Callable[..., Any], tiny_job: Path, tmp_path: Path, monkeypat
         return 0
 
     monkeypatch.setattr("shoal.runtime.launch.forkserver.ForkServer.start", lambda *_: None)
-    monkeypatch.setattr("shoal.cli.running.in_processes", launch)
-    monkeypatch.setattr("shoal.cli.elastic.in_open_run", launch)
+    monkeypatch.setattr("shoal.launcher.internal.running.in_processes", launch)
+    monkeypatch.setattr("shoal.launcher.internal.elastic.in_open_run", launch)
     for name in ("CONFIG", "CACHE", "STATE"):
         monkeypatch.setenv(f"XDG_{name}_HOME", str(tmp_path / name.lower()))
 

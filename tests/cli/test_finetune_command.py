@@ -1,20 +1,14 @@
 """`shoal finetune` and `shoal.finetune`: the choices, the job file, and runs from the data to an answer."""
 
-import asyncio
 import json
 import signal
-import subprocess
-import sys
 import tomllib
-from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
 import pytest
 
-import forks
 import shoal as package
 from cli.test_joining import machines, started, until
 from shoal import cluster as clusters
@@ -23,18 +17,12 @@ from shoal import models
 from shoal.core import loading
 from shoal.data import tokens
 from shoal.errors import UserError
-from shoal.integrations import in_memory, notebook
+from shoal.integrations import in_memory
 from shoal.runtime.launch.preparation import finetuning, job_writing
 from task_jobs import CASES, FILMS, QUESTIONS, save_model, write_records
 
 __all__ = ["machines", "started"]
 pytestmark = pytest.mark.system
-ERRORS_AS_OUTPUT = """
-import os
-from shoal.cli.main import main
-os.dup2(1, 2)
-main()
-"""
 
 
 @pytest.fixture
@@ -81,7 +69,7 @@ def test_choosing_and_planning_share_one_skeleton_and_one_corpus(shoal, home, mo
         CASES[name].write(home, layers=1)
         data = CASES[name].file
     assert shoal("finetune", "model", data, "--dry-run").status == 0  # the verdicts on the architecture are cached
-    monkeypatch.setattr("shoal.cli.running.in_processes", lambda *args, **kwargs: 0)
+    monkeypatch.setattr("shoal.launcher.internal.running.in_processes", lambda *args, **kwargs: 0)
     with (
         mock.patch.object(models, "build", wraps=models.build) as build,
         mock.patch.object(loading, "_open_corpus", wraps=loading._open_corpus) as open_corpus,
@@ -215,45 +203,6 @@ def test_with_host_a_friend_joins(machines, started):
     assert "shoal host runs/films-open/1 --memory '3 GB'" in summary["next"][-1]
     (device,) = clusters.load(next(a.home.glob("runs/*/1/cluster.toml"))).devices
     assert device.name.startswith("first-") and device.memory_bytes == 3e9
-
-
-@contextmanager
-def forked(command, *, env, **_):
-    """In place of `subprocess.Popen` for the commands of `shoal.finetune`. The test of interrupts uses the real one."""
-    arguments = command[command.index("shoal") + 1 :]
-    program = forks.Program([sys.executable, "-c", ERRORS_AS_OUTPUT, *arguments], environment=env)
-    yield program
-    program.communicate()
-
-
-def test_the_call_works_inside_a_running_event_loop_as_in_a_notebook(home, capsys, monkeypatch):
-    monkeypatch.setattr(notebook, "subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forked}))
-    records = [{"question": "name a fish", "answer": "a cod ."}] * 8
-
-    async def cell():
-        return package.finetune("model", records, validation=records[:1], steps=40, settings={"run.sample": 0})
-
-    result = asyncio.run(cell())
-    assert result.steps == 40 and result.loss < result.loss_before and result.job.is_file()
-    assert "step 40/40" in capsys.readouterr().out
-    assert result.answer("name a fish", max_tokens=3).split() == ["a", "cod", "."]
-    assert (result.export() / "adapter_config.json").is_file()
-    with pytest.raises(UserError, match="--force"):
-        result.export()
-
-
-def test_an_interrupted_call_leaves_a_checkpoint(home, monkeypatch):
-    interrupts = [KeyboardInterrupt]
-
-    def interrupt_at_a_step(text):
-        if text.startswith("step ") and interrupts:
-            raise interrupts.pop()
-
-    monkeypatch.setattr(notebook, "_show", interrupt_at_a_step)
-    with pytest.raises(KeyboardInterrupt):
-        package.finetune("model", home / "fish.jsonl", steps=10**6, settings={"run.sample": 0})
-    summary = json.loads((home / "runs/fish/1/summary.json").read_text())
-    assert summary["status"] == "stopped" and summary["checkpoint"]
 
 
 def test_tables_and_numpy_values_become_records(home):

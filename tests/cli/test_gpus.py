@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from architectures.sweep import save_miniature, simulate, write_job
-from shoal.cli import opening
+from shoal.launcher.internal import opening
 from shoal.models import weight_files
 from shoal.runtime.export import export
 from shoal.runtime.launch.answering import LocalModel

@@ -16,10 +16,11 @@ from cli.test_joining import JOB, Machine, gate, machines, node_a, started, unti
 from cli.test_pooling import BY_MODULES, alone, plan_of
 from forks import Program
 from pacing import Gate
-from shoal.cli.members import machines_of, peer_lines
+from shoal.cli.members import peer_lines
 from shoal.core.world import Members
 from shoal.runtime.launch.credentials import MemberView, View
 from shoal.runtime.launch.logs import read_events
+from shoal.runtime.launch.members.machines import machines_of
 from shoal.runtime.worlds.membership.peer_view import PeerView
 
 pytestmark = pytest.mark.system

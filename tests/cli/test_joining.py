@@ -19,8 +19,8 @@ import pytest
 from forks import Program
 from offline import CLONE_NEWNET, offline, unavailable
 from pacing import Gate
-from shoal.cli.joining import _read_invitation
-from shoal.cli.members import invitation_text
+from shoal.launcher.internal.elastic import _read_invitation
+from shoal.launcher.invitation_texts import invitation_text
 from shoal.transport.peering.invitation import RunCredentials
 
 pytestmark = pytest.mark.system
@@ -314,7 +314,7 @@ def test_a_pasted_message_is_read_past_its_empty_lines(monkeypatch: pytest.Monke
     wrapped = "\n\n".join(textwrap.wrap(str(made), 30))
     for message in (invitation_text(made, 3600), f"hello,\n\n\n\n{wrapped}\n\nsee you"):
         monkeypatch.setattr(sys, "stdin", io.StringIO(message))
-        assert _read_invitation() == made
+        assert _read_invitation(print) == made
 
 
 @pytest.mark.quick

@@ -313,3 +313,11 @@ main(["list", "topology"])
     words = [sys.executable, "-c", program]
     ran = subprocess.run(words, capture_output=True, text=True, timeout=60, check=True, env=where)
     assert ran.stdout.startswith("10 ? 20 s\n")
+
+
+def test_the_commands_that_train_share_their_resource_options() -> None:
+    commands = typer.main.get_command(app).commands
+    flags = {name: {flag for option in commands[name].params for flag in option.opts} for name in commands}
+    for name in ("finetune", "train", "host", "join"):
+        assert flags[name] >= {"--workers", "--memory", "--threads", "--device", "--serve", "--runs"}
+    assert flags["host"] - flags["finetune"] == {"job", "--recipe"}

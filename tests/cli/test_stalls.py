@@ -16,7 +16,7 @@ import forks
 from cli.test_joining import Machine, machines, node_a, started, until
 from forks import Program
 from shoal import cluster as clusters
-from shoal.cli.stalls import stall_cause
+from shoal.launcher.internal.stalls import stall_cause
 from shoal.runtime.launch.credentials import MemberView, NetworkFolder, View
 
 pytestmark = pytest.mark.system
@@ -150,13 +150,14 @@ def test_a_joiner_outlasts_a_host_that_is_suspended_before_it_has_sent_the_model
 def test_a_second_interrupt_ends_a_command_that_is_stuck_in_native_code() -> None:
     program = """
 import ctypes, signal
-from shoal.cli import joining, main
-def stuck():
+from shoal.cli import main
+from shoal.launcher.internal import elastic
+def stuck(emit):
     print("stuck", flush=True)
     lock = ctypes.create_string_buffer(64)
     for _ in range(2):
         ctypes.CDLL(None).pthread_mutex_lock(lock)
-joining._read_invitation = stuck
+elastic._read_invitation = stuck
 main.main(["join"])
 """
     command = forks.Program([sys.executable, "-c", program])

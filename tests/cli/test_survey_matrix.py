@@ -20,9 +20,9 @@ import torch
 from pydantic import ValidationError
 from torch import Tensor, nn
 
-from shoal.cli.waiting import settled
 from shoal.data import Corpus
 from shoal.errors import UserError
+from shoal.launcher.job_settings import settled
 from shoal.mixing.fit import Setting, traits_of, unfit
 from shoal.runtime.launch.preparation.prepare import Prepared, prepare
 from shoal.simulation.jobs import rehearse

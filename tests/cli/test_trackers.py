@@ -12,8 +12,8 @@ import pytest
 from offline import offline, unavailable
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.trackers import tracker
-from shoal.cli import running
 from shoal.errors import Diverged
+from shoal.launcher.internal import running
 from shoal.runtime.worker import RunFolder
 
 pytestmark = pytest.mark.system

@@ -14,16 +14,17 @@ from typing import Any
 import pytest
 
 from shoal.analysis.report import Progress
-from shoal.cli import training
-from shoal.cli.waiting import Heartbeat, Silence, Tell, waiting
+from shoal.launcher import terminal
 from shoal.utils import progress
+from shoal.utils.progress import Tell
+from shoal.utils.waiting import Heartbeat, Silence, waiting
 
 
 def test_a_log_hears_of_what_takes_long_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also while nothing is told; each new line ends the wait for it."""
     said: Queue[str] = Queue()
-    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 0.01)
-    monkeypatch.setattr("shoal.cli.waiting.typer.echo", lambda line, err: said.put(line.rpartition(" (")[0]))
+    monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 0.01)
+    monkeypatch.setattr("shoal.utils.waiting.typer.echo", lambda line, err: said.put(line.rpartition(" (")[0]))
     with waiting("planning", silent=False) as tell:
         assert said.get(timeout=60) == "planning"
         for told, line in (((0, 0, "measuring"), "measuring"), ((1, 3, "gossip"), "1/3  gossip")):
@@ -38,7 +39,7 @@ def test_a_log_hears_of_what_takes_long_once(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_log_gets_no_line_that_says_nothing_new(monkeypatch: pytest.MonkeyPatch) -> None:
     said: Queue[str] = Queue()
-    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 0.01)
+    monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 0.01)
     activities = chain(["loading"] * 5, ["step 1"] * 5, repeat("saving"))
     with Heartbeat(lambda: next(activities), said.put):
         lines = [said.get(timeout=60) for _ in range(3)]
@@ -63,7 +64,7 @@ def test_a_run_names_its_phases_and_reports_its_first_step_at_once(
 
 def test_the_silence_of_an_earlier_phase_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     said: Queue[str] = Queue()
-    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
+    monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 3600.0)
     with Heartbeat(lambda: "planning", said.put, Silence(since=time.monotonic() - 3600.0)):
         assert said.get(timeout=60).startswith("planning")
     assert said.empty()
@@ -72,7 +73,7 @@ def test_the_silence_of_an_earlier_phase_counts(monkeypatch: pytest.MonkeyPatch)
 def test_what_is_quick_or_silent_leaves_no_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shoal.cli.waiting.QUIET_S", 3600.0)
+    monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 3600.0)
     for silent in (False, True):
         with waiting("planning", silent=silent) as tell:
             tell(1, 2, "gossip")
@@ -88,17 +89,17 @@ def test_a_run_whose_mixing_is_open_says_how_far_the_choice_is(
     @contextmanager
     def listening(title: str, *, silent: bool, silence: Silence) -> Iterator[Tell]:
         told.append(title)
-        yield lambda done, total, what: told.append(f"{done}/{total} {what}" if total else what)
+        yield lambda done, total, what: told.append(what)
 
-    monkeypatch.setattr(training, "waiting", listening)
+    monkeypatch.setattr(terminal, "waiting", listening)
     chosen = ("--set", 'mixing={name="auto", topology="ring"}')
     assert shoal("simulate", tiny_job, "--timing", *chosen).status == 0
     assert [line.partition("; ")[0] for line in told] == [
         "planning the run",
         "measuring the model",
-        "0/3 all-reduce",
-        "1/3 direct-all-reduce",
-        "2/3 gossip on ring",
+        "0/3  all-reduce",
+        "1/3  direct-all-reduce",
+        "2/3  gossip on ring",
         "planning the run",
         "planning: measuring the model's layers",
         "planning micro-batches of 2",

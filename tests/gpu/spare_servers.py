@@ -15,7 +15,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from shoal.analysis.doctor import training
-from shoal.cli import running
+from shoal.launcher.internal import running
 from shoal.runtime.launch import recovery
 from shoal.runtime.launch.forkserver import ForkServer
 

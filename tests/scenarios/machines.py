@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from shoal.cli.main import main
-from shoal.runtime.launch import forkserver, kernel
+from shoal.runtime.launch import kernel
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.preparation import resources
 
@@ -181,4 +181,4 @@ def _enter(machine: Machine) -> None:
 
 def _start_server(*_: object) -> ForkServer:
     """`ForkServer.start` for a process in which torch is already imported, but has started no thread."""
-    return forkserver._started_early.pop() if forkserver._started_early else ForkServer.begin()
+    return ForkServer.begin()

@@ -30,8 +30,8 @@ from .session import Inconclusive, Session, Violation
 
 PRELOADED = """
     torch._dynamo torch.export._trace rich._emoji_codes
-    shoal.cli.running shoal.cli.elastic shoal.cli.conversation shoal.core.graph.choice
-    shoal.core.graph.modules.module_graph
+    shoal.launcher.internal.fixed shoal.launcher.internal.elastic shoal.launcher.internal.finetuning
+    shoal.cli.conversation shoal.core.graph.choice shoal.core.graph.modules.module_graph
     shoal.runtime.launch.session shoal.runtime.launch.members.hosting shoal.runtime.launch.members.member
     shoal.runtime.launch.preparation.finetuning shoal.runtime.launch.answering
 """

@@ -15,10 +15,11 @@ import torch
 
 from shoal import cluster as clusters
 from shoal.analysis.doctor.devices import _gpu
-from shoal.cli.options import memory_limit
 from shoal.core.streaming import refusal
 from shoal.errors import Notice, UserError
 from shoal.job import Job
+from shoal.launcher.spec import ResourceOptions
+from shoal.launcher.startup import restrict_devices
 from shoal.memory._place import Host
 from shoal.runtime.launch.messages import failure
 from shoal.runtime.launch.preparation.devices import check_devices, torch_device, warn_of_unusable_gpus
@@ -218,7 +219,7 @@ def test_the_allocator_of_cuda_is_limited(
     limit = create_autospec(torch.cuda.set_per_process_memory_fraction)
     monkeypatch.setattr(torch.cuda, "set_per_process_memory_fraction", limit)
     monkeypatch.setattr(devices, "_free_bytes", lambda gpu: 6e9)
-    memory_limit(option)
+    restrict_devices(ResourceOptions(memory=option))
     limit_memory(torch.device("cuda", 0), planned)
     limit.assert_called_once_with(share, 0)
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from shoal.cli.model_source import Stages, model_source
-from shoal.cli.options import AskedPeer, CheckpointStep, RunOrRuns
-from shoal.cli.waiting import waiting
+from shoal.cli.options import AskedPeer, CheckpointStep, RunOrRuns, Stages
 from shoal.errors import ShoalError, UserError
+from shoal.launcher.model_source import model_source
+from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
     from shoal.cli.conversation import Partner

@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 
 import typer
 
-from shoal.cli.waiting import waiting
 from shoal.core.prompts import Prompting
 from shoal.core.tasks import load_task
 from shoal.data.detokenizer import Detokenizer
@@ -24,6 +23,7 @@ from shoal.runtime.launch.answering import Answerer, LocalModel, ModelSource, li
 from shoal.runtime.loop.chat import Reply
 from shoal.tasks import Task
 from shoal.utils.imports import explained
+from shoal.utils.waiting import waiting
 
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 """What could move a terminal's cursor, change its state or reorder its text. Tabs and line ends cannot."""

@@ -12,10 +12,10 @@ import typer
 
 from shoal.cli.completion import complete_toml
 from shoal.cli.options import AsJson, Overrides
-from shoal.cli.waiting import starting, waiting
 from shoal.errors import Notice, UserError
 from shoal.utils.system import command_line
 from shoal.utils.text import plural, to_json
+from shoal.utils.waiting import starting, waiting
 
 if TYPE_CHECKING:
     from shoal.job import Job

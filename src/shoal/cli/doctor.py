@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.cli.completion import complete_run, complete_toml
-from shoal.cli.waiting import waiting
 from shoal.errors import UserError
+from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
     from shoal.analysis.doctor import Endpoint, Finding

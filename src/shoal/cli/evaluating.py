@@ -7,11 +7,10 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.model_source import Stages, model_source
-from shoal.cli.options import AsJson, AskedPeer, CheckpointStep, RunOrRuns
-from shoal.cli.waiting import waiting
-from shoal.errors import UserError
+from shoal.cli.options import AsJson, AskedPeer, CheckpointStep, RunOrRuns, Stages
+from shoal.launcher.model_source import model_source
 from shoal.utils.system import command_line
+from shoal.utils.waiting import waiting
 
 EXAMPLES = """\
 \b
@@ -29,7 +28,9 @@ def evaluate(
     run: RunOrRuns,
     data: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[DATA...]", help="Data in the form of the training data (default: what was held out)."),
+        typer.Argument(
+            metavar="[DATA...]", help="Files or a Hub dataset like the training data (default: what was held out)."
+        ),
     ] = None,
     limit: Annotated[
         int | None,
@@ -52,36 +53,12 @@ def evaluate(
     gets its accuracy, macro F1 and confusion matrix. `shoal report` then shows the scores and some answers.
     """
     with model_source(run, step=step, peer=peer, stages=stages, silent=as_json) as source:
-        from shoal.analysis.evaluation import classifiers, generators, results, samples
-        from shoal.core.tasks import load_task
+        from shoal.analysis.evaluation.runs import evaluate_run
 
-        job = source.prepared.job
-        task = load_task(job)
-        if not (task.classifies or task.generates):
-            hint = "the run's summary has its held-out loss"
-            raise UserError("it has neither answers nor classes to score", key="model.task", value=task.name, hint=hint)
-        if task.classifies and max_tokens is not None:
-            raise UserError("a classifier writes no tokens", key="--max-tokens", hint="leave it out")
         with waiting("reading the data", silent=as_json) as tell:
-            chosen = samples.from_files(job, data) if data else samples.held_out(job)
-            folder = source.prepared.folder.evaluations / chosen.folder_name
-            try:
-                source.prepared.folder.evaluations.mkdir(exist_ok=True)
-            except OSError as error:
-                hint = "copy the run to a folder that you can write"
-                raise UserError(f"cannot write: {error.strerror}", file=str(folder.parent), hint=hint) from error
-            if task.classifies:
-                evaluation, predictions = classifiers.evaluate(source, chosen, tell, limit=limit)
-            else:
-                evaluation, predictions = generators.evaluate(source, chosen, tell, limit=limit, max_tokens=max_tokens)
-    folder.mkdir(exist_ok=True)
-    results.write(folder, evaluation, predictions)
-    file = folder / results.PREDICTIONS
+            result = evaluate_run(source, data or (), tell, limit=limit, max_tokens=max_tokens)
     if as_json:
-        typer.echo(json.dumps(evaluation.model_dump(exclude={"format", "examples"}) | {"predictions": str(file)}))
+        typer.echo(json.dumps(result.to_json()))
         return
-    lines = [evaluation.title(), "", *evaluation.score_table().lines()]
-    if (matrix := evaluation.confusion_table()) is not None:
-        lines += ["", *matrix.lines()]
     report = command_line(["shoal", "report", str(source.prepared.folder.root)])
-    typer.echo("\n".join([*lines, "", *evaluation.notes, f"wrote {file}; to see some side by side: {report}"]))
+    typer.echo("\n".join([*result.lines(), f"wrote {result.predictions}; to see some side by side: {report}"]))

@@ -42,7 +42,7 @@ def explain(
     of all ranks.
     """
     from shoal.analysis.profiled import find
-    from shoal.cli.waiting import waiting
+    from shoal.utils.waiting import waiting
 
     if not (run / "job.toml").is_file() and (traces := [run] if run.is_file() else find(run)):
         _profiled(traces, what_if, as_json=as_json)
@@ -62,8 +62,8 @@ def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json:
     """Explain torch.profiler traces of another training loop."""
     from shoal.analysis.profiled import read_ranks
     from shoal.analysis.report.explaining import rank_lines, ranks_json
-    from shoal.cli.waiting import waiting
     from shoal.utils.text import to_json
+    from shoal.utils.waiting import waiting
 
     if what_if:
         hint = "leave it out: only Shoal's own runs can be simulated"

@@ -13,9 +13,10 @@ import typer
 
 from shoal.cli.commands import Group
 from shoal.cli.completion import complete_lab, complete_toml
-from shoal.cli.options import AsJson, ClusterArgument, read
+from shoal.cli.options import AsJson, ClusterArgument
 from shoal.errors import UserError
 from shoal.utils.text import plural
+from shoal.utils.units import parse_option
 
 if TYPE_CHECKING:
     from shoal.simulation.lab import Lab
@@ -89,7 +90,7 @@ def up(
 
     described = clusters.load(cluster)
     settings = Settings(
-        queue_s=read("--queue", queue, units.seconds),
+        queue_s=parse_option("--queue", queue, units.seconds),
         congestion=congestion,
         sysctls=tuple(_sysctl(text) for text in sysctl or ()),
         seed=seed,
@@ -159,7 +160,7 @@ def set_link(
     from shoal.utils import units
 
     def figure(flag: str, text: str | None, parse: Callable[[object], float]) -> float | None:
-        return None if text is None else read(flag, text, parse)
+        return None if text is None else parse_option(flag, text, parse)
 
     change = Change(
         do="set",

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from shoal.cli.models import NAME
+from shoal.cli.measuring import PROFILE_FILE
 from shoal.cli.options import AsJson, ClusterFile, Overrides, Workers, check_target
-from shoal.cli.waiting import Tell, settled, waiting
+from shoal.launcher.job_settings import settled
+from shoal.utils.progress import Tell
+from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
@@ -37,7 +39,7 @@ def learn(
     workers: Workers = None,
     out: Annotated[
         Path, typer.Option("--out", help="Profile to create or extend (default: profile.json).", show_default=False)
-    ] = Path(NAME),
+    ] = Path(PROFILE_FILE),
     as_json: AsJson = False,
 ) -> None:
     """Record the step time of each run, and the simulated step time of each job under every planner.

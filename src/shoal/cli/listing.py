@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.cli.completion import complete_seam
+from shoal.cli.descriptions import recipe_text
 from shoal.errors import UserError
 
 if TYPE_CHECKING:
-    from shoal.job.recipes import Recipe
+    pass
 
 
 RECIPES = "recipes"
@@ -65,23 +66,10 @@ def list_recipes(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per recipe.")] = False,
 ) -> None:
     """List the published systems that can be run by name, with their papers and claims."""
-    from dataclasses import asdict
-
     from shoal.job import recipes
 
     for name in recipes.names():
-        recipe = recipes.load(name)
-        typer.echo(json.dumps(asdict(recipe)) if as_json else "\n".join(recipe_lines(name, recipe)))
-
-
-def recipe_lines(name: str, recipe: Recipe) -> list[str]:
-    return [
-        f"{name}: {recipe.summary}",
-        f"  paper    {recipe.paper}",
-        f"  claim    {recipe.claim}",
-        f"  measure  python {recipe.benchmark}",
-        *(f"  sets     {text}" for text in recipe.overrides),
-    ]
+        typer.echo(recipe_text(name, as_json=as_json))
 
 
 def show_version(requested: bool) -> None:

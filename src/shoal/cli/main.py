@@ -6,7 +6,6 @@ traceback means a bug in Shoal or in the model's code.
 
 from __future__ import annotations
 
-import errno
 import io
 import os
 import signal
@@ -14,8 +13,8 @@ import sys
 import time
 import traceback
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any
 
@@ -47,7 +46,7 @@ from shoal.cli import (
     worth,
 )
 from shoal.cli.commands import Shoal
-from shoal.errors import Notice, PeerLost, ShoalError, UserError
+from shoal.errors import Notice, PeerLost, ShoalError, UserError, explaining_a_full_disk
 from shoal.runtime.launch.external.ranks import place
 from shoal.runtime.launch.heap import reserve_less
 from shoal.runtime.launch.signals import exit_on_second_interrupt
@@ -116,7 +115,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 stream.reconfigure(errors="replace")  # print "?" for characters that the terminal lacks
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     try:
-        with _explaining_a_full_disk():
+        with explaining_a_full_disk():
             if not _another_rank_reports(os.environ):
                 app(args=arguments, prog_name="shoal")
             warnings.simplefilter("ignore", Notice)
@@ -131,19 +130,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
         else:
             print(*own_lines(error), f"shoal: {' '.join(str(error).split())}", sep="\n", file=sys.stderr)  # noqa: T201
         sys.exit(error.exit_status)
-
-
-@contextmanager
-def _explaining_a_full_disk() -> Iterator[None]:
-    """Any write may find the disk full, which is no defect."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-            raise
-        file = None if error.filename is None else str(error.filename)
-        hint = "free some disk space, and repeat the command"
-        raise UserError(f"cannot write: {error.strerror}", file=file, hint=hint) from None
 
 
 REPORTER_START_SECONDS = 30.0

@@ -1,4 +1,4 @@
-"""Text for elastic runs: the member table and invitations. Does not import torch."""
+"""The table of an elastic run's members, and finding one of them by name."""
 
 from __future__ import annotations
 
@@ -8,21 +8,9 @@ from typing import Any
 
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import MemberView, View
-from shoal.transport.peering.invitation import Invitation
+from shoal.runtime.launch.members.machines import machines_of
 from shoal.utils import registry
-from shoal.utils.text import aligned, count, plural, size
-
-
-def machines_of(said: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
-    """The workers of each machine, sorted, from every worker's status. A machine goes by its first worker's name.
-
-    Workers belong together only if they list the same workers, so none can claim to be on another's machine.
-    """
-    machines: dict[str, list[str]] = {}
-    for peer in sorted(said):
-        listed = said[peer].get("machine")
-        machines.setdefault(repr(listed if isinstance(listed, list) and peer in listed else peer), []).append(peer)
-    return [tuple(workers) for workers in machines.values()]
+from shoal.utils.text import aligned, count, size
 
 
 def peer_lines(views: Sequence[View], former: Sequence[MemberView] = ()) -> list[str]:
@@ -118,29 +106,3 @@ def _doing(said: Mapping[str, Any]) -> str:
     """A peer's self-reported state, truncated because it is untrusted."""
     doing, step, steps = (str(said.get(key, ""))[:12] for key in ("doing", "step", "steps"))
     return " ".join(filter(None, (doing, step and f"step {step}/{steps}"))) or "connected"
-
-
-def invitation_json(invitation: Invitation) -> dict[str, Any]:
-    return {"invitation": str(invitation), "name": invitation.admits.name, "expires": invitation.admits.expires}
-
-
-def invitation_text(invitation: Invitation, seconds: float) -> str:
-    """The invitation with its validity and the command that revokes it."""
-    unit, length = ("hour", 3600) if seconds >= 3600 else ("minute", 60)
-    amount = f"{round(seconds / length, 2):g}"
-    within = f"{amount} {unit}{'s' * (amount != '1')}"
-    name = invitation.admits.name
-    until = f"others can join with this command for {within}; revoke it with `shoal invite --revoke {name}`"
-    return f"{until}\n\n  shoal join {invitation}\n"
-
-
-def public_address_text(invitation: Invitation, way: str) -> str:
-    """The updated invitation, once this machine has learnt its public address."""
-    return f"this machine is now reachable at {way}; from other networks, use this\n\n  shoal join {invitation}\n"
-
-
-def more_members_text(invitation: Invitation) -> str:
-    """The updated invitation, once other members can admit new ones."""
-    others = len(invitation.contacts) - 1
-    leads = f"this invitation also lists {plural(others, 'other member')}, so it works after this machine leaves"
-    return f"{leads}\n\n  shoal join {invitation}\n"

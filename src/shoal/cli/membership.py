@@ -12,10 +12,10 @@ from typing import Annotated
 import typer
 
 from shoal.cli.completion import complete_run
-from shoal.cli.options import AsJson, read
-from shoal.cli.waiting import waiting
+from shoal.cli.options import AsJson
 from shoal.errors import UserError
-from shoal.utils.units import seconds
+from shoal.utils.units import parse_option, seconds
+from shoal.utils.waiting import waiting
 
 LEAVE_EXAMPLES = "\b\nExample:\n  shoal leave"
 PEERS_EXAMPLES = "\b\nExample:\n  shoal peers"
@@ -90,7 +90,7 @@ def invite(
 
     A revocation reaches all members in about a second. Machines that have already joined with the invitation stay.
     """
-    from shoal.cli.members import invitation_json, invitation_text
+    from shoal.launcher.invitation_texts import invitation_json, invitation_text
     from shoal.runtime.launch.credentials import NetworkFolder, find
 
     there = find(run)
@@ -105,7 +105,7 @@ def invite(
         lines = [f"{row['name']}  {_until(row['expires'], revoked=row['revoked'])}" for row in rows]
         typer.echo(json.dumps(rows) if as_json else "\n".join(lines or ["no invitation was created here"]))
     else:
-        span = read("--for", lasting, seconds)
+        span = parse_option("--for", lasting, seconds)
         made = network.invite(time.time() + span)
         typer.echo(json.dumps(invitation_json(made)) if as_json else invitation_text(made, span))
 

@@ -11,15 +11,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides, check_target
-from shoal.cli.waiting import waiting
-from shoal.errors import UserError
-from shoal.utils.devices import DEVICE_HINT, parse_device
+from shoal.cli.measuring import PROFILE_FILE, named_device
+from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers, check_target
+from shoal.launcher.job_settings import all_overrides
 from shoal.utils.text import plural
+from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
-    import torch
-
     from shoal.job import Job
     from shoal.planners._profile import Timing
 
@@ -38,7 +36,6 @@ Examples:
   shoal plan job.toml --measure --set batch.micro=4    add another micro-batch size
   shoal plan job.toml --set plan.profile=profile.json
 """
-NAME = "profile.json"
 
 
 def add_to(app: typer.Typer) -> None:
@@ -109,7 +106,7 @@ def profile(
     if pretrained:  # its timings are used unscaled, so measure with a worker's threads
         together = max(Counter(device.host for device in devices).values())
         loaded = with_threads(loaded, on_this_machine(together))
-    target = out or job.parent / NAME
+    target = out or job.parent / PROFILE_FILE
     check_target(target)
     if target.exists():
         read(target)  # reject an invalid profile before measuring
@@ -133,17 +130,6 @@ def profile(
     written = f"wrote {target} ({plural(count, 'timing')})"
     gain = [f"compiling takes {fusion.compile_s:.1f} s and saves {fusion.gain:.1%} of a block's time"] if fusion else []
     typer.echo("\n".join([*_table(timings), "", *gain, written, *_next(loaded, job, target)]))
-
-
-def named_device(said: str | None) -> torch.device:
-
-    from shoal.analysis.probe.host_facts import find_device
-
-    kind, index = parse_device(said, key="--device")
-    try:
-        return find_device(kind, index or 0)
-    except UserError as error:
-        raise UserError(error.problem, key="--device", value=said, hint=DEVICE_HINT) from None
 
 
 def _table(timings: Sequence[Timing]) -> list[str]:

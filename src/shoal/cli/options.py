@@ -1,19 +1,16 @@
-"""Options that several commands share, and parsing of their values."""
+"""Options that several commands share."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
 from shoal.cli.completion import complete_key, complete_recipe, complete_run, complete_toml
 from shoal.errors import UserError
+from shoal.launcher.spec import INVITE_FOR
 from shoal.utils import limits
-from shoal.utils.devices import MEMORY_LIMIT
-from shoal.utils.units import byte_count
 
 JobFile = Annotated[Path, typer.Argument(metavar="JOB", help="The job file.", autocompletion=complete_toml)]
 JobOrRun = Annotated[
@@ -52,64 +49,76 @@ CheckpointStep = Annotated[
 ]
 AskedPeer = Annotated[str | None, typer.Option("--peer", help="Ask this worker's copy (default: the mean).")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
+Stages = Annotated[
+    bool | None,
+    typer.Option(
+        "--stages/--no-stages",
+        help="Answer on the run's pipeline stages, or in this process (default: on the stages if the model does not fit"
+        " here; for chat and serve also if they are running).",
+    ),
+]
 
-T = TypeVar("T")
-
-
-def all_overrides(
-    job: Path, overrides: list[str] | None, *, steps: int | None = None, recipe: str | None = None
-) -> list[str]:
-    """The overrides of a job in order: the recipe's, then ``--set``, then ``--steps``.
-
-    Raises:
-        UserError: there is no such recipe, or it would replace the job's model.
-    """
-    from shoal.cli.recipe_check import check_model_is_kept
-    from shoal.job import recipes
-    from shoal.utils.files import job_file_of
-
-    if recipe:
-        check_model_is_kept(job_file_of(job), recipes.load(recipe), overrides or ())
-    return [
-        *(recipes.load(recipe).overrides if recipe else ()),
-        *(overrides or []),
-        *([f"run.steps={steps}"] if steps is not None else []),
-    ]
-
-
-def read(flag: str, text: str, parse: Callable[[str], T]) -> T:
-    """Parse the value of `flag`, such as a quantity with its unit.
-
-    Raises:
-        UserError: `parse` rejects it; names the flag.
-    """
-    from shoal.utils.units import WrongValueError
-
-    try:
-        return parse(text)
-    except WrongValueError as error:
-        raise UserError(error.problem, key=flag, value=text, hint=error.hint) from None
+# The options of the commands that start a run.
+Resume = Annotated[
+    bool,
+    typer.Option("--resume", help="Resume the named run, or the newest one of this job and data, if there is one."),
+]
+Steps = Annotated[int | None, typer.Option("--steps", min=1, help="Total steps to train; short for --set run.steps=N.")]
+Serve = Annotated[
+    bool,
+    typer.Option("--serve", help="Stay up after the last step, for late members and `shoal chat`; sets run.serve."),
+]
+Memory = Annotated[
+    str | None,
+    typer.Option(
+        "--memory",
+        metavar="SIZE",
+        help='Memory per worker, launcher included, such as "6 GB" (default: all that is free).',
+    ),
+]
+Runs = Annotated[Path, typer.Option("--runs", help="Folder that stores runs.", autocompletion=complete_run)]
+JsonLines = Annotated[bool, typer.Option("--json", help="Print JSON lines: the reports, then the summary.")]
+LocalWorkers = Annotated[
+    int | None,
+    typer.Option(
+        "--workers", min=1, max=limits.PROCESSES, help="Workers on this machine (default: one per GPU, or 1)."
+    ),
+]
+Threads = Annotated[
+    int | None,
+    typer.Option(
+        "--threads", min=1, max=limits.THREADS, help="CPU threads per worker (default: its share of the cores)."
+    ),
+]
+Device = Annotated[
+    str | None,
+    typer.Option("--device", help='"cpu", "cuda", "cuda:1", "mps" or "xpu" (default: all GPUs, else the CPU).'),
+]
+Name = Annotated[str | None, typer.Option("--name", help="This machine's name in the run (default: its host name).")]
+Port = Annotated[
+    int | None,
+    typer.Option(
+        "--port",
+        min=1,
+        max=65535,
+        help="UDP port to listen on; set it to one that your router forwards (default: any).",
+    ),
+]
+Relays = Annotated[
+    list[str] | None,
+    typer.Option("--relay", help="An invitation printed by `shoal relay`, or an iroh relay's URL; repeatable."),
+]
+Address = Annotated[
+    str | None,
+    typer.Option("--address", help="Public host name or IP address of that port, if it cannot be detected."),
+]
+InviteFor = Annotated[
+    str | None,
+    typer.Option("--invite-for", metavar="TIME", help=f"How long the invitation is valid (default: {INVITE_FOR})."),
+]
 
 
 def check_target(target: Path) -> None:
     """Raise `UserError` if the ``--out`` path `target` is a folder, or its folder does not exist."""
     if target.is_dir() or not target.parent.is_dir():
         raise UserError("cannot write here", file=str(target), key="--out", hint="name a file in a folder that exists")
-
-
-def memory_limit(text: str | None) -> float | None:
-    """The bytes of ``--memory``, if it is given. Workers on GPUs inherit them as their allocators' limit."""
-    nbytes = None if text is None else read("--memory", text, byte_count)
-    if nbytes is not None and nbytes <= 0:
-        raise UserError("a worker needs memory", key="--memory", value=nbytes, hint='write "4 GB"')
-    os.environ[MEMORY_LIMIT] = "" if nbytes is None else str(nbytes)
-    return nbytes
-
-
-def function_name(text: str) -> str:
-    """``folder.file:function`` for ``folder/file.py:function`` below the working folder; any other `text` as it is."""
-    file, _, function = text.rpartition(":")
-    path = Path(os.path.abspath(file))
-    if path.suffix != ".py" or not path.is_relative_to(Path.cwd()):
-        return text
-    return f"{'.'.join(path.relative_to(Path.cwd()).with_suffix('').parts)}:{function}"

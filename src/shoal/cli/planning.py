@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from shoal.cli.options import ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides
-from shoal.cli.waiting import Silence, Tell, settled, starting, waiting
+from shoal.cli.options import ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.errors import UserError
+from shoal.launcher.job_settings import all_overrides, settled
+from shoal.utils.progress import Tell
+from shoal.utils.waiting import Silence, starting, waiting
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
@@ -71,7 +73,7 @@ def plan(
 
     Nothing is trained. Times come from the cluster file, and from `shoal plan --measure` if plan.profile is set.
     """
-    from shoal.runtime.launch.forkserver import import_libraries, modules_for
+    from shoal.runtime.launch.preloading import import_libraries, modules_for
 
     silence = Silence()
     with starting(silent=as_json, silence=silence):

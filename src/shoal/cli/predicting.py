@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal.cli.completion import complete_toml
-from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers, all_overrides
-from shoal.cli.waiting import settled, waiting
+from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.errors import UserError
+from shoal.launcher.job_settings import all_overrides, settled
+from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
     from shoal.analysis.predict import forecast

@@ -12,16 +12,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shoal.cli.completion import complete_toml
-from shoal.cli.options import check_target, read
+from shoal.cli.options import check_target
 from shoal.errors import UserError
 from shoal.utils import limits
 from shoal.utils.text import plural
+from shoal.utils.units import parse_option
 
 if TYPE_CHECKING:
     from shoal.analysis.probe import Change, Progress, Settings, Survey
     from shoal.cluster import Cluster
+    from shoal.launcher.startup import ForkServer
     from shoal.runtime.launch.external.ranks import RankInfo
-    from shoal.runtime.launch.forkserver import ForkServer
 
 EXAMPLES = """\
 \b
@@ -39,6 +40,7 @@ def add_to(app: typer.Typer) -> None:
 
 
 def probe(
+    context: typer.Context,
     out: Annotated[
         Path | None,
         typer.Option("--out", help="File to write (default: cluster.toml, or the file given to --update)."),
@@ -84,11 +86,11 @@ def probe(
     By itself it measures this machine. Under torchrun, or any launcher that sets RANK and WORLD_SIZE, it measures all
     participating machines and the links between them, and rank 0 writes the file.
     """
+    from shoal.launcher.startup import fork_server
     from shoal.runtime.launch.external.ranks import place
-    from shoal.runtime.launch.forkserver import ForkServer
 
     here = place()
-    server = ForkServer.start() if here is None else None
+    server = context.with_resource(fork_server()) if here is None else None
     if lab and (cluster is None or here is not None):
         problem, hint = ("there is no cluster to emulate", "add --cluster FILE")
         if here is not None:
@@ -100,7 +102,7 @@ def probe(
     if fast_links not in ("auto", "always", "never"):
         raise UserError("no such setting", key="--fast-links", value=fast_links, hint="write auto, always or never")
     target, old, named = _check(out, update, cluster, workers, here, precision=precision, force=force)
-    settings = Settings(seconds=seconds, nbytes=float(read("--bytes", nbytes, byte_count)))
+    settings = Settings(seconds=seconds, nbytes=float(parse_option("--bytes", nbytes, byte_count)))
     with _shown(as_json, leads=here is None or here.leads) as tell:
         if lab and named:
             survey = _measure_lab(settings, named, tell, server, fast_links)

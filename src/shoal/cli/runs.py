@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shoal.cli.options import AsJson, CheckpointStep, Run, RunOrRuns
-from shoal.cli.waiting import waiting
 from shoal.errors import UserError
 from shoal.utils.system import command_line
 from shoal.utils.text import plural
+from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
     from shoal.runtime.launch.exporting import ExportResult

@@ -8,11 +8,11 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.model_source import Stages, model_source
-from shoal.cli.options import AskedPeer, CheckpointStep, RunOrRuns
-from shoal.cli.waiting import waiting
+from shoal.cli.options import AskedPeer, CheckpointStep, RunOrRuns, Stages
 from shoal.errors import UserError
+from shoal.launcher.model_source import model_source
 from shoal.utils.installation import install_command
+from shoal.utils.waiting import waiting
 
 EXAMPLES = """\
 \b

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from shoal.cli.models import NAME, named_device
+from shoal.cli.measuring import PROFILE_FILE, named_device
 from shoal.cli.options import AsJson, RunOrRuns, check_target
-from shoal.cli.waiting import waiting
 from shoal.errors import UserError
 from shoal.utils import limits
+from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
     from shoal.core.durations import Curve
@@ -40,7 +40,7 @@ def add_to(app: typer.Typer) -> None:
 def operators(
     out: Annotated[
         Path, typer.Option("--out", help="Profile to create or extend (default: profile.json).", show_default=False)
-    ] = Path(NAME),
+    ] = Path(PROFILE_FILE),
     device: Annotated[
         str | None, typer.Option("--device", help='"cpu", "cuda", "cuda:1", "mps" or "xpu" (default: a GPU if any).')
     ] = None,

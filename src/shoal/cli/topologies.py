@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from dataclasses import asdict
 from functools import wraps
 from inspect import signature
 from pathlib import Path
@@ -14,9 +12,11 @@ import typer
 
 from shoal.cli.commands import Group
 from shoal.cli.completion import complete_toml, complete_topology
-from shoal.cli.options import AsJson, read
+from shoal.cli.descriptions import cluster_text, recipe_text
+from shoal.cli.options import AsJson
 from shoal.errors import UserError
 from shoal.utils import limits
+from shoal.utils.units import parse_option
 
 if TYPE_CHECKING:
     from shoal.cluster import Cluster
@@ -46,13 +46,13 @@ Examples:
 def add_to(app: typer.Typer) -> None:
     app.command("show", short_help="Show a topology, a recipe or a cluster file.", epilog=SHOW_EXAMPLES)(show_any)
     group = typer.Typer(help="Inspect gossip topologies.", cls=Group)
-    group.command(short_help="Show a topology's convergence rate and traffic.", epilog=EXAMPLES)(show)
+    group.command("show", short_help="Show a topology's convergence rate and traffic.", epilog=EXAMPLES)(show_any)
     # A lone command would become the group itself.
     group.callback()(lambda: None)
     app.add_typer(group, name="topology", hidden=True)
 
 
-def show(
+def _show_topology(
     name: Annotated[
         str,
         typer.Argument(
@@ -96,27 +96,25 @@ def show(
     made = topology.make(settled)
     topology.check(made, peers, island)
     shown = name if not options else f"{name} ({', '.join(options)})"
-    shape = shape_of(shown, made, peers, island, nbytes=read("--bytes", size, byte_count), underlay=underlay)
+    shape = shape_of(shown, made, peers, island, nbytes=parse_option("--bytes", size, byte_count), underlay=underlay)
     if dot is not None:
         write_whole(dot, shape_dot(shape))
     typer.echo(to_json(shape_json(shape)) if as_json else "\n".join(shape_lines(shape)))
 
 
-@wraps(show)
+@wraps(_show_topology)
 def show_any(name: str, *, as_json: bool, **options: Any) -> None:
-    from shoal.cli import files, listing
     from shoal.job import recipes
     from shoal.utils import registry
 
     if name.endswith(".toml") or Path(name).is_file():
         _refuse(options, "a cluster file")
-        files.show(Path(name), as_json)
+        typer.echo(cluster_text(Path(name), as_json=as_json))
     elif name in registry.names("topology") or name not in recipes.names():
-        show(name, as_json=as_json, **options)
+        _show_topology(name, as_json=as_json, **options)
     else:
         _refuse(options, "a recipe")
-        recipe = recipes.load(name)
-        typer.echo(json.dumps(asdict(recipe)) if as_json else "\n".join(listing.recipe_lines(name, recipe)))
+        typer.echo(recipe_text(name, as_json=as_json))
 
 
 show_any.__doc__ = """Show a topology, a recipe or a cluster file.
@@ -128,7 +126,7 @@ period, partners, bytes per round and a drawing of each step; with --cluster, al
 
 def _refuse(options: Mapping[str, Any], what: str) -> None:
     """Raise `UserError` if a topology's option was given for `what`, which is not a topology."""
-    usual = {name: parameter.default for name, parameter in signature(show).parameters.items()}
+    usual = {name: parameter.default for name, parameter in signature(_show_topology).parameters.items()}
     for name, value in options.items():
         if value != usual[name]:
             flag = {"options": "--set", "size": "--bytes"}.get(name, f"--{name}")

@@ -3,26 +3,30 @@
 from __future__ import annotations
 
 import enum
-import shlex
-from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated
 
 import typer
 
-from shoal.cli.completion import complete_lab, complete_run, complete_toml
-from shoal.cli.managers import Address, On, check_options, launch_on
-from shoal.cli.options import ClusterFile, JobOrRun, Overrides, Recipe, Workers, all_overrides, memory_limit
-from shoal.cli.waiting import PLANNING, Silence, settled, starting, suggest, waiting
+from shoal.cli.completion import complete_lab, complete_toml
+from shoal.cli.launching import launch_and_exit
+from shoal.cli.options import (
+    ClusterFile,
+    Device,
+    JobOrRun,
+    JsonLines,
+    Memory,
+    Overrides,
+    Recipe,
+    Resume,
+    Runs,
+    Serve,
+    Steps,
+    Threads,
+    Workers,
+)
 from shoal.errors import UserError
-from shoal.utils.system import command_line, quoted
-
-if TYPE_CHECKING:
-    from shoal.runtime.launch.preparation.prepare import Prepared
-    from shoal.runtime.worker import RunFolder
-    from shoal.simulation.lab import Change
+from shoal.launcher.spec import RUNS, JobSource, Lab, LaunchSpec, Local, Managed, Placement, ResourceOptions, Simulation
 
 TRAIN_EXAMPLES = """\
 \b
@@ -55,25 +59,22 @@ class World(enum.StrEnum):
     virtual = "virtual"
 
 
-Resume = Annotated[
-    bool,
-    typer.Option("--resume", help="Resume the named run, or the newest one of this job and data, if there is one."),
-]
-Steps = Annotated[int | None, typer.Option("--steps", min=1, help="Total steps to train; short for --set run.steps=N.")]
-Serve = Annotated[
-    bool,
-    typer.Option("--serve", help="Stay up after the last step, for late members and `shoal chat`; sets run.serve."),
-]
-Memory = Annotated[
+class Manager(enum.StrEnum):
+    """A cluster manager that starts the workers."""
+
+    spark = "spark"
+    ray = "ray"
+
+
+On = Annotated[Manager | None, typer.Option("--on", help="Start the workers on a Spark or Ray cluster.")]
+ManagerAddress = Annotated[
     str | None,
     typer.Option(
-        "--memory",
-        metavar="SIZE",
-        help='Memory per worker, launcher included, such as "6 GB" (default: all that is free).',
+        "--address",
+        help="With --on: a Spark master (spark://HOST:7077, yarn) or a Ray head (HOST:6379, auto). Default: the one in"
+        " Spark's settings or RAY_ADDRESS, else a temporary cluster on this machine.",
     ),
 ]
-Runs = Annotated[Path, typer.Option("--runs", help="Folder that stores runs.", autocompletion=complete_run)]
-AsJson = Annotated[bool, typer.Option("--json", help="Print JSON lines: the reports, then the summary.")]
 
 
 def add_to(app: typer.Typer) -> None:
@@ -103,7 +104,7 @@ def train(
         bool, typer.Option("--pace/--no-pace", help="In a lab, slow computation to the cluster's device speeds.")
     ] = True,
     on: On = None,
-    address: Address = None,
+    address: ManagerAddress = None,
     resume: Resume = False,
     serve: Serve = False,
     steps: Steps = None,
@@ -111,9 +112,11 @@ def train(
     recipe: Recipe = None,
     cluster: ClusterFile = None,
     workers: Workers = None,
-    runs: Runs = Path("runs"),
-    as_json: AsJson = False,
     memory: Memory = None,
+    threads: Threads = None,
+    device: Device = None,
+    runs: Runs = RUNS,
+    as_json: JsonLines = False,
 ) -> None:
     """Train a job: one process per device of its cluster, on this machine.
 
@@ -127,61 +130,29 @@ def train(
         raise UserError("faults need a lab or a simulation", key="--faults", value=str(script), hint=hint)
     if lab is not None and world is not World.lab:
         raise UserError("only used when training in a lab", key="--lab", value=lab, hint="add --world lab")
-    overrides = [*(overrides or ()), *["run.serve=true"] * serve]
-    memory_bytes = memory_limit(memory)
-    from shoal.runtime.launch.external.ranks import as_started, place
-    from shoal.runtime.launch.forkserver import ForkServer, modules_for
-    from shoal.utils.files import job_file_of
-
-    job_file = job_file_of(job)
-    here, silence = place() if world is World.processes else None, Silence()
-    check_options(on, address, world.value, here)
-    asked = _RunOptions(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
-    words = ["--world", world.value] * (world is not World.processes)
-    words += ["--faults", str(script)] * (script is not None) + ["--lab", str(lab)] * (lab is not None)
-    words += ["--no-pace"] * (not pace)
-    words += ["--memory", str(memory)] * (memory is not None)
-    words += ["--on", str(on)] * (on is not None) + ["--address", str(address)] * (address is not None)
-    command = as_started(asked.command("train", words), None if on else here)
-    if on is not None and here is None:
-        arguments = shlex.split(command)[1:] + ["--resume"] * resume + ["--json"] * as_json
-        arguments += ["--steps", str(steps)] * (steps is not None)
-        overrides = all_overrides(job, overrides, steps=steps, recipe=recipe)
-        status = launch_on(
-            on,
-            address,
-            arguments,
-            job_file,
-            overrides,
-            cluster_file=cluster,
-            workers=workers,
-            runs=runs,
-            as_json=as_json,
-        )
-        raise typer.Exit(status)
-    forks = here is None and world is not World.virtual
-    server = (
-        ForkServer.start(starting(silent=as_json, silence=silence), modules_for(job_file, overrides)) if forks else None
-    )
-    with starting(silent=as_json or here is not None, silence=silence):
-        from shoal.cli import running
-        from shoal.runtime.launch.preparation.resources import Resources
-
-    make = partial(asked.prepare, world.value, resources=Resources(memory_bytes=memory_bytes))
-    if here is not None:  # the ranks may not share a run folder, and their launcher repeats one command
-        shown = running.Shown(world=world.value, command=command, steps=steps, as_json=as_json)
-        raise typer.Exit(
-            running.as_rank(here, lambda slots, used: make(slots=slots, used=used), job_file.parent, shown)
-        )
-    prepared = make()
-    shown = running.Shown(world=world.value, command=asked.command_for(prepared, "train", words), as_json=as_json)
-    if world is World.processes:
-        status = running.in_processes(prepared, shown, server=server)
+    if address is not None and on is None:
+        raise UserError("only used with --on", key="--address", value=address, hint="add --on spark or --on ray")
+    if on is not None and world is not World.processes:
+        hint = "leave out --world or --on"
+        raise UserError(f"{on} starts real processes", key="--world", value=world.value, hint=hint)
+    placement: Placement = Local()
+    if on is not None:
+        placement = Managed(manager=on.value, address=address, prints_json=as_json)
     elif world is World.lab:
-        status = running.in_lab(prepared, shown, name=lab, script=_script(script, prepared), pace=pace, server=server)
-    else:
-        status = running.in_virtual_time(prepared, shown, script=_script(script, prepared))
-    raise typer.Exit(status)
+        placement = Lab(name=lab, faults=script, pace=pace)
+    elif world is World.virtual:
+        placement = Simulation(faults=script, command="train")
+    spec = LaunchSpec(
+        source=JobSource(path=job, recipe=recipe, cluster=cluster),
+        placement=placement,
+        resources=ResourceOptions(workers=workers, memory=memory, threads=threads, device=device),
+        overrides=tuple(overrides or ()),
+        steps=steps,
+        resume=resume,
+        serve=serve,
+        runs=runs,
+    )
+    launch_and_exit(spec, as_json=as_json)
 
 
 def simulate(
@@ -205,8 +176,8 @@ def simulate(
     recipe: Recipe = None,
     cluster: ClusterFile = None,
     workers: Workers = None,
-    runs: Runs = Path("runs"),
-    as_json: AsJson = False,
+    runs: Runs = RUNS,
+    as_json: JsonLines = False,
 ) -> None:
     """Simulate a job: run the training code in virtual time, with the cluster's device speeds and links.
 
@@ -216,96 +187,13 @@ def simulate(
         raise UserError(
             "nothing to resume: timing mode computes no tensors", key="--resume", hint="leave out one of the two"
         )
-    silence = Silence()
-    with starting(silent=as_json, silence=silence):
-        from shoal.cli import running
-
-    asked = _RunOptions(job, resume, steps, overrides, recipe, cluster, workers, runs, as_json, silence)
-    words = ["--timing"] * timing + ["--faults", str(faults)] * (faults is not None) + ["--open"] * open
-    prepared = asked.prepare("virtual", weights=not timing, elastic=open)
-    if timing:
-        shown = running.Shown(world="timing", command=asked.command("simulate", words), steps=steps, as_json=as_json)
-    else:
-        shown = running.Shown(world="virtual", command=asked.command_for(prepared, "simulate", words), as_json=as_json)
-    raise typer.Exit(running.in_virtual_time(prepared, shown, script=_script(faults, prepared, open), open=open))
-
-
-def _script(path: Path | None, prepared: Prepared, open: bool = False) -> Sequence[Change]:
-    """Load the fault script, if any. Joining and leaving need an elastic run."""
-    from shoal.simulation.lab import load_script
-
-    changes = [] if path is None else load_script(path, list(prepared.cluster.hosts))
-    if not open and (found := next((change for change in changes if change.do in ("join", "leave")), None)):
-        problem, hint = f"workers cannot {found.do} a fixed-membership run", "use shoal simulate --open"
-        raise UserError(problem, file=str(path), key="event.do", value=found.do, hint=hint)
-    return changes
-
-
-@dataclass(frozen=True, slots=True)
-class _RunOptions:
-    """The options that ``train`` and ``simulate`` share."""
-
-    job: Path
-    resume: bool
-    steps: int | None
-    overrides: list[str] | None
-    recipe: str | None
-    cluster: Path | None
-    workers: int | None
-    runs: Path
-    as_json: bool
-    silence: Silence
-
-    def prepare(self, world: Literal["processes", "lab", "virtual"], **found: Any) -> Prepared:
-        """Plan the run and create its folder. `found` is passed to `prepare`."""
-        with waiting(PLANNING, silent=self.as_json, silence=self.silence) as tell:
-            from shoal.runtime.launch.preparation.prepare import prepare
-            from shoal.simulation.jobs import judge
-
-            made = prepare(
-                self.job,
-                overrides=all_overrides(self.job, self.overrides, steps=self.steps, recipe=self.recipe),
-                cluster_file=self.cluster,
-                workers=self.workers,
-                runs=self.runs,
-                resume=self.resume,
-                world=world,
-                judge=judge,
-                settle=(lambda job, cluster: job) if found.get("elastic") else partial(settled, tell=tell),
-                progress=partial(tell, 0, 0),
-                **found,
-            )
-        if not self.as_json and not made.resume:
-            self._mention_earlier_run(made.folder, world)
-        return suggest(made, silent=self.as_json)
-
-    def _mention_earlier_run(self, new: RunFolder, world: str) -> None:
-        """Say if ``--resume`` found nothing, or if the run before the `new` one was interrupted and can be resumed."""
-        from shoal.runtime.launch.preparation.resuming import COMMANDS, interrupted_step
-
-        runs = new.root.parent
-        if self.resume:
-            typer.echo(f"nothing to resume in {runs}: starting at the first step", err=True)
-        for before in new.newest_first(runs.parent, runs.name)[1:2]:
-            if steps := interrupted_step(before):
-                command = f"shoal {COMMANDS[world]} {quoted(str(before.root))} --resume"
-                hint = f"to resume it instead, press Ctrl-C twice and type: {command}"
-                typer.echo(f"{before.root} was interrupted, with a checkpoint at step {steps:,}; {hint}", err=True)
-
-    def command_for(self, prepared: Prepared, name: str, words: list[str]) -> str:
-        """The command that names the run by its folder, whose job has all that was set."""
-        command = ["shoal", name, str(prepared.folder.root), *words]
-        if self.cluster is not None:
-            command += ["--cluster", str(self.cluster)]
-        if prepared.job.run.serve and name == "train":
-            command.append("--serve")
-        return command_line(command)
-
-    def command(self, name: str, words: list[str]) -> str:
-        """The command as typed, without ``--resume``, ``--steps`` and ``--json``."""
-        typed = ["shoal", name, str(self.job), *words]
-        typed += ["--recipe", str(self.recipe)] * (self.recipe is not None)
-        typed += [word for text in self.overrides or () for word in ("--set", text)]
-        typed += ["--cluster", str(self.cluster)] * (self.cluster is not None)
-        typed += ["--workers", str(self.workers)] * (self.workers is not None)
-        return command_line([*typed, *(["--runs", str(self.runs)] * (self.runs != Path("runs")))])
+    spec = LaunchSpec(
+        source=JobSource(path=job, recipe=recipe, cluster=cluster),
+        placement=Simulation(timing=timing, elastic=open, faults=faults),
+        resources=ResourceOptions(workers=workers),
+        overrides=tuple(overrides or ()),
+        steps=steps,
+        resume=resume,
+        runs=runs,
+    )
+    launch_and_exit(spec, as_json=as_json)

@@ -12,10 +12,10 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.options import AsJson, Overrides, read
-from shoal.cli.waiting import starting, waiting
+from shoal.cli.options import AsJson, Overrides
 from shoal.errors import UserError
-from shoal.utils.units import BANDWIDTH
+from shoal.utils.units import BANDWIDTH, parse_option
+from shoal.utils.waiting import starting, waiting
 
 EXAMPLES = """\
 \b
@@ -54,14 +54,14 @@ def worth(
     Only the model's configuration and tokenizer are downloaded. The speeds of the cards come from published figures.
     """
     from shoal.cluster.cards import named_card
-    from shoal.runtime.launch.forkserver import import_libraries, pretrained_modules
+    from shoal.runtime.launch.preloading import import_libraries, pretrained_modules
 
     if not card_names:
         raise UserError("no card is named", key="--card", hint="write yours and a friend's: --card 4090 --card 3060")
     cards = [named_card(name, key="--card") for name in card_names]
     if len(cards) == 1:
         cards *= 2
-    uplink_bytes_per_s = read("--uplink", uplink, BANDWIDTH.parse)
+    uplink_bytes_per_s = parse_option("--uplink", uplink, BANDWIDTH.parse)
     if not 0 < uplink_bytes_per_s < float("inf"):
         raise UserError("it must be above zero", key="--uplink", value=uplink, hint='write "20 Mbps"')
     with starting(silent=as_json):

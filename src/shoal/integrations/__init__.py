@@ -6,5 +6,5 @@
 Each disables the framework's DDP, applies `shoal.DecentralizedDataParallel` once the optimizers exist, evaluates and
 saves the mean model, and writes the per-process state needed to resume bit-identically (`wrapping`).
 
-`notebook` is unrelated to the wrapper: it has `shoal.finetune`, for scripts and notebooks.
+`in_memory` is unrelated to the wrapper: it writes the tables and datasets of other libraries to files, for `shoal.api`.
 """

@@ -1,4 +1,4 @@
-"""Import paths of Shoal 0.1, such as ``shoal.state``, which give the same module objects as today's paths.
+"""Import paths of earlier releases, such as ``shoal.state``, which give the same module objects as today's paths.
 
 ``shoal/__init__.py`` calls `install`; no other source file uses this module or an old path. Nothing is imported until a
 program asks for an old path, so ``shoal --help`` loads no torch.
@@ -26,6 +26,7 @@ MOVED = {name: f"{package}.{name}" for package, names in _GROUPED.items() for na
     "core.graph.cuts": "core.graph.operators.cuts",
     "graph.cuts": "core.graph.operators.cuts",
     "ingredients": "core.loading",
+    "integrations.notebook": "api",
     "plain": "utils.deserialize",
     "rehearse": "simulation.jobs",
     "settle": "core.decisions",

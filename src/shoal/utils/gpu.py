@@ -385,6 +385,13 @@ def trim_cache(device: torch.device) -> None:
                 torch.mps.empty_cache()
 
 
+def release_cache() -> None:
+    """Return this process's cached GPU memory to the device, so that other processes can use it."""
+    for backend in (torch.cuda, torch.xpu):
+        if backend.is_initialized():
+            backend.empty_cache()
+
+
 def is_out_of_memory(error: BaseException) -> bool:
     """Whether a GPU ran out of memory. Only the allocators of CUDA and XPU raise an error of its own class."""
     return isinstance(error, torch.OutOfMemoryError) or (

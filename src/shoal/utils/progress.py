@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from typing import TypeVar
 
 T = TypeVar("T")
+Tell = Callable[[int, int, str], None]
+"""The progress callback ``tell(done, total, what)``. A total of 0 shows no counter."""
 EVERY = 500
 _show = ContextVar[Callable[[str], None]]("show", default=lambda text: None)
 
@@ -31,6 +33,20 @@ def activity(text: str) -> Iterator[None]:
         yield
     finally:
         show("")
+
+
+@contextmanager
+def followed(title: str, show: Callable[[str], None]) -> Iterator[Tell]:
+    """In this context `show` gets each text that is told or counted. After a count it gets the earlier text again."""
+    current = title
+
+    def tell(done: int, total: int, what: str) -> None:
+        nonlocal current
+        current = f"{done}/{total}  {what}" if total else what
+        show(current or title)
+
+    with shown_by(lambda count: show(count or current or title)):
+        yield tell
 
 
 def counted(items: Iterable[T], activity: str, total: int | None = None) -> Iterator[T]:

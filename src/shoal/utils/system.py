@@ -200,9 +200,12 @@ def own_group() -> Grouping:
     return {"start_new_session": True}
 
 
-def interrupt(process: subprocess.Popen[Any]) -> None:
-    """Send the equivalent of Ctrl-C to a process in its `own_group`."""
-    process.send_signal(signal.CTRL_BREAK_EVENT if sys.platform == "win32" else signal.SIGINT)
+def interrupt_self() -> None:
+    """Act as if Ctrl-C had been pressed. Any thread may call it."""
+    if sys.platform == "win32":
+        signal.raise_signal(signal.SIGINT)
+    else:
+        os.kill(os.getpid(), signal.SIGINT)  # unlike raise_signal, it also ends a blocking call of the main thread
 
 
 def terminate(pid: int, stdin: Any) -> None:

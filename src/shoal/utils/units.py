@@ -14,12 +14,16 @@ from __future__ import annotations
 import difflib
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 from pydantic import BeforeValidator, PlainSerializer, SerializationInfo, ValidationInfo
+
+from shoal.errors import UserError
+
+T = TypeVar("T")
 
 FILE = "file"
 """Pydantic context, for validation and serialization, in which quantities are text with units; else plain numbers."""
@@ -313,3 +317,15 @@ MemoryBandwidth = Annotated[float, MEMORY_BANDWIDTH, _reads(MEMORY_BANDWIDTH), _
 FlopsPerS = Annotated[float, FLOPS, _reads(FLOPS), _writes(FLOPS)]
 PricePerHour = Annotated[float, PRICE_PER_HOUR, _reads(PRICE_PER_HOUR), _writes(PRICE_PER_HOUR)]
 PricePerByte = Annotated[float, PRICE_PER_BYTE, _reads(PRICE_PER_BYTE), _writes(PRICE_PER_BYTE)]
+
+
+def parse_option(flag: str, text: str, parse: Callable[[str], T]) -> T:
+    """Parse the value of `flag`, such as a quantity with its unit.
+
+    Raises:
+        UserError: `parse` rejects it; names the flag.
+    """
+    try:
+        return parse(text)
+    except WrongValueError as error:
+        raise UserError(error.problem, key=flag, value=text, hint=error.hint) from None

@@ -47,7 +47,7 @@ def test_the_notebook_has_no_output_and_its_commands_exist() -> None:
     cells = [cell for cell in notebook["cells"] if cell["cell_type"] == "code"]
     commands = re.findall(r"^!shoal (\w+)(.*)", "\n".join("".join(cell["source"]) for cell in cells), re.MULTILINE)
     program: Any = typer.main.get_command(app)
-    assert [name for name, _ in commands] == ["doctor", "join"] and not any(cell["outputs"] for cell in cells)
+    assert [name for name, _ in commands] == ["doctor"] and not any(cell["outputs"] for cell in cells)
     for name, words in commands:
         known = {flag for parameter in program.commands[name].params for flag in parameter.opts}
         assert {*re.findall(r"--[\w-]+", words)} <= known

@@ -18,9 +18,9 @@ from shoal.analysis.report.page import document, gather, write_page
 from shoal.analysis.report.page.charts import kept
 from shoal.analysis.report.page.element import html, tag
 from shoal.analysis.report.summary import Summary
-from shoal.cli.running import Shown, Watching
 from shoal.data.accounting import Accounting, Place
 from shoal.errors import UserError
+from shoal.launcher.internal.recording import Recorder, Session
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.members.hosting import begin
 from shoal.runtime.launch.preparation.prepare import prepare
@@ -345,7 +345,8 @@ def test_memory_above_the_plan_is_named_on_the_page_and_in_the_summary(folder: R
     for peer, peak in (("a", 4.1e9), ("b", 5e9)):
         with folder.events(peer).open("a") as log:
             log.write(json.dumps({"at": 30.0, "kind": "memory", "host": 9e9, "before": 0, "device": peak}) + "\n")
-    Watching(gather(folder).prepared, Shown(world="virtual", command="shoal simulate")).finish({}, [], 0)
+    session = Session(emit=lambda event: None, world="virtual", command="shoal simulate")
+    Recorder(gather(folder).prepared, session).finish({}, [], 0)
     summary, page = Summary.read(folder), page_of(folder)
     assert summary is not None
     for text in ("\n".join(summary.lines()), page.text):

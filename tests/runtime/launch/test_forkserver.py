@@ -13,7 +13,8 @@ import pytest
 
 import forks
 from shoal.cli import joining
-from shoal.runtime.launch import forkserver
+from shoal.launcher.startup import fork_server
+from shoal.runtime.launch import preloading
 from shoal.runtime.launch.forkserver import ForkServer
 
 pytestmark = pytest.mark.system
@@ -78,22 +79,18 @@ def test_a_process_that_has_computed_with_torch_does_not_fork() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="workers are forked on Linux only")
-def test_a_server_started_early_is_closed_if_the_command_launches_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    import torch  # noqa: F401 - so that no other server is started
-
+def test_the_server_is_closed_if_the_command_launches_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     server = forks.server()
     assert server is not None
-    with monkeypatch.context() as patch:
-        patch.setattr(ForkServer, "start", lambda *_: server)
-        with pytest.raises(KeyError), ForkServer.started_early(None, ()):
-            raise KeyError
-    assert ForkServer.start() is None
+    monkeypatch.setattr(ForkServer, "start", lambda *_: server)
+    with pytest.raises(KeyError), fork_server():
+        raise KeyError
     assert server.fork([sys.executable, "-m", "site"], environment={}, stderr=2) is None
 
 
 @pytest.mark.parametrize(
     ("model", "preloaded"),
-    [(None, forkserver.PRETRAINED_MODULES), ('pretrained = "a/b"', forkserver.PRETRAINED_MODULES), ("args = {}", ())],
+    [(None, preloading.PRETRAINED_MODULES), ('pretrained = "a/b"', preloading.PRETRAINED_MODULES), ("args = {}", ())],
     ids=["invitation", "pretrained", "own-model"],
 )
 def test_join_shares_the_libraries_of_a_pretrained_model_with_its_workers(
@@ -102,7 +99,7 @@ def test_join_shares_the_libraries_of_a_pretrained_model_with_its_workers(
     def start(importing: object = None, preload: tuple[str, ...] = ()) -> None:
         raise SystemExit(preload)
 
-    monkeypatch.setattr(forkserver, "has_gpu_driver", lambda: False)
+    monkeypatch.setattr(preloading, "has_gpu_driver", lambda: False)
     monkeypatch.setattr(ForkServer, "start", start)
     (tmp_path / "job.toml").write_text(f"[model]\n{model}\n")
     with pytest.raises(SystemExit) as ended:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 import threading
@@ -10,15 +11,15 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
 
 from shoal import job as jobs
-from shoal.cli.managers import Manager, check_options
+from shoal.cli.main import app
 from shoal.data.splits import find_files
 from shoal.errors import UserError
-from shoal.runtime.launch.external.ranks import RankInfo
 from shoal.runtime.launch.managers import ray, spark, task
 from shoal.runtime.launch.managers.driver import Driver, exit_status, launch
 from shoal.runtime.launch.managers.protocol import LOOPBACK, Assignment, Channel, ManagerRequest
@@ -108,16 +109,16 @@ def test_ray_client_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize(
-    ("on", "address", "world", "here", "key"),
+    ("options", "environment", "key"),
     [
-        (None, "auto", "processes", None, "--address"),
-        (Manager.ray, None, "lab", None, "--world"),
-        (Manager.spark, None, "processes", RankInfo(rank=0, size=2, local=0), "--on"),
+        (["--address", "auto"], {}, "--address"),
+        (["--on", "ray", "--world", "lab"], {}, "--world"),
+        (["--on", "spark"], {"RANK": "0", "WORLD_SIZE": "2"}, "--on"),
     ],
 )
-def test_contradictory_options_are_refused(on: Manager, address: str, world: str, here: RankInfo, key: str) -> None:
-    with pytest.raises(UserError, match=f"^{key}: "):
-        check_options(on, address, world, here)
+def test_contradictory_options_are_refused(options: list[str], environment: dict[str, str], key: str) -> None:
+    with mock.patch.dict(os.environ, environment), pytest.raises(UserError, match=f"^{key}: "):
+        app(["train", "job.toml", *options], standalone_mode=False)
 
 
 def test_nested_tracebacks_become_their_root_cause() -> None:

@@ -136,9 +136,11 @@ def _widened(job: Job, limit_bytes: float) -> Job:
     return job.with_values({"model.adapt.frozen": "float32"})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class ModelSource:
     """Which model of a run a command asks. Arguments as the options ``--step``, ``--peer`` and ``--stages``.
+
+    It loads the model, or starts workers, at most once.
 
     Args:
         stack: stops any workers that are started.
@@ -152,7 +154,20 @@ class ModelSource:
     server: ForkServer | None = None
 
     def local(self) -> LocalModel:
+        return self._local_model
+
+    @cached_property
+    def _local_model(self) -> LocalModel:
         return LocalModel(self.prepared.job, export.chosen(self.prepared.folder.checkpoints, self.step), self.peer)
+
+    @cached_property
+    def _new_workers(self) -> Answerer:
+        return self.stack.enter_context(on_new_workers(self.prepared, self.server))
+
+    @cached_property
+    def prompting(self) -> Prompting:
+        """As `prompting_of`."""
+        return prompting_of(self.prepared.job)
 
     def answerer(self, *, prefers_active_run: bool = True) -> Answerer:
         """Unless `stages` decides: the workers of an active run, this process if the model fits, or new workers.
@@ -191,7 +206,7 @@ class ModelSource:
         if not plan.pipelined:
             raise UserError("the run has no pipeline stages", key="--stages", hint="leave it out")
         export.newest(prepared.folder.checkpoints, None)  # without one the workers would have the untrained model
-        return self.stack.enter_context(on_new_workers(prepared, self.server))
+        return self._new_workers
 
 
 def prompting_of(job: Job) -> Prompting:
@@ -258,7 +273,7 @@ def on_new_workers(prepared: Prepared, server: ForkServer | None) -> Iterator[An
         except mailbox.NoAnswer as error:
             raise (error if thread.is_alive() else failed()) from None
 
-    thread = threading.Thread(target=supervise, name="workers")
+    thread = threading.Thread(target=supervise, name="workers", daemon=True)  # a Python program may exit with them up
     with folder.claimed():
         thread.start()
         try:

@@ -8,33 +8,24 @@ fork.
 
 from __future__ import annotations
 
-import atexit
-import gc
-import importlib
 import json
 import os
-import re
 import signal
 import socket
 import sys
 import time
 import traceback
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, NoReturn
 
 from shoal.runtime.launch import kernel
+from shoal.runtime.launch.preloading import import_libraries, import_without_gc
 from shoal.runtime.launch.signals import FROM_SYSTEM
-from shoal.utils import limits
-from shoal.utils.devices import has_gpu_driver
 from shoal.utils.imports import is_module, run_module
 
-SHARED_MODULES = ("torch", "shoal.runtime.launch.preparation.prepare", "shoal.runtime.launch.session")
-"""Modules that the launcher and the workers both import."""
-PRETRAINED_MODULES = ("transformers", "peft")
 _REQUEST_BYTES = 1 << 20
 
 
@@ -71,30 +62,13 @@ class ForkServer(AbstractContextManager["ForkServer"]):
 
         Args:
             importing: entered for the imports, and left before the fork.
-            preload: more modules that the planner and the workers will need; see `modules_for`.
+            preload: more modules that the planner and the workers will need; see `shoal.runtime.launch.preloading`.
         """
-        if _started_early:
-            return _started_early.pop()
         if sys.platform != "linux" or "torch" in sys.modules:
             return None
         with importing or nullcontext():
             import_libraries(preload)
         return cls.begin()
-
-    @classmethod
-    @contextmanager
-    def started_early(cls, importing: AbstractContextManager[object] | None, preload: Sequence[str]) -> Iterator[None]:
-        """`start`, for a command that needs torch before it launches.
-
-        The next `start` within the block returns this server. If there is none, the server is closed at the end.
-        """
-        if (server := cls.start(importing, preload)) is not None:
-            _started_early.append(server)
-        try:
-            yield
-        finally:
-            while _started_early:
-                _started_early.pop().close()
 
     @classmethod
     def begin(cls) -> ForkServer:
@@ -141,69 +115,12 @@ class ForkServer(AbstractContextManager["ForkServer"]):
 
     def close(self) -> None:
         """Kill the server; this process adopts the forked workers."""
+        if self._connection.fileno() < 0:
+            return  # another process may have its ID by now
         with suppress(ProcessLookupError, ChildProcessError):
             os.kill(self._pid, signal.SIGKILL)
             os.waitpid(self._pid, 0)
         self._connection.close()
-
-
-_started_early: list[ForkServer] = []
-
-
-def pretrained_modules() -> tuple[str, ...]:
-    """The modules to preload for a pretrained model.
-
-    Empty on a machine with a GPU: these libraries may initialise CUDA, which does not survive a fork.
-    """
-    return () if has_gpu_driver() else PRETRAINED_MODULES
-
-
-def modules_for(job: Path, overrides: Sequence[str] | None) -> tuple[str, ...]:
-    """The modules that a job's workers will probably import, guessed from its text before it is parsed."""
-    with suppress(OSError):
-        readable = job.is_file() and job.stat().st_size <= limits.SETTINGS_BYTES
-        texts = [job.read_text(errors="replace") if readable else "", *(overrides or ())]
-        if any(re.search(r"^[^#\n]*\bpretrained\s*=", text, re.MULTILINE) for text in texts):
-            return pretrained_modules()
-    return ()
-
-
-def modules_to_join(run: str) -> tuple[str, ...]:
-    """The modules to preload for a run's folder or an invitation.
-
-    An invitation does not name its model, so a pretrained one is assumed. Launcher and workers would otherwise import
-    its libraries separately, which takes twice the time and memory.
-    """
-    if os.path.isdir(run):  # Path.is_dir would raise: an invitation is too long for a path
-        return modules_for(Path(run) / "job.toml", None)
-    return pretrained_modules()
-
-
-def import_libraries(modules: Sequence[str] = ()) -> None:
-    """Import the libraries needed for planning, unless torch is already imported."""
-    if "torch" not in sys.modules:
-        _import_without_gc(SHARED_MODULES)
-        if "transformers" in modules:
-            os.environ.setdefault("USE_HUB_KERNELS", "NO")  # it is read on import
-        with suppress(ImportError):  # reported where they are used
-            _import_without_gc(modules)
-
-
-def _import_without_gc(names: Sequence[str] = (), *, compiler: bool = False) -> None:
-    """Import without garbage collection, which takes a fifth of the import time and would later make every forked
-    process copy the shared pages."""
-    gc.disable()
-    try:
-        for name in names:
-            importlib.import_module(name)
-        if compiler:
-            from shoal.utils.torch_private import import_compiler
-
-            import_compiler()
-    finally:
-        gc.freeze()
-        atexit.register(gc.unfreeze)  # extensions such as Triton would report the frozen objects as leaks
-        gc.enable()
 
 
 def serve(connection: socket.socket, parent: int) -> NoReturn:
@@ -214,7 +131,7 @@ def serve(connection: socket.socket, parent: int) -> NoReturn:
         kernel.end_with_parent()
         if os.getppid() != parent:
             os._exit(0)
-        _import_without_gc(compiler=True)
+        import_without_gc(compiler=True)
         while True:
             request, descriptors, _, _ = socket.recv_fds(connection, _REQUEST_BYTES, 3)
             if not request:

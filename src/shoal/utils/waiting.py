@@ -9,17 +9,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from threading import Event, Thread
-from typing import TYPE_CHECKING
 
 import typer
 
 from shoal.utils import progress
+from shoal.utils.progress import Tell
 from shoal.utils.text import clock
-
-if TYPE_CHECKING:
-    from shoal.cluster import Cluster
-    from shoal.job import Job
-    from shoal.runtime.launch.preparation.prepare import Prepared
 
 QUIET_S = 3.0
 """The time without output after which a log is told of a new activity."""
@@ -27,14 +22,7 @@ QUIET_S = 3.0
 REMEMBERED = 4
 """Activities that are not printed again, since some alternate."""
 
-SWITCH_NOW_HINT = """\
-  these can change only together with the algorithm: to try them, press Ctrl-C twice before the next checkpoint, and
-  resume with --set"""
-
-Tell = Callable[[int, int, str], None]
-"""The progress callback ``tell(done, total, what)``. A total of 0 shows no counter."""
-
-PLANNING = "planning the run"
+LOADING = "loading PyTorch"
 
 
 @dataclass(slots=True)
@@ -64,9 +52,13 @@ class Heartbeat:
         self._over.set()
         self._thread.join()
 
-    def reset(self) -> None:
-        """Call this when something else was printed, which makes the present activity known."""
+    def postpone(self) -> None:
+        """Call this when something else was printed."""
         self._silence.since = time.monotonic()
+
+    def reset(self) -> None:
+        """As `postpone`, if what was printed makes the present activity known."""
+        self.postpone()
         self._known = deque([self._activity()], maxlen=REMEMBERED)
 
     def _beat(self) -> None:
@@ -84,7 +76,7 @@ class Heartbeat:
 
 def starting(*, silent: bool, silence: Silence | None = None) -> AbstractContextManager[object]:
     """A heartbeat for importing PyTorch, which takes seconds."""
-    return nullcontext() if silent else Heartbeat(lambda: "loading PyTorch", partial(typer.echo, err=True), silence)
+    return nullcontext() if silent else Heartbeat(lambda: LOADING, partial(typer.echo, err=True), silence)
 
 
 @contextmanager
@@ -101,47 +93,14 @@ def waiting(title: str, *, silent: bool, silence: Silence | None = None) -> Iter
         yield lambda done, total, what: None
         return
     status = console.status(title) if console.is_terminal else None
-    phase = shown = title
+    shown = title
 
     def show(text: str) -> None:
         nonlocal shown
-        shown = text or phase
+        shown = text
         if status is not None:
-            status.update(Text(shown))
+            status.update(Text(text))
 
-    def tell(done: int, total: int, what: str) -> None:
-        nonlocal phase
-        phase = f"{done}/{total}  {what}" if total else what
-        show(phase)
-
-    with status or Heartbeat(lambda: shown, partial(typer.echo, err=True), silence), progress.shown_by(show):
+    indicator = status or Heartbeat(lambda: shown, partial(typer.echo, err=True), silence)
+    with indicator, progress.followed(title, show) as tell:
         yield tell
-
-
-def suggest(prepared: Prepared, *, silent: bool) -> Prepared:
-    """Print tuning advice if the run switches to gossip, and return `prepared`."""
-    from shoal.analysis.predict.advice import advice, advised, open_still
-    from shoal.analysis.report.predicting import advice_lines
-
-    before, job, workers = prepared.before, prepared.job, len(prepared.plan.peers)
-    if silent or before is None or not advised(before, job.mixing.name):
-        return prepared
-    if not prepared.resume:
-        typer.echo("\n".join(advice_lines(advice(before, workers))), err=True)
-    elif found := open_still(before, job, workers):
-        typer.echo("\n".join([*advice_lines(found), SWITCH_NOW_HINT]), err=True)
-    return prepared
-
-
-def settled(job: Job, cluster: Cluster, *, tell: Tell) -> Job:
-    """Resolve a policy and the "auto" settings with `shoal.analysis.predict.settle`, imported only if needed."""
-    from shoal.job import AUTO
-
-    if AUTO not in (job.mixing.name, job.mixing.bucket, job.plan.fuse) and not job.mixing.undecided:
-        return job
-    from shoal.analysis.predict import settle
-
-    tell(0, 0, "measuring the model")
-    chosen = settle(job, cluster, progress=tell)
-    tell(0, 0, PLANNING)
-    return chosen

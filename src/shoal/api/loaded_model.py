@@ -1,0 +1,142 @@
+"""A run's model in the caller's process. It is loaded on first use, and again only if there is another checkpoint."""
+
+from __future__ import annotations
+
+import gc
+import os
+import tempfile
+import weakref
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from shoal.errors import UserError
+from shoal.launcher.model_source import model_source
+from shoal.utils.waiting import waiting
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from shoal.runtime.launch.answering import ModelSource
+    from shoal.tasks._base import Predictor
+
+_all_models: weakref.WeakSet[LoadedModel] = weakref.WeakSet()
+
+
+def free_all() -> None:
+    """Free the models that runs have kept, so that new workers have their memory. They are loaded again on demand."""
+    for model in list(_all_models):
+        model.close()
+
+
+class LoadedModel:
+    """The model of the run in `folder`. Its methods are those of `shoal.api.run.Run`."""
+
+    def __init__(self, folder: Path, *, quiet: bool) -> None:
+        self._folder = folder
+        self._quiet = quiet
+        self._stack = ExitStack()
+        self._source: ModelSource | None = None
+        self._predict: Predictor | None = None
+        self._checkpoints: Sequence[int] = ()
+        weakref.finalize(self, self._stack.close)
+        _all_models.add(self)
+
+    def close(self) -> None:
+        if self._source is None:
+            return
+        from shoal.utils.gpu import release_cache
+
+        self._source = None
+        self._predict = None
+        self._stack.close()
+        gc.collect()
+        release_cache()
+
+    def module(self) -> nn.Module:
+        source = self._current_source()
+        with waiting("loading the model", silent=self._quiet):
+            return source.local().model
+
+    def answer(self, prompt: Any, *, max_tokens: int, system: str | None) -> str:
+        from shoal.core.tasks import load_task
+
+        source = self._current_source()
+        task = load_task(source.prepared.job)
+        if not task.predicts:
+            return self._generate(source, prompt, max_tokens=max_tokens, system=system)
+        if self._predict is None:
+            self._predict = task.predictor(self.module(), source.local().device)
+        return _predicted(self._predict, prompt)
+
+    def evaluate(self, paths: Sequence[str], *, limit: int | None, max_tokens: int | None) -> dict[str, Any]:
+        from shoal.analysis.evaluation.runs import evaluate_run
+
+        _check_positive(limit=limit, max_tokens=max_tokens)
+        source = self._current_source()
+        with waiting("reading the data", silent=self._quiet) as tell:
+            result = evaluate_run(source, paths, tell, limit=limit, max_tokens=max_tokens)
+        if not self._quiet:
+            print(*result.lines(), f"wrote {result.predictions}", sep="\n")  # noqa: T201
+        return result.to_json()
+
+    def _current_source(self) -> ModelSource:
+        from shoal.core.state.checkpoint import committed
+        from shoal.runtime.loop.folder import RunFolder
+
+        checkpoints = committed(RunFolder(self._folder).checkpoints)
+        if checkpoints != self._checkpoints:
+            self.close()
+            self._checkpoints = checkpoints
+        if self._source is None:
+            opened = model_source(self._folder, step=None, peer=None, stages=None, silent=True)
+            self._source = self._stack.enter_context(opened)
+        return self._source
+
+    def _generate(self, source: ModelSource, text: Any, *, max_tokens: int, system: str | None) -> str:
+        from shoal.data.detokenizer import Detokenizer
+        from shoal.data.turns import USER, Turn
+        from shoal.runtime.launch.answering import limited
+
+        _check_positive(max_tokens=max_tokens)
+        if not isinstance(text, str) or not text.strip():
+            raise UserError("must be a text that is not empty", key="prompt", value=text)
+        if system and source.prompting.continues:
+            raise UserError("the model continues text, without a chat template", key="system", hint="leave it out")
+        prompting = source.prompting
+        with waiting("loading the model", silent=self._quiet):
+            answerer = source.answerer()
+        prompting = limited(prompting, source.prepared.job, answerer)
+        try:
+            ids = prompting.ids([*prompting.with_system([], system), Turn(role=USER, content=text)])
+            prompt = prompting.prompt(ids, max_tokens)
+        except ValueError as error:
+            raise UserError(f"it {error}", key="prompt") from error
+        answer = Detokenizer(prompting.tokenizer, prompt.ids if prompting.continues else ())
+        with closing(answerer([prompt])) as replies:
+            for reply in replies:
+                if reply.token is not None and reply.ending != "end":
+                    answer.add(reply.token)
+        answer.rest()
+        return answer.whole()
+
+
+def _predicted(predict: Predictor, prompt: Any) -> str:
+    """The likeliest label. A predictor takes a text, or the path of an image."""
+    with tempfile.TemporaryDirectory() as folder:
+        if not isinstance(prompt, str | os.PathLike):
+            if not hasattr(prompt, "save"):
+                raise UserError("must be a text, a path or a PIL image", key="prompt", value=prompt)
+            path = Path(folder) / "image.png"
+            prompt.convert("RGB").save(path)
+            prompt = path
+        prediction, *_ = predict(os.fspath(prompt))
+    labels = prediction.fields.get("labels")
+    return str(labels[0]["label"]) if labels else prediction.text
+
+
+def _check_positive(**counts: int | None) -> None:
+    for name, count in counts.items():
+        if count is not None and count < 1:
+            raise UserError("must be at least 1", key=name, value=count)

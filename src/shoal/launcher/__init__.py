@@ -1,0 +1,8 @@
+"""The one way to start a run. The commands call it in their own process, and the Python API in a child (`child`).
+
+    status = launch(spec, emit)
+
+`spec.LaunchSpec` describes the launch, and `launch.launch` carries it out. It prints nothing: it emits `events`, which
+`terminal.Terminal` prints, warns with a `Notice`, and raises a `ShoalError`. `model_source` and `evaluation` open a run
+afterwards. Callers do not import `internal`, and importing any other module here does not load torch.
+"""

@@ -1,0 +1,1 @@
+"""The steps of a launch. Most import torch, so they are imported only after the fork server has started."""

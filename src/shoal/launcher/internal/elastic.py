@@ -1,0 +1,142 @@
+"""Hosts or joins an elastic run, and runs this machine's workers in it."""
+
+from __future__ import annotations
+
+import os
+import sys
+import warnings
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from shoal.errors import Notice, UserError
+from shoal.launcher.events import Emit, Prompt, phase
+from shoal.launcher.internal import running
+from shoal.launcher.internal.notifier import MembershipNotifier
+from shoal.launcher.internal.recording import Recorder, Session
+from shoal.launcher.internal.resources import limits_of
+from shoal.launcher.job_settings import PLANNING, all_overrides, function_name
+from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec
+from shoal.runtime.launch.credentials import NetworkFolder, noted
+from shoal.runtime.launch.forkserver import ForkServer
+from shoal.runtime.launch.members import hosting, joining, known_runs
+from shoal.runtime.launch.members.member import may_train_alone
+from shoal.runtime.launch.members.reachability import Reach
+from shoal.runtime.launch.preparation.prepare import Prepared
+from shoal.runtime.launch.processes import Ending
+from shoal.runtime.worker import RunFolder
+from shoal.transport.peering.invitation import Invitation
+from shoal.utils.progress import Tell
+from shoal.utils.text import size
+
+
+def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
+    """Start or resume the run, and emit an invitation once others can join. Returns the exit status."""
+    source = spec.source
+    placement = spec.placement
+    assert isinstance(source, JobSource) and isinstance(placement, Elastic)
+    relay_words = [relay for relay in placement.relays if relay not in placement.relay_urls]
+    with phase(emit, PLANNING) as tell:
+        if relay_words:
+            tell(0, 0, "contacting the relay")
+        prepared = hosting.begin(
+            source.path,
+            label=placement.name,
+            overrides=all_overrides(source.path, spec.session_overrides, steps=spec.steps, recipe=source.recipe),
+            workers=spec.resources.workers,
+            runs=spec.runs,
+            resume=spec.resume,
+            relay=Invitation.find(" ".join(relay_words)) if relay_words else None,
+            reach=Reach(port=placement.port, address=placement.address, relays=placement.relay_urls),
+            resources=limits_of(spec.resources),
+        )
+    serves = prepared.job.run.serve
+    command = spec.resume_command(prepared.folder.root, serves=serves)
+    session = Session(emit=emit, world="open", command=command, options=tuple(spec.member_words(serves=serves)))
+    return in_open_run(prepared, session, invite_for=placement.invite_for_s, server=server)
+
+
+def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
+    """Download the run or return to its folder, and train with its members. Returns the exit status."""
+    assert isinstance(spec.source, JoinSource)
+    text = spec.source.invitation
+    invitation = None
+    if text is not None and os.path.isdir(text):  # Path.is_dir would raise: an invitation is too long for a path
+        folder = RunFolder(Path(text))
+    else:
+        invitation = _read_invitation(emit) if text is None else Invitation.find(text)
+        folder = known_runs.folder_of(invitation.admits.run, spec.runs)
+        if folder is not None:
+            warnings.warn(f"this machine has been in that run: returning to {folder.root}", Notice, stacklevel=1)
+    with phase(emit, "looking for a member of the run") as tell:
+        prepared = _prepare_member(spec, invitation, folder, tell)
+    command = spec.resume_command(prepared.folder.root, serves=spec.serve)
+    session = Session(emit=emit, world="joined", command=command, options=tuple(spec.member_words(serves=spec.serve)))
+    return in_open_run(prepared, session, server=server)
+
+
+def _prepare_member(spec: LaunchSpec, invitation: Invitation | None, folder: RunFolder | None, tell: Tell) -> Prepared:
+    """`folder` is this machine's folder of the run, if it has been a member."""
+    source = spec.source
+    placement = spec.placement
+    assert isinstance(source, JoinSource) and isinstance(placement, Elastic)
+
+    def progress(done: int, total: int, what: str) -> None:
+        tell(0, 0, f"{what}: {size(done)} of {size(total)}" if total else what)
+
+    settings: dict[str, Any] = {"run.serve": spec.serve}
+    if source.min_members is not None:
+        settings["data.min_members"] = source.min_members
+    machine: dict[str, Any] = {"workers": spec.resources.workers, "resources": limits_of(spec.resources)}
+    member: dict[str, Any] = {"reach": Reach(port=placement.port, address=placement.address), "settings": settings}
+    inputs: dict[str, Any] = {"allowed": {*source.allow, *map(function_name, source.allow)}, "data": source.data}
+    download: dict[str, Any] = {"home": Path.cwd(), "progress": progress}
+    if folder is not None:
+        options = {"label": placement.name, **machine, **member, **inputs}
+        rejoined = joining.prepare_rejoin(folder, invitation=invitation, **download, **options)
+        return rejoined or joining.prepare_alone(folder, **options)
+    assert invitation is not None
+    label = placement.name or joining.this_machine()
+    downloaded = joining.download_run(invitation, label=label, **machine, **inputs, **download)
+    return joining.prepare_joined(downloaded, label=label, runs=spec.runs, **machine, **member)
+
+
+def _read_invitation(emit: Emit) -> Invitation:
+    """Read an invitation from standard input. At a terminal, two consecutive empty lines end the input."""
+    if sys.stdin.isatty():
+        emit(Prompt("paste the invitation, and press Enter:"))
+    text = ""
+    empty_lines = 0
+    for line in sys.stdin:
+        text += line
+        with suppress(UserError):
+            return Invitation.find(text)
+        empty_lines = 0 if line.strip() else empty_lines + 1
+        if empty_lines >= 2 and sys.stdin.isatty():
+            break
+    return Invitation.find(text)
+
+
+def in_open_run(
+    prepared: Prepared, session: Session, *, invite_for: float | None = None, server: ForkServer | None = None
+) -> int:
+    """Train with the run's current members. Ctrl-C leaves the run, and the others continue.
+
+    Args:
+        invite_for: as for `MembershipNotifier`.
+    """
+
+    def attempt(recorder: Recorder, prepared: Prepared, server: ForkServer | None) -> Ending:
+        network = NetworkFolder(prepared.folder.root)
+        if _continues_alone(prepared) and network.contacts():
+            recorder.note("no other member answers: continuing alone, and merging with members that appear")
+        with noted(prepared.folder.root), MembershipNotifier(network, recorder, invite_for, joined=prepared.joined):
+            return running.launch_workers(prepared, recorder.tell, server, open_run=True, as_one=prepared.as_one)
+
+    return running.until_it_fits(attempt, prepared, session, server)
+
+
+def _continues_alone(prepared: Prepared) -> bool:
+    if prepared.joined or prepared.job.data.private or prepared.job.run.serve:
+        return False
+    return prepared.resume and may_train_alone(prepared.folder)

@@ -1,0 +1,71 @@
+"""Turns the launch of a model and its data into the launch of a job file."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from shoal.analysis.report.samples import Preview
+from shoal.errors import UserError
+from shoal.launcher.events import Emit, JobWritten, phase
+from shoal.launcher.job_settings import function_name
+from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, LaunchSpec
+from shoal.runtime.launch.preparation import finetuning, job_writing
+from shoal.utils import toml
+
+
+def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
+    """Choose a job and write its file, which then has all overrides of `spec`.
+
+    Raises:
+        UserError: the model, the data or a setting cannot be used.
+    """
+    source = spec.source
+    assert isinstance(source, FinetuneSource)
+    is_hosted = isinstance(spec.placement, Elastic)
+    with phase(emit, "reading the data and the model's configuration"):
+        settings = finetuning.choose(
+            source.model,
+            source.data,
+            [*_overrides_of(source, spec.steps), *spec.overrides],
+            pooled=is_hosted and not source.private,
+            private=source.private,
+            workers=spec.resources.workers,
+            memory_bytes=spec.resources.memory_bytes,
+            resumed_in=spec.runs if spec.resume else None,
+            class_names=source.class_names,
+            options=spec.finetune_words(),
+        )
+        preview = Preview.of(finetuning.chosen_job(settings))
+    file = job_writing.write_job(settings)
+    emit(JobWritten(file=file, settings=settings, preview=preview))
+    resources = spec.resources
+    if not is_hosted and resources.workers is None:
+        resources = replace(resources, workers=finetuning.default_workers(settings))
+    return replace(spec, source=JobSource(path=file), resources=resources, overrides=(), steps=None)
+
+
+def _overrides_of(source: FinetuneSource, steps: int | None) -> list[str]:
+    values = {
+        "data.validation": list(source.validation) or None,
+        "model.task": source.task,
+        "run.epochs": source.epochs,
+        "run.steps": steps,
+        "data.system": source.system,
+        **_reward_settings(source.rewards),
+    }
+    return [f"{key}={toml.inline(value)}" for key, value in values.items() if value is not None]
+
+
+def _reward_settings(rewards: Sequence[str]) -> dict[str, Any]:
+    names = []
+    weights = []
+    for reward in rewards:
+        name, has_weight, weight = reward.partition("=")
+        names.append(function_name(name))
+        try:
+            weights.append(float(weight) if has_weight else 1.0)
+        except ValueError:
+            raise UserError("its weight is no number", key="--reward", value=reward, hint=f"write {name}=0.5") from None
+    return {"grpo.rewards": names or None, "grpo.weights": weights if {*weights} - {1.0} else None}

@@ -1,0 +1,120 @@
+"""Follows an elastic run's membership, and emits invitations, arrivals and departures."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from types import TracebackType
+
+from shoal.errors import UserError
+from shoal.launcher.internal.recording import Recorder
+from shoal.launcher.internal.stalls import stall_cause
+from shoal.launcher.invitation_texts import invitation_json, invitation_text, more_members_text, public_address_text
+from shoal.runtime.launch.credentials import NetworkFolder, View
+from shoal.runtime.launch.members.machines import machines_of
+from shoal.transport.peering.invitation import Invitation
+from shoal.utils.text import size
+
+POLL_S = 0.5
+DOWNLOAD_NOTE_S = 5.0
+DOWNLOAD_NOTE_BYTES = 1e6
+"""Download progress is noted at most this often, and only after this many further bytes."""
+
+
+class MembershipNotifier:
+    """A thread that emits notes while this context is entered.
+
+    Args:
+        invite_for: validity in seconds of the invitation that is made once others can join; None makes none.
+    """
+
+    def __init__(self, network: NetworkFolder, recorder: Recorder, invite_for: float | None, *, joined: bool) -> None:
+        self._joined = joined
+        self._network = network
+        self._recorder = recorder
+        self._invite_for = invite_for
+        self._over = threading.Event()
+        self._thread = threading.Thread(target=self._follow, name="membership", daemon=True)
+        self._invitation: Invitation | None = None
+        self._public_addresses = set[str]()
+        self._members: set[str] | None = None
+        self._names: dict[str, str] = {}
+        self._received_bytes = 0
+        self._noted_at = time.monotonic()
+
+    def __enter__(self) -> None:
+        self._thread.start()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+        self._over.set()
+        self._thread.join()
+
+    def _follow(self) -> None:
+        while not self._over.wait(POLL_S):
+            views = self._network.views()
+            if not views:
+                continue
+            if self._invite_for is not None:
+                self._invite(self._invite_for)
+                self._invite_for = None
+            elif self._invitation is not None:
+                self._renew_invitation(self._invitation)
+            self._report_download(views[0])
+            self._report_stall(views[0])
+            others = [other for view in views for other in view.others if other.part == "member"]
+            others = [other for other in others if not other.doing.get("newcomer")]
+            if all(other.doing for other in others):  # until its status arrives, a worker's machine is unknown
+                statuses = {other.peer: other.doing for other in others} | {view.me: view.doing for view in views}
+                self._report_members({self._name(workers) for workers in machines_of(statuses)})
+
+    def _name(self, workers: tuple[str, ...]) -> str:
+        """A machine's name, which stays the same while its workers connect or leave one after another."""
+        name = next((self._names[worker] for worker in workers if worker in self._names), workers[0])
+        self._names |= dict.fromkeys(workers, name)
+        return name
+
+    def _invite(self, seconds: float) -> None:
+        with suppress(UserError):  # the worker has already exited and reports why
+            invitation = self._network.invite(time.time() + seconds)
+            self._show(invitation, invitation_text(invitation, seconds))
+
+    def _renew_invitation(self, invitation: Invitation) -> None:
+        """Emit the invitation again when it lists twice as many members, or gains an address that is reachable from
+        other networks: a router takes a few seconds to open a port."""
+        with suppress(UserError):
+            renewed = self._network.renewed(invitation)
+            has_doubled = len(renewed.contacts) >= 2 * len(invitation.contacts)
+            new_addresses = renewed.ways_in() - self._public_addresses
+            if (has_doubled or new_addresses) and invitation.admits.name not in self._network.revoked():
+                text = more_members_text(renewed) if has_doubled else public_address_text(renewed, min(new_addresses))
+                self._show(renewed, text)
+
+    def _show(self, invitation: Invitation, text: str) -> None:
+        self._invitation = invitation
+        self._public_addresses |= invitation.ways_in()
+        self._recorder.note(text, {"kind": "invitation", **invitation_json(invitation)})
+
+    def _report_download(self, view: View) -> None:
+        """Report what a joiner has received: the traffic that measures its links, and the training state."""
+        received_bytes = view.doing.get("received_bytes", 0)
+        is_due = time.monotonic() > self._noted_at + DOWNLOAD_NOTE_S
+        if is_due and received_bytes > self._received_bytes + DOWNLOAD_NOTE_BYTES:
+            self._received_bytes = received_bytes
+            self._noted_at = time.monotonic()
+            self._recorder.note(f"joining: {size(received_bytes)} received so far")
+
+    def _report_stall(self, view: View) -> None:
+        contacts = [contact.peer for contact in self._network.contacts() if contact.peer != view.me]
+        self._recorder.explain(stall_cause(view, contacts))
+
+    def _report_members(self, members: set[str]) -> None:
+        if self._members is None and len(members) < 2 and self._joined:
+            return  # this worker has not met the others yet
+        before = self._members
+        self._members = members
+        if before is None or before == members:
+            return
+        changes = [f"{peer} joined" for peer in sorted(members - before)]
+        changes += [f"{peer} left" for peer in sorted(before - members)]
+        self._recorder.note(f"{', '.join(changes)}: {len(members)} in the run")

@@ -1,0 +1,65 @@
+"""Carries out a `LaunchSpec`: sets up this process, prepares the run, and supervises its workers to the summary."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack, nullcontext
+
+from shoal.launcher.events import Emit, phase
+from shoal.launcher.internal import managers
+from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, JoinSource, LaunchSpec, Local, Managed, Simulation
+from shoal.launcher.startup import fork_server, restrict_devices
+from shoal.runtime.launch import preloading
+from shoal.runtime.launch.external.ranks import place
+from shoal.utils.files import job_file_of
+from shoal.utils.waiting import LOADING
+
+
+def launch(spec: LaunchSpec, emit: Emit) -> int:
+    """Run `spec` to its end, and return the exit status. A signal saves a checkpoint and stops the run.
+
+    Call it in the main thread. Workers start sooner, and share this process's memory, if torch is not yet imported.
+
+    Raises:
+        UserError: the run cannot start.
+    """
+    restrict_devices(spec.resources)
+    rank = place() if isinstance(spec.placement, Local | Managed) else None
+    if isinstance(spec.placement, Managed):
+        managers.check_available(rank)
+        if rank is None:
+            return managers.launch_on(spec, emit)
+    with ExitStack() as stack:
+        server = None
+        if rank is None and not isinstance(spec.placement, Simulation):
+            server = stack.enter_context(fork_server(phase(emit, LOADING), _preloaded_modules(spec)))
+        with phase(emit, LOADING) if rank is None else nullcontext():
+            from shoal.core import resolution
+            from shoal.launcher.internal import fixed, resources
+
+        resources.check_device(spec.resources)
+        if isinstance(source := spec.source, FinetuneSource):
+            from shoal.launcher.internal import finetuning
+
+            stack.enter_context(resolution.resolving())  # planning uses the corpus and the skeleton of the choices
+            spec = finetuning.with_chosen_job(spec, emit)
+            if source.dry_run:
+                return 0
+        if isinstance(spec.placement, Elastic):
+            from shoal.launcher.internal import elastic
+
+            enter = elastic.join if isinstance(spec.source, JoinSource) else elastic.host
+            return enter(spec, emit, server)
+        if rank is not None:
+            return fixed.train_as_rank(spec, emit, rank)
+        return fixed.train(spec, emit, server)
+
+
+def _preloaded_modules(spec: LaunchSpec) -> Sequence[str]:
+    match spec.source:
+        case FinetuneSource():
+            return preloading.pretrained_modules()
+        case JobSource(path=path):
+            return preloading.modules_for(job_file_of(path), spec.overrides)
+        case JoinSource(invitation=invitation):
+            return preloading.modules_to_join(invitation or "")

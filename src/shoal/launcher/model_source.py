@@ -1,0 +1,40 @@
+"""Opens a run so that its model can answer: for ``shoal chat``, ``evaluate`` and ``serve``, and the Python API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from shoal.errors import UserError
+from shoal.launcher.startup import fork_server
+from shoal.utils.waiting import starting
+
+if TYPE_CHECKING:
+    from shoal.runtime.launch.answering import ModelSource
+
+
+@contextmanager
+def model_source(
+    run: Path, *, step: int | None, peer: str | None, stages: bool | None, silent: bool
+) -> Iterator[ModelSource]:
+    """Open `run`. Any workers that are started for it end with this context.
+
+    Raises:
+        UserError: it is no run, its base model is missing, or the options conflict.
+    """
+    if stages and (step is not None or peer is not None):
+        problem = "the stages answer with the best or the newest state"
+        raise UserError(problem, key="--stages", hint="leave it out, or --step and --peer")
+    with ExitStack() as stack:
+        server = stack.enter_context(fork_server(starting(silent=silent))) if stages else None
+        with starting(silent=silent):
+            from shoal.analysis.report.measured import run_folder
+            from shoal.runtime.launch.answering import ModelSource
+            from shoal.runtime.launch.preparation.prepare import read
+            from shoal.runtime.launch.preparation.relocation import check_base_model
+
+        prepared = read(run_folder(run))
+        check_base_model(prepared.job, prepared.folder)
+        yield ModelSource(prepared=prepared, stack=stack, step=step, peer=peer, stages=stages, server=server)
