@@ -1,6 +1,6 @@
 """The replica group of an elastic run: joining it, and recovering from a failure.
 
-After a membership change all members report their state, and the reports determine the transfers
+After a membership change all members report their `Lineage`, and the reports determine the transfers
 (`shoal.runtime.elastic.member_state`). If the next step needs every member, all wait for the transfers. With local
 steps the others train on until their next exchange, so a joiner starts at the step that they have reached. Members
 on standby (`shoal.runtime.elastic.assignment`) are hidden from those that train.
@@ -14,27 +14,24 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping
 from contextlib import contextmanager, nullcontext
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar, cast
 
-from pydantic import TypeAdapter
-
 from shoal.core.decisions import all_gather
 from shoal.core.plan import Plan
-from shoal.core.state import Block
-from shoal.core.world import Members, Peer, Tag, Task, Work, World
-from shoal.data import Drawn, Leases
+from shoal.core.world import Peer, Tag, Task, Work, World
+from shoal.data import Drawn
 from shoal.errors import BadMessage, NotAdmitted, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, mixing_of, traits_of, unfit
 from shoal.mixing._deltas import StreamedDeltas
-from shoal.mixing._protocol import Lagging
-from shoal.runtime.elastic.agreed_weights import begin_agreed_weights, return_to_common_round, undoable_rounds
+from shoal.runtime.elastic.agreed_weights import begin_agreed_weights, return_to_common_round
 from shoal.runtime.elastic.assignment import Assignment, assign
 from shoal.runtime.elastic.catch_up import CatchUp
 from shoal.runtime.elastic.choice_text import describe
 from shoal.runtime.elastic.late_joiners import first_step
+from shoal.runtime.elastic.lineage import Lineage
 from shoal.runtime.elastic.link_monitor import LinkMonitor
 from shoal.runtime.elastic.links import LinkMeter
 from shoal.runtime.elastic.member_state import NEW, Addendum, MemberState, RecoveryPlan, owed, sides_of
@@ -48,7 +45,7 @@ from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.loop.reporting import Report
-from shoal.runtime.step.handshake import align_members, brief, refuse_mismatch
+from shoal.runtime.step.handshake import align_members, refuse_mismatch
 from shoal.runtime.step.setup import Parts, hello
 from shoal.runtime.step.state_transfer import ProgressText
 from shoal.utils import registry
@@ -56,13 +53,8 @@ from shoal.utils import registry
 T = TypeVar("T")
 
 MEMBER_STATE = "standing"
-RESUMED = "resumed"
-"""The lineage ID for a checkpoint that records none."""
 GENERATING_DEAD_BAND = 0.35
 """The time for a prompt depends on its answers, and on how many are decoded together, so such speeds are rough."""
-MAX_ANCESTORS = 64
-"""The number of ancestor lineages that a state records."""
-_MEMBER_STATES = TypeAdapter(MemberState)
 
 
 class Group:
@@ -110,27 +102,20 @@ class Group:
         """Whether this member trains while transfers are pending, so that the user need not hear of them."""
         self.plan = plan
         """The plan for the current members."""
-        self._state = MemberState()
+        self.lineage = Lineage(world, job, plan)
         self._is_joiner = not world.founder
         """Whether this worker joins a run that already exists."""
-        self._clocked_at = world.now()
-        """The time up to which `MemberState.durations` is counted."""
-        self._first: dict[Peer, int] = {}
         self._distrusted: set[Peer] = set()
-        self._cut_short = False
-        """Whether the last step was completed without its synchronisation."""
-        self._brief: dict[str, str] = {}
-        self._topology = {name: sync.topology for sync in plan.sync for name in sync.blocks}
         self._adaptive = is_adaptive(job) and self._tunes
         self._links = LinkMeter(world)
-        self._chosen: object = None
+        self._last_choice: object = None
         self.fresh = False
         """Whether the run begins with this epoch for all members."""
         self.baseline_from = 0
         """As in `Epoch`."""
         self.note = ""
         """A message for the user about a new choice of synchronisation or shares."""
-        self.since = self.doing = 0
+        self.since = self.current_step = 0
         """The first step of the present members, and the one in progress."""
         self.inherited: Mapping[Peer, int] = {}
         """Member that left at the last change → the step up to which its work survives in other members."""
@@ -140,12 +125,12 @@ class Group:
     @property
     def again(self) -> int:
         """The number of samples that were drawn again because their work was lost in a failure."""
-        return 0 if self._job.data.private else self._state.again
+        return 0 if self._job.data.private else self.lineage.state.again
 
     @property
     def twice(self) -> int:
         """The number of samples that both sides of a network partition trained on."""
-        return 0 if self._job.data.private else self._state.twice
+        return 0 if self._job.data.private else self.lineage.state.twice
 
     async def measure(self, parts: Parts) -> None:
         """Measure this member's speed before it starts training."""
@@ -160,19 +145,6 @@ class Group:
         """Take state from `peer` only if no other member has it. If it was late, its link may be the cause."""
         self._distrusted.add(peer)
         self._monitor.is_outdated = self._adaptive
-
-    def forget(self) -> None:
-        """Give up this member's lineage, so that it takes the others' state like a joiner."""
-        self._state = MemberState()
-        self._first = {}
-
-    async def recover(self, parts: Parts, t: int) -> int:
-        """Recover from an interruption in or after step `t`, once its tasks have ended. Returns the steps done."""
-        if parts.mixing.traits.lags:
-            return await cast(Lagging, parts.mixing).rewind(t)
-        done = await parts.trainer.recover(t)
-        self._cut_short = done > t and not parts.mixing.traits.replicas_equal
-        return done
 
     @contextmanager
     def watching(self) -> Generator[None]:
@@ -224,7 +196,7 @@ class Group:
         await self._compare_jobs(parts, reports, recovery)
         self._assign_roles(assignment)
         if world.me in self.standby:
-            self._is_joiner = self._is_joiner or self._state.line == NEW
+            self._is_joiner = self._is_joiner or self.lineage.is_new
             self._monitor.is_outdated = False
             self._pace.begin(assignment.tuner, choice)
             if world.me in assignment.catching_up:
@@ -240,9 +212,11 @@ class Group:
         new.trainer.speeds = assignment.tuner.estimated_speeds() if self._tunes else {}
         if world.me in assignment.promoted:
             cast(StreamedDeltas, new.mixing).hold_back()
-        self.doing = self.since
+        self.current_step = self.since
         first = await self._begin(new, recovery, receivers)
-        self._start_lineage(members, recovery, local=bool(choice.period))  # last: a joiner may still be interrupted
+        # This comes last, because a joiner may be interrupted until now.
+        self.lineage.start(members, self.since, recovery, local=bool(choice.period))
+        self.inherited = recovery.kept
         return new, first
 
     async def _measurements(self, parts: Parts, done: int) -> dict[str, Any]:
@@ -277,13 +251,13 @@ class Group:
         briefs = {peer: report.hello for peer, report in reports.items()}
         aligns = not (parts.mixing.traits.federated and recovery.lines)  # used buffers may hold private data
         if aligns and await align_members(world, briefs, example, partial(hello, self._first_plan, parts, [])):
-            self._brief = {}
+            self.lineage.outdate_digests()
 
     async def _take_state(self, parts: Parts, assignment: Assignment) -> dict[Peer, Task[None]]:
         """Make this member's buckets fit those of the others. Returns as `ReplicaTransfer.run`."""
         world = self._world
         choice = assignment.choice
-        if world.me in assignment.promoted and self._state.line == NEW:
+        if world.me in assignment.promoted and self.lineage.is_new:
             self._is_joiner = True  # as in `_transfer`
         await return_to_common_round(world, parts, assignment)
         receivers = await self._transfer(parts, assignment.recovery, assignment.reports, choice)
@@ -308,7 +282,7 @@ class Group:
         keep_training = parts.mixing.traits.alone or parts.mixing.awaited(self.since) > self.since
         compact = _sends_compactly(recovery, reports, choice)
         if compact:
-            self._state = replace(self._state, rounded_at=self.since)
+            self.lineage.record_rounding(self.since)
         receivers = await ReplicaTransfer(self._among(self._world), parts, reports, self._folder, compact=compact).run(
             recovery.transfers,
             keep_training=keep_training and not self._adaptive,
@@ -320,19 +294,19 @@ class Group:
     async def await_transfers(self, t: int) -> None:
         """Before step `t`, wait for members that are still receiving their state, if that step needs them."""
         if self._pending and t >= self._needs_all_at:
-            self.doing = t
+            self.current_step = t
             self._training_on = False
             await self._pending.wait()
         self._training_on = True
 
     def _show_waiting(self, text: str) -> None:
         if not self._training_on:
-            self._tell(Report(kind="waiting", fields={"step": self.doing, "steps": self._job.run.steps, "text": text}))
+            fields = {"step": self.current_step, "steps": self._job.run.steps, "text": text}
+            self._tell(Report(kind="waiting", fields=fields))
 
     async def _gather_states(self, parts: Parts, done: int, fields: Mapping[str, Any]) -> dict[Peer, MemberState]:
         """Gather all members' states. A second round follows if links had to be measured or partitions merge."""
-        self._state = replace(self._state, durations=self._durations())
-        self._clocked_at = self._world.now()
+        self.lineage.update_durations()
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
         requests = {"unmeasured": unmeasured, "remeasures": self._monitor.is_outdated}
         own = replace(self._own_state(parts, done), starts={}, **requests, **fields)
@@ -343,8 +317,9 @@ class Group:
         if not wanted and not again and not merges:
             return reports
         await self._links.measure(dict.fromkeys(reports, tuple(reports)) if again else wanted, again=again)
-        addenda = await self._exchange(Addendum(near=self._near(), starts=self._state.starts if merges else {}), 1)
-        self._monitor.measured(self._world.now() - self._clocked_at)
+        starts = self.lineage.state.starts if merges else {}
+        addenda = await self._exchange(Addendum(near=self._near(), starts=starts), 1)
+        self._monitor.measured(self._world.now() - self.lineage.clocked_at)
         return self._checked(parts, {peer: addenda[peer].added_to(report) for peer, report in reports.items()})
 
     async def _exchange(self, own: T, turn: int) -> dict[Peer, T]:
@@ -388,8 +363,8 @@ class Group:
         notes = [describe(tuner, choice)]
         if assignment.catching_up:
             notes.append(f"training goes on while the model is sent to {', '.join(assignment.catching_up)}")
-        self.note = "" if chosen == self._chosen else "; ".join(filter(None, notes))
-        self._chosen = chosen
+        self.note = "" if chosen == self._last_choice else "; ".join(filter(None, notes))
+        self._last_choice = chosen
 
     def _among(self, world: World) -> World:
         return among(world, tuple(peer for peer in world.peers if peer not in self.standby)) if self.standby else world
@@ -410,110 +385,36 @@ class Group:
         """The plan for the current members, except those on standby."""
         return remaining(self._first_plan, self.training_world.members, partial(by_speed, speeds=speeds))
 
-    def kept(self, parts: Parts, done: int) -> dict[str, Any]:
+    def shard_meta(self, parts: Parts, done: int) -> dict[str, Any]:
         """This member's state as checkpoint metadata."""
-        return {
-            "standing": asdict(replace(self._own_state(parts, done), durations=self._durations(), near={}, hello={}))
-        }
+        return self.lineage.shard_meta(self._own_state(parts, done))
 
     def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
-        """Restore the metadata from `kept`. A fixed-membership checkpoint has none; all its samples count as done."""
-        if "standing" not in meta:
-            shares = {self._world.me: self._job.batch.size}
-            parts.trainer.drawn = Drawn(
-                leases=Leases(done * self._job.batch.size), since=done, shares=((done, shares),)
-            )
-            self._state = MemberState(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
-            return
-        self._state = state = _MEMBER_STATES.validate_python(meta["standing"])
-        assert state.drawn is not None
-        parts.trainer.drawn = state.drawn
-        self._first = dict(state.first)
-        for block, met in zip(parts.blocks, state.met, strict=True):
-            block.shared_version = max(0, met)
-
-    # ------------------------------------------------------------------------------------------- this member's report
+        """Restore the result of `shard_meta`."""
+        self.lineage.resume(parts, done, meta)
 
     def _own_state(self, parts: Parts, done: int) -> MemberState:
         near = self._near()
-        if not self._brief and parts.loaded is not None:
-            self._brief = brief(hello(self._first_plan.with_memory_settings(), parts, []))
-            self._brief["number of steps"] = str(self._job.run.steps)
-        drawn = None if self._state.line == NEW else parts.trainer.drawn
-        workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
-        merged = {peer: parts.mixing.merged(done - self._cut_short, peer) for peer in sorted(workers)}
-        if self._state.local and parts.mixing.traits.replicas_equal:  # it has resumed
-            merged = {peer: self._state.merged.get(peer, 0) for peer in merged}
-        compared = {
-            name: digest for name, digest in self._brief.items() if name != "weights" or self._state.line == NEW
-        }
         return replace(
-            self._state,
+            self.lineage.report(parts, done),
             founder=not self._is_joiner,
-            done=done,
-            merged=merged,
-            rested=parts.trainer.skipped_steps,
-            met=tuple(self._met(parts, block, done) for block in parts.blocks),
-            drawn=drawn,
-            first=self._first,
             speed=self._pace.speed or parts.trainer.speed,
             micro=parts.trainer.pipeline.micro,
             byte_s=self._byte_s,
             machine=self._machine,
             near=near,
             distrusted=tuple(sorted(self._distrusted & near.keys())),
-            undoable=undoable_rounds(self._world, parts) if self._state.local else -1,
             snapshot=self._catch_up.snapshot,
-            hello=compared,
         )
 
     def _near(self) -> dict[Peer, tuple[float, float]]:
         return {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in self._links.links().items()}
 
-    def _durations(self) -> Mapping[str, float]:
-        """`MemberState.durations` up to now."""
-        line = self._state.line
-        durations = self._state.durations
-        if line == NEW:
-            return durations
-        return {**durations, line: durations.get(line, 0.0) + self._world.now() - self._clocked_at}
-
-    def _met(self, parts: Parts, block: Block, done: int) -> int:
-        traits = mixing_of(parts.mixing, block).traits
-        if self._state.local:
-            return block.shared_version
-        if traits.replicas_equal:
-            return done
-        return block.shared_version if traits.common and self._topology[block.spec.name] is None else -1
-
-    def _start_lineage(self, members: Members, recovery: RecoveryPlan, *, local: bool) -> None:
-        """Start a new lineage for the state that all members now share."""
-        self._cut_short = False
-        self._clocked_at = self._world.now()
-        name = f"{self.since}.{members.epoch}.{members.leader}"
-        while name in recovery.lines:  # a resumed run restarts its epoch count
-            name += "'"
-        lines = dict([*recovery.lines.items(), (name, recovery.leases.seen)][-MAX_ANCESTORS:])
-        self._state = MemberState(
-            line=name,
-            lines=lines,
-            durations={line: seconds for line, seconds in recovery.durations.items() if line in lines},
-            starts={line: start for line, start in self._state.starts.items() if line in lines}
-            | {name: recovery.leases},
-            trunk=recovery.trunk or name,
-            local=local,
-            rounded_at=self._state.rounded_at,
-            alone=recovery.alone,
-            again=recovery.again,
-            twice=recovery.twice,
-        )
-        self.inherited = recovery.kept
-
     async def _begin(self, parts: Parts, recovery: RecoveryPlan, receivers: Mapping[Peer, Task[None]]) -> int:
         """This worker's first step. The others may have advanced while a joiner waited for the model."""
         world = self.training_world
         since = self.since
-        self._first = {}
+        self.lineage.first_steps = {}
         ahead = parts.mixing.awaited(since)
         if (turns := phases_of(self._job, self.plan, parts, adaptive=is_adaptive(self._job))) is not None:
             ahead = min(ahead, turns.next(since))
@@ -527,8 +428,8 @@ class Group:
             receivers,
             since=since,
             latest=ahead,
-            current_step=lambda: self.doing,
-            first_steps=self._first,
+            current_step=lambda: self.current_step,
+            first_steps=self.lineage.first_steps,
         )
 
 

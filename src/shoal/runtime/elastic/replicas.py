@@ -128,7 +128,7 @@ class Replicas(Membership):
         """The metadata of this member's shard."""
         history = self._history
         record = {attendance.KEY: asdict(history.attendance), "exhausted": history.lifecycle.budget_exhausted}
-        return self._group.kept(parts, done) | record
+        return self._group.shard_meta(parts, done) | record
 
     async def regroup(self, *, after_serving: bool = False) -> Members:
         self._depart_if_asked()
@@ -185,7 +185,7 @@ class Replicas(Membership):
         return len(self._world.peers) < self._needed() or bool(self._missing_code)
 
     def stepping(self, t: int) -> None:
-        self._group.doing = t
+        self._group.current_step = t
         self._waiting_since = None
 
     async def _await_members(self) -> bool:
@@ -376,7 +376,7 @@ class Replicas(Membership):
         """Members without the final model take it as it is. Whatever they have trained on their own is not merged into
         it, since others may have exported it."""
         if not has_final_model:
-            self._group.forget()
+            self._group.lineage.forget()
             self._history.record(Signal.MODEL_SUPERSEDED)
             self._history.move_to(0)
         if not parts.mixing.traits.has_global_model:
@@ -393,7 +393,7 @@ class Replicas(Membership):
         if not isinstance(error, PeerLost):
             self._group.distrust(error.peer)
         if not self._history.has_final_model:
-            self._history.move_to(await self._group.recover(last or self._first_parts, self._history.done))
+            self._history.move_to(await self._group.lineage.recover(last or self._first_parts, self._history.done))
 
     def saver(
         self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]

@@ -1,0 +1,165 @@
+"""One member's lineage: what its model descends from, as it reports to the others and stores in its checkpoints.
+
+`shoal.runtime.elastic.member_state` defines lineages and compares the reports.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from typing import Any, cast
+
+from pydantic import TypeAdapter
+
+from shoal.core.plan import Plan
+from shoal.core.state import Block
+from shoal.core.world import Members, Peer, World
+from shoal.data import Drawn, Leases
+from shoal.job import Job
+from shoal.mixing import mixing_of
+from shoal.mixing._protocol import Lagging
+from shoal.runtime.elastic.agreed_weights import undoable_rounds
+from shoal.runtime.elastic.member_state import NEW, MemberState, RecoveryPlan
+from shoal.runtime.step.handshake import brief
+from shoal.runtime.step.setup import Parts, hello
+
+KEY = "standing"
+"""Of the member's report in the metadata of its shard."""
+RESUMED = "resumed"
+"""The lineage ID for a checkpoint that records none."""
+MAX_ANCESTORS = 64
+"""The number of ancestor lineages that a state records."""
+_MEMBER_STATES = TypeAdapter(MemberState)
+
+
+class Lineage:
+    """This member's lineage, over all epochs.
+
+    Args:
+        plan: the run's initial plan.
+    """
+
+    def __init__(self, world: World, job: Job, plan: Plan) -> None:
+        self._world = world
+        self._job = job
+        self._plan = plan
+        self._topology = {name: sync.topology for sync in plan.sync for name in sync.blocks}
+        self.state = MemberState()
+        """The fields of the report that last from one epoch to the next."""
+        self.first_steps: dict[Peer, int] = {}
+        """Late joiner → its first step, where known."""
+        self.clocked_at = world.now()
+        """The time up to which `MemberState.durations` is counted."""
+        self._lacks_last_sync = False
+        """Whether the last step was completed without its synchronisation."""
+        self._digests: dict[str, str] = {}
+        """Of the job, the data and the model."""
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this member has no trained state."""
+        return self.state.line == NEW
+
+    def start(self, members: Members, since: int, recovery: RecoveryPlan, *, local: bool) -> None:
+        """Start a new lineage for the state that all `members` share from step `since` on."""
+        self._lacks_last_sync = False
+        self.clocked_at = self._world.now()
+        name = f"{since}.{members.epoch}.{members.leader}"
+        while name in recovery.lines:  # a resumed run restarts its epoch count
+            name += "'"
+        lines = dict([*recovery.lines.items(), (name, recovery.leases.seen)][-MAX_ANCESTORS:])
+        earlier_starts = {line: start for line, start in self.state.starts.items() if line in lines}
+        self.state = MemberState(
+            line=name,
+            lines=lines,
+            durations={line: seconds for line, seconds in recovery.durations.items() if line in lines},
+            starts=earlier_starts | {name: recovery.leases},
+            trunk=recovery.trunk or name,
+            local=local,
+            rounded_at=self.state.rounded_at,
+            alone=recovery.alone,
+            again=recovery.again,
+            twice=recovery.twice,
+        )
+
+    def forget(self) -> None:
+        """Give up the lineage, so that this member takes the others' state like a joiner."""
+        self.state = MemberState()
+        self.first_steps = {}
+
+    async def recover(self, parts: Parts, t: int) -> int:
+        """Recover from an interruption in or after step `t`, once its tasks have ended. Returns the steps done."""
+        if parts.mixing.traits.lags:
+            return await cast(Lagging, parts.mixing).rewind(t)
+        done = await parts.trainer.recover(t)
+        self._lacks_last_sync = done > t and not parts.mixing.traits.replicas_equal
+        return done
+
+    def update_durations(self) -> None:
+        self.state = replace(self.state, durations=self._durations())
+        self.clocked_at = self._world.now()
+
+    def record_rounding(self, step: int) -> None:
+        """The optimizer's moments are rounded for a joiner after `step` steps."""
+        self.state = replace(self.state, rounded_at=step)
+
+    def outdate_digests(self) -> None:
+        """The model has taken values of another member."""
+        self._digests = {}
+
+    def report(self, parts: Parts, done: int) -> MemberState:
+        """This member's report after `done` steps, without the fields about its machine and its links."""
+        if not self._digests and parts.loaded is not None:
+            self._digests = brief(hello(self._plan.with_memory_settings(), parts, []))
+            self._digests["number of steps"] = str(self._job.run.steps)
+        drawn = None if self.is_new else parts.trainer.drawn
+        workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
+        merged = {peer: parts.mixing.merged(done - self._lacks_last_sync, peer) for peer in sorted(workers)}
+        if self.state.local and parts.mixing.traits.replicas_equal:  # it has resumed
+            merged = {peer: self.state.merged.get(peer, 0) for peer in merged}
+        return replace(
+            self.state,
+            done=done,
+            merged=merged,
+            rested=parts.trainer.skipped_steps,
+            met=tuple(self._shared_version(parts, block, done) for block in parts.blocks),
+            drawn=drawn,
+            first=self.first_steps,
+            undoable=undoable_rounds(self._world, parts) if self.state.local else -1,
+            hello={name: digest for name, digest in self._digests.items() if name != "weights" or self.is_new},
+        )
+
+    def shard_meta(self, report: MemberState) -> dict[str, Any]:
+        """This member's `report` as checkpoint metadata."""
+        return {KEY: asdict(replace(report, durations=self._durations(), near={}, hello={}))}
+
+    def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
+        """Restore the result of `shard_meta`. A fixed-membership checkpoint has none; all its samples count as done."""
+        if KEY not in meta:
+            size = self._job.batch.size
+            shares = {self._world.me: size}
+            parts.trainer.drawn = Drawn(leases=Leases(done * size), since=done, shares=((done, shares),))
+            self.state = MemberState(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
+            return
+        self.state = state = _MEMBER_STATES.validate_python(meta[KEY])
+        assert state.drawn is not None
+        parts.trainer.drawn = state.drawn
+        self.first_steps = dict(state.first)
+        for block, version in zip(parts.blocks, state.met, strict=True):
+            block.shared_version = max(0, version)
+
+    def _durations(self) -> Mapping[str, float]:
+        """`MemberState.durations` up to now."""
+        line = self.state.line
+        durations = self.state.durations
+        if self.is_new:
+            return durations
+        return {**durations, line: durations.get(line, 0.0) + self._world.now() - self.clocked_at}
+
+    def _shared_version(self, parts: Parts, block: Block, done: int) -> int:
+        traits = mixing_of(parts.mixing, block).traits
+        if self.state.local:
+            return block.shared_version
+        if traits.replicas_equal:
+            return done
+        return block.shared_version if traits.common and self._topology[block.spec.name] is None else -1
