@@ -1,4 +1,4 @@
-"""One Python process hosts a run and another joins it. Both have their own homes, and start real launchers."""
+"""One Python process hosts a run and another joins it. Each has its own home."""
 
 import json
 import sys
@@ -10,12 +10,16 @@ from forks import Program
 from offline import CLONE_NEWNET
 
 __all__ = ["machines", "node_a", "started"]
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.system
 
 PRELUDE = f"""
 import ctypes, json, os, sys
 assert not ctypes.CDLL(None).setns(os.open(sys.argv[1], os.O_RDONLY), {CLONE_NEWNET})
 import shoal
+from api.launchers import forking
+from shoal.api import sessions
+from shoal.runtime.launch.forkserver import ForkServer
+sessions.subprocess = forking(ForkServer.begin)
 
 def print_end(run):
     summary = list(run.reports())[-1]
