@@ -70,7 +70,7 @@ def _importable_name(function: Callable[..., Any]) -> str | None:
 
 
 def _pickled_names(functions: Sequence[Callable[..., Any]]) -> list[str]:
-    """The module is named after the functions' definitions, so that the same call finds its run in a new process."""
+    """The module is named after the functions' definitions, so that a run with other functions does not replace it."""
     if not functions:
         return []
     import cloudpickle
