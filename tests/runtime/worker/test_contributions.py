@@ -102,6 +102,14 @@ def test_the_speed_up_is_over_all_workers_of_this_machine(tmp_path: Path) -> Non
     assert summary_of(tmp_path, *reports, machine=("host", "second", "friend")).speed_up is None
 
 
+@pytest.mark.parametrize(("flops_per_s", "expected"), [(10.0, 2.0), (20.0, 4 / 3)])
+def test_a_simulated_worker_counts_as_no_faster_than_its_device(flops_per_s: float, expected: float) -> None:
+    """The passes that its pipeline adds take no time."""
+    speed_up = SpeedUp(["host"], simulated_flops_per_s={"host": flops_per_s})
+    speed_up.add_steps(report(2, TOGETHER | {"host": [60.0, 6.0, 6.25, 30.0]}).fields)
+    assert speed_up.over(10.0, step=2) == pytest.approx(expected)
+
+
 def test_a_member_without_work_has_a_share_but_no_time_alone() -> None:
     fields = contribution_fields(SPARE, "host")
     assert (fields["flops"]["host"], fields["alone_s"]) == (0.0, None)

@@ -7,6 +7,7 @@ counts only against the run, and so do steps that are repeated after a rollback.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -25,9 +26,12 @@ class SpeedUp:
 
     Args:
         machine: this machine's workers.
+        simulated_flops_per_s: the speeds of simulated workers. Their passes have no fixed cost, so the work that a
+            pipeline is credited for its further passes would make them seem faster.
     """
 
     machine: Collection[str] = ()
+    simulated_flops_per_s: Mapping[str, float] = field(default_factory=dict[str, float])
     _has_company: bool = field(default=False, init=False)
     _computed: dict[tuple[str, bool], _Computed] = field(default_factory=dict[tuple[str, bool], _Computed], init=False)
     """By worker of this machine, and by whether other machines computed meanwhile."""
@@ -82,7 +86,8 @@ class SpeedUp:
         speeds: dict[str, float] = {}
         for (peer, _), computed in self._computed.items():
             if computed.seconds > 0:
-                speeds[peer] = max(speeds.get(peer, 0.0), computed.flops / computed.seconds)
+                speed = min(computed.flops / computed.seconds, self.simulated_flops_per_s.get(peer, math.inf))
+                speeds[peer] = max(speeds.get(peer, 0.0), speed)
         return fmean(speeds.values()) * len(self.machine) if speeds else None
 
 

@@ -63,7 +63,8 @@ class Recorder:
         self._session = session
         self._emit = session.emit
         model = prepared.job.model
-        speed_up = SpeedUp(_first_machine(prepared))
+        simulated = prepared.cluster.devices if session.world in SIMULATED else ()
+        speed_up = SpeedUp(_first_machine(prepared), {device.name: device.flops for device in simulated})
         self._progress = Progress(
             pretrained=bool(model.pretrained or model.weights), task=model.task, speed_up=speed_up
         )
