@@ -15,7 +15,8 @@ loss than one machine's would need this many times its steps:
 2. For each device and uplink, a timing simulation lets the run choose its methods. Its worth is its speed-up, divided
    by their cost. That of a period is interpolated between those that were trained. That of inexact gradients is the
    tuner's, from other benchmarks. Timing simulations have no evaluations, which members share without traffic.
-3. The same, with a link that becomes fifty times slower after an eighth of one machine's time.
+3. The same, with a link that becomes fifty times slower. The result is the worst of several moments for that.
+4. The speed-up of DiLoCo on two RTX 4090s with home uplinks. It is not trained, so that only bounds its worth.
 """
 
 from __future__ import annotations
@@ -72,9 +73,21 @@ STEP_S = {"CPU": 640.0, "T4": 7.7, "RTX 4090": 0.83}
 """QLoRA on 8B for 2,000 tokens. The T4's time is from unsloth's Alpaca notebook, and the 4090's from torchtune's 2,413
 tokens/s. The CPU's is calculated, for 100 GFLOP/s."""
 UPLINKS = (0.2, 0.5, 1, 2, 5, 10, 20, 50, 200, 1000)
+DROPPING_UPLINKS = (5, 10, 20, 50, 200)
 """In Mbit/s."""
 HOME_UPLINK = 20
 DROP = 50
+DROPPING_DEVICES = ("T4", "RTX 4090")
+DROP_TIMES = (0, 1 / 64, 1 / 16, 1 / 8)
+"""As shares of one machine's time. A later drop leaves more of the friend's work."""
+DILOCO = ("mixing.name=diloco", "model.adapt.average=plain", 'mixing.bucket="256 KiB"')
+STREAMING = ("mixing.fragments=8", "mixing.pattern=even")
+DILOCO_VARIANTS: Mapping[str, Sequence[str]] = {
+    "int4, period 32": ("mixing.codec=int4", "mixing.period=32"),
+    "streaming, int4, period 16": (*STREAMING, "mixing.codec=int4", "mixing.period=16", "mixing.overlap=5"),
+    "streaming, int4, period 24": (*STREAMING, "mixing.codec=int4", "mixing.period=24", "mixing.overlap=5"),
+    "streaming, signs, period 8": (*STREAMING, "mixing.codec=sign/512", "mixing.period=8", "mixing.overlap=2"),
+}
 
 
 def shoal(folder: Path, *words: str) -> str:
@@ -135,15 +148,16 @@ class Timing:
     together: Prepared
     costs: Mapping[str, float]
 
-    def worth(self, step_s: float, uplink: float, *, drops: bool = False) -> float:
+    def worth(self, step_s: float, uplink: float, *, drop_time: float | None = None) -> float:
         alone_s = STEPS * step_s
         speed = self.unit_s / alone_s
         kbps = 1e3 * uplink * ADAPTER_RATIO
         peers = self.together.plan.peers
-        slowed = Strain(
-            links=frozenset(permutations(peers, 2)), at=alone_s / 8, seconds=1e9, bandwidth=125 * kbps / DROP
-        )
-        run = _simulate(self.together, cluster_text(2, kbps=kbps, speed=speed), *([slowed] if drops else []))
+        faults = []
+        if drop_time is not None:
+            links = frozenset(permutations(peers, 2))
+            faults.append(Strain(links=links, at=drop_time * alone_s, seconds=1e9, bandwidth=125 * kbps / DROP))
+        run = _simulate(self.together, cluster_text(2, kbps=kbps, speed=speed), *faults)
         choices = [event.fields for event in run.traces[peers[0]].events if event.kind == "synchronisation"]
         lengths = [after - before for before, after in pairwise([*(choice["step"] for choice in choices), STEPS])]
         progress = sum(steps / self._cost(choice["mixing"]) for steps, choice in zip(lengths, choices, strict=True))
@@ -161,22 +175,33 @@ def _simulate(prepared: Prepared, cluster: str, *faults: Strain) -> Rehearsal:
     ).or_raise()
 
 
-def _prepared(folder: Path, members: int) -> Prepared:
+def _prepared(folder: Path, members: int, settings: Sequence[str] = ()) -> Prepared:
     cluster_file = folder / f"timing-{members}.toml"
     cluster_file.write_text(cluster_text(members))
     options: dict[str, Any] = {"runs": folder / "timing", "world": "virtual", "weights": False, "elastic": True}
-    return prepare(folder / "train.toml", cluster_file=cluster_file, **options)
+    return prepare(folder / "train.toml", overrides=settings, cluster_file=cluster_file, **options)
 
 
 def measure_worth(timing: Timing, *, drops: bool) -> dict[str, list[float]]:
     """Device → the worth of a friend at each of the `UPLINKS`."""
-    uplinks = [uplink for uplink in UPLINKS if uplink >= HOME_UPLINK or not drops]
+    uplinks = DROPPING_UPLINKS if drops else UPLINKS
+    times = DROP_TIMES if drops else (None,)
     print(f"\n{'Mbit/s, then a fiftieth' if drops else 'Mbit/s':24}" + "".join(f"{uplink:6g}" for uplink in uplinks))
     worth = {}
-    for device, step_s in STEP_S.items():
-        worth[device] = [timing.worth(step_s, uplink, drops=drops) for uplink in uplinks]
+    for device in DROPPING_DEVICES if drops else STEP_S:
+        step_s = STEP_S[device]
+        worth[device] = [min(timing.worth(step_s, uplink, drop_time=each) for each in times) for uplink in uplinks]
         print(f"{device:24}" + "".join(f"{each:6.2f}" for each in worth[device]), flush=True)
     return worth
+
+
+def time_diloco(folder: Path, unit_s: float) -> None:
+    alone_s = STEPS * STEP_S["RTX 4090"]
+    cluster = cluster_text(2, kbps=1e3 * HOME_UPLINK * ADAPTER_RATIO, speed=unit_s / alone_s)
+    print(f"\n{'DiLoCo':32}speed-up")
+    for name, settings in DILOCO_VARIANTS.items():
+        run = _simulate(_prepared(folder, 2, [*DILOCO, *settings]), cluster)
+        print(f"{name:32}{alone_s / run.seconds:8.2f}", flush=True)
 
 
 def draw(worth: Mapping[str, Sequence[float]], out: Path) -> None:
@@ -215,6 +240,7 @@ def main() -> None:
         timing = Timing(unit_s, _prepared(folder, 2), costs)
         worth = measure_worth(timing, drops=False)
         measure_worth(timing, drops=True)
+        time_diloco(folder, unit_s)
     if options.picture is not None:
         draw(worth, options.picture)
 
