@@ -2,7 +2,7 @@
 
     python benchmarks/worth.py train.jsonl test.jsonl --picture docs/worth.svg    # the picture needs matplotlib
 
-About 25 minutes on two cores. LoRA on distilgpt2 stands in for Llama 8B, with the job that `shoal finetune` chooses for
+About 35 minutes on two cores. LoRA on distilgpt2 stands in for Llama 8B, with the job that `shoal finetune` chooses for
 512 short records. Uplinks are scaled down by the ratio of the two models' adapters, and the devices take the published
 time of a step on the large model.
 
@@ -16,7 +16,7 @@ loss than one machine's would need this many times its steps:
    by their cost. That of a period is interpolated between those that were trained. That of inexact gradients is the
    tuner's, from other benchmarks. Timing simulations have no evaluations, which members share without traffic.
 3. The same, with a link that becomes fifty times slower. The result is the worst of several moments for that.
-4. The speed-up of DiLoCo on two RTX 4090s with home uplinks. It is not trained, so that only bounds its worth.
+4. The speed-up of DiLoCo on two RTX 4090s with home uplinks. Only the fastest variant is trained.
 """
 
 from __future__ import annotations
@@ -52,10 +52,24 @@ SETTINGS = ("run.threads=1", "run.sample=0", "run.precision=float32", f"run.eval
 ADAPTIVE = ("mixing.name=adaptive", f"mixing.bucket={json.dumps([f'{size} B' for size in BUCKETS])}")
 """What `shoal host` runs, by name, so that its options can be set."""
 PERIODS = (1, 8, 32)
+DILOCO = ("mixing.name=diloco", "model.adapt.average=plain", 'mixing.bucket="256 KiB"')
+STREAMING = (*DILOCO, "mixing.fragments=8", "mixing.pattern=even")
+SIGNS = (*STREAMING, "mixing.codec=sign/512", "mixing.period=8", "mixing.overlap=2")
+TRAINED_DILOCO: Mapping[str, Sequence[str]] = {
+    "diloco signs": SIGNS,
+    "diloco signs, tuned": (*SIGNS, "mixing.outer_lr=1.0", "mixing.outer_momentum=0.5"),
+}
+TIMED_DILOCO: Mapping[str, Sequence[str]] = {
+    "int4, period 32": (*DILOCO, "mixing.codec=int4", "mixing.period=32"),
+    "streaming, int4, period 16": (*STREAMING, "mixing.codec=int4", "mixing.period=16", "mixing.overlap=5"),
+    "streaming, int4, period 24": (*STREAMING, "mixing.codec=int4", "mixing.period=24", "mixing.overlap=5"),
+    "streaming, signs, period 8": SIGNS,
+}
 METHODS: Mapping[str, tuple[int, Sequence[str]]] = {
-    "alone": (1, ()),
-    "half": (1, (f"run.steps={STEPS // 2}",)),
-    **{f"period {period}": (2, (f"mixing.period={period}",)) for period in PERIODS},
+    "alone": (1, ADAPTIVE),
+    "half": (1, (*ADAPTIVE, f"run.steps={STEPS // 2}")),
+    **{f"period {period}": (2, (*ADAPTIVE, f"mixing.period={period}")) for period in PERIODS},
+    **{name: (2, settings) for name, settings in TRAINED_DILOCO.items()},
 }
 """Name → the members and their settings."""
 CLUSTER = """
@@ -80,14 +94,6 @@ DROP = 50
 DROPPING_DEVICES = ("T4", "RTX 4090")
 DROP_TIMES = (0, 1 / 64, 1 / 16, 1 / 8)
 """As shares of one machine's time. A later drop leaves more of the friend's work."""
-DILOCO = ("mixing.name=diloco", "model.adapt.average=plain", 'mixing.bucket="256 KiB"')
-STREAMING = ("mixing.fragments=8", "mixing.pattern=even")
-DILOCO_VARIANTS: Mapping[str, Sequence[str]] = {
-    "int4, period 32": ("mixing.codec=int4", "mixing.period=32"),
-    "streaming, int4, period 16": (*STREAMING, "mixing.codec=int4", "mixing.period=16", "mixing.overlap=5"),
-    "streaming, int4, period 24": (*STREAMING, "mixing.codec=int4", "mixing.period=24", "mixing.overlap=5"),
-    "streaming, signs, period 8": (*STREAMING, "mixing.codec=sign/512", "mixing.period=8", "mixing.overlap=2"),
-}
 
 
 def shoal(folder: Path, *words: str) -> str:
@@ -124,7 +130,7 @@ def loss_of(folder: Path, method: str) -> float:
         members, settings = METHODS[method]
         (folder / f"{name}.toml").write_text(cluster_text(members))
         words = ("train.toml", "--cluster", f"{name}.toml", "--runs", name, "--open", "--json")
-        reports.write_text(shoal(folder, "simulate", *words, *as_flags([*ADAPTIVE, *settings])))
+        reports.write_text(shoal(folder, "simulate", *words, *as_flags(settings)))
     return json.loads(reports.read_text().splitlines()[-1])["held_out_loss"]
 
 
@@ -199,8 +205,8 @@ def time_diloco(folder: Path, unit_s: float) -> None:
     alone_s = STEPS * STEP_S["RTX 4090"]
     cluster = cluster_text(2, kbps=1e3 * HOME_UPLINK * ADAPTER_RATIO, speed=unit_s / alone_s)
     print(f"\n{'DiLoCo':32}speed-up")
-    for name, settings in DILOCO_VARIANTS.items():
-        run = _simulate(_prepared(folder, 2, [*DILOCO, *settings]), cluster)
+    for name, settings in TIMED_DILOCO.items():
+        run = _simulate(_prepared(folder, 2, settings), cluster)
         print(f"{name:32}{alone_s / run.seconds:8.2f}", flush=True)
 
 
