@@ -12,6 +12,7 @@ import huggingface_hub
 import pytest
 
 import hub_repositories
+from cli.test_joining import machines, started, until, until_each
 from shoal import job as jobs
 from shoal.data.hub_datasets import names, source
 from shoal.errors import Notice
@@ -19,6 +20,7 @@ from shoal.utils import hub as hub_client
 from shoal.utils.installation import install_command
 from task_jobs import QUESTIONS, save_model, write_images, write_records
 
+__all__ = ["machines", "started"]
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::shoal.errors.Notice")]
 CONFIGURATIONS = b"""---
 configs:
@@ -263,3 +265,17 @@ def test_a_new_process_finds_the_hub_and_exits_after_a_part_of_a_stream(hub):
     ran = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert ran.returncode == 0, ran.stderr
     assert json.loads(ran.stdout)["sizes"]["training"] == 5
+
+
+def test_a_friend_without_the_hub_gets_the_records_from_the_run(machines, hub, models, started):
+    host = machines("host")
+    friend = machines("friend")
+    friend.environment["HF_HUB_OFFLINE"] = "1"
+    options = ("--host", "--name", "host", "--steps", 10**6, "--set", "run.sample=0", "--json")
+    started.append(hosting := host.start("finetune", models / "llama", "zoo/fish", *options))
+    reports = until_each(hosting, "invitation", "start")
+    hub.requests.clear()
+    started.append(joining := friend.start("join", reports["invitation"]["invitation"], "--name", "friend", "--json"))
+    assert until(joining, "step")["loss"] > 0 and not hub.requests
+    (copy,) = friend.home.glob("runs/fish-open/1/inputs/data.tokens")
+    assert copy.read_bytes() == (host.home / copy.relative_to(friend.home)).read_bytes()
