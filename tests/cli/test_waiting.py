@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import chain, repeat
+from itertools import chain, groupby, repeat
 from pathlib import Path
 from queue import Queue
 from typing import Any
@@ -94,7 +94,8 @@ def test_a_run_whose_mixing_is_open_says_how_far_the_choice_is(
     monkeypatch.setattr(terminal, "waiting", listening)
     chosen = ("--set", 'mixing={name="auto", topology="ring"}')
     assert shoal("simulate", tiny_job, "--timing", *chosen).status == 0
-    assert [line.partition("; ")[0] for line in told] == [
+    phases = [line for line, _ in groupby(line for line in told if not line.startswith("tokenising"))]
+    assert [line.partition("; ")[0] for line in phases] == [
         "planning the run",
         "measuring the model",
         "0/3  all-reduce",
@@ -104,4 +105,4 @@ def test_a_run_whose_mixing_is_open_says_how_far_the_choice_is(
         "planning: measuring the model's layers",
         "planning micro-batches of 2",
     ]
-    assert ["is fastest, " in line for line in told[2:5]] == [False, True, True]
+    assert ["is fastest, " in line for line in phases[2:5]] == [False, True, True]

@@ -85,7 +85,7 @@ def gathered(job_file: Path, faults: Sequence[Crash] = (), seed: int = 0) -> tup
         assert isinstance(parts.trainer, FlowTrainer)
         parts.trainer._steps = 1  # the plain ways will do
         micros = micro_batches(parts.trainer.samples(0), 2)
-        step = parts.trainer._begin(0, micros, lambda key: None)
+        step = parts.trainer._computation(0, micros, lambda key: None)
         await step.compute()
         await step.seal()
         return step, parts.blocks

@@ -49,8 +49,7 @@ def recorded(job: Job, cluster: Cluster, plan: Plan, jitter: Jitter) -> dict[str
         out = list[tuple[list[int], Parameters]]()
         assert parts.loaded is not None
         for t in range(STEPS + 1):
-            learned = getattr(parts.trainer, "learned", dict)()
-            shares = learned.get("shares", {r.name: r.share for r in plan.routes})
+            shares = parts.trainer.shares
             out.append((list(shares.values()), _copy(parts.loaded.model)))
             if t < STEPS:
                 await parts.trainer.step(t)
