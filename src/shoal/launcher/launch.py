@@ -33,7 +33,8 @@ def launch(spec: LaunchSpec, emit: Emit) -> int:
         server = None
         if rank is None and not isinstance(spec.placement, Simulation):
             server = stack.enter_context(fork_server(phase(emit, LOADING), _preloaded_modules(spec)))
-        with phase(emit, LOADING) if rank is None else nullcontext():
+        is_announced = rank is None and server is None  # a fork server has loaded torch already
+        with phase(emit, LOADING) if is_announced else nullcontext():
             from shoal.core import resolution
             from shoal.launcher.internal import fixed, resources
 
