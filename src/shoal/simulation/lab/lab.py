@@ -69,6 +69,11 @@ class Lab:
             self._known(place)
         self.order(do="change", change=change.order())
 
+    def readdress(self, host: str) -> str:
+        """Give the router of `host` another public address, as a provider may, and return it. Its mappings are lost."""
+        self._known(host)
+        return self.order(do="readdress", host=host)
+
     def play(self, changes: Sequence[Change], *, joining: Sequence[str] = ()) -> None:
         """Apply each of `changes` at its time, counted from now.
 

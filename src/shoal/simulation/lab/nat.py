@@ -29,10 +29,10 @@ Endpoint = bytes
 """An IPv4 address and a port, as in packets; the port of a ping is its identifier."""
 
 
-def outside(address: str) -> str:
-    """The public address of the router in front of the host at `address`."""
+def outside(address: str, changes: int = 0) -> str:
+    """The public address of the router in front of the host at `address`, after so many `changes` of it."""
     a, b, _, d = address.split(".")
-    return f"{a}.{b}.1.{d}"
+    return f"{a}.{b}.{1 + changes % 255}.{d}"
 
 
 def routers(texts: list[str], hosts: list[str]) -> tuple[tuple[str, Kind], ...]:

@@ -14,6 +14,7 @@ import select
 import signal
 import socket
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby, permutations
 from pathlib import Path
@@ -25,7 +26,7 @@ from shoal.cluster import Cluster, parse
 from shoal.errors import UserError
 from shoal.simulation.lab import clocks, namespaces
 from shoal.simulation.lab.fault_injection import FaultInjector
-from shoal.simulation.lab.layout import Settings, addresses, commands, packet_bytes, sysctls
+from shoal.simulation.lab.layout import Settings, addresses, commands, packet_bytes, route, sysctls
 from shoal.simulation.lab.namespaces import Namespace, kill_all
 from shoal.simulation.lab.nat import Kind, Router, outside
 from shoal.simulation.lab.script import Change
@@ -72,6 +73,7 @@ class Switch:
         self._number = {socket.inet_pton(socket.AF_INET, v4): n for n, (v4, _) in enumerate(at.values())}
         self._number |= {socket.inet_pton(socket.AF_INET6, v6): n for n, (_, v6) in enumerate(at.values())}
         self._routers: dict[int, Router] = {}
+        self._address_changes = Counter[int]()
         for host, kind in behind.items():
             self._put_behind(self.names.index(host), kind)
         links = {(a, b): cluster.links[self.names[a], self.names[b]] for a, b in permutations(range(len(at)), 2)}
@@ -106,13 +108,28 @@ class Switch:
         self._readers: dict[int, Callable[[int], None]] = dict.fromkeys(self._tuns, self._take)
 
     def _put_behind(self, n: int, kind: Kind) -> None:
-        """Put host `n` behind a NAT router."""
-        v4 = self.addresses[n][0]
-        here, there = socket.inet_aton(v4), socket.inet_aton(outside(v4))
-        self.addresses[n] = (*self.addresses[n], outside(v4))
-        del self._number[here]
-        self._number[there] = n
-        self._routers[n] = Router(kind, here, there)
+        """Put host `n` behind a new NAT router."""
+        v4, v6, *earlier = self.addresses[n]
+        public = outside(v4, self._address_changes[n])
+        self.addresses[n] = (v4, v6, public)
+        del self._number[socket.inet_aton(earlier[0] if earlier else v4)]
+        self._number[socket.inet_aton(public)] = n
+        self._routers[n] = Router(kind, socket.inet_aton(v4), socket.inet_aton(public))
+
+    def _readdress(self, host: str) -> str:
+        """See `Lab.readdress`."""
+        kinds: dict[str, Kind] = dict(self.settings.routers)
+        if host not in kinds:
+            raise UserError("this host has no router", value=host, hint=f"start the lab with --router {host}")
+        n = self.names.index(host)
+        self._address_changes[n] += 1
+        self._put_behind(n, kinds[host])
+        public = self.addresses[n][-1]
+        for other, namespace in enumerate(self.hosts):
+            if other != n:
+                mtu = packet_bytes(min(self.shaper.rate(n, other), self.shaper.rate(other, n)))
+                namespaces.change(namespace, [route(public, mtu, self.settings.congestion)])
+        return public
 
     # ----------------------------------------------------------------------------------------------- packets
 
@@ -240,6 +257,8 @@ class Switch:
                 for change in asked["changes"]:
                     self.shaper.agenda.at(start + change["at"], self._change, change)
                 return len(asked["changes"])
+            case "readdress":
+                return self._readdress(asked["host"])
             case "down":
                 self._over = True
                 return None
