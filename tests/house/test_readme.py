@@ -37,7 +37,12 @@ SITES = "cli/test_private_sites.py::test_three_sites_fine_tune_and_one_is_killed
 ADAPTER = "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
 USED = "cli/test_serve.py::test_a_published_model_improves_and_is_served"
 REWARDED = "cli/test_rewards.py::test_a_model_learns_and_the_run_is_reported_and_exported"
+HOMES = "cli/test_two_homes.py"
 ELSEWHERE = {
+    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --host --relay public": (
+        f"{HOMES}::test_a_public_relay_introduces_two_homes_again_after_an_address_change"
+    ),
+    "shoal host my-job/job.toml --relay public": f"{HOMES}::test_all_weights_are_not_trained_through_a_public_relay",
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/reinforcement/colours.jsonl --reward pattern"
     " --steps 16 --set grpo.max_tokens=10": REWARDED,
     "shoal export runs/colours --out adapter": REWARDED,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from shoal.api import loaded_model
 from shoal.api.display import Display, curve
 from shoal.api.results import Results, read_history, results_of
-from shoal.api.sessions import Report, Session
+from shoal.api.sessions import Report, Session, StoredSession
 from shoal.errors import ShoalError, UserError
 from shoal.runtime.loop.folder import RunFolder
 
@@ -253,6 +253,9 @@ class Run:
         except BaseException:
             self.stop()
             raise
+        for report in self._session.reports:
+            if report["kind"] == "connected":  # the invitation has updated a run that is active here
+                return Run(StoredSession(RunFolder(Path(report["folder"]))), quiet=self._quiet)
         raise self._session.error() or ShoalError("the launcher has ended before the run began")
 
     def _polls(self, timeout_s: float | None) -> Iterator[bool]:

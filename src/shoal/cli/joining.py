@@ -45,6 +45,7 @@ HOST_EXAMPLES = """\
 \b
 Examples:
   shoal host job.toml
+  shoal host job.toml --relay public
   shoal host job.toml --invite-for 7d --port 4433
   shoal host runs/job-open/1 --resume
 """
@@ -146,7 +147,8 @@ def join(
     """Join an elastic run with an invitation. The job and its files are downloaded from the run's members.
 
     Ctrl-C or suspending the machine leaves the run, and the others continue. To rejoin, pass the run's folder or an
-    invitation. If no member answers, a folder continues from its last checkpoint until one appears.
+    invitation. If no member answers, a folder continues from its last checkpoint until one appears. If this machine
+    is in the run already, it dials the invitation's addresses.
     """
     words = invitation or []
     _refuse_stray_paths(words, data or ())

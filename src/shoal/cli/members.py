@@ -12,6 +12,9 @@ from shoal.runtime.launch.members.machines import machines_of
 from shoal.utils import registry
 from shoal.utils.text import aligned, count, size
 
+LEAST_LOSS = 0.0005
+"""Less packet loss would be shown as 0.0%."""
+
 
 def peer_lines(views: Sequence[View], former: Sequence[MemberView] = ()) -> list[str]:
     """The table of ``shoal peers``, with one row per machine, from the `views` of this machine's workers.
@@ -98,6 +101,10 @@ def _links(workers: Collection[str], views: Sequence[View]) -> tuple[str, str, s
     links = [seen for view in views for seen in view.others if seen.peer in workers]
     away = "" if links[0].round_trip_s is None else f"{1000 * links[0].round_trip_s:.3g} ms"
     away += f" through {links[0].through}" if links[0].through else ""
+    if links[0].relay:
+        away += " through a public relay" if links[0].public_relay else " through a relay"
+    if (loss := max(seen.loss or 0.0 for seen in links)) >= LEAST_LOSS:
+        away += f", {loss:.1%} packet loss"
     sent, received = sum(seen.sent_bytes_per_s for seen in links), sum(seen.received_bytes_per_s for seen in links)
     return away.strip(), f"{size(round(sent))}/s", f"{size(round(received))}/s"
 

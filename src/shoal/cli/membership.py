@@ -59,7 +59,7 @@ def leave(run: ElasticRun = None) -> None:
 
 
 def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
-    """List the members of the elastic run on this machine, with their state, throughput, latency and traffic."""
+    """List the members of the elastic run here, with their state, throughput, latency, packet loss and traffic."""
     from shoal.cli.members import peer_lines
     from shoal.runtime.launch.credentials import NetworkFolder, find
 
@@ -90,8 +90,9 @@ def invite(
 
     A revocation reaches all members in about a second. Machines that have already joined with the invitation stay.
     """
-    from shoal.launcher.invitation_texts import invitation_json, invitation_text
+    from shoal.launcher.invitation_texts import access_text, invitation_json, invitation_text
     from shoal.runtime.launch.credentials import NetworkFolder, find
+    from shoal.runtime.launch.members.reachability import access_of
 
     there = find(run)
     network = NetworkFolder(there.folder)
@@ -107,7 +108,9 @@ def invite(
     else:
         span = parse_option("--for", lasting, seconds)
         made = network.invite(time.time() + span)
-        typer.echo(json.dumps(invitation_json(made)) if as_json else invitation_text(made, span))
+        access = access_of(made, network)
+        text = f"{invitation_text(made, span)}\n{access_text(access)}"
+        typer.echo(json.dumps(invitation_json(made, access)) if as_json else text)
 
 
 def expel(

@@ -106,7 +106,11 @@ Port = Annotated[
 ]
 Relays = Annotated[
     list[str] | None,
-    typer.Option("--relay", help="An invitation printed by `shoal relay`, or an iroh relay's URL; repeatable."),
+    typer.Option(
+        "--relay",
+        help="`public` for the relays of iroh's makers, the line printed by `shoal relay`, or an iroh relay's URL;"
+        " repeatable.",
+    ),
 ]
 Address = Annotated[
     str | None,

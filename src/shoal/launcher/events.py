@@ -65,7 +65,7 @@ class Reported:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A line between the workers' reports, and its form for programs if it has one. Any thread may emit it."""
+    """A line before or between the workers' reports, and its form for programs, if any. Any thread may emit it."""
 
     text: str
     data: Mapping[str, Any] | None = None

@@ -7,11 +7,36 @@ from typing import TYPE_CHECKING, Any
 from shoal.utils.text import plural
 
 if TYPE_CHECKING:
+    from shoal.runtime.launch.members.reachability import Access
     from shoal.transport.peering.invitation import Invitation
 
+_REMEDY = (
+    "for friends elsewhere, host with `--relay public` (the relays of iroh's makers), or let one of them join with a"
+    " forwarded --port and --address"
+)
+_ACCESS = {
+    "address": "other networks can reach this machine at {}, if no firewall blocks that UDP port",
+    "relay": "other networks can reach this machine through the relay {}",
+    "member": "other networks can reach this run through {}, if its UDP port is open",
+    "ipv6": f"other networks can reach this machine only over IPv6, which most routers block; {_REMEDY}",
+    "local": f"other networks cannot reach this machine: its router has opened no port so far; {_REMEDY}",
+}
 
-def invitation_json(invitation: Invitation) -> dict[str, Any]:
-    return {"invitation": str(invitation), "name": invitation.admits.name, "expires": invitation.admits.expires}
+
+def invitation_json(invitation: Invitation, access: Access) -> dict[str, Any]:
+    admits = invitation.admits
+    return {"invitation": str(invitation), "name": admits.name, "expires": admits.expires, "access": access.kind}
+
+
+def access_text(access: Access) -> str:
+    """Whether and how an invitation works from other networks."""
+    return _ACCESS[access.kind].format(access.where)
+
+
+def reply_text(reply: Invitation, seconds: float) -> str:
+    """Asks a joining user to let a member dial this machine."""
+    request = f"send this to the host, to type in a second terminal within {seconds / 60:g} minutes"
+    return f"no member answers, but they can dial this machine; {request}\n\n  shoal join {reply}\n"
 
 
 def invitation_text(invitation: Invitation, seconds: float) -> str:

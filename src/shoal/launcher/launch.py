@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 
 from shoal.launcher.events import Emit, phase
 from shoal.launcher.internal import managers
+from shoal.launcher.relay_consent import with_consent
 from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, JoinSource, LaunchSpec, Local, Managed, Simulation
 from shoal.launcher.startup import fork_server, restrict_devices
 from shoal.runtime.launch import preloading
@@ -29,6 +31,8 @@ def launch(spec: LaunchSpec, emit: Emit) -> int:
         managers.check_available(rank)
         if rank is None:
             return managers.launch_on(spec, emit)
+    if isinstance(spec.placement, Elastic) and not isinstance(spec.source, JoinSource):
+        spec = replace(spec, placement=with_consent(spec.placement, emit, resumes=spec.resume))
     with ExitStack() as stack:
         server = None
         if rank is None and not isinstance(spec.placement, Simulation):

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 from shoal.errors import UserError
+from shoal.runtime.launch.members.local_network import PUBLIC_RELAY
 from shoal.utils import limits
 from shoal.utils.system import command_line
 from shoal.utils.units import byte_count, parse_option, seconds
@@ -19,6 +20,7 @@ from shoal.utils.units import byte_count, parse_option, seconds
 RUNS = Path("runs")
 INVITE_FOR = "24h"
 LAST_PORT = 65535
+_URL_SCHEMES = ("https://", "http://")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -136,7 +138,7 @@ class Elastic:
     @property
     def relay_urls(self) -> tuple[str, ...]:
         """Those of `relays` that are iroh relays. The others are the words of an invitation from ``shoal relay``."""
-        return tuple(relay for relay in self.relays if relay.startswith("https://"))
+        return tuple(relay for relay in self.relays if relay == PUBLIC_RELAY or relay.startswith(_URL_SCHEMES))
 
     def words(self) -> list[str]:
         """The options of ``shoal finetune`` that differ from their defaults."""

@@ -113,7 +113,9 @@ class Terminal(ExitStack):
             self._heartbeat.reset()
 
     def _show_note(self, text: str) -> None:
-        assert self._display is not None
+        if self._display is None:
+            typer.echo(text)
+            return
         self._display.note(text)
         if self._heartbeat is not None:
             self._heartbeat.postpone()

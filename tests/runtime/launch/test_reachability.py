@@ -16,7 +16,7 @@ def test_a_run_keeps_its_port_as_long_as_that_is_free(tmp_path: Path) -> None:
     usual = links(path, 0)
     assert usual["relays"] == ("https://relay.example",)
     Reach().note(path)
-    assert links(path, 0) == {**usual, "relays": ()} != {"listen": "0.0.0.0:0", "relays": (), "outside": ()}
+    assert links(path, 0) == usual and usual["listen"] != "0.0.0.0:0"  # invitations name both port and relay
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
         sock.bind(("", int(usual["listen"].partition(":")[2])))
         assert links(path, 0)["listen"] == "0.0.0.0:0"

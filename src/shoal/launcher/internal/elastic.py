@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import Notice, UserError
-from shoal.launcher.events import Emit, Prompt, phase
-from shoal.launcher.internal import running
+from shoal.launcher.events import Emit, Note, Phase, Prompt, phase
+from shoal.launcher.internal import connecting, running
 from shoal.launcher.internal.notifier import MembershipNotifier
 from shoal.launcher.internal.recording import Recorder, Session
 from shoal.launcher.internal.resources import limits_of
+from shoal.launcher.invitation_texts import reply_text
 from shoal.launcher.job_settings import PLANNING, all_overrides, function_name
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec
 from shoal.runtime.launch.credentials import NetworkFolder, noted
@@ -22,6 +23,7 @@ from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.members import hosting, joining, known_runs
 from shoal.runtime.launch.members.member import may_train_alone
 from shoal.runtime.launch.members.reachability import Reach
+from shoal.runtime.launch.members.visit import REPLY_WAIT_S
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.processes import Ending
 from shoal.runtime.worker import RunFolder
@@ -35,9 +37,9 @@ def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
     source = spec.source
     placement = spec.placement
     assert isinstance(source, JobSource) and isinstance(placement, Elastic)
-    relay_words = [relay for relay in placement.relays if relay not in placement.relay_urls]
+    reach, relay = connecting.reach_of(placement)
     with phase(emit, PLANNING) as tell:
-        if relay_words:
+        if relay:
             tell(0, 0, "contacting the relay")
         prepared = hosting.begin(
             source.path,
@@ -46,8 +48,8 @@ def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
             workers=spec.resources.workers,
             runs=spec.runs,
             resume=spec.resume,
-            relay=Invitation.find(" ".join(relay_words)) if relay_words else None,
-            reach=Reach(port=placement.port, address=placement.address, relays=placement.relay_urls),
+            relay=relay,
+            reach=reach,
             resources=limits_of(spec.resources),
         )
     serves = prepared.job.run.serve
@@ -65,17 +67,21 @@ def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
         folder = RunFolder(Path(text))
     else:
         invitation = _read_invitation(emit) if text is None else Invitation.find(text)
+        if connecting.update_running_member(invitation, emit):
+            return 0
         folder = known_runs.folder_of(invitation.admits.run, spec.runs)
         if folder is not None:
             warnings.warn(f"this machine has been in that run: returning to {folder.root}", Notice, stacklevel=1)
     with phase(emit, "looking for a member of the run") as tell:
-        prepared = _prepare_member(spec, invitation, folder, tell)
+        prepared = _prepare_member(spec, invitation, folder, tell, emit)
     command = spec.resume_command(prepared.folder.root, serves=spec.serve)
     session = Session(emit=emit, world="joined", command=command, options=tuple(spec.member_words(serves=spec.serve)))
     return in_open_run(prepared, session, server=server)
 
 
-def _prepare_member(spec: LaunchSpec, invitation: Invitation | None, folder: RunFolder | None, tell: Tell) -> Prepared:
+def _prepare_member(
+    spec: LaunchSpec, invitation: Invitation | None, folder: RunFolder | None, tell: Tell, emit: Emit
+) -> Prepared:
     """`folder` is this machine's folder of the run, if it has been a member."""
     source = spec.source
     placement = spec.placement
@@ -84,20 +90,26 @@ def _prepare_member(spec: LaunchSpec, invitation: Invitation | None, folder: Run
     def progress(done: int, total: int, what: str) -> None:
         tell(0, 0, f"{what}: {size(done)} of {size(total)}" if total else what)
 
+    def show_reply(reply: Invitation) -> None:
+        emit(Phase(""))  # a progress line would break into the text
+        emit(Note(reply_text(reply, REPLY_WAIT_S), {"kind": "reply", "invitation": str(reply)}))
+        emit(Phase("waiting for a member to dial this machine"))
+
+    reach = Reach(port=placement.port, address=placement.address).settled()
     settings: dict[str, Any] = {"run.serve": spec.serve}
     if source.min_members is not None:
         settings["data.min_members"] = source.min_members
     machine: dict[str, Any] = {"workers": spec.resources.workers, "resources": limits_of(spec.resources)}
-    member: dict[str, Any] = {"reach": Reach(port=placement.port, address=placement.address), "settings": settings}
+    member: dict[str, Any] = {"reach": reach, "settings": settings}
     inputs: dict[str, Any] = {"allowed": {*source.allow, *map(function_name, source.allow)}, "data": source.data}
-    download: dict[str, Any] = {"home": Path.cwd(), "progress": progress}
+    download: dict[str, Any] = {"home": Path.cwd(), "progress": progress, "on_reply": show_reply}
     if folder is not None:
         options = {"label": placement.name, **machine, **member, **inputs}
         rejoined = joining.prepare_rejoin(folder, invitation=invitation, **download, **options)
         return rejoined or joining.prepare_alone(folder, **options)
     assert invitation is not None
     label = placement.name or joining.this_machine()
-    downloaded = joining.download_run(invitation, label=label, **machine, **inputs, **download)
+    downloaded = joining.download_run(invitation, label=label, reach=reach, **machine, **inputs, **download)
     return joining.prepare_joined(downloaded, label=label, runs=spec.runs, **machine, **member)
 
 

@@ -8,15 +8,25 @@ from contextlib import suppress
 from types import TracebackType
 
 from shoal.errors import UserError
+from shoal.launcher.internal.connecting import RelayWatch
 from shoal.launcher.internal.recording import Recorder
 from shoal.launcher.internal.stalls import stall_cause
-from shoal.launcher.invitation_texts import invitation_json, invitation_text, more_members_text, public_address_text
+from shoal.launcher.invitation_texts import (
+    access_text,
+    invitation_json,
+    invitation_text,
+    more_members_text,
+    public_address_text,
+)
 from shoal.runtime.launch.credentials import NetworkFolder, View
 from shoal.runtime.launch.members.machines import machines_of
+from shoal.runtime.launch.members.reachability import access_of
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import size
 
 POLL_S = 0.5
+CONTACT_POLLS = 4
+"""How long the invitation waits for a known relay or member, which decides whether others can reach the run."""
 DOWNLOAD_NOTE_S = 5.0
 DOWNLOAD_NOTE_BYTES = 1e6
 """Download progress is noted at most this often, and only after this many further bytes."""
@@ -38,6 +48,8 @@ class MembershipNotifier:
         self._thread = threading.Thread(target=self._follow, name="membership", daemon=True)
         self._invitation: Invitation | None = None
         self._public_addresses = set[str]()
+        self._relays = RelayWatch()
+        self._contact_polls = CONTACT_POLLS if network.contacts() else 0
         self._members: set[str] | None = None
         self._names: dict[str, str] = {}
         self._received_bytes = 0
@@ -55,13 +67,17 @@ class MembershipNotifier:
             views = self._network.views()
             if not views:
                 continue
-            if self._invite_for is not None:
+            if self._contact_polls and not views[0].others:
+                self._contact_polls -= 1
+            elif self._invite_for is not None:
                 self._invite(self._invite_for)
                 self._invite_for = None
             elif self._invitation is not None:
                 self._renew_invitation(self._invitation)
             self._report_download(views[0])
             self._report_stall(views[0])
+            for note in self._relays.notes(views[0]):
+                self._recorder.note(note.text, note.data)
             others = [other for view in views for other in view.others if other.part == "member"]
             others = [other for other in others if not other.doing.get("newcomer")]
             if all(other.doing for other in others):  # until its status arrives, a worker's machine is unknown
@@ -77,7 +93,8 @@ class MembershipNotifier:
     def _invite(self, seconds: float) -> None:
         with suppress(UserError):  # the worker has already exited and reports why
             invitation = self._network.invite(time.time() + seconds)
-            self._show(invitation, invitation_text(invitation, seconds))
+            access = access_text(access_of(invitation, self._network))
+            self._show(invitation, f"{invitation_text(invitation, seconds)}\n{access}")
 
     def _renew_invitation(self, invitation: Invitation) -> None:
         """Emit the invitation again when it lists twice as many members, or gains an address that is reachable from
@@ -86,6 +103,8 @@ class MembershipNotifier:
             renewed = self._network.renewed(invitation)
             has_doubled = len(renewed.contacts) >= 2 * len(invitation.contacts)
             new_addresses = renewed.ways_in() - self._public_addresses
+            if access_of(renewed, self._network).kind != "address":
+                new_addresses.clear()
             if (has_doubled or new_addresses) and invitation.admits.name not in self._network.revoked():
                 text = more_members_text(renewed) if has_doubled else public_address_text(renewed, min(new_addresses))
                 self._show(renewed, text)
@@ -93,7 +112,8 @@ class MembershipNotifier:
     def _show(self, invitation: Invitation, text: str) -> None:
         self._invitation = invitation
         self._public_addresses |= invitation.ways_in()
-        self._recorder.note(text, {"kind": "invitation", **invitation_json(invitation)})
+        access = access_of(invitation, self._network)
+        self._recorder.note(text, {"kind": "invitation", **invitation_json(invitation, access)})
 
     def _report_download(self, view: View) -> None:
         """Report what a joiner has received: the traffic that measures its links, and the training state."""

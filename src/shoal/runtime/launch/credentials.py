@@ -5,6 +5,7 @@
       invitations      name and expiry of each invitation created here
       reach.json       port, address and relays: see `shoal.runtime.launch.members.reachability`
       contacts.json    last known addresses of members and relays, including former ones
+      dial             contacts from newer invitations, which the running workers are to dial
       joined           present if this machine's workers last entered a run in progress, absent if they began alone
       clock            seconds by which the run's clock is ahead of this machine's
       revoked          names of invitations revoked by any member
@@ -15,8 +16,8 @@
       met/PEER.json    the members that it has met, with their machines and invitations
       spent/PEER.json  the time breakdowns that it has received from peers, including former ones
 
-A worker rereads `revoked` and `expelled` whenever it writes its view, so any of the user's processes can invite,
-revoke and expel through these files.
+A worker rereads `dial`, `revoked` and `expelled` whenever it writes its view, so any of the user's processes can
+invite, revoke and expel through these files.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -47,6 +48,7 @@ class MemberView:
     Args:
         part: "member", "guest" (about to join) or "relay".
         through: the peer that relays the traffic; None for a direct link.
+        relay, public_relay, loss: as in `shoal.transport.peering.Way`.
         doing: the status that it reports: step, steps, tokens_per_s, doing.
         came_with: the name of the invitation that it reports having joined with.
     """
@@ -56,6 +58,9 @@ class MemberView:
     address: str = ""
     round_trip_s: float | None = None
     through: str | None = None
+    relay: str | None = None
+    public_relay: bool = False
+    loss: float | None = None
     sent_bytes_per_s: float = 0.0
     received_bytes_per_s: float = 0.0
     doing: Mapping[str, Any] = field(default_factory=dict)
@@ -64,13 +69,14 @@ class MemberView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """A local worker's status and that of its peers at Unix time `at`."""
+    """A local worker's status and that of its peers at Unix time `at`. `observed` is `Endpoint.observed`."""
 
     me: str
     address: str
     at: float
     doing: Mapping[str, Any]
     others: tuple[MemberView, ...] = ()
+    observed: list[str] = field(default_factory=list)
 
 
 STALE_S = 20.0
@@ -133,6 +139,15 @@ class NetworkFolder:
             return [Contact(peer=peer, address=address) for peer, address in known if key_part(peer) not in expelled]
         return []
 
+    def request_dial(self, contacts: Sequence[Contact]) -> None:
+        """Store `contacts`, and have the running workers dial them at once."""
+        self.know(contacts)
+        write_whole(self.root / "dial", "\n".join([*self._lines("dial"), *map(json.dumps, map(asdict, contacts))]))
+
+    def dial_requests(self) -> list[Contact]:
+        """All since the workers have started, oldest first."""
+        return [Contact(**json.loads(line)) for line in self._lines("dial")]
+
     @property
     def joined(self) -> bool:
         """Whether the local workers enter a run in progress rather than begin alone."""
@@ -144,7 +159,7 @@ class NetworkFolder:
             write_whole(self.root / "joined", "")
         else:
             (self.root / "joined").unlink(missing_ok=True)
-        for path in self._views.glob("*.json"):
+        for path in (self.root / "dial", *self._views.glob("*.json")):
             path.unlink(missing_ok=True)
 
     @property
@@ -371,14 +386,18 @@ def refuse_twice(run: bytes) -> None:
     Raises:
         UserError: this machine is already in the run with the ID `run`.
     """
+    if (active := active_run(run)) is not None:
+        hint = "`shoal peers` shows it; for more workers here, type `shoal leave` and join again with --workers N"
+        raise UserError("this machine is in that run already", file=str(active.folder), hint=hint)
+
+
+def active_run(run: bytes) -> ActiveRun | None:
+    """The run with the ID `run`, if this machine is in it."""
     for each in going():
-        try:
-            same = NetworkFolder(each.folder).charter.run == run
-        except UserError:
-            continue
-        if same:
-            hint = "`shoal peers` shows it; for more workers here, type `shoal leave` and join again with --workers N"
-            raise UserError("this machine is in that run already", file=str(each.folder), hint=hint)
+        with suppress(UserError):
+            if NetworkFolder(each.folder).charter.run == run:
+                return each
+    return None
 
 
 def is_going_on(run: Path) -> bool:

@@ -19,11 +19,17 @@ class Way:
 
     Args:
         through: the member that forwards the traffic; None for a direct connection.
+        relay: URL of the iroh relay that carries the traffic, while there is no other path.
+        public_relay: whether iroh's makers run that relay. It must carry no model weights.
+        loss: the share of the recently sent packets that were lost; None until enough have been sent.
         round_trip_s: None until it has been measured.
         sent_bytes_per_s, received_bytes_per_s: averages over the last seconds, including idle time.
     """
 
     through: Peer | None = None
+    relay: str | None = None
+    public_relay: bool = False
+    loss: float | None = None
     round_trip_s: float | None = None
     sent_bytes_per_s: float = 0.0
     received_bytes_per_s: float = 0.0

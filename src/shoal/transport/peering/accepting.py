@@ -61,6 +61,7 @@ class Acceptor:
     Args:
         connected: looks up the connection to a peer.
         agreed: called for each admitted client.
+        refused: called with the key and the observed endpoint of each client that admission control has refused.
     """
 
     def __init__(
@@ -71,10 +72,12 @@ class Acceptor:
         *,
         connected: Callable[[Peer], Connection | None],
         agreed: Callable[[Agreed], None],
+        refused: Callable[[bytes, str], None],
         note: Callable[[str], None],
     ) -> None:
         self._endpoint, self._door, self._calls = endpoint, door, calls
         self._connected, self._agreed, self._note = connected, agreed, RateLimitedLog(note)
+        self._refused = refused
         self._pending = set[asyncio.Task[None]]()
 
     async def run(self) -> None:
@@ -127,12 +130,14 @@ class Acceptor:
             hello = await handshake.hear(stream.recv())
             verdict = await self._judge(key, hello)
             if not isinstance(verdict, Admitted):
+                place = seen(engine)
                 told = Answer(verdict=CROSSED) if verdict is None else Answer(verdict=REFUSED, greeting=_brief(verdict))
                 await handshake.answer(stream.send(), told)
                 with suppress(TimeoutError):
                     async with asyncio.timeout(READING_SECONDS):
                         await engine.closed()
                 if verdict is not None:
+                    self._refused(key, place)
                     raise NoPeer(verdict.why)
                 return None
             number = self._calls.begin(key)

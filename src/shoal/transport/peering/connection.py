@@ -11,7 +11,7 @@ from typing import Any, Protocol
 from shoal.transport import URGENT, Frame, Limits, Malformed, OnFrame
 from shoal.transport.frame import pack, view
 from shoal.transport.outbox import Outbox
-from shoal.transport.peering.engine import BYE, MALFORMED, hang_up, reason, said
+from shoal.transport.peering.engine import BYE, MALFORMED, hang_up, path, reason, said
 from shoal.transport.peering.handshake import Agreed
 from shoal.transport.peering.striping import StripedStream
 from shoal.transport.reader import Reader
@@ -22,6 +22,8 @@ _JOINED_BYTES = 512 * 1024  # smaller parts are merged: each call into iroh cost
 _LONGEST_PAUSE_S = 0.025
 """Between reads of one tensor. A read through iroh takes several times the CPU time of one from a socket."""
 _RATE_SECONDS = 5.0
+_LOSS_PACKETS = 5000
+_FEWEST_PACKETS = 200
 CLOSED = "its connection closed"
 
 
@@ -39,6 +41,24 @@ class Rate:
 
     def _left(self, now: float) -> float:
         return self._bytes * math.exp((self._at - now) / _RATE_SECONDS)
+
+
+class LossMeter:
+    """The share of lost packets among roughly the last `_LOSS_PACKETS` that were sent."""
+
+    def __init__(self) -> None:
+        self._totals = (0, 0)
+        self._sent = 0.0
+        self._lost = 0.0
+
+    def update(self, total_sent: int, total_lost: int) -> float | None:
+        sent = total_sent - self._totals[0]
+        lost = total_lost - self._totals[1]
+        self._totals = (total_sent, total_lost)
+        kept = math.exp(-max(sent, 0) / _LOSS_PACKETS)
+        self._sent = self._sent * kept + max(sent, 0)
+        self._lost = self._lost * kept + max(lost, 0)
+        return min(self._lost / self._sent, 1.0) if self._sent >= _FEWEST_PACKETS else None
 
 
 class OnEnd(Protocol):
@@ -98,6 +118,7 @@ class Connection:
         self.peer, self.key, self.status, self.engine, self.now = it.peer, it.key, it.status, it.engine, loop.time
         self.sent, self.received = Rate(self.now()), Rate(self.now())
         self._on_frame, self._on_end, self._heard, self._limits = on_frame, on_end, heard, limits
+        self._loss = LossMeter()
         self._closing = self._over = False
         self.heard_at = self.now()
         self._urgent, self._bulk = (_Lane(self, streams, limits) for streams in (it.urgent, it.bulk))
@@ -106,6 +127,11 @@ class Connection:
     @property
     def received_packets(self) -> int:
         return self.engine.stats().udp_rx_datagrams
+
+    def loss(self) -> float | None:
+        """See `Way.loss`. Only the selected path counts: probes of the others are often lost."""
+        taken = path(self.engine)
+        return None if taken is None else self._loss.update(taken.stats.udp_tx_datagrams, taken.stats.lost_packets)
 
     async def send(self, frame: Frame, priority: int) -> None:
         head, flat = pack(frame, limits=self._limits)

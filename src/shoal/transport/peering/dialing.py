@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from shoal.core.world import Peer
@@ -13,9 +13,21 @@ from shoal.transport.peering import handshake
 from shoal.transport.peering._protocol import Door, Refused
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.connection import Connection
-from shoal.transport.peering.engine import BYE, PROTOCOL, hang_up, iroh, path, said, seen, target
+from shoal.transport.peering.engine import (
+    BYE,
+    PROTOCOL,
+    hang_up,
+    iroh,
+    is_public_relay,
+    on_public_relay,
+    path,
+    said,
+    seen,
+    target,
+)
 from shoal.transport.peering.forwarding import ADDED_DELAY_SECONDS, Forwarding
 from shoal.transport.peering.handshake import CROSSED, REFUSED, Agreed, Calls, NoPeer, PeerStatus
+from shoal.transport.peering.resolving import resolved
 from shoal.transport.peering.striping import needed
 
 CALL_SECONDS = 10.0
@@ -26,6 +38,9 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.5, 10.0
 """Back-off between attempts, in seconds."""
 STEADY_SECONDS = 10.0
 """A connection must last this long to reset the back-off."""
+DIRECT_SECONDS = 4.0
+"""How long a connection may look for a direct path before its handshake, which the other side awaits for 5 s."""
+_LOOK_SECONDS = 0.05
 
 
 class Unreached(Exception):
@@ -35,6 +50,7 @@ class Unreached(Exception):
 
 
 NOT_ADMITTED = "it does not let this peer in"
+NO_DIRECT_PATH = "only a public relay reaches it, and that carries no model weights"
 
 
 @dataclass(slots=True)
@@ -61,6 +77,7 @@ class Dialer:
         connected: looks up the connection to a peer.
         others: the current connections, lowest round-trip time first.
         agreed: called for each established connection.
+        introductions_only: as for `Endpoint`.
     """
 
     def __init__(
@@ -73,7 +90,9 @@ class Dialer:
         connected: Callable[[Peer], Connection | None],
         others: Callable[[], Sequence[Connection]],
         agreed: Callable[[Agreed], None],
+        introductions_only: bool,
     ) -> None:
+        self._introductions_only = introductions_only
         self._endpoint, self._door, self._calls, self._forwarding = endpoint, door, calls, forwarding
         self._connected, self._others, self._agreed = connected, others, agreed
 
@@ -82,11 +101,14 @@ class Dialer:
         loop, pause = asyncio.get_running_loop(), FIRST_PAUSE
         while True:
             began = loop.time()
+            address = it.address
             try:
                 await self._call(it)
                 it.trouble, it.told = None, ""
             except Unreached as error:
                 it.trouble, it.told = str(error), error.told
+            if it.address != address:
+                pause = FIRST_PAUSE
             while self._connected(it.peer) is not None:
                 it.news.clear()
                 await it.news.wait()
@@ -111,6 +133,8 @@ class Dialer:
             async with asyncio.timeout(CALL_SECONDS):
                 if (engine := await self._dial(it)) is None:
                     return
+                if self._introductions_only:
+                    await _leave_public_relay(engine)
                 hello = self._calls.hello(key, self._door.greeting(key))
                 if hello is None or self._connected(it.peer) is not None:
                     return
@@ -154,9 +178,15 @@ class Dialer:
 
     async def _dial(self, it: Sought) -> Any | None:
         """Open a QUIC connection, directly or through another peer. While the direct attempt is pending, each newly
-        connected peer is asked to forward. Returns None if `it` has connected meanwhile or changed its address."""
+        connected peer is asked to forward, and a forwarder is preferred to a public relay.
+
+        Returns None if `it` has connected meanwhile or changed its address.
+        """
         loop, address = asyncio.get_running_loop(), it.address
-        direct = loop.create_task(self._endpoint.connect(target(address), PROTOCOL))
+        numeric = await resolved(address)
+        if is_public_relay(address.relay) and (tunnel := await self._forwarding.find(address.key, self._others())):
+            return await self._endpoint.connect(target(replace(numeric, relay=None), tunnel.place), PROTOCOL)
+        direct = loop.create_task(self._endpoint.connect(target(numeric), PROTOCOL))
         tasks = [direct]
         try:
             await asyncio.wait([direct], timeout=ALONE_SECONDS)
@@ -166,7 +196,7 @@ class Dialer:
                 it.news.clear()
                 if (tunnel := await self._forwarding.find(address.key, self._others())) is not None:
                     if not _succeeded(direct):
-                        return await self._endpoint.connect(target(address, tunnel.place), PROTOCOL)
+                        return await self._endpoint.connect(target(numeric, tunnel.place), PROTOCOL)
                     tunnel.close()
                 if direct.done():
                     break
@@ -177,6 +207,14 @@ class Dialer:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+
+
+async def _leave_public_relay(engine: Any) -> None:
+    for _ in range(round(DIRECT_SECONDS / _LOOK_SECONDS)):
+        if not on_public_relay(engine):
+            return
+        await asyncio.sleep(_LOOK_SECONDS)
+    raise Unreached(NO_DIRECT_PATH)
 
 
 def _succeeded(task: asyncio.Task[Any]) -> bool:

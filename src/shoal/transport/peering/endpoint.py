@@ -11,6 +11,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,7 +21,7 @@ from shoal.transport import LIMITS, Frame, Limits, OnFrame, OnLost
 from shoal.transport.peering import engine
 from shoal.transport.peering._protocol import Door, OnMet, Way
 from shoal.transport.peering.accepting import Acceptor
-from shoal.transport.peering.address import MOST_PLACES, Address, can_be_reached, is_public, split
+from shoal.transport.peering.address import MOST_PLACES, Address, can_be_reached, is_name, is_public, split
 from shoal.transport.peering.connection import Connection
 from shoal.transport.peering.dialing import Dialer, Sought
 from shoal.transport.peering.engine import BYE, FORGOTTEN, REPLACED
@@ -29,8 +30,6 @@ from shoal.transport.peering.handshake import Agreed, Calls
 
 MOST_SEEN = 4
 """How many of this peer's externally observed endpoints are remembered."""
-CLOSING_SECONDS = 0.5
-"""Time limit for closing; iroh would wait for seconds on pending connection attempts."""
 _NEVER = "is not connected"
 
 
@@ -41,10 +40,11 @@ class Endpoint:
         secret: 32 bytes from which the key pair is derived.
         listen: IPv4 ``IP:PORT``; port 0 picks a free one.
         relays: URLs of iroh relays. No other relay is contacted.
-        outside: ``IP:PORT`` of port forwardings to `listen` that cannot be discovered.
+        outside: ``HOST:PORT`` of port forwardings to `listen` that cannot be discovered.
         note: logs a line about each refused client.
         limits: bounds on the allocation for one received frame.
         forwards: limit on all traffic forwarded for others, in bytes/s; None for no limit.
+        introductions_only: a dial fails unless its connection leaves the public relay.
     """
 
     def __init__(
@@ -59,10 +59,12 @@ class Endpoint:
         note: Callable[[str], None] = lambda line: None,
         limits: Limits = LIMITS,
         forwards: float | None = None,
+        introductions_only: bool = False,
     ) -> None:
         self.me = me
         self._secret, self._door, self._listen, self._relays = secret, door, listen, relays
         self._outside = outside
+        self._introductions_only = introductions_only
         self._note, self._limits, self._forwards = note, limits, forwards
         self._sought: dict[Peer, tuple[Sought, asyncio.Task[None]]] = {}
         self._connections: dict[Peer, Connection] = {}
@@ -84,7 +86,8 @@ class Endpoint:
         self._engine = await engine.bind(self._secret, self._listen, self._relays)
         self._key: bytes = self._engine.id().to_bytes()
         for place in self._outside:
-            await self._engine.add_external_addr(place)
+            if not is_name(place):
+                await self._engine.add_external_addr(place)
         at = next(at for at in self._engine.bound_sockets() if not at.startswith("["))
         self._forwarding = Forwarding(at, self._holder, self._tunnel_gone, self._forwards)
         calls = Calls(self._key)
@@ -96,9 +99,16 @@ class Endpoint:
             connected=self._connections.get,
             others=self._nearest,
             agreed=self._stand,
+            introductions_only=self._introductions_only,
         )
         answering = Acceptor(
-            self._engine, self._door, calls, connected=self._connections.get, agreed=self._stand, note=self._note
+            self._engine,
+            self._door,
+            calls,
+            connected=self._connections.get,
+            agreed=self._stand,
+            refused=self._dial_back,
+            note=self._note,
         )
         self._answering = self._keep(answering.run(), "answer")
 
@@ -108,10 +118,14 @@ class Endpoint:
         mine = self._engine.addr()
         found = (*reversed(self._seen), *mine.direct_addresses(), *self._engine.bound_sockets())
         places = dict.fromkeys((*self._outside, *found))
-        reached = [place for place in places if can_be_reached(split(place)[0])]
+        reached = [place for place in places if is_name(place) or can_be_reached(split(place)[0])]
         reached.sort(key=lambda place: (place not in self._outside, not is_public(place)))  # invitations take the first
         relay = mine.relay_url() or next(iter(self._relays), None)  # iroh reports it only once connected
         return str(Address(self._key, tuple(reached[:MOST_PLACES]), relay))
+
+    def observed(self) -> list[str]:
+        """The endpoints in `address` that only peers have reported. A router need not admit anybody else there."""
+        return list(self._seen)
 
     def seek(self, peer: Peer, address: str) -> None:
         """See `Links.seek`.
@@ -161,7 +175,11 @@ class Endpoint:
             raise PeerLost(peer, 0, self._why.get(peer, _NEVER))
         now, path = connection.now(), engine.path(connection.engine)
         tunnel = self._forwarding.tunnels.get(path.remote_addr) if path else None
+        relay = engine.relay_of(connection.engine)
         return Way(
+            relay=relay,
+            public_relay=engine.is_public_relay(relay),
+            loss=connection.loss(),
             through=tunnel.through if tunnel else None,
             round_trip_s=path.rtt_ms / 1000 if path else None,
             sent_bytes_per_s=connection.sent.get(now),
@@ -187,9 +205,7 @@ class Endpoint:
             await asyncio.gather(*(connection.close(left) for connection in closing))
         self._forwarding.close()
         await self._forwarding.closed()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(CLOSING_SECONDS):
-                await self._engine.close()
+        await engine.close(self._engine)
         for task in self._tasks:
             task.cancel()
         if self._tasks:
@@ -233,15 +249,26 @@ class Endpoint:
             if path is not None and path.remote_addr == tunnel.place:
                 connection.end(f"its forwarding peer {tunnel.through} does not forward any more", BYE)
 
+    def _dial_back(self, key: bytes, place: str) -> None:
+        """A newcomer must greet first, so it refuses a member's call. That call has opened the member's router."""
+        for sought, _ in self._sought.values():
+            if place and sought.address.key == key and place not in sought.address.places:
+                sought.address = replace(sought.address, places=(place, *sought.address.places)[:MOST_PLACES])
+                sought.news.set()
+
+    def _carriers(self) -> list[Connection]:
+        """The connections that may carry tunnels. The ends of a tunnel could not see a public relay in it."""
+        return [each for each in self._connections.values() if not engine.on_public_relay(each.engine)]
+
     def _holder(self, key: bytes) -> Connection | None:
-        return next((connection for connection in self._connections.values() if connection.key == key), None)
+        return next((connection for connection in self._carriers() if connection.key == key), None)
 
     def _nearest(self) -> list[Connection]:
         def far(connection: Connection) -> float:
             path = engine.path(connection.engine)
             return path.rtt_ms if path else 1e9
 
-        return sorted(self._connections.values(), key=far)
+        return sorted(self._carriers(), key=far)
 
     def _count(self, peer: Peer, nbytes: int) -> None:
         self._heard[peer] += nbytes

@@ -5,9 +5,12 @@ Once any connection exists, iroh finds a direct path by hole punching, even betw
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import re
+import secrets
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 from ipaddress import ip_address
 from types import ModuleType
@@ -21,6 +24,8 @@ from shoal.utils.installation import install_command
 
 PROTOCOL = b"shoal/peers/1"
 """The ALPN identifier; iroh refuses clients that ask for another."""
+CLOSING_SECONDS = 0.5
+"""Time limit for closing; iroh would wait for seconds on pending connection attempts."""
 _TRIAL = bytes(range(256)) * 3
 
 
@@ -68,6 +73,33 @@ async def bind(secret: bytes, listen: str, relays: Sequence[str]) -> Any:
         raise UserError(f"cannot listen at {listen}: {said(error)}", hint="choose another port") from None
 
 
+@cache
+def public_relays() -> tuple[str, ...]:
+    """URLs of the relays that iroh's makers run. The list is built into the library."""
+    return tuple(iroh().RelayMode.default_mode().relay_map().urls())
+
+
+def is_public_relay(url: str | None) -> bool:
+    return url is not None and url.rstrip("./").lower() in [each.rstrip("./") for each in public_relays()]
+
+
+async def nearest_relay(relays: Sequence[str], within_s: float) -> str | None:
+    """The one of `relays` with the lowest latency; None if none answers in time."""
+    endpoint = await bind(secrets.token_bytes(32), "0.0.0.0:0", relays)
+    try:
+        await asyncio.wait_for(endpoint.online(), within_s)
+        return endpoint.addr().relay_url()
+    except TimeoutError:
+        return None
+    finally:
+        await close(endpoint)
+
+
+async def close(endpoint: Any) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(endpoint.close(), CLOSING_SECONDS)
+
+
 def target(address: Address, *places: str) -> Any:
     """Convert `address` to iroh's type, adding the endpoints in `places`."""
     engine = iroh()
@@ -100,6 +132,16 @@ def reason(connection: Any, failed: BaseException) -> str:
 def path(connection: Any) -> Any | None:
     """The connection's currently selected path, with its remote address and round-trip time."""
     return next((path for path in connection.paths() if path.is_selected), None)
+
+
+def relay_of(connection: Any) -> str | None:
+    """URL of the iroh relay that carries the connection now; None if it has a direct path."""
+    taken = max(connection.paths(), key=lambda path: (path.is_selected, path.is_relay), default=None)
+    return taken.remote_addr if taken is not None and taken.is_relay else None
+
+
+def on_public_relay(connection: Any) -> bool:
+    return is_public_relay(relay_of(connection))
 
 
 def seen(connection: Any) -> str:

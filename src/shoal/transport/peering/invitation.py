@@ -24,7 +24,7 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
 from shoal.errors import UserError
-from shoal.transport.peering.address import Address, is_public, split
+from shoal.transport.peering.address import Address, is_name, is_public, joined, split
 from shoal.transport.peering.keys import KEY_BYTES, peer_name
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class Invitation:
         return MARKER + base64.b32encode(whole).decode().rstrip("=").lower()
 
     def ways_in(self) -> set[str]:
-        """The first contact's public IP addresses and the URL of its iroh relay."""
+        """The first contact's public names and IP addresses, and the URL of its iroh relay."""
         address = Address.read(self.contacts[0].address)
         hosts = {split(place)[0] for place in address.places[:MOST_PLACES] if is_public(place)}
         return hosts | ({address.relay.rstrip("/")} if address.relay else set())
@@ -167,15 +167,22 @@ class RunCredentials:
 def _pack(contact: Contact) -> bytes:
     """Encode a contact: its name without the key-derived suffix, then its address."""
     address, label = Address.read(contact.address), contact.peer.rpartition("-")[0].encode()
-    places = [(ip_address(host).packed, port) for host, port in map(split, address.places[:MOST_PLACES])]
+    places = address.places[:MOST_PLACES]
     relay = (address.relay or "").encode()
     return b"".join(
         (
             bytes([len(label)]) + label + address.key,
-            bytes([len(places)]) + b"".join(bytes([len(ip)]) + ip + port.to_bytes(2, "big") for ip, port in places),
+            bytes([len(places)]) + b"".join(map(_pack_place, places)),
             bytes([len(relay)]) + relay,
         )
     )
+
+
+def _pack_place(place: str) -> bytes:
+    """Encode an endpoint: length and bytes of its IP address, then its port. A name follows an empty IP address."""
+    host, port = split(place)
+    fields = [b"", host.encode()] if is_name(place) else [ip_address(host).packed]
+    return b"".join(bytes([len(field)]) + field for field in fields) + port.to_bytes(2, "big")
 
 
 def _contacts(packed: bytes) -> tuple[Contact, ...]:
@@ -187,13 +194,17 @@ def _contacts(packed: bytes) -> tuple[Contact, ...]:
             raise ValueError("it ends early")
         return piece
 
+    def take_place() -> str:
+        ip = take(take(1)[0])
+        host = str(ip_address(ip)) if ip else take(take(1)[0]).decode()
+        return joined(host, int.from_bytes(take(2), "big"))
+
     try:
         while stream.tell() < len(packed):
             label, key = take(take(1)[0]).decode(), take(KEY_BYTES)
-            places = [(ip_address(take(take(1)[0])), int.from_bytes(take(2), "big")) for _ in range(take(1)[0])]
+            places = tuple(take_place() for _ in range(take(1)[0]))
             relay = take(take(1)[0]).decode()
-            written = tuple(f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}" for ip, port in places)
-            found.append(Contact(peer=peer_name(label, key), address=str(Address(key, written, relay or None))))
+            found.append(Contact(peer=peer_name(label, key), address=str(Address(key, places, relay or None))))
     except ValueError:
         raise _damaged("the invitation cannot be read by this version of Shoal") from None
     return tuple(found)

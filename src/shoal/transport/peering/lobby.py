@@ -20,6 +20,7 @@ from shoal.transport._protocol import OnFrame, OnLost
 from shoal.transport.peering._protocol import Links, OnMet
 from shoal.transport.peering.admission import AdmissionControl, Part, expelled_text
 from shoal.transport.peering.delegating import DelegatingLinks
+from shoal.transport.peering.dialing import NO_DIRECT_PATH
 from shoal.transport.peering.downloads import ASK, GIVE, PRIORITY, ArtifactStore, Downloader
 from shoal.transport.peering.keys import key_part
 
@@ -61,6 +62,8 @@ class Lobby(DelegatingLinks):
         self.addresses: dict[Peer, str] = {}
         """The addresses passed to `seek`."""
         self._door, self._on_revoked, self._on_expelled = door, on_revoked, on_expelled
+        self.introductions_only = False
+        """Whether the world's tensors are model weights, or as large. They then never take a public relay."""
         self.turned_away = ""
         """The message to show if this peer was expelled; otherwise empty."""
         door.known, door.address = self.whereabouts, lambda: links.address
@@ -90,6 +93,13 @@ class Lobby(DelegatingLinks):
     def forget(self, peer: Peer) -> None:
         self._gone(peer)
         self._links.forget(peer)
+
+    async def send(self, peer: Peer, frame: Frame, *, priority: int = 0) -> None:
+        if self.introductions_only and frame.body.tensors and peer in self.here and self.way(peer).public_relay:
+            self._links.forget(peer)
+            self._lost(peer, NO_DIRECT_PATH)
+            raise PeerLost(peer, frame.tag.step, NO_DIRECT_PATH)
+        await self._links.send(peer, frame, priority=priority)
 
     async def close(self, grace: float) -> None:
         await self.downloader.close()

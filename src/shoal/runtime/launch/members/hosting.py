@@ -61,6 +61,7 @@ def begin(
     charter = RunCredentials.new() if stored is None else stored.charter
     refuse_twice(charter.run)
     names = names_here(charter, label, workers_of(job, workers), before)
+    reach = reach.settled(stored.reach if stored else None)
     contacts: list[Contact] = []
     if relay:
         contacts.append(register(relay, charter, label_of(names[0]), stored.now if stored else time.time))
@@ -68,6 +69,7 @@ def begin(
         stored.know(contacts)
         if rejoined := _join_members(wanted, label=label, workers=workers, reach=reach, resources=resources):
             return rejoined
+        reach.await_port()
         fetch_base_model(job)
         resources = with_earlier_memory(resources, read(before).job, before)
     if job.cluster is not None:

@@ -29,7 +29,14 @@ from shoal.runtime.launch.members import known_runs, manifest
 from shoal.runtime.launch.members.fitting import fitted
 from shoal.runtime.launch.members.manifest import DownloadedRun, Progress
 from shoal.runtime.launch.members.reachability import Reach
-from shoal.runtime.launch.members.visit import GuestConnection, JoinResult, UnreachableError, relays_of
+from shoal.runtime.launch.members.visit import (
+    GuestConnection,
+    JoinResult,
+    OnReply,
+    UnreachableError,
+    relays_of,
+    replying,
+)
 from shoal.runtime.launch.preparation import consent, private_data, relocation, resuming
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.preparation.precision import check_precision
@@ -84,11 +91,13 @@ def download_run(
     workers: int | None = None,
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
     data: Sequence[str] = (),
+    reach: Reach | None = None,
+    on_reply: OnReply | None = None,
 ) -> JoinResult:
     """Connect as a guest and download the run. Arguments and errors as for `GuestConnection` and its `take`."""
 
     async def go() -> JoinResult:
-        async with GuestConnection(invitation, label) as guest:
+        async with GuestConnection(invitation, label, reach=reach, reply=replying(invitation, on_reply)) as guest:
 
             def fit(job: Job, plan: Plan) -> Plan:
                 names = names_here(guest.charter, label, private_data.workers_of(job, workers))
@@ -150,6 +159,7 @@ def prepare_rejoin(
     data: Sequence[str] = (),
     settings: Mapping[str, Any] | None = None,
     invitation: Invitation | None = None,
+    on_reply: OnReply | None = None,
 ) -> Prepared | None:
     """Look for the members of the run in `folder` and prepare to rejoin them. None if no member answers.
 
@@ -175,13 +185,21 @@ def prepare_rejoin(
     if not contacts:
         return None
     has_files = _has_files(stored)
+    reach = reach.settled(network.reach)
 
     async def visit() -> JoinResult | None:
         patience = None if invitation else RETURN_S
         async with GuestConnection(
-            None, label_of(names[0]), charter=charter, contacts=contacts, patience=patience
+            None,
+            label_of(names[0]),
+            charter=charter,
+            contacts=contacts,
+            patience=patience,
+            reach=reach,
+            reply=replying(invitation, on_reply),
         ) as guest:
             catalogue = await guest.catalogue()
+            guest.check_path(stored.job)
             network.know(guest.contacts)
             network.note_clock(guest.clock_offset)
             if has_files and catalogue == manifest.shelf(network.root)[1]:
@@ -335,8 +353,9 @@ def _merged(*lists: Sequence[Contact]) -> list[Contact]:
         first = merged.setdefault(key_part(contact.peer), contact)
         with suppress(ValueError):  # an invalid address is reported when it is dialled
             known = Address.read(first.address)
-            places = [*dict.fromkeys((*known.places, *Address.read(contact.address).places))]
-            address = replace(known, places=tuple(places[:MOST_PLACES]))
+            other = Address.read(contact.address)
+            places = [*dict.fromkeys((*known.places, *other.places))]
+            address = replace(known, places=tuple(places[:MOST_PLACES]), relay=known.relay or other.relay)
             merged[key_part(contact.peer)] = Contact(peer=first.peer, address=str(address))
     return [*merged.values()]
 
@@ -402,4 +421,5 @@ def _started(prepared: Prepared, reach: Reach, downloaded: DownloadedRun | None 
     except OSError as error:
         raise cannot_write(error, folder.root) from error
     known_runs.remember(folder)
+    reach.settled(network.reach).await_port()
     return prepared

@@ -275,6 +275,7 @@ async def take(
     home: Path,
     progress: Progress = lambda done, total, label: None,
     fit: Callable[[Job, Plan], Plan] = lambda job, plan: plan,
+    check: Callable[[Job], None] = lambda job: None,
     data: Sequence[str] = (),
     new_data: bool = False,
 ) -> DownloadedRun:
@@ -285,6 +286,7 @@ async def take(
         allowed: names outside Shoal that the job may use; see `shoal.runtime.launch.preparation.consent`.
         home: contains the user's own modules.
         fit: adapts the plan of a run that is not pooled to this machine; see `shoal.runtime.launch.members.fitting`.
+        check: may refuse the job before anything large is downloaded.
         data: this machine's files, for a run with private data.
         new_data: they have not been in the run before.
 
@@ -346,6 +348,7 @@ async def take(
     consent.check(public, allowed, home)
     job = private_data.with_files(job, data)
     check_extras(job)
+    check(job)
     written = (await get("plan")).read_text(encoding="utf-8")
     plan = _validated(host, lambda: Plan.from_json(written))
     consent.check_plan(plan, allowed, home)

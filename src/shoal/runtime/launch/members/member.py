@@ -40,6 +40,7 @@ class Member:
         network = NetworkFolder(prepared.folder.root)
         self._network = network
         self._peer = peer
+        self._exchanges_weights = reachability.exchanges_weights(prepared.job)
         self._number = prepared.workers.index(peer)
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
@@ -62,8 +63,12 @@ class Member:
         admission = AdmissionControl(
             peer, public_key(secret), charter=charter, catalogue=catalogue, came_with=network.came_with, now=network.now
         )
-        endpoint = Endpoint(peer, secret, admission, note=_log, **reachability.links(network.reach, self._number))
+        options = reachability.links(network.reach, self._number)
+        introductions_only = self._exchanges_weights and bool(options["relays"])
+        endpoint = Endpoint(peer, secret, admission, note=_log, introductions_only=introductions_only, **options)
         self._lobby = StatusLobby(endpoint, admission, artifacts, network=network, doing=self.doing)
+        self._lobby.introductions_only = introductions_only
+        self._lobby.observed = endpoint.observed
         return self._lobby
 
     def attach(self, world: ProcessWorld) -> None:

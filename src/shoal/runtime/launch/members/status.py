@@ -142,10 +142,12 @@ class StatusLobby(Lobby):
         self._others = dict[Peer, Spent]()
         self._news = asyncio.Event()
         self._forgotten: dict[Peer, float] = {}
+        self._dial_requests = 0
         self.on_refused: Callable[[], None] = unheard
         """Called while the members reject a worker that waits for admission."""
         self.more_seen: Callable[[], Iterable[MemberView]] = tuple
         """Returns further peers to list: those of a relay's other runs."""
+        self.observed: Callable[[], list[str]] = list
 
     async def start(self, *, on_frame: OnFrame = unheard, on_lost: OnLost = unheard, on_met: OnMet = unheard) -> None:
         def met(peer: Peer) -> None:
@@ -197,6 +199,10 @@ class StatusLobby(Lobby):
         if self.turned_away and doing.get("newcomer"):
             self.on_refused()
         self.say(doing)
+        for contact in self._network.dial_requests()[self._dial_requests :]:
+            self._dial_requests += 1
+            with suppress(ValueError):  # not an address
+                self.seek(contact.peer, contact.address)
         for view in self._network.views():  # the other workers of this machine
             if view.me != self.me and self.addresses.get(view.me) != view.address:
                 self.seek(view.me, view.address)
@@ -215,7 +221,10 @@ class StatusLobby(Lobby):
             if not breakdowns.items() <= self._others.items():
                 self._others |= breakdowns
                 self._network.note_spent(self.me, self._others)
-            self._network.show(View(me=self.me, address=self.address, at=time.time(), doing=doing, others=others))
+            view = View(
+                me=self.me, address=self.address, at=time.time(), doing=doing, others=others, observed=self.observed()
+            )
+            self._network.show(view)
 
 
 def seen(lobby: Lobby, peer: Peer) -> MemberView:
@@ -233,6 +242,9 @@ def seen(lobby: Lobby, peer: Peer) -> MemberView:
             view,
             round_trip_s=link.round_trip_s,
             through=link.through,
+            relay=link.relay,
+            public_relay=link.public_relay,
+            loss=link.loss,
             sent_bytes_per_s=link.sent_bytes_per_s,
             received_bytes_per_s=link.received_bytes_per_s,
         )

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import time
+import warnings
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
 
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
+from shoal.job import Job
 from shoal.runtime.launch.members.manifest import DownloadedRun, Progress, take
+from shoal.runtime.launch.members.reachability import RELAY_REMEDY, Reach, exchanges_weights
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.dialing import NOT_ADMITTED
 from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.endpoint import Endpoint
+from shoal.transport.peering.engine import is_public_relay
 from shoal.transport.peering.invitation import MOST_PLACES, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import config_folder, key_part, machine_secret, peer_name, public_key, worker_secret
 from shoal.transport.peering.lobby import Lobby
@@ -25,7 +29,15 @@ from shoal.utils.pieces import Artifact
 
 MEET_S = 60.0
 """How long a joining machine looks for a member."""
+REPLY_AFTER_S = 5.0
+REPLY_WAIT_S = 900.0
+"""A reachable machine that finds no member makes a reply, and then waits this long for a member to dial it."""
+DIRECT_S = 10.0
+"""How long it waits for a direct path after a public relay has introduced it."""
 LOOK_S = 0.05
+
+OnReply = Callable[[Invitation], None]
+"""Shows a reply: the invitation with this machine as its only contact, for a member that cannot be reached."""
 
 
 class UnreachableError(UserError):
@@ -57,6 +69,8 @@ class GuestConnection:
         charter: the run's secret, if this machine has it.
         contacts: the peers that a former member dials.
         patience: seconds that the search may take; None: `MEET_S`.
+        reach: a reachable machine listens where its first worker will, so that members can dial either.
+        reply: called once with its contact, if no member answers such a machine.
     """
 
     def __init__(
@@ -68,6 +82,8 @@ class GuestConnection:
         contacts: Sequence[Contact] = (),
         patience: float | None = None,
         now: Callable[[], float] = time.time,
+        reach: Reach | None = None,
+        reply: Callable[[Contact], None] | None = None,
     ) -> None:
         self._invitation = invitation
         self._patience = MEET_S if patience is None else patience
@@ -85,7 +101,14 @@ class GuestConnection:
         self._admission = AdmissionControl(
             peer_name(label, key), key, part="guest", charter=charter, invitation=invitation, now=now
         )
-        self._links = Endpoint(self._admission.me, secret, self._admission, relays=relays_of(self._sought))
+        relays = relays_of(self._sought)
+        if charter is None and (public := next(filter(is_public_relay, relays), None)):
+            text = f"this run uses the public relay {public}, which sees this machine's IP address but no content"
+            warnings.warn(text, Notice, stacklevel=2)
+        listening = reach.listening() if reach is not None and reach.is_reachable else {}
+        self._reply = reply if listening and not relays else None
+        self._has_settled = False
+        self._links = Endpoint(self._admission.me, secret, self._admission, relays=relays, **listening)
         self._lobby = Lobby(self._links, self._admission, ArtifactStore())
 
     async def __aenter__(self) -> GuestConnection:
@@ -102,6 +125,10 @@ class GuestConnection:
             for contact in self._sought:
                 with suppress(ValueError):  # not an address
                     self._lobby.seek(contact.peer, contact.address)
+            if self._reply is not None and not await self._within(REPLY_AFTER_S, lambda: bool(self._lobby.here)):
+                self._reply(Contact(peer=self._admission.me, address=self._links.address))
+                self._patience = REPLY_WAIT_S
+                self._end = asyncio.get_running_loop().time() + REPLY_WAIT_S
             await self._wait(lambda: bool(self._lobby.here))
         except BaseException:
             await self._lobby.close(0.0)
@@ -142,16 +169,42 @@ class GuestConnection:
         Raises:
             UnreachableError: there is none.
         """
-        await self._wait(lambda: self._admission.catalogue is not None and bool(self._lobby.downloader.sources))
+        await self._wait(self._has_source)
+        if not self._has_settled:
+            self._has_settled = True
+            self._end += DIRECT_S
+            await self._within(DIRECT_S, lambda: not self._is_relayed())
+            await self._wait(self._has_source)
         assert self._admission.catalogue is not None
         return self._admission.catalogue
+
+    def _has_source(self) -> bool:
+        return self._admission.catalogue is not None and bool(self._lobby.downloader.sources)
+
+    def _is_relayed(self) -> bool:
+        """Whether only a public relay reaches the connected members."""
+        members = [peer for peer in self._lobby.here if self._lobby.part(peer) == "member"]
+        return bool(members) and all(self._lobby.way(peer).public_relay for peer in members)
+
+    def check_path(self, job: Job) -> None:
+        """Raise a `UserError` if training `job` would move model weights through a public relay."""
+        if exchanges_weights(job) and self._is_relayed():
+            problem = "the routers allow no direct path, and a run that trains all weights cannot use a public relay"
+            raise UserError(problem, key=self._key, hint=RELAY_REMEDY)
 
     async def take(self, home: Path, allowed: Collection[str], progress: Progress, **options: Any) -> JoinResult:
         """Download the run from its members. Arguments and errors as for `manifest.take`."""
         catalogue = await self.catalogue()
         host = min(self._lobby.downloader.sources)
         downloaded = await take(
-            self._lobby.downloader, catalogue, host, allowed=allowed, home=home, progress=progress, **options
+            self._lobby.downloader,
+            catalogue,
+            host,
+            allowed=allowed,
+            home=home,
+            progress=progress,
+            check=self.check_path,
+            **options,
         )
         return JoinResult(
             charter=self.charter,
@@ -160,6 +213,13 @@ class GuestConnection:
             taken=downloaded,
             clock_offset=self.clock_offset,
         )
+
+    async def _within(self, seconds: float, until: Callable[[], bool]) -> bool:
+        """Like `_wait`, but returns False after `seconds`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._wait(until)
+        return until()
 
     async def _wait(self, until: Callable[[], bool]) -> None:
         """Dial every peer that is introduced, until the condition holds."""
@@ -188,12 +248,22 @@ class GuestConnection:
             hint = "is `shoal relay` running there, and is that UDP port open in its firewall?"
         elif relays := [peer for peer in sorted(connected) if self._lobby.part(peer) == "relay"]:
             hint = f"the relay {relays[0]} answers, but none of them is connected to it: ask whether the run is over"
+        elif urls := relays_of(self._sought):
+            hint = f"they do not answer at the relay {urls[0]} either: check that you are online, and the run is going"
         else:
             hint = (
-                "if they are still in the run, a firewall or router drops these packets: they can open that UDP port"
-                " (--port, --address) or host with --relay, and send you a new invitation"
+                "if they are still in the run, a firewall or router drops these packets: they can host with"
+                " `--relay public` and send you a new invitation, or either of you can forward a UDP port"
+                " (--port, --address)"
             )
         return UnreachableError(problem, hint=hint)
+
+
+def replying(invitation: Invitation | None, on_reply: OnReply | None) -> Callable[[Contact], None] | None:
+    """The `reply` of a `GuestConnection`."""
+    if invitation is None or on_reply is None:
+        return None
+    return lambda contact: on_reply(replace(invitation, contacts=(contact,)))
 
 
 def relays_of(contacts: Iterable[Contact]) -> tuple[str, ...]:
