@@ -64,6 +64,8 @@ class UserError(ShoalError):
 
 FINISHED = "has finished"
 """Part of `PeerError.why` for a peer whose program has returned normally."""
+LACKS_MEMBERS = "waiting for members"
+"""Begins the reason why a pool can neither train nor answer until a member joins it."""
 
 
 class PeerError(ShoalError):

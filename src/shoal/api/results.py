@@ -65,7 +65,9 @@ def results_of(history: list[Row], summary: Mapping[str, Any] | None) -> Results
         steps = summary["step"]
         loss_before = summary.get("held_out_before") or loss_before
         best = summary.get("best_checkpoint")
-        used = evaluations.get(int(best.rpartition("-")[2]), {}) if best else summary
+        used = summary
+        if best:  # a member that joined later has only the loss of that evaluation
+            used = evaluations.get(int(best.rpartition("-")[2])) or {f"{HELD_OUT}loss": summary["lowest"]["loss"]}
     return Results(
         history=history,
         steps=steps,

@@ -11,16 +11,20 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from runtime.worker.hosted import Members, Session
+from runtime.worker.hosted import Members, Session, fill_disk
 from runtime.worker.test_own_trouble import A, B, C, members_of
 from runtime.worker.test_pooled_faults import plans_once
+from shoal.analysis.report import Progress, summarize
 from shoal.core import loading
 from shoal.core.state import best, checkpoint
+from shoal.core.world import World
 from shoal.errors import Notice
 from shoal.job import Job
+from shoal.runtime.elastic import best_model as sharing
 from shoal.runtime.export.export import FILE, chosen, export
 from shoal.runtime.loop import evaluation
 from shoal.runtime.step.compute import fetch
+from shoal.runtime.worker import RunFolder
 from shoal.simulation.virtual.faults import Arrive, Crash
 
 pytestmark = pytest.mark.system
@@ -51,6 +55,18 @@ def best_model(members: Members, peer: str) -> dict[str, torch.Tensor]:
         stored = chosen(members.root / peer / "checkpoints", None)
     export(members.job, stored, members.root / peer / "best")
     return load_file(members.root / peer / "best" / FILE)
+
+
+def check_same_result(members: Members, session: Session) -> None:
+    """All members export one model, and their summaries name its step, although they have recorded no metrics."""
+    first, *others = (best_model(members, peer) for peer in session.outcomes)
+    for model in others:
+        torch.testing.assert_close(model, first, rtol=0, atol=0)
+    for peer, outcome in session.outcomes.items():
+        folder = RunFolder(members.root / peer)
+        summary = summarize(Progress(), name="", folder=folder, world="joined", outcomes={peer: outcome}, command="")
+        assert f"was lowest at step {BEST_STEP} " in "".join(summary.lines())
+        assert summary.best_checkpoint == str(checkpoint.step_folder(folder.checkpoints, BEST_STEP))
 
 
 def ends(session: Session) -> set[tuple[int, bool]]:
@@ -88,9 +104,59 @@ def test_a_run_stops_early_although_its_leader_fails_and_gives_the_result_to_lat
     later = members.run((C,), Arrive(A, 2.0), Arrive(D, 4.0), serving={C}, leaves={C: 8.0})
     assert ends(later) == {(8, False)} and len(later.outcomes) == 3
     assert [members.saved(peer)[-1] for peer in (A, B, C, D)] == [8] * 4
-    assert best_model(members, A).keys() == best_model(members, C).keys()
-    with pytest.warns(Notice, match="this machine has no checkpoint of it; using step 8"):
-        assert chosen(tmp_path / D / "checkpoints", None).step == 8
+    check_same_result(members, later)
+
+
+@pytest.mark.parametrize("kind", ["all-reduce", "private", "pooled", "spare"])
+def test_a_member_that_joins_after_the_best_step_gets_only_its_weights_at_the_end(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    overfit(monkeypatch)
+    members = members_of(kind.replace("spare", "pooled"), make_job, tmp_path, *SETTINGS, "run.keep_best=true")
+    members.with_job(members.job.with_values({"run.steps": 6})).run((A, B, C))
+    session = members.run((A, B, C, D) if kind == "spare" else (A, B, D))
+    assert ends(session) == {(12, False)}
+    if kind in ("pooled", "spare"):
+        assert (D in session.fields(D, "plan")[-1]["spares"]) == (kind == "spare")
+    check_same_result(members, session)
+    folder = tmp_path / D / "checkpoints"
+    received = checkpoint.read_shard(checkpoint.find(folder, BEST_STEP), D).tensors
+    assert {key.partition("/")[0] for key in received} <= {"model", "mixing.federated.global"}
+    assert checkpoint.offers(folder, peers=[D], mine=D) == [12]
+    if kind == "private":  # the sender's local model has not travelled
+        own = checkpoint.read_shard(checkpoint.find(folder, 12), D).tensors
+        assert all(torch.equal(received[key], own[key]) for key in own if key.startswith("model/"))
+
+
+@pytest.mark.parametrize("trouble", ["full disk", "failed sender", "another model of that step"])
+def test_trouble_with_the_best_model_does_not_fail_the_run(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: str
+) -> None:
+    overfit(monkeypatch)
+    members = members_of("all-reduce", make_job, tmp_path, *SETTINGS, "run.keep_best=true")
+    members.with_job(members.job.with_values({"run.steps": 6})).run((A, B))
+    send = sharing._send
+
+    async def stall_at_first_sender(world: World, *arguments: Any) -> None:
+        if world.me == A:
+            await world.sleep(100.0)
+        await send(world, *arguments)
+
+    if trouble == "full disk":
+        fill_disk(monkeypatch, tmp_path / D, lambda step: step == BEST_STEP)
+    elif trouble == "failed sender":
+        monkeypatch.setattr(sharing, "_send", stall_at_first_sender)
+    else:
+        members.with_job(members.job.with_values({"run.steps": BEST_STEP})).run((D,))
+    session = members.run((A, B, D), Crash(A, at=10.0))
+    assert ends(session) == {(12, False)}
+    if trouble == "full disk":
+        assert "the best model could not be saved" in session.fields(D, "note")[-1]["text"]
+        with pytest.warns(Notice, match="no checkpoint of it; using step 12; .*--serve"):
+            assert chosen(tmp_path / D / "checkpoints", None).step == 12
+    else:
+        assert session.fields(D, "note")[-1]["text"].endswith(B if trouble == "failed sender" else A)
+        check_same_result(members, session)
 
 
 @pytest.mark.parametrize("kind", ["all-reduce", "pooled"])

@@ -68,6 +68,7 @@ PATHS: dict[str, tuple[list[Event], str]] = {
     ),
     "no staying after a stop": ([WITH_SERVE, *[COMPLETED] * 4], "training ending reporting exchanging finished"),
     "latecomer has left": ([SHARED, EpochBegun(is_settled=True)], "staying"),
+    "return to a pool that serves": ([EpochBegun(duties=WITH_CHAT.duties, is_settled=True)], "serving"),
     "failure in the last evaluation": ([BEGUN, COMPLETED, Signal.FAILED], "training ending entering"),
     "failure before the report": ([BEGUN, COMPLETED, COMPLETED, Signal.FAILED], "training ending reporting entering"),
     "failure after the report": (

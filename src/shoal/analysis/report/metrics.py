@@ -102,10 +102,10 @@ class Reported:
     fields: dict[str, dict[int, dict[str, Any]]] = field(default_factory=lambda: {"step": {}, "eval": {}})
     """The whole reports, by kind and step."""
 
-    def comparable_held_out(self, also: int | None = None) -> dict[int, float]:
-        """The held-out losses on the same data as the last one, and that of the step `also`."""
+    def comparable_held_out(self) -> dict[int, float]:
+        """The held-out losses on the same data as the last one."""
         last = self.evaluators.get(max(self.held_out, default=0))
-        return {step: loss for step, loss in self.held_out.items() if step == also or self.evaluators.get(step) == last}
+        return {step: loss for step, loss in self.held_out.items() if self.evaluators.get(step) == last}
 
 
 def reported(folder: RunFolder) -> Reported:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from shoal.core.state.best import Best
+
 TOLERANCE = 0.01
 LEAST_RISE = 0.001
 """A rise of less than this share of the lowest loss, or by less than this amount, is taken for noise."""
@@ -21,23 +23,26 @@ class Lowest:
     """Whether the run has ``run.keep_best``."""
 
 
-def earlier_lowest(losses: Mapping[int, float], kept: int | None) -> Lowest | None:
+def earlier_lowest(losses: Mapping[int, float], best: Best | None) -> Lowest | None:
     """None if the last of the `losses`, which are by step, is the lowest.
 
     Args:
-        kept: the step that the workers have found best. With private data they compare only the same members' losses.
+        best: the workers' choice, which a member that joined later has not seen among its `losses`. With private data
+            they compare only the same members' losses.
     """
+    if best is not None:
+        losses = {**losses, best.step: best.loss}
     if not losses:
         return None
     last = max(losses)
     step = min(sorted(losses, reverse=True), key=losses.__getitem__)
-    if kept in losses and step:
-        step = kept
-    if step is None or step == last:
+    if best is not None and step:
+        step = best.step
+    if step == last and (best is None or best.evaluated <= step):
         return None
     rise = losses[last] - losses[step]
     overfitted = rise > max(LEAST_RISE, TOLERANCE * abs(losses[step]))
-    return Lowest(step=step, loss=losses[step], overfitted=overfitted, keeps_best=kept is not None)
+    return Lowest(step=step, loss=losses[step], overfitted=overfitted, keeps_best=best is not None)
 
 
 def overfitting_lines(lowest: Lowest, best_checkpoint: str | None, objective: str = "") -> list[str]:

@@ -290,11 +290,11 @@ def summarize(
     only_baseline = step > 0 and not progress.held_out_step and held_out == progress.held_out_before
     compared = status != "failed" and before is None and not progress.pretrained
     commands = Commands(start=command) if isinstance(command, str) else command
-    best_step = checkpoints.best_step(folder.checkpoints)
-    lowest = earlier_lowest(metrics.comparable_held_out(best_step), best_step)
+    best = checkpoints.best_so_far(folder.checkpoints)
+    lowest = earlier_lowest(metrics.comparable_held_out(), best)
     best_checkpoint = None
-    if lowest is not None and best_step in checkpoints.committed(folder.checkpoints)[:-1]:
-        best_checkpoint = str(checkpoints.step_folder(folder.checkpoints, best_step))
+    if lowest is not None and best is not None and best.step in checkpoints.committed(folder.checkpoints)[:-1]:
+        best_checkpoint = str(checkpoints.step_folder(folder.checkpoints, best.step))
     if lowest is not None and (lowest.overfitted or best_checkpoint):
         commands = replace(commands, may_train_longer=False)
     is_over = status == "done"

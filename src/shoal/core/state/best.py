@@ -27,6 +27,12 @@ class Best:
     losses: Losses
 
     @property
+    def loss(self) -> float:
+        """The mean over all held-out sets."""
+        targets = sum(targets for _, targets in self.losses.values())
+        return sum(loss for loss, _ in self.losses.values()) / targets if targets else math.nan
+
+    @property
     def steps_without_gain(self) -> int:
         return self.evaluated - self.step
 

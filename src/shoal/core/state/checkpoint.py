@@ -31,12 +31,15 @@ from torch import Tensor
 from shoal.core.state import best
 from shoal.core.world import Peer
 from shoal.errors import UserError
+from shoal.models import weight_files
 from shoal.utils.files import write_whole, writing
 from shoal.utils.system import rename, sync
 from shoal.utils.tensors import plain
 
 FORMAT = 1
 MANIFEST = "manifest.json"
+WEIGHTS_ONLY = "weights_only"
+"""In the metadata of a checkpoint that `write_weights` has written."""
 _OS_ERROR = re.compile(r"\(os error (\d+)\)")
 _STEP = re.compile(r"step-(\d{8,})")
 
@@ -63,6 +66,10 @@ class Found:
     shards: Mapping[Peer, ShardInfo]
     meta: Mapping[str, Any]
     notes: tuple[str, ...] = ()
+
+    @property
+    def is_resumable(self) -> bool:
+        return not self.meta.get(WEIGHTS_ONLY)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -157,6 +164,18 @@ def write_shard(
         return info
 
 
+def write_weights(
+    folder: Path, step: int, peer: Peer, tensors: Mapping[str, weight_files.Source], meta: Mapping[str, Any]
+) -> None:
+    """Replace the checkpoint of `step` by one that can be exported, but not resumed. Raises as `write_shard`."""
+    withdraw(folder, step)
+    file = step_folder(folder, step) / shard_name(peer)
+    file.parent.mkdir(exist_ok=True)
+    weight_files.write(file, tensors, weight_files.read, _texts(step, peer, {}, {}))
+    info = ShardInfo(peer=peer, file=file.name, nbytes=file.stat().st_size, sha256=_digest(file))
+    commit(folder, step, [info], {**meta, WEIGHTS_ONLY: True})
+
+
 def shard_in_memory(
     step: int, peer: Peer, tensors: Mapping[str, Tensor], scalars: Mapping[str, Scalar], meta: Mapping[str, Any]
 ) -> tuple[ShardInfo, bytes]:
@@ -244,7 +263,7 @@ def best_so_far(folder: Path) -> best.Best | None:
 
 
 def best_step(folder: Path) -> int | None:
-    """The step of `best_so_far`. A member that joined later has no checkpoint of it."""
+    """The step of `best_so_far`. A member that joined later gets its model when the run finishes."""
     record = best_so_far(folder)
     return None if record is None else record.step
 
@@ -266,7 +285,8 @@ def offers(folder: Path, *, peers: Sequence[Peer], mine: Peer) -> list[int]:
         with suppress(DamagedError):
             found = find(folder, step)
             _verify_shards(found, only=[mine] if sorted(found.shards) == sorted(peers) else None)
-            steps.append(step)
+            if found.is_resumable:
+                steps.append(step)
     return steps
 
 

@@ -32,10 +32,11 @@ from shoal.core.inputs import with_restored_model
 from shoal.core.plan import Plan
 from shoal.core.state.best import latest
 from shoal.core.world import Members, Peer, Tag, World
-from shoal.errors import FINISHED, NotAdmitted, PeerError, PeerLost, UserError
+from shoal.errors import FINISHED, LACKS_MEMBERS, NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic import replication, resharding
+from shoal.runtime.elastic.best_model import share_best, step_to_share
 from shoal.runtime.elastic.links import LinkMeter
 from shoal.runtime.elastic.local_state import Holdings
 from shoal.runtime.elastic.placement import (
@@ -132,6 +133,7 @@ class Pool(Membership):
         self._leaving = False
         self._why = ""  # what the members wait for
         self._servers = set[Peer]()  # the members that keep the run up
+        self._has_served = False
         self._admitted = world.founder
         self._checkpoint_due = math.inf
         self._reported_waiting = False  # the user sees the reason until another report replaces it
@@ -145,6 +147,7 @@ class Pool(Membership):
 
     async def regroup(self, *, after_serving: bool = False) -> Members:
         if after_serving:
+            self._has_served = True
             self._offset += 1
         if self._version is not None:
             if self._run_options.should_stop() and not self._leaving:
@@ -213,10 +216,16 @@ class Pool(Membership):
 
     def leader(self) -> tuple[Peer | None, str]:
         if self._waiting_since is not None and self._why:
-            return None, f"waiting for members: {self._why}"
-        if self._placement is None or self._placement.plan.peers[0] not in self._world.peers:
+            return None, f"{LACKS_MEMBERS}: {self._why}"
+        is_idle = self._waiting_since is not None
+        if is_idle or self._placement is None or not {*self._placement.plan.peers} <= {*self._world.peers}:
             return None, "the members are loading their layers"
         return self._placement.plan.peers[0], ""
+
+    async def share_result(self) -> None:
+        if (step := step_to_share(self._job, self._run_options, self._history)) is not None:
+            self._notices.tell(best=step)
+            await share_best(self._world, self._job, self._run_options, step)
 
     async def leave(self, parts: Parts, *, over: bool) -> None:
         self._holdings.parts = parts
@@ -259,7 +268,8 @@ class Pool(Membership):
             if state is not None and state.saved and is_last_step(self._job, state.step, history.best):
                 reports = await self._hand_over(reports, state)
             order = await self._order(reports, state)
-            entered = await self._reshard(reports, state, order) if order.plan else order.why
+            self._why = _with_absent(order.why, reports, state)
+            entered = await self._reshard(reports, state, order) if order.plan else self._why
             if isinstance(entered, Epoch):
                 return entered
             if entered is not None:
@@ -297,7 +307,11 @@ class Pool(Membership):
         self._history.move_to(state.step)
         if lacking:
             self._tell("waiting", text=f"copying the trained model to {', '.join(lacking)}")
+        else:
+            self._tell("waiting", text="the run has finished, and all members that are present have its model")
         self._replicated(state.step, await replicator.hand_over(state, lacking))
+        if (step := step_to_share(self._job, self._run_options, self._history)) is not None:
+            await share_best(self._world, self._job, self._run_options, step)
         leaving = {*lacking} - self._servers if self._servers else set[Peer]()
         self._leaving = self._leaving or self._world.me in leaving
         return {peer: replace(status, leaving=status.leaving or peer in leaving) for peer, status in reports.items()}
@@ -320,6 +334,7 @@ class Pool(Membership):
             move_s=self._move_s,
             leaving=self._leaving,
             serves=self._run_options.serve,
+            has_served=self._has_served,
             runs_shared_code=self._run_options.runs_shared_code,
             speeds=self._planner.speeds.known,
             has_baseline=self._history.has_baseline,
@@ -393,6 +408,7 @@ class Pool(Membership):
             state is not None and not state.saved and any(reports[peer].seen_to < step for peer in state.holders)
         )
         history.record_reports(step - 1 if report_pending else step)
+        has_served = any(status.has_served for status in reports.values())
         counts = {"again": 0, "twice": 0}
         return Epoch(
             world=active,
@@ -404,6 +420,7 @@ class Pool(Membership):
             saves_last=True,
             saves_on_change=not self._synchronous,
             is_alone=self._is_alone,
+            is_settled=has_served and bool(self._servers) and history.is_at_end,
             ends_serving=self._servers.issubset if self._servers else None,
             fields=counts,
         )
@@ -514,7 +531,7 @@ class Pool(Membership):
         self._why = why
         if why:
             world.event("waiting", why=why)
-            self._tell("waiting", text=f"waiting for members: {why}")
+            self._tell("waiting", text=f"{LACKS_MEMBERS}: {why}")
 
     async def _stand_by(self) -> bool:
         """Be a spare, or wait, until the members change. Returns whether the run has ended instead."""
@@ -523,6 +540,8 @@ class Pool(Membership):
             notice = await self._notices.next(self._poll)
             if notice.save is not None and self._replicator is not None:
                 self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
+            elif notice.best is not None:
+                await share_best(self._world, self._job, self._run_options, notice.best)
             elif notice.report is not None:
                 self._run_options.tell(self._with_own_traffic(notice.report))
                 if notice.report.kind == "eval":
@@ -560,6 +579,14 @@ class Pool(Membership):
         self._run_options.tell(
             Report(kind=kind, fields={"step": self._history.done, "steps": self._job.run.steps, **fields})
         )
+
+
+def _with_absent(why: str, reports: Mapping[Peer, Status], state: State | None) -> str:
+    """`why` there is no plan, and which of the members that computed `state` have left."""
+    if not why or state is None:
+        return why
+    absent = [peer for peer in sorted(state.version.covers) if peer not in reports or reports[peer].leaving]
+    return f"{why}; absent: {', '.join(absent)}" if absent else why
 
 
 def _parameter_names(job: Job) -> list[str]:

@@ -31,6 +31,7 @@ class Status:
         move_s: how long it last took to load a stage and take its state.
         ways: the micro-batch paths of an interrupted flow-routed step.
         serves: it keeps the run up after the last step, to answer prompts.
+        has_served: it has been ready for prompts, so the final model needs no further evaluation.
         speeds: its `StageSpeeds.known`.
         has_baseline: it has just evaluated the initial model.
         baseline_batches: the batches of that evaluation which it has done, if it was cut short.
@@ -49,6 +50,7 @@ class Status:
     leaving: bool
     ways: FlowPaths | None
     serves: bool = False
+    has_served: bool = False
     speeds: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     has_baseline: bool = False
     baseline_batches: int = 0

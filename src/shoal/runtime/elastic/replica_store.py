@@ -63,8 +63,8 @@ class Store:
         if resume:
             for step in reversed(checkpoint.committed(self._published)):
                 with suppress(checkpoint.DamagedError):
-                    if step > known:
-                        self._adopt(checkpoint.find(self._published, step))
+                    if step > known and (stored := checkpoint.find(self._published, step)).is_resumable:
+                        self._adopt(stored)
         for stored, _ in self._checkpoints.values():
             settings = trained_by(self._job)
             refuse_other_job(stored.meta.get("trained_by", settings), settings, where=str(stored.path))

@@ -19,6 +19,7 @@ from shoal.core.state.best import Best, latest
 from shoal.core.world import Members, Peer, Tag, World
 from shoal.errors import Late, PeerError, PeerLost, UserError
 from shoal.job import Job
+from shoal.runtime.elastic.best_model import share_best, step_to_share
 from shoal.runtime.elastic.group import Group
 from shoal.runtime.elastic.spares import Notices
 from shoal.runtime.elastic.tuning import is_adaptive
@@ -225,6 +226,11 @@ class Replicas(Membership):
             text += f"; to go on without them, press Ctrl-C and run `{command}`"
         return text
 
+    async def share_result(self) -> None:
+        step = step_to_share(self._job, self._run_options, self._history)
+        if step is not None and self._plan.experts is None:
+            await share_best(self._group.training_world, self._job, self._run_options, step)
+
     async def leave(self, parts: Parts, *, over: bool) -> None:
         if over and self._history.has_final_model:
             self._finished_with = self._group.training_world.peers
@@ -304,7 +310,8 @@ class Replicas(Membership):
         parts = last or self._first_parts
         by_member = await self._roll_call()
         calls = list(by_member.values())
-        history.record_best(latest(call.best for call in calls))
+        finishers = [call for call in calls if call.has_final_model(calls)]
+        history.record_best(latest(call.best for call in finishers or calls))
         history.record_code_owners(peer for peer, call in by_member.items() if call.runs_shared_code)
         finished = any(call.finished for call in calls)
         if finished and not all(call.has_final_model(calls) for call in calls):

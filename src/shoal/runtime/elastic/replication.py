@@ -211,7 +211,8 @@ class Replicator:
         first = min(state.holders)
         if world.me in state.holders:
             stored = self.store.find(self.version, step)
-            header = {"shards": [asdict(info) for info in stored.shards.values()], "meta": stored.meta}
+            meta = {**stored.meta, attendance.KEY: asdict(self.attendance)}
+            header = {"shards": [asdict(info) for info in stored.shards.values()], "meta": meta}
             if world.me == first:
                 for peer in self.hosts:
                     if peer not in state.holders:

@@ -36,10 +36,12 @@ def among(world: World, peers: tuple[Peer, ...]) -> World:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Notice:
-    """A `report` to show, a checkpoint to `save`, or that the epoch's `last` `step` is done and the run `over`."""
+    """A `report` to show, a checkpoint to `save`, the `best` step to share, or that the epoch's `last` `step` is done
+    and the run `over`."""
 
     report: Report | None = None
     save: int | None = None
+    best: int | None = None
     step: int | None = None
     last: bool = False
     over: bool = False
@@ -97,14 +99,16 @@ class Notices:
         notice = await self._receive(poll)
         try:
             kind = notice.get("kind")
-            numbers = [notice.get(key) for key in ("save", "step", "clock")]
-            save, step, end = (None if number is None else int(number) for number in numbers)
+            numbers = [notice.get(key) for key in ("save", "best", "step", "clock")]
+            save, best, step, end = (None if number is None else int(number) for number in numbers)
             report = Report(kind=kind, fields=dict(notice["fields"])) if kind in self.FORWARDED else None
         except (LookupError, TypeError, ValueError) as error:
             raise BadMessage(self._leader, 0, f"{NOTICE}: not readable") from error
         if end is not None and not notice.get("over"):
             await world.regroup(end)
-        return Notice(report=report, save=save, step=step, last=end is not None, over=bool(notice.get("over")))
+        return Notice(
+            report=report, save=save, best=best, step=step, last=end is not None, over=bool(notice.get("over"))
+        )
 
     async def _receive(self, poll: Callable[[], None]) -> dict[str, Any]:
         """The leader's next notice. Reports may be hours apart; the roster detects a leader that has failed."""

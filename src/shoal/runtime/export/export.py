@@ -90,7 +90,8 @@ def chosen(folder: Path, step: int | None) -> Found:
         return saved
     if preferred not in checkpoint.committed(folder):
         text = f"step {preferred:,} did best on held-out data, but this machine has no checkpoint of it"
-        warnings.warn(f"{text}; using step {saved.step:,}", Notice, stacklevel=2)
+        hint = "members of an elastic run get it at the end, or by joining one that runs `shoal join RUN --serve`"
+        warnings.warn(f"{text}; using step {saved.step:,}; {hint}", Notice, stacklevel=2)
         return saved
     text = f"using step {preferred:,}, which did best on held-out data"
     warnings.warn(f"{text}; --step {saved.step} takes the newest", Notice, stacklevel=2)

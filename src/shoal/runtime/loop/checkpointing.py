@@ -177,6 +177,8 @@ class Saver:
         me = self._world.me
         for step in reversed(checkpoint.committed(self._folder)):
             stored = checkpoint.find(self._folder, step)
+            if not stored.is_resumable:
+                continue
             refuse_other_base(stored.meta, self._frozen, self._job)
             for peer in sorted(stored.shards, key=lambda peer: (peer != me, peer)):
                 with suppress(checkpoint.DamagedError):  # or on another peer's disk

@@ -66,7 +66,7 @@ class Epoch:
         saves_on_change: write a checkpoint before the members change.
         is_alone: the run has no other member, not even a spare.
         lacks_members: they are too few to train.
-        is_settled: the run has finished, and all these members have evaluated and saved its model.
+        is_settled: the run has finished, its model has been evaluated, and all these members have saved it.
         hands_over: members on standby get the final model in a further epoch.
         awaits_latecomers: this worker keeps the finished run up, to give the model to members that come late.
         ends_serving: whether serving is over once these peers were asked to stop; None if they do not serve.

@@ -80,7 +80,7 @@ class EpochBegun:
 
     Args:
         is_blocked: training is not complete, and the members are too few to go on.
-        is_settled: all these members have already evaluated and saved the final model together.
+        is_settled: the final model has been evaluated, and all these members have saved it.
     """
 
     duties: Duties = Duties()
@@ -175,7 +175,7 @@ def transition(state: Lifecycle, event: Event) -> Lifecycle:
 
 def _first_phase(epoch: EpochBegun) -> Phase:
     if epoch.is_settled:
-        return Phase.STAYING
+        return Phase.SERVING if epoch.duties.answers_prompts else Phase.STAYING
     return Phase.WAITING if epoch.is_blocked else Phase.TRAINING
 
 

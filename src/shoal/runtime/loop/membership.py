@@ -115,6 +115,9 @@ class Membership(ABC):
     def reported(self, report: Report) -> None:  # noqa: B027 - optional
         """This worker has given `report` to its user."""
 
+    async def share_result(self) -> None:  # noqa: B027 - optional
+        """The last checkpoint is saved. If an earlier one is the run's result, give it to the members that lack it."""
+
     async def leave(self, parts: Parts, *, over: bool) -> None:  # noqa: B027 - optional
         """The epoch has ended without a failure; with it the run, if that is `over`."""
 

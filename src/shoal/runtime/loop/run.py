@@ -178,6 +178,7 @@ class Run:
                 return await self._train()
             case Phase.ENDING:
                 await self._current.end()
+                await self._membership.share_result()
                 return Signal.COMPLETED
             case Phase.HANDING_OVER:
                 return await self._hand_over()
