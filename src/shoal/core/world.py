@@ -186,12 +186,15 @@ class Members:
 
     `mark` increases when a failure aborts work in flight, so that stale messages can be recognised. It is 0 in a
     fixed-membership run.
+
+    `bypassed` are those of `peers` that take no part in the epoch; see `World.bypass`.
     """
 
     epoch: int
     peers: tuple[Peer, ...]
     since: int = 0
     mark: int = 0
+    bypassed: tuple[Peer, ...] = ()
 
     @property
     def leader(self) -> Peer:
@@ -297,6 +300,11 @@ class World(Protocol):
     def renew(self) -> int | None:
         """Request a new epoch of an elastic run, even without a membership change. Returns the first step of the next
         epoch once the members have agreed on one."""
+        ...
+
+    def bypass(self, peers: Sequence[Peer]) -> bool:
+        """Abort all members' attempts, and begin an epoch in which `peers` are `Members.bypassed`, without waiting for
+        any message. Only one member of a run may call it. False if another change is under way."""
         ...
 
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:

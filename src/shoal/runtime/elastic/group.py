@@ -29,7 +29,7 @@ from shoal.mixing._deltas import StreamedDeltas
 from shoal.runtime.elastic.agreed_weights import begin_agreed_weights, return_to_common_round
 from shoal.runtime.elastic.assignment import Assignment, assign
 from shoal.runtime.elastic.catch_up import CatchUp
-from shoal.runtime.elastic.choice_text import describe
+from shoal.runtime.elastic.choice_text import describe, describe_bypass
 from shoal.runtime.elastic.late_joiners import first_step
 from shoal.runtime.elastic.lineage import Lineage
 from shoal.runtime.elastic.link_monitor import LinkMonitor
@@ -38,7 +38,7 @@ from shoal.runtime.elastic.member_state import NEW, Addendum, MemberState, Recov
 from shoal.runtime.elastic.pace import SpeedMonitor
 from shoal.runtime.elastic.pending_transfers import PendingTransfers
 from shoal.runtime.elastic.replica_transfer import ReplicaTransfer, state_digest
-from shoal.runtime.elastic.spares import among
+from shoal.runtime.elastic.spares import among, without_bypassed
 from shoal.runtime.elastic.tuning import Choice, Tuner, is_adaptive
 from shoal.runtime.hooks.lora_phases import phases_of
 from shoal.runtime.hooks.omnilearn import by_speed
@@ -219,6 +219,14 @@ class Group:
         self.inherited = recovery.kept
         return new, first
 
+    def enter_bypassed(self, done: int) -> None:
+        """Instead of `enter`, in an epoch that bypasses this member. It is on standby."""
+        self.since = done
+        self.note = describe_bypass([self._world.me])
+        self._last_choice = None
+        self._is_joiner = self._is_joiner or self.lineage.is_new
+        self._monitor.begin_bypassed()
+
     async def _measurements(self, parts: Parts, done: int) -> dict[str, Any]:
         """Measure this member's speed if it is unknown. Returns the fields of its report that take a computation."""
         world = self._world
@@ -245,7 +253,7 @@ class Group:
         self.baseline_from = max(report.baseline_batches for report in reports.values())
 
     async def _compare_jobs(self, parts: Parts, reports: Mapping[Peer, MemberState], recovery: RecoveryPlan) -> None:
-        world = self._world
+        world = without_bypassed(self._world)
         example = min((peer for peer, report in reports.items() if report.line != NEW), default=world.members.leader)
         refuse_mismatch(reports[world.me].hello, reports[example].hello, example)
         briefs = {peer: report.hello for peer, report in reports.items()}
@@ -309,6 +317,8 @@ class Group:
         self.lineage.update_durations()
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
         requests = {"unmeasured": unmeasured, "remeasures": self._monitor.is_outdated}
+        if self._world.members.bypassed:
+            requests = {}
         own = replace(self._own_state(parts, done), starts={}, **requests, **fields)
         reports = self._checked(parts, await self._exchange(own, 0))
         wanted = {peer: report.unmeasured for peer, report in reports.items() if report.unmeasured}
@@ -324,7 +334,9 @@ class Group:
 
     async def _exchange(self, own: T, turn: int) -> dict[Peer, T]:
         members = self._world.members
-        return await all_gather(self.world, Tag(MEMBER_STATE, members.since, (members.epoch, turn)), own)
+        return await all_gather(
+            without_bypassed(self.world), Tag(MEMBER_STATE, members.since, (members.epoch, turn)), own
+        )
 
     def _checked(self, parts: Parts, reports: dict[Peer, MemberState]) -> dict[Peer, MemberState]:
         members = self._world.members
@@ -356,11 +368,14 @@ class Group:
         self.standby = tuple(peer for peer in self._world.peers if peer not in choice.shares)
         self.training_world = self._among(self.world)
         self.progress = choice.progress
-        self.hands_over = assignment.hands_over
+        bypassed = self._world.members.bypassed
+        self.hands_over = assignment.hands_over and not bypassed
         if not self._tunes:
             return
-        chosen = choice.shares, choice.options, self.standby, assignment.catching_up
+        chosen = choice.shares, choice.options, self.standby, assignment.catching_up, bypassed
         notes = [describe(tuner, choice)]
+        if bypassed:
+            notes.append(describe_bypass(bypassed))
         if assignment.catching_up:
             notes.append(f"training goes on while the model is sent to {', '.join(assignment.catching_up)}")
         self.note = "" if chosen == self._last_choice else "; ".join(filter(None, notes))

@@ -4,6 +4,9 @@ A step that is overdue may be waiting for a link or for a member, so a short bur
 step is given up at once: a transfer that was planned for a link fifty times as fast must not be waited for. If it is
 only slow, step after step, the members finish their step first. No wait shows that a link has become faster, so a run
 that would gain from that measures it now and then.
+
+A link may even be too slow for the members to agree on that. The host then bypasses the members behind it, which stand
+by until it has recovered.
 """
 
 from __future__ import annotations
@@ -13,15 +16,13 @@ from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 
-import torch
-
-from shoal.core.world import Payload, Peer, Tag, World, patiently
+from shoal.core.world import Peer, Task, World
 from shoal.errors import Late, PeerLost
+from shoal.runtime.elastic.member_state import UNMEASURED_LINK
+from shoal.runtime.elastic.pings import CONTROL_BYTES, PING, Pings
 from shoal.runtime.elastic.tuning import Choice, Tuner
 from shoal.runtime.step.trainer import StepHook
 
-PING = "link-ping"
-PONG = "link-pong"
 OVERDUE_SHARE = 0.25
 OVERDUE_S = 0.25
 """A step is overdue after its predicted time, this share of it, and these seconds."""
@@ -45,13 +46,19 @@ PATIENCE = 50
 """If links `FASTER` times as fast would bring this `GAIN`, they are measured for 1 / `PATIENCE` of the time."""
 SHORTEST_MEASUREMENT_S = 1.0
 MOST_CAUTION = 16
+AGREEMENT_ECHOES = 8
+"""Agreeing on an epoch and measuring a very slow link take about as long as these echoes of `CONTROL_BYTES`."""
 
 
 class LinkMonitor(StepHook):
-    """One member's view of its links over all epochs."""
+    """One member's view of its links over all epochs. Only `host` may bypass other members."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, host: Peer) -> None:
         self._world = world
+        self._host = host
+        self.pings = Pings(world)
+        self._recovery: Task[None] | None = None
+        self._can_bypass = False
         self.is_outdated = False
         """Whether this member wants all links measured when the next epoch begins."""
         self._choice: Choice | None = None
@@ -62,7 +69,6 @@ class LinkMonitor(StepHook):
         self._measuring_s = SHORTEST_MEASUREMENT_S
         self._could_gain = self._was_slow = False
         self._delayed = deque[bool](maxlen=RECENT)
-        self._pings = 0
         self._steps = 0.0
         self._done = 0
         self._caution = 1
@@ -87,27 +93,36 @@ class LinkMonitor(StepHook):
         self._step_began = self._world.now()
         self._links = {peer: tuner.links[me][peer] for peer in choice.shares if peer != me}
         self._choice = choice if me in choice.workers else None
+        self._can_bypass = bool(choice.period) and self._host in choice.workers and not tuner.everyone
         self._could_gain = False
-        if me == choice.workers[0] and len(tuner.speeds) > 1 and not is_catching_up:
+        can_measure = not is_catching_up and not self._world.members.bypassed
+        if me == choice.workers[0] and len(tuner.speeds) > 1 and can_measure:
             self._could_gain = choice.cost_s > GAIN * tuner.with_bandwidths(FASTER).choose().cost_s
         if self._choice is not None and self._links:
             self._active.set()
+
+    def begin_bypassed(self) -> None:
+        """An epoch begins that bypasses this member."""
+        self.is_outdated = True
+        self._recovery = self._world.spawn(self._await_recovery(), PING)
 
     def end(self) -> None:
         """No more steps follow in this epoch."""
         self._choice = None
         self._active.clear()
+        if self._recovery is not None:
+            self._recovery.cancel()
 
     @contextmanager
     def watching(self) -> Generator[None]:
         """Answer the others' bursts, and watch the steps."""
-        tasks = [self._world.spawn(self._answer(), PONG), self._world.spawn(self._watch(), PING)]
+        watcher = self._world.spawn(self._watch(), PING)
         try:
-            yield
+            with self.pings.answering():
+                yield
         finally:
             self.end()
-            for task in tasks:
-                task.cancel()
+            watcher.cancel()
 
     async def after_step(self, t: int, clock: Sequence[float]) -> None:
         now = self._world.now()
@@ -147,47 +162,68 @@ class LinkMonitor(StepHook):
             await self._world.sleep(poll_s)
 
     async def _test_links(self, choice: Choice) -> None:
-        """If a link has stalled, raise `PeerLost` of this member, which ends the attempt of all."""
+        """If a link has stalled, end the attempt of all members: by a bypass, or by `PeerLost` of this member."""
         world = self._world
-        stall_s = self._caution * self._stall_s(choice)
+        echoes = world.spawn(self.pings.unresponsive(self._echo_deadlines(choice)), PING)
+        try:
+            stalled = await self._first_stalled(choice)
+            unresponsive = await echoes
+        finally:
+            echoes.cancel()
+        stalled = next(iter(unresponsive), stalled)
+        if stalled is None or self._choice is not choice:
+            return
+        self.is_outdated = True
+        world.event("link-stalled", to=stalled)
+        if not (unresponsive and world.me == self._host and world.bypass(unresponsive)):
+            raise PeerLost(world.me, 0, "has a stalled link")
+
+    async def _first_stalled(self, choice: Choice) -> Peer | None:
+        """Send a burst to each member in turn, until one takes far too long."""
+        stall_s = min(max(STALL_S, choice.step_s), self._affordable_s(choice))
         for peer, (latency_s, bandwidth) in self._links.items():
             nbytes = max(1, min(MAX_PING_BYTES, int(PING_S * bandwidth)))
             expected_s = 2 * latency_s + nbytes / bandwidth
-            began = world.now()
             try:
-                await self._ping(peer, nbytes, expected_s + stall_s)
+                seconds = await self.pings.round_trip_s(peer, nbytes, within=expected_s + self._caution * stall_s)
             except Late:
-                if self._choice is choice:
-                    self.is_outdated = True
-                    world.event("link-stalled", to=peer)
-                    raise PeerLost(world.me, 0, "has a stalled link") from None
+                return peer
             except PeerLost:  # the roster reports it, unless the peer has only finished
                 continue
-            self._was_slow |= world.now() - began > 2 * expected_s + PING_S / 2
+            self._was_slow |= seconds > 2 * expected_s + PING_S / 2
+        return None
 
-    def _stall_s(self, choice: Choice) -> float:
-        """How much longer than expected a burst may take."""
-        usual_s = min(max(STALL_S, choice.step_s), LONGEST_STALL_S)
+    def _affordable_s(self, choice: Choice) -> float:
+        """For how long the run can afford to wait for a stalled link."""
         if not choice.period:
-            return usual_s
-        affordable_s = (RUN_SHARE * self._steps + DONE_SHARE * self._done) * choice.step_s
-        return min(usual_s, max(SHORTEST_STALL_S, affordable_s))
+            return LONGEST_STALL_S
+        seconds = (RUN_SHARE * self._steps + DONE_SHARE * self._done) * choice.step_s
+        return min(max(SHORTEST_STALL_S, seconds), LONGEST_STALL_S)
 
-    async def _ping(self, peer: Peer, nbytes: int, within: float) -> None:
+    def _echo_deadlines(self, choice: Choice) -> dict[Peer, float]:
+        """The others wait longer than the host, so that they start no ballot where it would bypass."""
+        if not self._can_bypass or self._done >= self._steps:
+            return {}
+        seconds = self._caution * self._affordable_s(choice)
+        if self._world.me != self._host:
+            seconds += STALL_S + 2 * choice.step_s
+        return {peer: self._echo_s(peer) + seconds for peer in self._links}
+
+    def _echo_s(self, peer: Peer) -> float:
+        """The longest that an echo should take on the link as it was measured."""
+        latency_s, bandwidth = self._links.get(peer, UNMEASURED_LINK)
+        return 2 * latency_s + max(PING_S, 2 * CONTROL_BYTES / bandwidth)
+
+    async def _await_recovery(self) -> None:
+        """Ask for a new epoch once that would hardly delay the others."""
         world = self._world
-        self._pings += 1
-        burst = Payload((torch.zeros(nbytes, dtype=torch.uint8, device=world.device),), nbytes)
-        sending = world.spawn(self._send(peer, Tag(PING, part=(self._pings,)), burst), PING)
-        try:
-            await world.recv(Tag(PONG, part=(self._pings,)), source=peer, within=within)
-        finally:
-            sending.cancel()
-
-    async def _answer(self) -> None:
+        began = world.now()
         while True:
-            ping = await patiently(lambda: self._world.recv_any(PING))
-            await self._send(ping.source, Tag(PONG, part=ping.tag.part), Payload((), 0))
-
-    async def _send(self, peer: Peer, tag: Tag, body: Payload) -> None:
-        with suppress(PeerLost):
-            await self._world.send(peer, tag, body)
+            seconds = LONGEST_STALL_S
+            with suppress(Late, PeerLost):
+                seconds = await self.pings.echo_s(self._host, within=LONGEST_STALL_S)
+            has_recovered = seconds < self._echo_s(self._host) + PING_S
+            if has_recovered or world.now() - began > PATIENCE * AGREEMENT_ECHOES * seconds:
+                world.renew()
+                return
+            await world.sleep(min(seconds, STALL_S))

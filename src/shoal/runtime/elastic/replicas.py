@@ -21,7 +21,7 @@ from shoal.errors import Late, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.elastic.best_model import share_best, step_to_share
 from shoal.runtime.elastic.group import Group
-from shoal.runtime.elastic.spares import Notices
+from shoal.runtime.elastic.spares import Notices, without_bypassed
 from shoal.runtime.elastic.tuning import is_adaptive
 from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop import attendance
@@ -308,6 +308,10 @@ class Replicas(Membership):
         history = self._history
         members = self._world.members
         parts = last or self._first_parts
+        if self._world.me in members.bypassed:
+            group.enter_bypassed(history.done)
+            self._notices = Notices(self._world, self._plan.peers[0], ())
+            return None
         by_member = await self._roll_call()
         calls = list(by_member.values())
         finishers = [call for call in calls if call.has_final_model(calls)]
@@ -372,7 +376,7 @@ class Replicas(Membership):
             runs_shared_code=self._run_options.runs_shared_code,
         )
         tag = Tag(ROLL_CALL, part=(world.members.epoch,))
-        calls = await all_gather(self._group.world, tag, own)
+        calls = await all_gather(without_bypassed(self._group.world), tag, own)
         for call in calls.values():
             history.attendance.merge(call.attendance)
         self._min_members = min(call.min_members for call in calls.values())

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import Any, cast
 
 from shoal.core.decisions import pack_object, unpack_object
-from shoal.core.world import Peer, Tag, Task, World
+from shoal.core.world import Message, Peer, Tag, Task, World
 from shoal.errors import BadMessage, Late
 from shoal.runtime.loop.reporting import Report
 
@@ -34,6 +34,11 @@ def among(world: World, peers: tuple[Peer, ...]) -> World:
     return cast(World, _Among(world, peers))
 
 
+def without_bypassed(world: World) -> World:
+    bypassed = world.members.bypassed
+    return among(world, tuple(peer for peer in world.peers if peer not in bypassed)) if bypassed else world
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Notice:
     """A `report` to show, a checkpoint to `save`, the `best` step to share, or that the epoch's `last` `step` is done
@@ -51,6 +56,7 @@ class Notices:
     """From `leader` to `spares`, during the world's present epoch.
 
     Args:
+        leader: a bypassed member does not know it, and learns it from the first notice.
         idle: no member trains, so the leader only advances the clock of `World.regroup`.
     """
 
@@ -117,10 +123,17 @@ class Notices:
         while True:
             poll()
             try:
-                return unpack_object(self._world, await self._world.recv(tag, source=self._leader, within=POLL_S))
+                return unpack_object(self._world, await self._message(tag))
             except Late:
                 if self._world.now() > deadline:
                     raise Late(self._leader, 0, f"has sent no progress for {NOTICE_S / 3600:g} hours") from None
+
+    async def _message(self, tag: Tag) -> Message:
+        if self._count > 1 or self._world.me not in self._members.bypassed:
+            return await self._world.recv(tag, source=self._leader, within=POLL_S)
+        message = await self._world.recv_any(NOTICE, match=lambda message: message.tag == tag, within=POLL_S)
+        self._leader = message.source
+        return message
 
     def _next(self) -> Tag:
         self._count += 1

@@ -101,7 +101,9 @@ async def work(
     """
     pooled = world.open and is_pooled(job)
     refuse_unfederated_plan(job, plan, pooled=pooled)
-    monitors = (SpeedMonitor(world, job.run.steps), LinkMonitor(world)) if world.open and not pooled else None
+    monitors = None
+    if world.open and not pooled:
+        monitors = SpeedMonitor(world, job.run.steps), LinkMonitor(world, host=plan.peers[0])
     history = History(world, job)
     float16 = None if pooled else own_float16.Float16State(tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None

@@ -92,11 +92,13 @@ def mark_of(epoch: int, *about: object) -> int:
 
 
 def listed(members: Members) -> list[Any]:
-    return [members.epoch, list(members.peers), members.since, members.mark]
+    return [members.epoch, list(members.peers), members.since, members.mark, *members.bypassed]
 
 
 def members_of(written: list[Any]) -> Members:
-    epoch, peers, since, mark = written
+    epoch, peers, since, mark, *bypassed = written
     if not all(type(number) is int for number in (epoch, since, mark)) or not all(type(p) is str for p in peers):
         raise ValueError("not members")
-    return Members(epoch, tuple(peers), since, mark)
+    if not all(peer in peers for peer in bypassed):
+        raise ValueError("not members")
+    return Members(epoch, tuple(peers), since, mark, tuple(bypassed))

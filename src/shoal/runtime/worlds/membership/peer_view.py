@@ -62,6 +62,13 @@ class PeerView:
         """Whether `peer`, which reports no membership, has yet to hear of the decision that followed its answer."""
         return self.members is not None and peer in self.there() and 0 <= answered < self.members.epoch
 
+    def precedes_bypass(self, reported: Members | None) -> bool:
+        """Whether a peer that has `reported` its membership has yet to hear that a bypass has ended it."""
+        members = self.members
+        if members is None or reported is None or not members.bypassed:
+            return False
+        return reported.epoch < members.epoch and self.me in reported.peers
+
     def there(self) -> set[Peer]:
         """The members that are known to be connected and still in this membership."""
         assert self.members is not None

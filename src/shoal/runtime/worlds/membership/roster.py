@@ -10,6 +10,8 @@ starts at the largest answer. If the coordinator fails, the next member starts a
   new membership gets a new `mark`, which filters out the messages of the aborted attempt.
 * **Partition**: each side treats the other as failed and continues. When they reconnect, they see that their
   memberships differ, and the peers of the smaller side join the larger one as newcomers.
+* **Stalled link**: a ballot would wait for that link, so one member decides on an epoch that *bypasses* the peers
+  behind it. No ballot can be decided meanwhile, since it would need that member's answer.
 
 A newcomer is admitted once it is ready for its first step and connected to all members, so nobody waits while it loads.
 Every message carries the sender's newest membership, so a decision spreads even if its coordinator failed after telling
@@ -201,6 +203,27 @@ class Roster:
             self._consider()
         return self._coming[0].since if self._coming else None
 
+    def bypass(self, peers: Iterable[Peer]) -> bool:
+        """As `World.bypass`."""
+        members = self.members
+        if members is None or self._coming or self._interrupted or self._promised not in (None, self._me):
+            return False
+        bypassed = {*members.bypassed, *peers}
+        if not {self._me, *bypassed} <= {*members.peers}:
+            return False
+        epoch = members.epoch + 1
+        since = max(members.since, self._begun - 1)
+        mark = mark_of(epoch, members.peers, since, self._me)
+        self._adopt(Members(epoch, members.peers, since, mark, tuple(sorted(bypassed))))
+        for peer in members.peers:
+            self._notify(peer)
+        return True
+
+    @property
+    def _is_bypass_ahead(self) -> bool:
+        """Whether the next epoch is that of a `bypass`, and nothing has failed since."""
+        return bool(self._coming and self._coming[0].bypassed and not self._torn)
+
     def change_agreed(self) -> bool:
         """Whether a new membership begins with a step that is still ahead."""
         return bool(self._coming)
@@ -233,6 +256,8 @@ class Roster:
 
     def missed(self, peer: Peer, why: str) -> None:
         """Handle a wait for `peer` that failed, for whatever reason."""
+        if self._is_bypass_ahead:  # that has ended the wait
+            return
         self._tear(peer, why)
         if self._interrupted is None:  # no longer a member, but the others must learn that this peer has stopped
             self._tear(NOBODY, f"{peer!r} {why}")
@@ -273,7 +298,7 @@ class Roster:
         self._view.knocks(peer, bool(note["knocks"]), note["with"])
         if not self._view.is_member(peer):
             self._notify(peer)  # its view of this membership may be outdated, so that it asks the wrong coordinator
-        if (proposal := note["ask"]) is not None:
+        if (proposal := note["ask"]) is not None and not self._view.precedes_bypass(reported):
             self._notes.again(peer)  # a repeated request means that the answer was missed
             self._proposals[peer] = Proposal(proposal["number"], tuple(proposal["peers"]), proposal["broken"])
         else:
@@ -372,6 +397,8 @@ class Roster:
             proposal = self._proposals.get(peer)
             if proposal is None or (wanted is not None and peer not in wanted.peers):
                 continue
+            if self._is_bypass_ahead and not proposal.broken:  # or only some members might enter that epoch
+                return
             if self._current is not None and (proposal.broken or not self._view.is_member(peer)):
                 self._interrupt(peer, "has lost a member" if self._view.is_member(peer) else "takes this peer in")
                 if not self._stopped:
