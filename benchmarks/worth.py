@@ -15,7 +15,8 @@ loss than one machine's would need this many times its steps:
 2. For each device and uplink, a timing simulation lets the run choose its methods. Its worth is its speed-up, divided
    by their cost. That of a period is interpolated between those that were trained. That of inexact gradients is the
    tuner's, from other benchmarks. Timing simulations have no evaluations, which members share without traffic.
-3. The same, with a link that becomes fifty times slower. The result is the worst of several moments for that.
+3. The same, with a link that becomes fifty times slower. The result is the worst of several moments for that. Samples
+   whose deltas have not arrived count as wholly lost.
 4. The speed-up of DiLoCo on two RTX 4090s with home uplinks. Only the fastest variant is trained.
 """
 
@@ -164,8 +165,13 @@ class Timing:
             links = frozenset(permutations(peers, 2))
             faults.append(Strain(links=links, at=drop_time * alone_s, seconds=1e9, bandwidth=125 * kbps / DROP))
         run = _simulate(self.together, cluster_text(2, kbps=kbps, speed=speed), *faults)
-        choices = [event.fields for event in run.traces[peers[0]].events if event.kind == "synchronisation"]
+        events = run.traces[peers[0]].events
+        choices = [event.fields for event in events if event.kind == "synchronisation"]
         lengths = [after - before for before, after in pairwise([*(choice["step"] for choice in choices), STEPS])]
+        changes = [event.fields for event in events if event.kind == "members"]
+        lost_samples = [0, *(change["again"] for change in changes)]
+        for k, (before, after) in enumerate(pairwise(lost_samples)):
+            lengths[k] -= (after - before) / self.together.job.batch.size
         progress = sum(steps / self._cost(choice["mixing"]) for steps, choice in zip(lengths, choices, strict=True))
         return alone_s / run.seconds * progress / STEPS
 

@@ -1,16 +1,20 @@
 """An elastic run on links that are slow for its devices: streamed deltas, catching up, standby, and changing links."""
 
+import math
+from dataclasses import replace
 from itertools import pairwise, permutations
 from random import Random
 
 import pytest
 
 from runtime.worker.hosted import Members
-from runtime.worker.test_adaptive import ALONE_S, FAST, FLOPS, RUN, homes, plan_of, storm, train
+from runtime.worker.test_adaptive import ALONE_S, BATCH, FAST, FLOPS, RUN, homes, plan_of, storm, train
 from runtime.worlds.clusters import flat
 from shoal.core.loading import digest_of
+from shoal.core.world import Link
 from shoal.mixing._delta_messages import AGREED
 from shoal.mixing._deltas import StreamedDeltas
+from shoal.planners import planning
 from shoal.runtime.elastic.loss_costs import MEASURED_STEPS, steps_per_exact_step
 from shoal.runtime.elastic.replicas import LEFT_OUT
 from shoal.runtime.worlds.peer import ROSTER
@@ -112,6 +116,17 @@ def test_a_friend_is_worth_no_less_than_one_machine_whenever_its_link_drops(shor
     assert exact_steps(played) * STEP_S / played.seconds > 0.96
 
 
+@pytest.mark.parametrize("links", [{(A, B), (B, A)}, {(A, B)}, {(B, A)}], ids=["both", "uplink", "downlink"])
+def test_the_host_does_not_wait_for_a_ballot_over_a_stalled_link(short_job, links):
+    stall = Strain(links=frozenset(links), at=1.0, seconds=1e9, bandwidth=300.0)
+    played = train(short_job, cards(2, 0.05), stall, numeric=False)
+    lost_steps = played.reports("members")[-1]["again"] / BATCH
+    assert [choice["standby"] for choice in played.choices] == [(), (B,)]
+    assert "whose link has stalled" in played.reports("note")[-1]["text"]
+    assert played.outcomes[B].stopped
+    assert (MEASURED_STEPS - lost_steps) * STEP_S / played.seconds > 0.95
+
+
 @pytest.mark.parametrize(
     "fault",
     [Delay(0.3), slowdown(2, at=0.8, bandwidth=1.0, seconds=1.0), slowdown(2, at=20.0, bandwidth=1.0, seconds=2.0)],
@@ -173,6 +188,33 @@ def test_the_host_computes_throughout_a_join(long_job, alone_s):
     assert played.choices[2]["step"] - played.choices[1]["step"] >= 7
     assert max(after - before for before, after in pairwise(played.ends)) < 2.5 * STEP_S
     assert sent_bytes(played, "snapshot", "state") < 1.1 * PARAMETERS
+
+
+def longest_pause(played):
+    """Between two computations of the host."""
+    spans = sorted((span.start, span.end) for span in played.simulation.traces[A].spans if span.lane == "compute")
+    return max(start - end for (_, end), (start, _) in pairwise(spans))
+
+
+@pytest.mark.parametrize("devices", [1, 2])
+def test_a_joiner_measures_both_directions_of_its_link_while_the_host_computes(long_job, monkeypatch, devices):
+    monkeypatch.setattr(VirtualWorld, "link", lambda world, to: Link(0.0, math.inf))
+    bandwidths = {(0, 1): 1.5e5, (1, 0): 5e4}
+    cluster = flat(
+        1 + devices,
+        flops=6 * PARAMETERS * 192 / STEP_S,
+        memory_bandwidth=1e11,
+        hosts=[0, 1, 1][: 1 + devices],
+        link=lambda a, b: (1e-5, 1e10) if a == b else (0.02, bandwidths[a, b]),
+    )
+    arrivals = [Arrive(peer, 10.0) for peer in cluster.peers[1:]]
+    played = train(long_job, cluster, *arrivals, first=1, numeric=False, cluster=cluster)
+    for sender, to, expected in ((A, cluster.peers[-1], 1.5e5), (cluster.peers[-1], A, 5e4)):
+        links = [event.fields for event in played.simulation.traces[sender].events if event.kind == "link"]
+        measured = next(link["bandwidth_bytes_per_s"] for link in links if link["to"] == to)
+        assert measured == pytest.approx(expected, rel=0.05)
+    assert not played.choices[-1]["standby"]
+    assert longest_pause(played) < 0.3
 
 
 SLOW = (0.02, 2e4)
@@ -265,6 +307,26 @@ def test_members_agree_on_the_model_after_any_fault(job, loss_alone, tmp_path, a
     assert all(len(digests) == 1 for digests in agreed_digests.values())
     members.check_exports(finished)
     assert session.outcomes[A].eval_loss < 1.05 * loss_alone
+
+
+@pytest.mark.parametrize("seed", some(range(40), 4))
+def test_a_bypassed_member_returns_and_all_agree_on_the_model(job, tmp_path, agreed_digests, seed):
+    """Any of three members is the host, so that the coordinator of ballots may be the one that is bypassed."""
+    random = Random(seed)
+    host, stalled, third = random.sample((A, B, C), 3)
+    links = frozenset(pair for pair in permutations((A, B, C), 2) if stalled in pair)
+    at = random.uniform(0.6, 1.2)
+    faults = [Strain(links=links, at=at, seconds=random.uniform(2.0, 3.0), bandwidth=random.choice((50.0, 500.0)))]
+    if seed % 2:
+        faults.append(Crash(third, at=at + random.uniform(0.5, 3.0)))
+    cluster = homes(3, (0.02, 3e4))
+    plan = planning.plan(job, replace(cluster, devices=(cluster.device(host),)))
+    members = Members(job, plan, cluster, tmp_path)
+    session = members.run((A, B, C), *faults)
+    assert seed % 2 or any(membership.bypassed == (stalled,) for membership, _ in agreed_digests)
+    assert all(len(digests) == 1 for digests in agreed_digests.values())
+    assert not any(outcome.stopped for outcome in session.outcomes.values())
+    members.check_exports(list(session.outcomes))
 
 
 def test_survivors_return_to_the_last_round_that_all_have(job, agreed_digests, monkeypatch):

@@ -12,7 +12,7 @@ has changed: the gradients are discarded, and the step's samples are drawn again
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Collection, Generator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -33,7 +33,7 @@ from shoal.runtime.elastic.choice_text import describe, describe_bypass
 from shoal.runtime.elastic.late_joiners import first_step
 from shoal.runtime.elastic.lineage import Lineage
 from shoal.runtime.elastic.link_monitor import LinkMonitor
-from shoal.runtime.elastic.links import LinkMeter
+from shoal.runtime.elastic.links import LinkMeter, Survey, survey
 from shoal.runtime.elastic.member_state import NEW, Addendum, MemberState, RecoveryPlan, owed, sides_of
 from shoal.runtime.elastic.pace import SpeedMonitor
 from shoal.runtime.elastic.pending_transfers import PendingTransfers
@@ -84,7 +84,7 @@ class Group:
         self._executor = run_options.executor
         self._tell = run_options.tell
         self._byte_s = run_options.byte_s
-        self._machine = _machine_of(world.me, run_options)
+        self._local_workers = _workers_of_machine(world.me, run_options)
         self._folder = None if run_options.folder is None else run_options.folder.root
         self._pending = PendingTransfers(world)
         self.world = self._pending.world
@@ -108,6 +108,7 @@ class Group:
         self._distrusted: set[Peer] = set()
         self._adaptive = is_adaptive(job) and self._tunes
         self._links = LinkMeter(world)
+        self._survey: Survey = {}
         self._last_choice: object = None
         self.fresh = False
         """Whether the run begins with this epoch for all members."""
@@ -133,9 +134,13 @@ class Group:
         return 0 if self._job.data.private else self.lineage.state.twice
 
     async def measure(self, parts: Parts) -> None:
-        """Measure this member's speed before it starts training."""
+        """Measure this member's speed and its machine's links, before it starts training."""
+        world = self._world
         if self._tunes:
             await self._pace.measure_alone(parts.trainer)
+        if self._adaptive and world.me == min(self._local_workers):
+            others = [peer for peer in world.present if peer not in self._local_workers]
+            self._survey = await survey(world, self._monitor.pings, others)
 
     async def probe(self, parts: Parts, t: int) -> None:
         """On standby, when the others have done `t` steps: measure this member's speed, if that is due."""
@@ -316,16 +321,19 @@ class Group:
         """Gather all members' states. A second round follows if links had to be measured or partitions merge."""
         self.lineage.update_durations()
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
-        requests = {"unmeasured": unmeasured, "remeasures": self._monitor.is_outdated}
+        requests = {"unmeasured": unmeasured, "survey": self._survey, "remeasures": self._monitor.is_outdated}
         if self._world.members.bypassed:
             requests = {}
         own = replace(self._own_state(parts, done), starts={}, **requests, **fields)
         reports = self._checked(parts, await self._exchange(own, 0))
+        self._survey = {}
         wanted = {peer: report.unmeasured for peer, report in reports.items() if report.unmeasured}
         again = any(report.remeasures for report in reports.values())
         merges = len(sides_of(reports)) > 1
         if not wanted and not again and not merges:
             return reports
+        surveys = {peer: report.survey for peer, report in reports.items()}
+        wanted = self._links.adopt(wanted, surveys, {peer: report.machine for peer, report in reports.items()})
         await self._links.measure(dict.fromkeys(reports, tuple(reports)) if again else wanted, again=again)
         starts = self.lineage.state.starts if merges else {}
         addenda = await self._exchange(Addendum(near=self._near(), starts=starts), 1)
@@ -341,7 +349,9 @@ class Group:
     def _checked(self, parts: Parts, reports: dict[Peer, MemberState]) -> dict[Peer, MemberState]:
         members = self._world.members
         for peer, report in reports.items():
-            if any(report.near.get(other, (0.0, 0.0))[1] <= 0 for other in members.peers if other != peer):
+            bandwidths = [report.near.get(other, (0.0, 0.0))[1] for other in members.peers if other != peer]
+            bandwidths += [min(upload, download) for _, upload, download in report.survey.values()]
+            if any(bandwidth <= 0 for bandwidth in bandwidths):
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: a link without bandwidth")
             if len(report.met) != len(parts.blocks) or (report.line != NEW) != (report.drawn is not None):
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: not of this model")
@@ -416,7 +426,7 @@ class Group:
             speed=self._pace.speed or parts.trainer.speed,
             micro=parts.trainer.pipeline.micro,
             byte_s=self._byte_s,
-            machine=self._machine,
+            machine=min(self._local_workers),
             near=near,
             distrusted=tuple(sorted(self._distrusted & near.keys())),
             snapshot=self._catch_up.snapshot,
@@ -448,12 +458,14 @@ class Group:
         )
 
 
-def _machine_of(me: Peer, run_options: RunOptions) -> str:
-    """A name that the workers of one machine share, and no other."""
+def _workers_of_machine(me: Peer, run_options: RunOptions) -> Collection[Peer]:
     if run_options.local_workers is not None:
-        return min(run_options.local_workers)
+        return run_options.local_workers
     cluster = run_options.cluster
-    return cluster.host_of(me).name if cluster is not None and me in cluster.peers else me
+    if cluster is None or me not in cluster.peers:
+        return (me,)
+    host = cluster.host_of(me).name
+    return [device.name for device in cluster.devices if device.host == host]
 
 
 def _sends_compactly(recovery: RecoveryPlan, reports: Mapping[Peer, MemberState], choice: Choice) -> bool:

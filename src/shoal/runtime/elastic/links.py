@@ -2,17 +2,23 @@
 
 A sender transmits bursts of growing size until one takes long enough to time, and the receiver acknowledges each. In
 round k every member sends to its k-th successor, so no uplink or downlink carries two measurements at once.
+
+Training waits for that, so a newcomer *surveys* its links in both directions before it asks to join.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 
 import torch
 
 from shoal.core.decisions import LONG_WAIT_S
 from shoal.core.world import Link, Payload, Peer, Tag, World
+from shoal.errors import Late, PeerLost
+from shoal.runtime.elastic.pings import Pings
 
 BURST = "link-burst"
 ACK = "link-ack"
@@ -28,6 +34,12 @@ ROUNDS = 4
 """Successors that a member measures. Its other links are assumed to be like those."""
 ASSUMED_BYTES_PER_S = 2.5e6
 """Before any measurement: a home uplink of 20 Mbit/s."""
+SURVEY_ECHO_S = 1.0
+SURVEY_BURST_S = 10.0
+"""A survey leaves out a peer that takes longer to answer, such as one that is still loading, or to pass a burst."""
+
+Survey = Mapping[Peer, tuple[float, float, float]]
+"""Peer → the latency in seconds, and the bytes per second to it and from it."""
 
 
 class LinkMeter:
@@ -56,11 +68,34 @@ class LinkMeter:
             source = world.peers[(position - k) % count]
             echo = world.spawn(self._echo(source), ACK) if world.me in wanted.get(source, ()) else None
             if to in wanted.get(world.me, ()):
-                link = await self._time(to, SMALL_BURST_BYTES if again else ())
-                self._measured[to] = link
-                world.event("link", to=to, latency_s=link.latency_s, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s)
+                self._record(to, await self._time(to, SMALL_BURST_BYTES if again else ()))
             if echo is not None:
                 await echo
+
+    def adopt(
+        self, wanted: Mapping[Peer, Collection[Peer]], surveys: Mapping[Peer, Survey], machines: Mapping[Peer, str]
+    ) -> dict[Peer, list[Peer]]:
+        """Take the `wanted` links from the members' `surveys`, which hold for all devices of their `machines`. Returns
+        those that are left for `measure`."""
+        surveyed: dict[tuple[str, str], Link] = {}
+        for peer, own in surveys.items():
+            for other, (latency_s, upload, download) in own.items():
+                if other in machines:
+                    surveyed[machines[peer], machines[other]] = Link(latency_s, upload)
+                    surveyed[machines[other], machines[peer]] = Link(latency_s, download)
+        left: dict[Peer, list[Peer]] = {peer: [] for peer in wanted}
+        for peer, others in wanted.items():
+            for to in others:
+                link = surveyed.get((machines[peer], machines.get(to, to)))
+                if link is None:
+                    left[peer].append(to)
+                elif peer == self._world.me:
+                    self._record(to, link)
+        return left
+
+    def _record(self, to: Peer, link: Link) -> None:
+        self._measured[to] = link
+        self._world.event("link", to=to, latency_s=link.latency_s, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s)
 
     def links(self) -> dict[Peer, Link]:
         """To each other member."""
@@ -75,14 +110,9 @@ class LinkMeter:
     async def _time(self, to: Peer, small_sizes: Sequence[int] = ()) -> Link:
         sizes = [BURST_BYTES[0], *small_sizes, *BURST_BYTES[1:]]
         await self._burst(to, 1)  # waits until the receiver has begun this round
-        seconds: list[float] = []
-        for size in sizes:
-            seconds.append(await self._burst(to, size))
-            if seconds[-1] - seconds[0] >= max(LONG_ENOUGH_S, LONG_ENOUGH_ROUND_TRIPS * min(seconds)):
-                break
+        link = await _timed_link(partial(self._burst, to), sizes)
         await self._world.send(to, self._tag(BURST), Payload((), 0))
-        round_trip = min(seconds)
-        return Link(round_trip / 2, sizes[len(seconds) - 1] / max(seconds[-1] - round_trip, 1e-3))
+        return link
 
     async def _burst(self, to: Peer, size: int) -> float:
         world = self._world
@@ -99,3 +129,36 @@ class LinkMeter:
 
     def _tag(self, kind: str) -> Tag:
         return Tag(kind, part=(self._world.members.epoch,))
+
+
+async def survey(world: World, pings: Pings, peers: Sequence[Peer]) -> Survey:
+    """Measure the unknown links of the first few `peers`, while they train."""
+    unknown = [peer for peer in peers if math.isinf(world.link(peer).bandwidth_bytes_per_s)]
+    unresponsive = await pings.unresponsive(dict.fromkeys(unknown, SURVEY_ECHO_S))
+    responsive = [peer for peer in unknown if peer not in unresponsive]
+    links = {}
+    for peer in responsive[: 2 * ROUNDS]:
+        with suppress(Late, PeerLost):
+            links[peer] = await _survey_link(pings, peer)
+    return links
+
+
+async def _survey_link(pings: Pings, peer: Peer) -> tuple[float, float, float]:
+    ping = partial(pings.round_trip_s, peer, within=SURVEY_BURST_S)
+    upload = await _timed_link(ping, BURST_BYTES, is_busy=True)
+    download = await _timed_link(lambda size: ping(0, reply_bytes=size), BURST_BYTES, is_busy=True)
+    return min(upload.latency_s, download.latency_s), upload.bandwidth_bytes_per_s, download.bandwidth_bytes_per_s
+
+
+async def _timed_link(burst: Callable[[int], Awaitable[float]], sizes: Sequence[int], *, is_busy: bool = False) -> Link:
+    """Time a `burst` of each size, until one takes long enough. A peer that `is_busy` may have answered late, so a long
+    burst is then repeated."""
+    seconds: list[float] = []
+    for size in sizes:
+        seconds.append(await burst(size))
+        if is_busy and seconds[-1] >= LONG_ENOUGH_S:
+            seconds[-1] = min(seconds[-1], await burst(size))
+        if seconds[-1] - seconds[0] >= max(LONG_ENOUGH_S, LONG_ENOUGH_ROUND_TRIPS * min(seconds)):
+            break
+    round_trip = min(seconds)
+    return Link(round_trip / 2, sizes[len(seconds) - 1] / max(seconds[-1] - round_trip, 1e-3))

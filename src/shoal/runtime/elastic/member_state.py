@@ -68,6 +68,7 @@ class MemberState:
         near: peer → (latency in seconds, bytes per second).
         distrusted: the members from which it takes state only if no other has it.
         unmeasured: the members whose links it wants to measure.
+        survey: the links that it has measured before it joined; see `shoal.runtime.elastic.links`.
         remeasures: it wants all members to measure their links again.
         undoable: with `local`, the rounds that it can take back from its agreed weights; -1 if it has none.
         snapshot: identifies the snapshot that it has taken or received; see `CatchUp`.
@@ -101,6 +102,7 @@ class MemberState:
     near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
     distrusted: tuple[Peer, ...] = ()
     unmeasured: tuple[Peer, ...] = ()
+    survey: Mapping[Peer, tuple[float, float, float]] = field(default_factory=dict)
     remeasures: bool = False
     undoable: int = -1
     snapshot: str = ""
