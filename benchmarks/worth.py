@@ -15,8 +15,8 @@ loss than one machine's would need this many times its steps:
 2. For each device and uplink, a timing simulation lets the run choose its methods. Its worth is its speed-up, divided
    by their cost. That of a period is interpolated between those that were trained. That of inexact gradients is the
    tuner's, from other benchmarks. Timing simulations have no evaluations, which members share without traffic.
-3. The same, with a link that becomes fifty times slower. The result is the worst of several moments for that. Samples
-   whose deltas have not arrived count as wholly lost.
+3. The same, with a link that becomes fifty times slower. The result is the worst of several moments for that. A step
+   whose deltas have not all arrived counts only with the host's half of the batch.
 4. The speed-up of DiLoCo on two RTX 4090s with home uplinks. Only the fastest variant is trained.
 """
 
@@ -93,7 +93,7 @@ DROPPING_UPLINKS = (5, 10, 20, 50, 200)
 HOME_UPLINK = 20
 DROP = 50
 DROPPING_DEVICES = ("T4", "RTX 4090")
-DROP_TIMES = (0, 1 / 64, 1 / 16, 1 / 8)
+DROP_TIMES = (0, 1 / 64, 1 / 16, 1 / 8, 1 / 4)
 """As shares of one machine's time. A later drop leaves more of the friend's work."""
 
 
@@ -169,10 +169,12 @@ class Timing:
         choices = [event.fields for event in events if event.kind == "synchronisation"]
         lengths = [after - before for before, after in pairwise([*(choice["step"] for choice in choices), STEPS])]
         changes = [event.fields for event in events if event.kind == "members"]
-        lost_samples = [0, *(change["again"] for change in changes)]
-        for k, (before, after) in enumerate(pairwise(lost_samples)):
-            lengths[k] -= (after - before) / self.together.job.batch.size
-        progress = sum(steps / self._cost(choice["mixing"]) for steps, choice in zip(lengths, choices, strict=True))
+        lost_samples = np.diff([0, *(change["again"] for change in changes)])
+        share = self.together.job.batch.size / 2
+        progress = 0.0
+        for steps, choice, samples in zip(lengths, choices, [*lost_samples, 0], strict=True):
+            halved_steps = min(steps, samples / share)
+            progress += (steps - halved_steps) / self._cost(choice["mixing"]) + halved_steps / 2
         return alone_s / run.seconds * progress / STEPS
 
     def _cost(self, mixing: Mapping[str, Any]) -> float:

@@ -17,6 +17,7 @@ from shoal.mixing._deltas import StreamedDeltas
 from shoal.planners import planning
 from shoal.runtime.elastic.loss_costs import MEASURED_STEPS, steps_per_exact_step
 from shoal.runtime.elastic.replicas import LEFT_OUT
+from shoal.runtime.worlds.membership.roster import Roster
 from shoal.runtime.worlds.peer import ROSTER
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Freeze, Partition, Strain
 from shoal.simulation.virtual.world import VirtualWorld
@@ -192,7 +193,7 @@ def test_the_host_computes_throughout_a_join(long_job, alone_s):
 
 def longest_pause(played):
     """Between two computations of the host."""
-    spans = sorted((span.start, span.end) for span in played.simulation.traces[A].spans if span.lane == "compute")
+    spans = sorted((span.start, span.stop) for span in played.simulation.traces[A].spans if span.lane == "compute")
     return max(start - end for (_, end), (start, _) in pairwise(spans))
 
 
@@ -207,6 +208,12 @@ def test_a_joiner_measures_both_directions_of_its_link_while_the_host_computes(l
         hosts=[0, 1, 1][: 1 + devices],
         link=lambda a, b: (1e-5, 1e10) if a == b else (0.02, bandwidths[a, b]),
     )
+
+    def roster(loop, me, members, **options):
+        """A machine's devices join together, as they do in real processes."""
+        return Roster(loop, me, members, siblings={*cluster.peers[1:]} - {me} if me != A else (), **options)
+
+    monkeypatch.setattr("shoal.simulation.virtual.membership.Roster", roster)
     arrivals = [Arrive(peer, 10.0) for peer in cluster.peers[1:]]
     played = train(long_job, cluster, *arrivals, first=1, numeric=False, cluster=cluster)
     for sender, to, expected in ((A, cluster.peers[-1], 1.5e5), (cluster.peers[-1], A, 5e4)):

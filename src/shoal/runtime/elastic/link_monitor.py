@@ -36,7 +36,8 @@ RUN_SHARE = 0.01
 DONE_SHARE = 0.1
 SHORTEST_STALL_S = 0.5
 """A short run cannot afford that until its members have saved some time. With streamed deltas, where an interrupted
-step still counts, it waits for only these shares of all its steps and of those done, but for at least these seconds."""
+step still counts, it waits for only these shares of all its steps and of those whose deltas have arrived, but for at
+least these seconds."""
 RECENT = 4
 SLOW_STEPS = 2
 """The links are measured again if they have delayed this many of the `RECENT` steps."""
@@ -197,7 +198,8 @@ class LinkMonitor(StepHook):
         """For how long the run can afford to wait for a stalled link."""
         if not choice.period:
             return LONGEST_STALL_S
-        seconds = (RUN_SHARE * self._steps + DONE_SHARE * self._done) * choice.step_s
+        delivered = max(0, self._done - choice.period)
+        seconds = (RUN_SHARE * self._steps + DONE_SHARE * delivered) * choice.step_s
         return min(max(SHORTEST_STALL_S, seconds), LONGEST_STALL_S)
 
     def _echo_deadlines(self, choice: Choice) -> dict[Peer, float]:
