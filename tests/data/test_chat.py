@@ -214,7 +214,7 @@ def test_a_reused_pattern_gives_the_parts_that_a_search_finds(folder: Path, sour
         notes: tuple[list[str], list[str]] = [], []
         assert template.parts(Conversation(turns), notes[0]) == template._located_parts(Conversation(turns), notes[1])
         assert notes[0] == notes[1]
-    assert bool(template._patterns) == (source != OPENS_THINKING)
+    assert any(template._patterns.values()) == (source != OPENS_THINKING)
 
 
 def test_records_in_batches_get_the_tokens_of_single_ones(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

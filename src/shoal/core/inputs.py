@@ -23,6 +23,10 @@ from torch import Tensor
 from shoal.data import Corpus
 from shoal.data.packing import IGNORE, Packed
 from shoal.data.records.system_prompts import system_prompt_of
+from shoal.data.records.template_usage import (
+    TemplateUsage,
+    template_usage_of,
+)
 from shoal.data.splits import find_files
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
@@ -55,6 +59,7 @@ class Outline(BaseModel):
     largest_token: int | None
     has_prompts: bool
     system: str | None = None
+    template_usage: TemplateUsage = TemplateUsage()
 
 
 class Record(BaseModel):
@@ -97,6 +102,7 @@ class OutlinedCorpus(Corpus):
         self.labels = outline.labels
         self.pad = outline.pad
         self.system = outline.system
+        self.template_usage = outline.template_usage
 
     def digest(self) -> str:
         return ""
@@ -120,6 +126,7 @@ def outline_of(corpus: Any) -> Outline | None:
             largest_token=largest_token(corpus),
             has_prompts=has_prompts(corpus),
             system=system_prompt_of(corpus),
+            template_usage=template_usage_of(corpus),
         )
     return None
 

@@ -1,11 +1,12 @@
-"""How a job's model is prompted, and where its answers end. Answers and exports use what training used."""
+"""How a job's model is prompted, and how its replies are read. Answers and exports use what training used."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any
 
 from shoal.core.inputs import has_prompts
@@ -13,11 +14,45 @@ from shoal.core.tasks import load_task
 from shoal.data import Corpus
 from shoal.data.chat import Template, load_template
 from shoal.data.chat.formatted import Frame
+from shoal.data.chat.replies import ParsedReply, ReplyParser
+from shoal.data.chat.tool_calls import Tools
+from shoal.data.detokenizer import Detokenizer
 from shoal.data.records.system_prompts import system_prompt_of
+from shoal.data.records.template_usage import (
+    TemplateUsage,
+    template_usage_of,
+)
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.data.turns import SYSTEM, Conversation, Turn
 from shoal.job import Job, published
 from shoal.models.decoding import Prompt
+
+MAX_TOKENS = 1024
+"""Of an answer, unless the user sets a limit or training had a higher one."""
+
+
+class ReplyReader:
+    """Parses the tokens of one reply as they arrive. The `silent` ones have no text."""
+
+    def __init__(self, text: Detokenizer, parser: ReplyParser, silent: Sequence[int]) -> None:
+        self._text = text
+        self._parser = parser
+        self._silent = silent
+        self._parts = list[ParsedReply]()
+
+    def add(self, token: int) -> ParsedReply:
+        """What has become certain."""
+        self._parts.append(ParsedReply() if token in self._silent else self._parser.feed(self._text.add(token)))
+        return self._parts[-1]
+
+    def finish(self) -> ParsedReply:
+        """What was held back."""
+        self._parts.append(ParsedReply.joined([self._parser.feed(self._text.rest()), self._parser.finish()]))
+        return self._parts[-1]
+
+    def whole(self) -> ParsedReply:
+        """All that it has returned."""
+        return ParsedReply.joined(self._parts)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,6 +66,8 @@ class Prompting:
         context: the most tokens that the model can see.
         system: the system prompt with which it was trained.
         slides: the model goes on with the latest tokens when its context is full.
+        usage: the template variables and the features of training.
+        max_tokens: the default limit of an answer.
     """
 
     tokenizer: Tokenizer
@@ -40,20 +77,23 @@ class Prompting:
     context: int
     system: str | None = None
     slides: bool = False
+    usage: TemplateUsage = field(default_factory=TemplateUsage)
+    max_tokens: int = MAX_TOKENS
 
     def with_system(self, turns: Sequence[Turn], system: str | None = None) -> list[Turn]:
         """`turns` after the system prompt `system`, or by default that of training. An empty one is left out."""
         text = self.system if system is None else system
         return [Turn(role=SYSTEM, content=text), *turns] if text else [*turns]
 
-    def ids(self, turns: Sequence[Turn]) -> list[int]:
-        """The model's input for answering `turns`.
+    def ids(self, turns: Sequence[Turn], tools: Tools = (), variables: Mapping[str, Any] | None = None) -> list[int]:
+        """The model's input for answering `turns`. `variables` override those of training.
 
         Raises:
             ValueError: the template does not accept them.
         """
         if self.template is not None:
-            return self.template.encode(Conversation(turns), generation_prompt=True)[0].tolist()
+            conversation = Conversation(turns, tools, {**self.usage.variables, **(variables or {})})
+            return self.template.encode(conversation, generation_prompt=True)[0].tolist()
         text = "\n\n".join(turn["content"] for turn in turns).encode(errors="replace").decode()
         if self.translates and (library := getattr(self.tokenizer, "transformers", None)) is not None:
             return library.encode(text, verbose=False)
@@ -64,17 +104,32 @@ class Prompting:
         """Whether an answer is the continuation of its prompt's text."""
         return self.template is None and not self.translates
 
-    def prompt(self, ids: Sequence[int], max_tokens: int) -> Prompt:
+    def prompt(self, ids: Sequence[int], max_tokens: int | None = None) -> Prompt:
         """The greedy request for `ids`, with as many of `max_tokens` as the context has room for.
 
         Raises:
             ValueError: it has none; the text continues a sentence that begins with the prompt.
         """
         context = self.context
+        max_tokens = max_tokens or self.max_tokens
         room = max_tokens if self.slides else context - (0 if self.translates else len(ids))
         if not ids or room < 1 or (self.translates and len(ids) > context):
             raise ValueError(f"has {len(ids):,} tokens, and the model takes 1 to {context - 1:,}")
         return Prompt(ids=tuple(ids), max_tokens=min(max_tokens, room), context=context, stop=self.ends)
+
+    def reader(self, ids: Sequence[int], tools: Tools | None = ()) -> ReplyReader:
+        """For the reply to the prompt `ids`. With `tools` None, calls stay in the answer."""
+        parser = ReplyParser() if self.template is None else self.template.parser(self.tokenizer.decode(ids), tools)
+        silent = (*self.ends, *self.tokenizer.begin) if self.translates else self.ends
+        return ReplyReader(Detokenizer(self.tokenizer, ids if self.continues else ()), parser, silent)
+
+    def reply(self, ids: Sequence[int], tokens: Sequence[int], tools: Tools | None = ()) -> ParsedReply:
+        """The message in the `tokens` that follow the prompt `ids`, up to the first end token."""
+        reader = self.reader(ids, tools)
+        for token in takewhile(lambda token: token not in self.ends, tokens):
+            reader.add(token)
+        reader.finish()
+        return reader.whole()
 
 
 def tokenizer_of(job: Job) -> Tokenizer:
@@ -97,6 +152,8 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
     config |= config.get("text_config") or {}
     saved = generation_settings(job).get("eos_token_id", config.get("eos_token_id"))
     ends = [*_learned_end(template), *tokenizer.end, *(saved if isinstance(saved, list) else [saved])]
+    if template is not None and template.reply_format.call_end:
+        ends += tokenizer.encode(template.reply_format.call_end)[-1:]
     return Prompting(
         tokenizer=tokenizer,
         template=template,
@@ -105,6 +162,8 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
         context=published.context_length(job),
         system=system_prompt_of(corpus) or job.data.system,
         slides=job.model.pretrained is None,
+        usage=template_usage_of(corpus),
+        max_tokens=max(MAX_TOKENS, job.data.sequence, job.grpo.max_tokens),
     )
 
 

@@ -15,6 +15,9 @@ from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.corpus import Corpus
 from shoal.data.packing import Packing
 from shoal.data.records import legacy, load_records
+from shoal.data.records.template_usage import (
+    Variables,
+)
 from shoal.data.splits import find_files, find_splits
 from shoal.data.tokenizer import RENDERING, load_tokenizer
 from shoal.errors import Notice, UserError
@@ -38,6 +41,7 @@ def load(
     validation: Sequence[str] | None = None,
     rendering: int = RENDERING,
     system: str | None = None,
+    variables: Variables = None,
     labels: Sequence[str] | None = None,
     private: bool = False,
     min_members: int | None = None,
@@ -56,7 +60,7 @@ def load(
         held_out: share of the text that is held out.
         encoding: the fallback for files that declare none; ``"bytes"`` reads all files raw.
         collate: ``package.module:callable`` that collates a dataset's samples; None uses torch's default.
-        fields, template, pack, system: for ``"records"``; see `shoal.data.records`.
+        fields, template, pack, system, variables: for ``"records"``; see `shoal.data.records`.
         validation: paths and globs of files that are held out, instead of a share of `files`.
         rendering: the version of the rules by which data becomes tokens.
         labels, private, min_members, clients: concern the task and the run, not the corpus. They are accepted so that
@@ -112,7 +116,7 @@ def load(
         else:
             renderer = load_template(template, how["tokenizer"], base)
             how["template"] = renderer if rendering == 1 else FormattingOnce(renderer)
-        how |= {"fields": fields, "pack": pack, "rendering": rendering, "system": system}
+        how |= {"fields": fields, "pack": pack, "rendering": rendering, "system": system, "variables": variables}
         corpus = load_records(splits, **how, held_out=held_out, encoding=encoding)
     else:
         if all(formats.reader(path) for path in splits.train):

@@ -95,6 +95,7 @@ class TextCorpus(Corpus):
         self.vocab, self.end = tokenizer.vocab, tokenizer.end
         self.tokenizer = tokenizer
         self.system: str | None = found.about.get("system")
+        self.template_usage: object = found.about.get("template_usage")
 
     @cached_property
     def accounting(self) -> Accounting | None:

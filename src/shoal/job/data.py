@@ -123,6 +123,13 @@ class Data(Table):
         description='For source = "records": the system prompt of conversations that have none. That of most'
         " conversations is also the default of `shoal chat` and of exports.",
     )
+    variables: Literal["auto"] | dict[str, Any] = Field(
+        default="auto",
+        examples=[{"enable_thinking": False}],
+        description="Variables for the chat template, in training and in later prompts. A record's"
+        ' `chat_template_kwargs` override them. "auto" sets `enable_thinking` to whether the answers have reasoning;'
+        " for GRPO it sets nothing.",
+    )
     rendering: Literal[1, 2] = Field(
         default=2,
         description="Version of the rules that turn data into tokens. A resumed run keeps its own. Version 1, of Shoal"

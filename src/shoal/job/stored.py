@@ -33,6 +33,7 @@ KEPT: Mapping[str, Any] = {
     "model.task": "custom",
     "data.encoding": None,
     "data.rendering": 1,
+    "data.variables": {},
     "data.pack": None,
     "batch.micro": None,
     "plan.recompute": None,

@@ -26,7 +26,7 @@ def sequences(job: Job, form: str) -> Corpus:
     if ":" in job.data.source:
         return default(job)
     refuse_unused_keys(job)
-    keys = {"source", "files", "validation", "sequence", "encoding", "fields", "template", "system"}
+    keys = {"source", "files", "validation", "sequence", "encoding", "fields", "template", "system", "variables"}
     settings = job.data.model_dump(include=keys)
     return load_sequences(form, **_common_settings(job), **settings, tokenizer=published.tokenizer(job))
 

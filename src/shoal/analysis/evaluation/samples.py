@@ -18,6 +18,9 @@ from shoal.core.tasks import load_task
 from shoal.data import Corpus, conversion
 from shoal.data.hub_datasets import copies, names
 from shoal.data.records.system_prompts import system_prompt_of
+from shoal.data.records.template_usage import (
+    template_usage_of,
+)
 from shoal.data.splits import SPLIT_NAMES, find_splits
 from shoal.errors import Notice, UserError
 from shoal.job import Job
@@ -72,6 +75,7 @@ def from_files(job: Job, patterns: Sequence[str]) -> Samples:
         if load_task(job).generates:
             values["data.sequence"] = max(job.data.sequence, LONGEST_RECORD)
             values["data.system"] = system_prompt_of(outline) or job.data.system
+            values["data.variables"] = template_usage_of(outline).variables
         corpus: Any = load_task(job.with_values(values)).corpus()
     except UserError as error:
         if error.key not in _ERRORS:

@@ -49,6 +49,10 @@ class FormattingOnce:
         self.digest = template.digest
         self.opening = template.opening
 
+    @property
+    def can_think(self) -> bool:
+        return self._template.can_think
+
     def parts(self, conversation: Conversation, notes: list[str] | None = None) -> list[Part]:
         """As `Template.parts`."""
         notes = [] if notes is None else notes

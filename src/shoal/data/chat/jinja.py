@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import inspect
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
@@ -13,8 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from shoal.data.chat.patterns import Pattern, Roles, roles_of, with_stand_ins
+from shoal.data.chat.preambles import CALLS, REASONING, RESULTS, TOOLS, with_thinking_switch
+from shoal.data.chat.replies import LibraryParser, ParsedReply, ReplyParser
+from shoal.data.chat.reply_format import THINKING
 from shoal.data.chat.spans import Layout, Span
-from shoal.data.chat.template import CALLS, REASONING, RESULTS, TOOLS, Template, features_of, inlined
+from shoal.data.chat.template import Template, features_of, inlined
+from shoal.data.chat.tool_calls import Tools
 from shoal.data.tokenizer import Part, Tokenizer
 from shoal.data.turns import ASSISTANT, SYSTEM, TOOL, USER, Conversation, Turn, is_learned
 from shoal.errors import UserError
@@ -51,13 +56,68 @@ class Jinja(Template):
     def __init__(self, sources: Mapping[str, str], tokenizer: Tokenizer) -> None:
         self.tokenizer, self.source = tokenizer, sources.get("default") or next(iter(sources.values()))
         both = (self.source, sources.get("tool_use", self.source))
-        self._sources = [FIXED_DATE * ("strftime_now" in source) + source for source in both]
+        self._sources = [_with_fixed_date(source) for source in both]
         self._special = dict(tokenizer.special)
         self.digest = hashlib.sha256(repr((self._sources, sorted(self._special.items()))).encode()).hexdigest()[:16]
-        self._patterns: dict[Roles, Pattern | None] = {}
+        self._patterns: dict[tuple[Roles, str], Pattern | None] = {}
 
     def prompt(self, conversation: Conversation) -> str:
         return self._render(self._adapted(conversation, []), opening=True)[0]
+
+    @property
+    def can_think(self) -> bool:
+        return THINKING in self.source or self._thinking_switch is not None
+
+    @property
+    def reads_calls(self) -> bool:
+        return super().reads_calls or "tool_calls" in self._response_template.get("fields", ())
+
+    def parser(self, prompt: str, tools: Tools | None = ()) -> ReplyParser:
+        if self._response_template:
+            create = self.tokenizer.transformers.get_response_parser  # type: ignore[attr-defined]
+            options = {"tools": list(tools)} if tools and "tools" in inspect.signature(create).parameters else {}
+            with suppress(ValueError):  # it is written for another version of transformers
+                parser = create(prefix=prompt, **options)
+                return LibraryParser(parser, super().parser("", tools), reads_calls=tools is not None)
+        return super().parser(prompt, tools)
+
+    def exported(self, source: str, system: str | None, variables: Mapping[str, Any], features: Collection[str]) -> str:
+        return super().exported(self._switched(_with_fixed_date(source), variables), system, variables, features)
+
+    def renders(self, feature: str) -> bool:
+        return feature in self._features
+
+    def _probe(self, conversation: Conversation) -> str:
+        return self._render(self._adapted(conversation, []), opening=conversation.turns[-1]["role"] != ASSISTANT)[0]
+
+    @cached_property
+    def _response_template(self) -> Mapping[str, Any]:
+        """The tokenizer's, if this is its own chat template."""
+        library = getattr(self.tokenizer, "transformers", None)
+        if self.source not in self.tokenizer.templates.values() or not hasattr(library, "get_response_parser"):
+            return {}
+        return getattr(library, "response_template", None) or {}
+
+    @cached_property
+    def _thinking_switch(self) -> tuple[str, str] | None:
+        """The generation prompt and the text before a plain answer, if they differ in reasoning with thinking off."""
+
+        def rendered(turns: Sequence[Turn], *, opening: bool = False) -> str:
+            return self._render(Conversation(turns, (), {THINKING: False}), opening=opening, as_published=True)[0]
+
+        with suppress(ValueError):
+            question = rendered([_ASKED])
+            texts = rendered([_ASKED], opening=True), rendered(_answered(_PROBE).turns).partition(_PROBE)[0]
+            prompt, opening = (text.removeprefix(question) for text in texts)
+            differ = prompt != opening and all(text.startswith(question) for text in texts)
+            if differ and self.reply_format.has_reasoning_marker(prompt + opening):
+                return prompt, opening
+        return None
+
+    def _switched(self, source: str, variables: Mapping[str, Any]) -> str:
+        if variables.get(THINKING, True) or self._thinking_switch is None:
+            return source
+        return with_thinking_switch(source, *self._thinking_switch)
 
     def _as_message(self, turn: Turn) -> dict[str, Any]:
         return _message(turn, self._dialect)
@@ -72,26 +132,26 @@ class Jinja(Template):
     def _pattern(self, conversation: Conversation) -> Pattern | None:
         """None if the messages themselves may move the beginning or the end of an answer."""
         roles = roles_of(conversation)
-        if roles is None or not self._has_fixed_opening:
+        if roles is None:
             return None
         if any(token in turn["content"] for turn in conversation.turns for token in (*self._control, "</think>")):
             return None
-        if roles not in self._patterns and len(self._patterns) < MOST_PATTERNS:
-            self._patterns[roles] = None
+        key = roles, repr(conversation.variables)
+        if key not in self._patterns and len(self._patterns) < MOST_PATTERNS:
+            self._patterns[key] = None
             notes = list[str]()
             with suppress(ValueError):
-                self._patterns[roles] = Pattern.of(self._located_parts(with_stand_ins(conversation), notes), notes)
-        return self._patterns.get(roles)
+                if self._has_fixed_opening(conversation.variables):
+                    self._patterns[key] = Pattern.of(self._located_parts(with_stand_ins(conversation), notes), notes)
+        return self._patterns.get(key)
 
-    @cached_property
-    def _has_fixed_opening(self) -> bool:
+    def _has_fixed_opening(self, variables: Mapping[str, Any]) -> bool:
         """Whether the rendering of an answer begins with the whole generation prompt."""
-        with suppress(ValueError):
-            return self._trial(_answered(_PROBE), self._dialect).startswith(self.prompt(Conversation([_ASKED])))
-        return False
+        whole = self._trial(replace(_answered(_PROBE), variables=variables), self._dialect)
+        return whole.startswith(self.prompt(Conversation([_ASKED], (), variables)))
 
     def _located_parts(self, conversation: Conversation, notes: list[str]) -> list[Part]:
-        reasoning = [_reasoning(turn) for turn in conversation.turns if turn["role"] == ASSISTANT]
+        reasoning = [ParsedReply.of(turn).reasoning for turn in conversation.turns if turn["role"] == ASSISTANT]
         conversation = self._adapted(conversation, notes)
         turns = conversation.turns
         whole, blocks = self._render(conversation)
@@ -157,10 +217,17 @@ class Jinja(Template):
         return sorted(found | {self._special.get("eos_token", "")} - {""}, key=lambda t: (-len(t), t))
 
     def _render(
-        self, conversation: Conversation, *, opening: bool = False, dialect: _Dialect | None = None
+        self,
+        conversation: Conversation,
+        *,
+        opening: bool = False,
+        dialect: _Dialect | None = None,
+        as_published: bool = False,
     ) -> tuple[str, list[Span]]:
         """The text, and the spans of its ``{% generation %}`` blocks."""
         source = self._sources[bool(conversation.tools)]
+        if opening and not as_published:
+            source = self._switched(source, conversation.variables)
         render, dialect = _renderer(), dialect or self._dialect
         try:
             texts, blocks = render(
@@ -238,10 +305,8 @@ def _quoted(function: Mapping[str, Any]) -> dict[str, Any]:
     return {**function, "arguments": text}
 
 
-def _reasoning(turn: Turn) -> str:
-    """The reasoning of an answer, from its own field or from its text."""
-    before, found, _ = turn["content"].partition("</think>")
-    return (turn.get("reasoning_content") or (before.rpartition("<think>")[2] if found else "")).strip()
+def _with_fixed_date(source: str) -> str:
+    return FIXED_DATE + source if "strftime_now" in source and FIXED_DATE not in source else source
 
 
 def _answered(content: str) -> Conversation:

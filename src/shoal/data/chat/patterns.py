@@ -25,7 +25,7 @@ _PLAIN_KEYS = {"role", "content", "learned"}
 def roles_of(conversation: Conversation) -> Roles | None:
     """None unless it consists of a few messages that each have a text, and nothing else."""
     turns = conversation.turns
-    if conversation.tools or conversation.variables or len(turns) > MOST_TURNS:
+    if conversation.tools or len(turns) > MOST_TURNS:
         return None
     if not all(turn.keys() <= _PLAIN_KEYS and turn["content"] and not turn["content"].isspace() for turn in turns):
         return None

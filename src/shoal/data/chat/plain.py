@@ -9,9 +9,8 @@ Many fish.<end of text>
 
 from __future__ import annotations
 
-import json
-
-from shoal.data.chat.template import CALLS, REASONING, TOOLS, Template, features_of, inlined
+from shoal.data.chat.preambles import CALLS, REASONING, TOOLS, literal
+from shoal.data.chat.template import Template, features_of, inlined
 from shoal.data.tokenizer import Part, Tokenizer
 from shoal.data.turns import ASSISTANT, Conversation
 
@@ -47,14 +46,10 @@ class Plain(Template):
 
     def _as_jinja(self) -> str:
         """The same rendering of roles and contents. Special tokens are literals, because not all have a variable."""
-        end = "eos_token" if self._end == "\0" else _literal(self._end)  # an export names byte 0 as a special token
+        end = "eos_token" if self._end == "\0" else literal(self._end)  # an export names byte 0 as a special token
         heading = "" if self._joined else "{{ message['role'] + ':\\n' }}"
         return (
-            f"{{{{ {_literal(self._begin)} }}}}{{% for message in messages %}}{heading}{{{{ message['content'] }}}}"
-            f"{{{{ {end} if message['role'] == 'assistant' else {_literal(self._between)} }}}}{{% endfor %}}"
-            f"{{% if add_generation_prompt %}}{{{{ {_literal(self._heading(ASSISTANT))} }}}}{{% endif %}}"
+            f"{{{{ {literal(self._begin)} }}}}{{% for message in messages %}}{heading}{{{{ message['content'] }}}}"
+            f"{{{{ {end} if message['role'] == 'assistant' else {literal(self._between)} }}}}{{% endfor %}}"
+            f"{{% if add_generation_prompt %}}{{{{ {literal(self._heading(ASSISTANT))} }}}}{{% endif %}}"
         )
-
-
-def _literal(text: str) -> str:
-    return json.dumps(text, ensure_ascii=False)

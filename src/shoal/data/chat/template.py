@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal.data.chat import preambles
+from shoal.data.chat.preambles import CALLS, REASONING, RESULTS, TOOLS
+from shoal.data.chat.replies import MarkerParser, ReplyParser
+from shoal.data.chat.reply_format import ReplyFormat, derive_format
+from shoal.data.chat.tool_calls import Tools
 from shoal.data.tokenizer import Part, Tokenizer, encoded
-from shoal.data.turns import SYSTEM, TOOL, USER, Conversation, Turn
+from shoal.data.turns import ASSISTANT, SYSTEM, TOOL, USER, Conversation, Turn
 
-TOOLS, CALLS, RESULTS, REASONING = "tools", "tool calls", "tool results", "reasoning"
-"""Features of a conversation that not every template renders."""
 MOST_CHARACTERS = 1 << 22
 """Length of a rendered conversation. It is tokenised at once, which takes about 100 bytes of memory per character."""
 
@@ -55,11 +59,46 @@ class Template(ABC):
         parts = [(self.prompt(conversation), False)] if generation_prompt else self.parts(conversation)
         return encoded(self.tokenizer, parts, self.opening)
 
+    @cached_property
+    def reply_format(self) -> ReplyFormat:
+        return derive_format(self._probe, {*self.tokenizer.added})
+
+    @property
+    def can_think(self) -> bool:
+        """Whether the variable ``enable_thinking`` has an effect."""
+        return False
+
+    @property
+    def reads_calls(self) -> bool:
+        """Whether its `parser` understands the tool calls that it writes."""
+        return self.reply_format.calls is not None
+
+    def parser(self, prompt: str, tools: Tools | None = ()) -> ReplyParser:
+        """For the reply to the rendered `prompt`. With `tools` None, calls stay in the answer."""
+        return MarkerParser(self.reply_format, prompt, tools)
+
+    def exported(self, source: str, system: str | None, variables: Mapping[str, Any], features: Collection[str]) -> str:
+        """One of its Jinja sources, with these defaults, and with text for those `features` that it cannot render."""
+        preamble = preambles.default_variables(variables)
+        if system is not None:
+            preamble += self.defaulting_to(system)
+        if TOOLS in features or CALLS in features:
+            features = {*features, TOOLS, CALLS, RESULTS}
+        return preamble + preambles.inlining([feature for feature in features if not self.renders(feature)]) + source
+
     def defaulting_to(self, system: str) -> str:
         """Jinja source to put before `source`, so that a conversation without a system prompt gets `system`."""
-        message = json.dumps(self._as_message(Turn(role=SYSTEM, content=system)), ensure_ascii=False)
-        condition = "{% if not messages or messages[0]['role'] != 'system' %}"
-        return condition + "{% set messages = [" + message + "] + messages %}{% endif %}\n"
+        return preambles.default_system(self._as_message(Turn(role=SYSTEM, content=system)))
+
+    def renders(self, feature: str) -> bool:
+        """Whether it has a place of its own for `feature`."""
+        return feature == RESULTS
+
+    def _probe(self, conversation: Conversation) -> str:
+        """See `shoal.data.chat.reply_format.Render`."""
+        if conversation.turns[-1]["role"] != ASSISTANT:
+            return self.prompt(conversation)
+        return "".join(text for text, _ in self._parts(conversation, []))
 
     def _as_message(self, turn: Turn) -> dict[str, Any]:
         return dict(turn)

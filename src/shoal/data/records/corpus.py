@@ -6,6 +6,7 @@ import tempfile
 from array import array
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -19,13 +20,18 @@ from shoal.data.records import forms, legacy
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
 from shoal.data.records.spool import Spool
 from shoal.data.records.system_prompts import SystemPrompts
+from shoal.data.records.template_usage import (
+    UsageCounter,
+    Variables,
+    read_with_variables,
+)
 from shoal.data.splits import Splits
 from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import RENDERING, Part, Tokenizer
 from shoal.data.turns import Conversation
 from shoal.utils import progress
 
-FORMAT = 8
+FORMAT = 9
 """Cache version. Increase it when the same records would give other tokens, another split or another accounting."""
 
 
@@ -50,6 +56,7 @@ def load_records(
     pack: Packing = True,
     rendering: int = RENDERING,
     system: str | None = None,
+    variables: Variables = None,
 ) -> TextCorpus:
     """The corpus of the records in `splits`. Tokens and accounting are read from the cache, or written there first.
 
@@ -61,17 +68,18 @@ def load_records(
         pack: whether samples share windows; see `shoal.data.packing`.
         rendering: the job's ``data.rendering``.
         system: the system prompt of conversations that have none.
+        variables: the job's ``data.variables``.
 
     Raises:
         UserError: a file cannot be read, the fields to train on are ambiguous, or nothing is left to learn.
     """
 
-    def write(path: Path) -> None:
+    def write(path: Path, usage: UsageCounter) -> None:
         accounting = splits.accounting()
         files = open_records(splits, encoding, accounting)
         reader = legacy.Forms if rendering == 1 else forms.Forms
         readers = [(file, reader(file.first, file.name, fields)) for file in files]
-        system_prompts = SystemPrompts(system)
+        system_prompts = SystemPrompts(system, usage)
         samples = _Samples(accounting, _Writer(tokenizer, template, rendering, system_prompts))
         path.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=path.parent) as file, ThreadPoolExecutor(1, "tokenizer") as executor:
@@ -83,13 +91,14 @@ def load_records(
             origins = samples.origins(~held), samples.origins(held)
             for each in (accounting, *origins):
                 each.rename(splits.alias)
-            about = {"vocab": tokenizer.vocab, "begin": tokenizer.begin, "system": system_prompts.usual()}
+            about = {"vocab": tokenizer.vocab, "begin": tokenizer.begin, **system_prompts.to_json()}
             about |= {"accounting": accounting.to_json(), "origins": [origin.to_json() for origin in origins]}
             writer = tokens.Verbatim(tokenizer.vocab)
             tokens.write(path, [spool.chosen(~held)], [spool.chosen(held)], writer, about, marks=MARKS)
 
     key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields, system)
-    found = text.cached(splits, key, write)
+    key += (variables or None,)
+    found = text.cached(splits, key, lambda path: read_with_variables(partial(write, path), variables, template))
     corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack, splits=splits)
     return text.checked(corpus, held_out, validation=bool(splits.validation))
 

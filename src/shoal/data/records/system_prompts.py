@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from typing import Any
 
+from shoal.data.records.template_usage import (
+    UsageCounter,
+)
 from shoal.data.turns import SYSTEM, Conversation, Turn
 from shoal.errors import UserError
 
@@ -17,9 +21,11 @@ class SystemPrompts:
 
     Args:
         default: ``data.system``.
+        usage: sees every conversation too, and gives it its template variables.
     """
 
-    def __init__(self, default: str | None) -> None:
+    def __init__(self, default: str | None, usage: UsageCounter) -> None:
+        self._usage = usage
         self._default = default
         self._counts = Counter[str]()
         self._conversations = 0
@@ -33,7 +39,11 @@ class SystemPrompts:
         text = turns[0]["content"]
         if turns[0]["role"] == SYSTEM and (text in self._counts or len(self._counts) < MOST_COUNTED):
             self._counts[text] += 1
-        return replace(conversation, turns=turns)
+        return self._usage.applied(replace(conversation, turns=turns))
+
+    def to_json(self) -> dict[str, Any]:
+        """What a token file records for later prompts. Errors as for `usual`."""
+        return {"system": self.usual(), "template_usage": self._usage.usage().model_dump(mode="json")}
 
     def usual(self) -> str | None:
         """The system prompt of more than half of the conversations, if there is one.

@@ -14,6 +14,11 @@ from shoal.data.accounting import Accounting
 from shoal.data.chat import load_template
 from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.records.system_prompts import SystemPrompts
+from shoal.data.records.template_usage import (
+    UsageCounter,
+    Variables,
+    read_with_variables,
+)
 from shoal.data.splits import Splits, find_splits
 from shoal.data.tasks import labelled, masked, preferences, prompts, seq2seq, store
 from shoal.data.tasks.reading import Request
@@ -50,6 +55,7 @@ def load_sequences(
     saved_labels: Sequence[str] = (),
     labels: Sequence[str] | None = None,
     system: str | None = None,
+    variables: Variables = None,
 ) -> SequenceCorpus:
     """The corpus for one of `TEXT_TASKS`, from the cache or written there first. Arguments as for `shoal.data.load`.
 
@@ -83,8 +89,13 @@ def load_sequences(
         renderer = None
         settings |= _special_tokens(words)
         limit = min(sequence, words.transformers.model_max_length)  # type: ignore[attr-defined]
+    if task == "grpo" and variables == "auto":
+        variables = None  # prompts alone do not show whether the model should reason
 
     def write(path: Path) -> None:
+        read_with_variables(partial(write_entries, path), variables, renderer)
+
+    def write_entries(path: Path, usage: UsageCounter) -> None:
         accounting = splits.accounting("record" if records else "window")
         request = Request(
             splits=splits,
@@ -95,7 +106,7 @@ def load_sequences(
             template=renderer,
             limit=limit,
             accounting=accounting,
-            system_prompts=SystemPrompts(system),
+            system_prompts=SystemPrompts(system, usage),
         )
         share = 0.0 if splits.validation else held_out
         store.write(
@@ -107,11 +118,11 @@ def load_sequences(
             saved_labels=saved_labels,
             alias=splits.alias,
             labels=labels,
-            system=request.system_prompts.usual,
+            defaults=request.system_prompts.to_json,
         )
 
     key = (FORMAT, task, source, words.digest, renderer and renderer.digest, float(held_out), encoding, fields, system)
-    key += ([*saved_labels], *(labels or ()))
+    key += (variables or None, [*saved_labels], *(labels or ()))
     rows = _cached_records(splits, key, limit, write) if records else text.cached(splits, (*key, limit), write)
     corpus = SequenceCorpus(rows, layout, lambda: words, splits.unalias)
     corpus.accounting.warn()

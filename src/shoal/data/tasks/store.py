@@ -161,6 +161,7 @@ class SequenceCorpus(Corpus):
         self.accounting.rename(name_of)
         self._name_of = name_of
         self.system: str | None = found.about.get("system")
+        self.template_usage: object = found.about.get("template_usage")
 
     def class_counts(self) -> dict[str, tuple[int, int]]:
         """For each class, its numbers of training and of held-out samples."""
@@ -205,7 +206,7 @@ def write(
     saved_labels: Sequence[str],
     alias: Callable[[str], str],
     labels: Sequence[str] | None = None,
-    system: Callable[[], str | None] = lambda: None,
+    defaults: Callable[[], Mapping[str, Any]] = dict,
 ) -> None:
     """Write a token file. Held-out samples are shuffled, because an evaluation may read only the first ones.
 
@@ -215,7 +216,7 @@ def write(
         held_out: the share of the entries to hold out; 0 with validation files.
         saved_labels, labels: the saved and the declared classes of `classes_of`.
         alias: stands in for the name of a file; see `shoal.data.splits.Splits.alias`.
-        system: returns the usual system prompt, once the entries have been read.
+        defaults: returns the usual system prompt and template variables, once the entries have been read.
 
     Raises:
         UserError: no entry is left for training, or the classes are unusable.
@@ -239,7 +240,7 @@ def write(
         "settings": {**settings, "separator": separator, "labels": [*classes.values()]},
         "accounting": accounting.to_json(),
         "origins": [[(alias(file), number) for file, number in split] for split in places],
-        "system": system(),
+        **defaults(),
     }
     numbers = {label: number for number, label in enumerate(classes)}
     train, held = (([spool.ids_of(k, numbers, separator)] for k in order) for order in orders)

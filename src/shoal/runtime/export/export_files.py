@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
-from functools import reduce
+from functools import partial, reduce
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -192,17 +192,19 @@ def _write_tokenizer(job: Job, prompting: Prompting, out: Path) -> None:
         prompting.tokenizer.transformers.save_pretrained(out)  # type: ignore[attr-defined]
     if template is None:
         return
-    preamble = "" if prompting.system is None else template.defaulting_to(prompting.system)
+    usage = prompting.usage
+    exported = partial(template.exported, system=prompting.system, variables=usage.variables, features=usage.features)
+    source = exported(template.source)
     is_own = template.source in prompting.tokenizer.templates.values()
-    if is_own and not preamble and not (out / hub.PROCESSOR_TEMPLATE).is_file():
+    if is_own and source == template.source and not (out / hub.PROCESSOR_TEMPLATE).is_file():
         return
     if named.resolve() != out.resolve():
         (out / hub.PROCESSOR_TEMPLATE).unlink(missing_ok=True)  # processors would prefer it, and tokenizers ignore it
-    write_whole(out / TEMPLATE, preamble + template.source)
+    write_whole(out / TEMPLATE, source)
     _edit(out / TOKENIZER, lambda saved: {key: value for key, value in saved.items() if key != "chat_template"})
     if is_own and (for_tools := prompting.tokenizer.templates.get("tool_use")):
         (out / TOOL_TEMPLATE).parent.mkdir(exist_ok=True)
-        write_whole(out / TOOL_TEMPLATE, preamble + for_tools)
+        write_whole(out / TOOL_TEMPLATE, exported(for_tools))
 
 
 def _copy(folder: Path, names: tuple[str, ...], out: Path) -> None:
