@@ -15,6 +15,7 @@ from architectures.sweep import kinds, save_miniature
 from architectures.test_sweep import VARIED
 from shoal.core.graph.modules import boundaries, eager
 from shoal.models import hugging_face, sample
+from shoal.models.batching import Batching, next_tokens
 from shoal.models.decoding import Decoder, Prompt, batches
 from shoal.models.losses import next_token
 from task_jobs import save_model
@@ -48,6 +49,24 @@ def decoded(model: Any, prompts: Sequence[Prompt], spans: Sequence[Any] = ()) ->
     return answers
 
 
+def joined(model: Any, prompts: Sequence[Prompt], spans: Sequence[Any] = ()) -> list[list[int]]:
+    """As `decoded`, but the other prompts join the first one after its first token."""
+    batching = Batching(model, 1000)
+    drafts = [batching.add(prompts[0])]
+    runners = [eager.Runner(span) for span in spans]
+    while batch := batching.next_pass():
+        tokens: Any = [] if spans else next_tokens(batch, partial(Decoder, model, device=CPU), lambda _: None)
+        for stage, runner in enumerate(runners):
+            create = partial(Decoder, model, device=CPU, layers=spans[stage].own)
+            tokens = runner(model, partial(next_tokens, batch, create, lambda _: None, stage), tokens, lambda _: None)
+        for draft, token in zip(batch, tokens, strict=True):
+            draft.tokens.append(token)
+            if draft.prompt.ending(draft.tokens):
+                batching.remove(draft)
+        drafts += map(batching.add, prompts[len(drafts) :])
+    return [draft.tokens for draft in drafts]
+
+
 def in_two_stages(model: Any, prompts: Sequence[Prompt]) -> list[list[int]] | None:
     """None if the model has no cut."""
     ids = torch.tensor([PROMPT.ids] * 2)
@@ -57,7 +76,9 @@ def in_two_stages(model: Any, prompts: Sequence[Prompt]) -> list[list[int]] | No
         return None
     ends = ((0, count // 2), (count // 2, count))
     spans = [cuts.span(*each, parameters=(), borrowed=(), by_block=False) for each in ends]
-    return decoded(model, prompts, spans)
+    answers = decoded(model, prompts, spans)
+    assert len(prompts) == 1 or joined(model, prompts, spans) == answers
+    return answers
 
 
 @pytest.mark.parametrize("kind", [k if k in VARIED else pytest.param(k, marks=pytest.mark.slow) for k in kinds()])
@@ -93,7 +114,7 @@ def check_batch(model: Any, *, in_stages: bool) -> None:
         if parameter.ndim > 1:
             parameter.normal_(std=0.3)
     single = [decoded(model, [prompt])[0] for prompt in UNEQUAL]
-    assert decoded(model, UNEQUAL) == single
+    assert decoded(model, UNEQUAL) == joined(model, UNEQUAL) == single
     assert not in_stages or in_two_stages(model, UNEQUAL) in (single, None)
 
 

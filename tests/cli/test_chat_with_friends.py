@@ -111,7 +111,7 @@ def test_a_friend_behind_a_router_answers_and_is_named_when_it_fails(
         wanted = generated(shoal, host.home / friends.RUN, tmp_path / "model")
         for member in (host, friend):
             assert [each["tokens"] for each in answers(shoal, member.home / friends.RUN, *ASK, "--compare")] == wanted
-        with closing(mailbox.ask(host.home / friends.RUN, [ENDLESS], within=60, alive=lambda: True)) as replies:
+        with closing(mailbox.Workers(host.home / friends.RUN, 60, lambda: True)([ENDLESS])) as replies:
             assert next(replies).token is not None
             host.from_now()
             friend.signal(signal.SIGKILL)

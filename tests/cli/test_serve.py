@@ -80,6 +80,7 @@ def test_a_pool_whose_model_no_member_can_hold_is_evaluated_and_served(shoal, ma
     client = client_of(server)
     with client.completions.create(model="any", prompt="a", max_tokens=2000, stream=True) as abandoned:
         next(abandoned)
+        assert streamed(client, "a shoal", max_tokens=10) == wanted["text"]
     assert streamed(client, "a shoal", max_tokens=10) == wanted["text"]
     host.send_signal(signal.SIGINT)
     friend.communicate()

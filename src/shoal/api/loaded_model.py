@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from shoal.errors import UserError
 from shoal.launcher.model_source import model_source
+from shoal.utils.text import printable
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class LoadedModel:
         with waiting("loading the model", silent=self._quiet):
             return source.local().model
 
-    def answer(self, prompt: Any, *, max_tokens: int, system: str | None) -> str:
+    def answer(self, prompt: Any, *, max_tokens: int | None, system: str | None) -> str:
         from shoal.core.tasks import load_task
 
         source = self._current_source()
@@ -94,8 +95,7 @@ class LoadedModel:
             self._source = self._stack.enter_context(opened)
         return self._source
 
-    def _generate(self, source: ModelSource, text: Any, *, max_tokens: int, system: str | None) -> str:
-        from shoal.data.detokenizer import Detokenizer
+    def _generate(self, source: ModelSource, text: Any, *, max_tokens: int | None, system: str | None) -> str:
         from shoal.data.turns import USER, Turn
         from shoal.runtime.launch.answering import limited
 
@@ -109,17 +109,17 @@ class LoadedModel:
             answerer = source.answerer()
         prompting = limited(prompting, source.prepared.job, answerer)
         try:
-            ids = prompting.ids([*prompting.with_system([], system), Turn(role=USER, content=text)])
+            ids = prompting.ids(prompting.with_system([Turn(role=USER, content=text)], system))
             prompt = prompting.prompt(ids, max_tokens)
         except ValueError as error:
             raise UserError(f"it {error}", key="prompt") from error
-        answer = Detokenizer(prompting.tokenizer, prompt.ids if prompting.continues else ())
-        with closing(answerer([prompt])) as replies:
+        tokens = list[int]()
+        with closing(answerer([prompt])) as replies, waiting("answering", silent=self._quiet) as progress:
             for reply in replies:
-                if reply.token is not None and reply.ending != "end":
-                    answer.add(reply.token)
-        answer.rest()
-        return answer.whole()
+                progress(0, 0, printable(reply.waiting) or "answering")
+                if reply.token is not None:
+                    tokens.append(reply.token)
+        return prompting.reply(ids, tokens, tools=None).answer
 
 
 def _predicted(predict: Predictor, prompt: Any) -> str:

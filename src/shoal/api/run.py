@@ -181,11 +181,12 @@ class Run:
 
     # ------------------------------------------------------------------------------------------------------ the model
 
-    def answer(self, prompt: Any, *, max_tokens: int = 256, system: str | None = None) -> str:
+    def answer(self, prompt: Any, *, max_tokens: int | None = None, system: str | None = None) -> str:
         """The trained model's most likely answer to `prompt`, or a classifier's label. The model stays loaded.
 
         Args:
             prompt: a text; for a classifier of images, a path or a PIL image.
+            max_tokens: the longest reply (default: as for ``shoal chat``). Its reasoning counts, but is not returned.
             system: the system prompt, or "" for none (default: as in training).
 
         Raises:

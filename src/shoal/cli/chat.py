@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import math
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Annotated
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -27,7 +29,7 @@ Examples:
   shoal chat runs/pets cat.jpg                     a classifier's labels
 """
 MOST_BYTES = 1 << 22
-"""Size of a prompt from a pipe."""
+"""Size of a prompt from a pipe, and of a file of tools."""
 INTERRUPTED = 130
 RESET = "/reset"
 
@@ -45,7 +47,13 @@ def chat(
         str | None,
         typer.Option("--system", metavar="TEXT", help='The system prompt, or "" for none (default: as in training).'),
     ] = None,
-    max_tokens: Annotated[int, typer.Option("--max-tokens", min=1, help="The longest answer, in tokens.")] = 512,
+    max_tokens: Annotated[
+        int | None,
+        typer.Option("--max-tokens", min=1, help="The longest answer (default: 1,024, or more as in training)."),
+    ] = None,
+    tools: Annotated[
+        Path | None, typer.Option("--tools", metavar="FILE", help="A JSON list of the tools that the model may call.")
+    ] = None,
     temperature: Annotated[
         float, typer.Option("--temperature", min=0.0, help="Randomness; 0 always takes the most likely token.")
     ] = 0.0,
@@ -63,7 +71,8 @@ def chat(
     While a run in stages is active on this machine, its workers answer between two steps, and no machine holds more
     than its own layers. `shoal host --serve` keeps them up after the last step.
 
-    In a conversation, Ctrl-C stops an answer, /reset forgets the history, and Ctrl-D quits.
+    In a conversation, Ctrl-C stops an answer, /reset forgets the history, and Ctrl-D quits. After a tool call, type
+    its result. Reasoning goes to standard error.
     """
     if not math.isfinite(temperature):
         raise UserError("must be a finite number", key="--temperature", value=temperature, hint="write 0.7")
@@ -71,6 +80,7 @@ def chat(
         prompt = _piped()
     if prompt is not None and not prompt.strip():
         raise UserError("the prompt is empty", key="PROMPT", hint='write one: shoal chat RUN "What is a shoal?"')
+    schemas = None if tools is None else _read_tools(tools)
     with model_source(run, step=step, peer=peer, stages=stages, silent=as_json) as source:
         from shoal.cli import conversation
 
@@ -82,6 +92,7 @@ def chat(
             seed=seed,
             models=models,
             raw=raw,
+            tools=schemas,
             as_json=as_json,
         )
         with waiting("loading the model", silent=as_json):
@@ -90,6 +101,21 @@ def chat(
             _converse(partner)
         elif not partner.respond(prompt):
             raise typer.Exit(INTERRUPTED)
+
+
+def _read_tools(file: Path) -> list[dict[str, Any]]:
+    hint = 'write [{"type": "function", "function": {"name": "…", "parameters": {…}}}]'
+    try:
+        with file.expanduser().open("rb") as content:
+            tools = json.loads(content.read(MOST_BYTES))
+    except OSError as error:
+        raise UserError(f"cannot be read ({error.strerror})", key="--tools", value=str(file)) from error
+    except (ValueError, RecursionError) as error:
+        problem = f"it is not JSON of at most {MOST_BYTES >> 20} MiB ({error})"
+        raise UserError(problem, key="--tools", value=str(file), hint=hint) from error
+    if not isinstance(tools, list) or not all(isinstance(t, dict) and {"name", "function"} & {*t} for t in tools):
+        raise UserError("it is not a list of tools", key="--tools", value=str(file), hint=hint)
+    return tools
 
 
 def _piped() -> str:

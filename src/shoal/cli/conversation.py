@@ -9,18 +9,20 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
+from typing import Any
 
 import typer
 
 from shoal.core.prompts import Prompting
 from shoal.core.tasks import load_task
-from shoal.data.detokenizer import Detokenizer
-from shoal.data.turns import ASSISTANT, USER, Turn
+from shoal.data.chat.replies import ParsedReply
+from shoal.data.chat.tool_calls import Tools
+from shoal.data.turns import TOOL, USER, Turn
 from shoal.errors import UserError
 from shoal.models.decoding import Prompt
-from shoal.runtime.launch.answering import Answerer, LocalModel, ModelSource, limited, prompting_of
-from shoal.runtime.loop.chat import Reply
+from shoal.runtime.launch.answering import Answerer, LocalModel, ModelSource, limited
+from shoal.runtime.loop.chat_session import Reply
 from shoal.tasks import Task
 from shoal.utils.imports import explained
 from shoal.utils.waiting import waiting
@@ -38,12 +40,13 @@ class Settings:
     """The options of the command. `models` are "base" and "trained", in the order in which they answer."""
 
     system: str | None
-    max_tokens: int
+    max_tokens: int | None
     temperature: float
     seed: int
     models: Sequence[str]
     raw: bool
     as_json: bool
+    tools: Tools | None = None
 
 
 class Partner(ABC):
@@ -69,9 +72,11 @@ def partner(source: ModelSource, settings: Settings) -> Partner:
     if "base" in settings.models and not (task.generates and (job.model.pretrained or job.model.weights)):
         problem = "it needs a run that began with a pretrained text generator"
         raise UserError(problem, key="--compare" if "trained" in settings.models else "--base", hint="leave it out")
+    if settings.tools and (task.predicts or settings.raw or not source.prompting.takes_tools):
+        raise UserError("it needs a chat template whose tool calls Shoal can read", key="--tools", hint="leave it out")
     if task.predicts:
         return _Predicting(task, source.local(), settings)
-    prompting = prompting_of(job)
+    prompting = source.prompting
     prompting = replace(prompting, template=None, system=None) if settings.raw else prompting
     if settings.system and prompting.continues:
         raise UserError("the model continues text, without a chat template", key="--system", hint="leave it out")
@@ -99,41 +104,56 @@ class _Writer(Partner):
         self._questions = 0
 
     def respond(self, text: str) -> bool:
-        question = Turn(role=USER, content=text)
         try:
-            answers = {model: self._answer(model, question) for model in self._histories}
+            exchanges = {model: self._exchange(model, text) for model in self._histories}
         except KeyboardInterrupt:
             return False
         if self._prompting.template is not None:
-            for model, answer in answers.items():
-                self._histories[model] += [question, Turn(role=ASSISTANT, content=answer)]
+            for model, turns in exchanges.items():
+                self._histories[model] += turns
         self._questions += 1
         return True
 
-    def _answer(self, model: str, question: Turn) -> str:
+    def _exchange(self, model: str, text: str) -> list[Turn]:
+        """`text` as a question, or as the result of a tool call, and the answer once every call has its result."""
+        message = Turn(role=USER, content=text)
+        if calls := _open_calls(self._histories[model]):
+            message = Turn(role=TOOL, content=text, name=calls[0]["function"]["name"], tool_call_id=calls[0]["id"])
+            if len(calls) > 1:
+                self.note(f"type the result of the next call, to {calls[1]['function']['name']}")
+                return [message]
+        answer = self._answer(model, message).as_turn()
+        for index, call in enumerate(answer.get("tool_calls", ())):
+            call["id"] = f"c{self._questions:05}{index:03}"
+        return [message, answer]
+
+    def _answer(self, model: str, question: Turn) -> ParsedReply:
         settings = self._settings
         prompt = self._prompt(model, question)
         began = time.monotonic()
-        text = Detokenizer(self._prompting.tokenizer, prompt.ids if self._continues else ())
-        show = (lambda _: None) if settings.as_json else _show
-        show(f"{model}:\n" if len(settings.models) > 1 else "")
+        reader = self._prompting.reader(prompt.ids, settings.tools)
+        screen = _Screen(silent=settings.as_json)
+        screen.write(f"{model}:\n" if len(settings.models) > 1 else "")
         tokens = list[int]()
         last = Reply()
         try:
             with closing(self._answerer([prompt])) as replies:
                 for last in self._tokens(replies):
                     assert last.token is not None
-                    show(question["content"] if self._continues and not tokens else "")
+                    screen.write(question["content"] if self._continues and not tokens else "")
                     tokens.append(last.token)
-                    show("" if last.ending == "end" else text.add(last.token))
+                    screen.show(reader.add(last.token))
         finally:
-            show(text.rest() + "\n" if tokens else "")
+            screen.show(reader.finish())
+            screen.write("\n" if tokens else "")
+        reply = reader.whole()
         if settings.as_json:
-            fields = {"model": model, "step": last.step, "text": text.whole(), "ending": last.ending, "tokens": tokens}
+            fields = {"model": model, "step": last.step, "text": reply.answer, "ending": last.ending, "tokens": tokens}
+            fields |= {"reasoning": reply.reasoning, "tool_calls": [asdict(call) for call in reply.tool_calls]}
             typer.echo(json.dumps(fields | {"prompt_tokens": len(prompt.ids), "seconds": time.monotonic() - began}))
         elif last.ending in _CUT_OFF and not self._continues:
             self.note(_CUT_OFF[last.ending].format(f"{len(tokens):,}"))
-        return text.whole()
+        return reply
 
     def _tokens(self, replies: Iterator[Reply]) -> Iterator[Reply]:
         """The replies that hold a token. Until the first one, say what the answer waits for."""
@@ -151,11 +171,13 @@ class _Writer(Partner):
         system = prompting.with_system([], settings.system)
         context = prompting.context
         before = len(history)
+        longest = context - min(settings.max_tokens or prompting.max_tokens, context // 2)
         try:
-            ids = prompting.ids([*system, *history, question])
-            while history and len(ids) > context - min(settings.max_tokens, context // 2):
-                del history[:2]
-                ids = prompting.ids([*system, *history, question])
+            while len(ids := prompting.ids([*system, *history, question], settings.tools or ())) > longest:
+                starts = [index for index, turn in enumerate([*history, question]) if turn["role"] == USER]
+                if len(starts) < 2:
+                    break
+                del history[: starts[1]]
         except ValueError as error:
             hint = "leave out --system" if settings.system else ""
             raise UserError(f"the conversation {error}", hint=hint) from error
@@ -167,6 +189,39 @@ class _Writer(Partner):
             raise UserError(f"it {error}", key="PROMPT", hint="shorten it" if ids else "write some words") from error
         seed = settings.seed + self._questions
         return replace(prompt, temperature=settings.temperature, seed=seed, base=model == "base")
+
+
+def _open_calls(history: Sequence[Turn]) -> list[dict[str, Any]]:
+    """The tool calls that have no result yet."""
+    answered = {turn.get("tool_call_id") for turn in history}
+    return [call for turn in history for call in turn.get("tool_calls", ()) if call["id"] not in answered]
+
+
+class _Screen:
+    """Prints a reply: its reasoning on standard error, and each tool call as a line of JSON."""
+
+    def __init__(self, *, silent: bool) -> None:
+        self._silent = silent
+        self._is_reasoning = False
+        self._is_within_line = False
+
+    def show(self, part: ParsedReply) -> None:
+        if part.reasoning and not self._silent:
+            typer.secho(harmless(part.reasoning), nl=False, err=True, dim=True)
+            self._is_reasoning = True
+        self.write(part.answer)
+        for call in part.tool_calls:
+            self.write("\n" if self._is_within_line else "")
+            self.write(json.dumps(asdict(call), ensure_ascii=False))
+
+    def write(self, text: str) -> None:
+        if self._silent or not text:
+            return
+        if self._is_reasoning:
+            typer.echo(err=True)
+        self._is_reasoning = False
+        self._is_within_line = not text.endswith("\n")
+        _show(text)
 
 
 def _show(text: str) -> None:

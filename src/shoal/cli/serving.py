@@ -18,6 +18,7 @@ EXAMPLES = """\
 \b
 Examples:
   shoal serve runs/job
+  shoal serve runs/job --allow-origin http://localhost:3000
   SHOAL_API_KEY=... shoal serve runs/job --address 0.0.0.0
 """
 
@@ -41,6 +42,12 @@ def serve(
             help="The API key that clients must send (default: the variable SHOAL_API_KEY, which others cannot see).",
         ),
     ] = None,
+    allow_origin: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--allow-origin", metavar="URL", help="Let web pages from this origin use the server. Repeatable."
+        ),
+    ] = None,
     stages: Stages = None,
     step: CheckpointStep = None,
     peer: AskedPeer = None,
@@ -49,12 +56,13 @@ def serve(
     """Serve /v1/models, /v1/chat/completions and /v1/completions, with streaming, until Ctrl-C.
 
     The model is prompted as in training, and answers as in `shoal chat`, also through the stages of a pool. Requests
-    that wait are answered together. Traffic is not encrypted.
+    may have tools or a JSON schema, and are answered together. Traffic is not encrypted.
     """
     if importlib.util.find_spec("aiohttp") is None:
         raise UserError("serving needs the aiohttp library", hint=install_command("serve"))
     from shoal.runtime.launch.serving import listening
 
+    origins = listening.allowed_origins(allow_origin or (), key)
     with model_source(run, step=step, peer=peer, stages=stages, silent=as_json) as source:
         import asyncio
 
@@ -82,6 +90,6 @@ def serve(
             typer.echo(f"shoal: {harmless(text)}", err=True)
 
         with Scheduler(answerer) as scheduler:
-            server = Server(job.name, limited(prompting, job, answerer), scheduler, key, on_failure)
+            server = Server(job.name, limited(prompting, job, answerer), scheduler, key, on_failure, origins)
             signal_number = asyncio.run(server.run(listener, on_ready))
     raise typer.Exit(128 + signal_number)

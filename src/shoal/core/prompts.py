@@ -104,6 +104,10 @@ class Prompting:
         """Whether an answer is the continuation of its prompt's text."""
         return self.template is None and not self.translates
 
+    @property
+    def takes_tools(self) -> bool:
+        return self.template is not None and self.template.reads_calls
+
     def prompt(self, ids: Sequence[int], max_tokens: int | None = None) -> Prompt:
         """The greedy request for `ids`, with as many of `max_tokens` as the context has room for.
 

@@ -11,18 +11,18 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from shoal.models.generate import draw, evaluating
+from shoal.models.generate import evaluating
 from shoal.models.losses import logits_of
 from shoal.models.prefix_tree import shared_length
+from shoal.models.sampling import Prompt, TokenSampler
 from shoal.utils.transformers_private import adapter_off, attention_implementation
 
 BATCH = 16
@@ -30,8 +30,6 @@ TRAINING_BATCH = 64
 """The most prompts that are answered together, for a user and for training."""
 LEAST_SAVED_TOKENS = 64
 """A common prefix of the prompts gets a pass of its own if that saves this many tokens."""
-_LEAST_EXPONENT = -80.0
-"""Below it, probabilities in float32 are subnormal, which is slow."""
 _CACHE_NAMES = ("cache", "past_key_values", "cache_params")
 """What models, and versions of transformers, call the argument and the output."""
 _UNCACHED = ("cpmant", "prophetnet")
@@ -43,51 +41,7 @@ _UNBATCHED = (*_UNCACHED, *_UNCACHED_IN_STAGES, *_ROBERTAS, "git", "xlm")
 """Padding changes their results, although they take a mask and positions."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Prompt:
-    """Token ids to continue or, for an encoder-decoder, to answer.
-
-    Args:
-        context: the model sees at most this many of the latest tokens.
-        temperature: 0 takes the most likely token.
-        stop: tokens that end the answer.
-        base: answer with the adapters switched off.
-        top_p: for sampling, instead of that of the model's ``generation_config.json``.
-        unfiltered: ignore that file and `top_p`, so that tokens are drawn with the model's own probabilities.
-    """
-
-    ids: tuple[int, ...]
-    max_tokens: int
-    context: int
-    temperature: float = 0.0
-    seed: int = 0
-    stop: tuple[int, ...] = ()
-    base: bool = False
-    top_p: float | None = None
-    unfiltered: bool = False
-
-    def __post_init__(self) -> None:
-        if not self.ids or min(self.max_tokens, self.context) < 1 or not 0 <= self.temperature < math.inf:
-            raise ValueError("a prompt needs a token, positive lengths and a finite temperature of at least 0")
-        if self.top_p is not None and not 0 <= self.top_p <= 1:
-            raise ValueError("top_p must be between 0 and 1")
-
-    def ending(self, written: Sequence[int]) -> str:
-        """Why the answer ends with `written`: "end", "length", or "" if it goes on."""
-        if written and written[-1] in self.stop:
-            return "end"
-        return "length" if len(written) >= self.max_tokens else ""
-
-
-@dataclass(slots=True)
-class Draws:
-    """For each token of an unfiltered answer: its log-probability, and the entropy of its distribution in nats."""
-
-    log_probabilities: list[float] = field(default_factory=list[float])
-    entropies: list[float] = field(default_factory=list[float])
-
-
-class _Interface:
+class ModelInterface:
     """How a model is called for decoding."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -114,7 +68,7 @@ class _Interface:
 
 def cache_elements(model: nn.Module) -> int:
     """The keys and values that one token adds to the cache; 0 if the model's configuration does not tell."""
-    config = _Interface(model).config
+    config = ModelInterface(model).config
     text = None if config is None else config.get_text_config()
 
     def size(name: str) -> int:
@@ -139,7 +93,7 @@ def batches(
     Args:
         most_tokens: of a group with its padding and its answers, which bounds the cache.
     """
-    interface = _Interface(model)
+    interface = ModelInterface(model)
     if len(prompts) == 1 or not interface.takes_batches(in_float64=in_float64):
         return [[index] for index in range(len(prompts))]
 
@@ -184,21 +138,44 @@ class Decoder:
         self._model = model
         self._device = device
         self._layers = layers
-        self._interface = interface = _Interface(model)
+        self._interface = interface = ModelInterface(model)
         uncached = _UNCACHED + _UNCACHED_IN_STAGES * bool(layers)
         self._caches = interface.cache_name is not None and interface.kind not in uncached
         self._context = min(prompt.context for prompt in prompts.values())
         self._options: dict[str, Any] = {"logits_to_keep": 1} if "logits_to_keep" in interface.arguments else {}
         start = (_decoder_start(interface.settings, interface.config),) if interface.translates else None
-        self._rows = {index: _Row(prompt, start or prompt.ids, interface.settings) for index, prompt in prompts.items()}
-        self.draws = {index: row.draws for index, row in self._rows.items()}
+        self.samplers = {
+            index: TokenSampler(prompt, start or prompt.ids, interface.settings) for index, prompt in prompts.items()
+        }
+        self.draws = {index: row.draws for index, row in self.samplers.items()}
         self._places: dict[int, int] = {}  # each answer's row in the last pass
         self._cache: Any = None
         self._cached = 0  # the number of positions in it
         self._encoded: Tensor | None = None
         self._width = max(len(prompt.ids) for prompt in prompts.values())
-        self._is_padded = any(len(prompt.ids) < self._width for prompt in prompts.values())
+        self._padding = {index: self._width - len(prompt.ids) for index, prompt in prompts.items()}
         self._prefix = _common_prefix(prompts.values()) if shares_prefixes and self._caches and not layers else ()
+
+    def continues(self, indices: Collection[int]) -> bool:
+        """Whether it can answer just these in its next pass, without padding that none of them needs."""
+        return self._interface.translates or {*indices} == {*self.samplers}
+
+    def take_over(self, written: Mapping[int, Sequence[int]], earlier: Sequence[Decoder | None]) -> None:
+        """Begin in the middle of the answers, each with its cache in one of the `earlier` decoders, if all have one."""
+        if not any(written.values()):
+            return
+        self._places = {index: place for place, index in enumerate(written)}
+        if self._interface.translates:
+            return
+        lengths = {index: len(self.samplers[index].start) + len(tokens) for index, tokens in written.items()}
+        longest = max(lengths.values())
+        self._padding = {index: longest - length for index, length in lengths.items()}
+        rows = [(old._cache, old._places[index]) for index, old in zip(written, earlier, strict=True) if old]
+        if len(rows) == len(written):
+            from shoal.models.stage_cache import joined_cache  # it imports transformers
+
+            self._cached = longest - 1
+            self._cache = joined_cache(rows, self._cached)
 
     def next_tokens(self, written: Mapping[int, Sequence[int]]) -> dict[int, int]:
         """The token after each of these answers. A stage's model is called once.
@@ -206,26 +183,25 @@ class Decoder:
         Args:
             written: those answers of the last call that go on, each with one more token.
         """
-        self._rows = {index: row for index, row in self._rows.items() if index in written}
-        sequences = {index: [*row.start, *written[index]] for index, row in self._rows.items()}
+        self.samplers = {index: row for index, row in self.samplers.items() if index in written}
+        sequences = {index: [*row.start, *written[index]] for index, row in self.samplers.items()}
         distinct = self._select_distinct(written)
-        rows = [self._rows[index] for index in distinct]
         inputs = [sequences[index] for index in distinct]
-        logits = self._logits(rows, inputs).cpu()
+        logits = self._logits(distinct, inputs).cpu()
         if self._on_overflow is not None and not logits.amax(-1).isfinite().all():
             self._on_overflow()
             self._cache = None
             self._encoded = None
             with torch.autocast(self._device.type, enabled=False):
-                logits = self._logits(rows, inputs).cpu()
-        return {index: row.draw(sequences[index], logits[self._places[index]]) for index, row in self._rows.items()}
+                logits = self._logits(distinct, inputs).cpu()
+        return {index: row.draw(sequences[index], logits[self._places[index]]) for index, row in self.samplers.items()}
 
     def _select_distinct(self, written: Mapping[int, Sequence[int]]) -> list[int]:
         """One of each set of answers that are equal so far, with their prompts. The cache gets one row for each."""
         before = self._places
         equal: dict[Hashable, list[int]] = {}
-        for index, row in self._rows.items():
-            equal.setdefault((before[index], written[index][-1]) if before else row.prompt.ids, []).append(index)
+        for index, row in self.samplers.items():
+            equal.setdefault((before[index], *written[index][-1:]) if before else row.prompt.ids, []).append(index)
         distinct = [indices[0] for indices in equal.values()]
         self._places = {index: place for place, indices in enumerate(equal.values()) for index in indices}
         if before and (kept := [before[index] for index in distinct]) != sorted({*before.values()}):
@@ -236,9 +212,10 @@ class Decoder:
                 self._encoded = self._encoded[places]
         return distinct
 
-    def _logits(self, rows: Sequence[_Row], sequences: Sequence[list[int]]) -> Tensor:
+    def _logits(self, indices: Sequence[int], sequences: Sequence[list[int]]) -> Tensor:
         interface = self._interface
-        padding = [0 if interface.translates else self._width - len(row.start) for row in rows]
+        rows = [self.samplers[index] for index in indices]
+        padding = [0 if interface.translates else self._padding[index] for index in indices]
         length = padding[0] + len(sequences[0])
         if self._cache is None or length > self._context or length - 1 == interface.rescaled_at:
             self._cache = self._prefix_cache(len(rows)) if self._prefix else self._empty_cache()
@@ -255,7 +232,7 @@ class Decoder:
         if interface.translates:
             inputs, encoder_options = self._encoder_inputs(rows)
             options |= {"decoder_input_ids": new, **encoder_options}
-        elif self._is_padded:
+        elif any(self._padding.values()):
             columns = torch.arange(length)
             mask = ((columns < shared) | (columns >= shared + torch.tensor(padding)[:, None])).long().to(self._device)
             options |= {"attention_mask": mask, "position_ids": (mask.cumsum(1) - 1)[:, self._cached :].relu()}
@@ -269,7 +246,7 @@ class Decoder:
                 self._encoded = output.encoder_last_hidden_state
         return logits_of(output)[:, -1]
 
-    def _encoder_inputs(self, rows: Sequence[_Row]) -> tuple[Tensor, dict[str, Any]]:
+    def _encoder_inputs(self, rows: Sequence[TokenSampler]) -> tuple[Tensor, dict[str, Any]]:
         """The prompts, padded on the right, and the options that go with them."""
         prompts = [torch.tensor(row.prompt.ids, device=self._device) for row in rows]
 
@@ -277,7 +254,7 @@ class Decoder:
             return torch.stack([F.pad(row, (0, self._width - len(row))) for row in rows])
 
         options: dict[str, Any] = {} if self._encoded is None else {"encoder_outputs": (self._encoded,)}
-        if self._is_padded:
+        if any(self._padding.values()):
             options["attention_mask"] = padded([torch.ones_like(ids) for ids in prompts])
         return padded(prompts), options
 
@@ -303,50 +280,6 @@ def _common_prefix(prompts: Iterable[Prompt]) -> tuple[int, ...]:
     return distinct[0][:length] if length * (len(distinct) - 1) >= LEAST_SAVED_TOKENS else ()
 
 
-class _Row:
-    """Draws the tokens of one answer, which follow the ids `start`."""
-
-    def __init__(self, prompt: Prompt, start: Sequence[int], settings: Any) -> None:
-        self.prompt = prompt
-        self.start = start
-        self.draws = Draws()
-        self._penalties, self._filters = _processors(settings, prompt) if settings is not None else ([], [])
-        self._generator = torch.Generator().manual_seed(prompt.seed)
-
-    def draw(self, ids: list[int], logits: Tensor) -> int:
-        if self.prompt.unfiltered:
-            return self._draw_unfiltered(logits)
-        scores = logits.double()[None]
-        so_far = torch.tensor([ids])
-        for penalty in self._penalties:
-            scores = penalty(so_far, scores)
-        if not self.prompt.temperature:
-            return draw(scores[0], 0.0, None, self._generator)
-        scores = scores / self.prompt.temperature
-        for keep in self._filters:
-            scores = keep(so_far, scores)
-        return draw(scores[0], 1.0, None, self._generator)
-
-    def _draw_unfiltered(self, logits: Tensor) -> int:
-        """With one random number; `torch.multinomial` draws one for every word of the vocabulary."""
-        temperature = self.prompt.temperature
-        scores = logits.to(torch.promote_types(logits.dtype, torch.float32)) / (temperature or 1.0)
-        log_probabilities = scores.log_softmax(0).clamp_(min=_LEAST_EXPONENT)
-        probabilities = log_probabilities.exp()
-        entropy = -float(probabilities @ log_probabilities)
-        if not math.isfinite(entropy):
-            raise FloatingPointError("its logits are not finite")
-        if temperature:
-            cumulative = probabilities.cumsum(0, dtype=torch.float64)
-            point = torch.rand((), dtype=torch.float64, generator=self._generator) * cumulative[-1]
-            token = int(torch.searchsorted(cumulative, point))
-        else:
-            token = int(scores.argmax())
-        self.draws.log_probabilities.append(float(log_probabilities[token]))
-        self.draws.entropies.append(entropy)
-        return token
-
-
 @contextmanager
 def answering(model: nn.Module, prompt: Prompt) -> Iterator[None]:
     """Put `model` into the state in which it answers `prompt`, and restore it afterwards."""
@@ -357,27 +290,3 @@ def answering(model: nn.Module, prompt: Prompt) -> Iterator[None]:
 def _decoder_start(*configs: Any) -> int:
     tokens = (getattr(config, key, None) for key in ("decoder_start_token_id", "bos_token_id") for config in configs)
     return next((token for token in tokens if token is not None), 0)
-
-
-def _processors(settings: Any, prompt: Prompt) -> tuple[list[Any], list[Any]]:
-    """The logits processors of a ``generation_config.json``: those that always apply, and those for sampling."""
-    import transformers as library
-
-    penalties = list[Any]()
-    filters = list[Any]()
-    if settings.repetition_penalty not in (None, 1):
-        penalties.append(library.RepetitionPenaltyLogitsProcessor(float(settings.repetition_penalty)))
-    if settings.no_repeat_ngram_size:
-        penalties.append(library.NoRepeatNGramLogitsProcessor(settings.no_repeat_ngram_size))
-    if settings.min_length and prompt.stop:
-        penalties.append(library.MinLengthLogitsProcessor(settings.min_length, list(prompt.stop)))
-    if settings.forced_bos_token_id is not None:
-        penalties.append(library.ForcedBOSTokenLogitsProcessor(settings.forced_bos_token_id))
-    if settings.suppress_tokens:
-        penalties.append(library.SuppressTokensLogitsProcessor(settings.suppress_tokens))
-    if settings.top_k:
-        filters.append(library.TopKLogitsWarper(settings.top_k))
-    top_p = settings.top_p if prompt.top_p is None else prompt.top_p
-    if top_p not in (None, 1):
-        filters.append(library.TopPLogitsWarper(top_p))
-    return penalties, filters

@@ -54,12 +54,14 @@ def sample(
 def evaluating(model: nn.Module) -> Iterator[None]:
     """Evaluation mode, after which each module returns to the mode that it had."""
     modes = [(module, module.training) for module in model.modules()]
-    model.eval()
+    if any(training for _, training in modes):  # it may be entered for every token
+        model.eval()
     try:
         yield
     finally:
         for module, training in modes:
-            module.training = training
+            if module.training != training:
+                module.training = training
 
 
 def draw(logits: torch.Tensor, temperature: float, top_k: int | None, generator: Generator) -> int:

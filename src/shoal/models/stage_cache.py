@@ -6,27 +6,54 @@ other stages therefore keep one number per token, and report the same lengths as
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 
 
 def stage_cache(config: Any) -> StageCache | None:
     """An empty cache. None if layers have a recurrent state or read the keys of other layers."""
     cache = StageCache(config)
-    plain = all(type(layer) in (DynamicLayer, DynamicSlidingWindowLayer) for layer in cache.layers)
     shared = getattr(config.get_text_config(decoder=True), "num_kv_shared_layers", 0)
-    return cache if cache.layers and plain and not shared else None
+    return cache if cache.layers and _is_plain(cache) and not shared else None
+
+
+def _is_plain(cache: Any) -> bool:
+    kinds = (DynamicLayer, DynamicSlidingWindowLayer)
+    return type(cache) in (DynamicCache, StageCache) and all(type(layer) in kinds for layer in cache.layers)
+
+
+def joined_cache(rows: Sequence[tuple[Any, int]], length: int) -> Any:
+    """A new cache of these rows of others, padded or cut on the left to `length`. None for other kinds of caches."""
+    if not all(_is_plain(cache) for cache, _ in rows):
+        return None
+    joined = copy.copy(rows[0][0])
+    joined.layers = [copy.copy(layer) for layer in joined.layers]
+    for index, layer in enumerate(joined.layers):
+        if not layer.is_initialized:
+            continue
+        kept = length
+        if isinstance(layer, DynamicSlidingWindowLayer):
+            layer.cumulative_length = length
+            kept = min(length, layer.sliding_window - 1)
+        only_counts = isinstance(joined, StageCache) and index not in joined.own
+        sources = [(layer, 0)] if only_counts else [(cache.layers[index], row) for cache, row in rows]
+        for name in ("keys", "values"):
+            states = [getattr(source, name)[row] for source, row in sources]  # [heads, tokens, width]
+            setattr(layer, name, torch.stack([F.pad(state, (0, 0, kept - state.shape[-2], 0)) for state in states]))
+    return joined
 
 
 class StageCache(DynamicCache):
     def __init__(self, config: Any) -> None:
         super().__init__(config=config)
-        self._begun, self._own = False, set[int]()
+        self._begun, self.own = False, set[int]()
 
     @contextmanager
     def passing(self, model: nn.Module, layers: Sequence[str], tokens: int) -> Iterator[None]:
@@ -42,18 +69,18 @@ class StageCache(DynamicCache):
         finally:
             counter = torch.zeros((1, 1, tokens, 1), dtype=torch.uint8)
             for index, layer in enumerate(self.layers):
-                if index not in self._own:
+                if index not in self.own:
                     layer.update(counter, counter)  # type: ignore[union-attr]
 
     def batch_select_indices(self, indices: Tensor) -> None:
-        for index in self._own:
+        for index in self.own:
             self.layers[index].batch_select_indices(indices)  # type: ignore[union-attr]
 
     def update(
         self, key_states: Tensor, value_states: Tensor, layer_idx: int, *args: Any, **kwargs: Any
     ) -> tuple[Tensor, Tensor]:
         if self._begun:
-            self._own.add(layer_idx)
+            self.own.add(layer_idx)
             return super().update(key_states, value_states, layer_idx, *args, **kwargs)
         # A layer of an earlier stage is run without weights, only to find the shape of its output.
         layer = self.layers[layer_idx]

@@ -42,8 +42,8 @@ class Session:
 class NoPrompts:
     """The mailbox that every member of a real pool has."""
 
-    def take(self) -> tuple[()]:
-        return ()
+    def take(self) -> None:
+        return None
 
 
 @dataclass

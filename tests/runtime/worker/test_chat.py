@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,9 +22,9 @@ from shoal.job import Job
 from shoal.models.decoding import Decoder, Prompt
 from shoal.runtime.elastic import placement
 from shoal.runtime.export.export import export, newest
-from shoal.runtime.loop.chat import Reply
+from shoal.runtime.loop import chat_session
+from shoal.runtime.loop.chat_session import Reply
 from shoal.runtime.loop.epoch_loop import Training
-from shoal.runtime.step import generation
 from shoal.runtime.worker import Outcome, RunFolder, work
 from shoal.simulation.virtual.faults import Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
@@ -50,11 +51,14 @@ class User:
     patience: int = 1000
     answers: list[list[Reply]] = field(default_factory=list)
 
-    def take(self) -> list[Prompt]:
-        if not self.prompts or not self.ready():
-            return []
+    def take(self) -> Any:
+        if not self.prompts or not self.ready() or (self.answers and not self._has_last_answer()):
+            return None
         self.answers.append([])
-        return [self.prompts.pop(0)]
+        return SimpleNamespace(prompts=[self.prompts.pop(0)], reply=self.reply, wanted=self.wanted)
+
+    def _has_last_answer(self) -> bool:
+        return any(reply.ending or reply.error or not self.wanted() for reply in self.answers[-1][-1:])
 
     def reply(self, reply: Reply) -> None:
         self.answers[-1] += [] if reply.waiting else [reply]
@@ -64,8 +68,7 @@ class User:
 
     @property
     def done(self) -> bool:
-        last = self.answers[-1][-1:] if self.answers else []
-        return not self.prompts and any(reply.ending or reply.error or not self.wanted() for reply in last)
+        return not self.prompts and bool(self.answers) and self._has_last_answer()
 
     @property
     def tokens(self) -> list[list[int | None]]:
@@ -76,12 +79,12 @@ class User:
 class BatchUser(User):
     """Asks all its prompts in one request."""
 
-    def take(self) -> list[Prompt]:
+    def take(self) -> Any:
         if not self.prompts or not self.ready():
-            return []
+            return None
         asked, self.prompts = self.prompts, []
         self.answers = [[] for _ in asked]
-        return asked
+        return SimpleNamespace(prompts=asked, reply=self.reply, wanted=self.wanted)
 
     def reply(self, reply: Reply) -> None:
         self.answers[reply.index] += [] if reply.waiting else [reply]
@@ -142,7 +145,7 @@ def test_three_stages_answer_like_transformers_with_and_without_the_adapter(
         decoders.append(Decoder(*args, **options))
         return decoders[-1]
 
-    monkeypatch.setattr(generation, "Decoder", recorded_decoder)
+    monkeypatch.setattr(chat_session, "Decoder", recorded_decoder)
     simulation = serve(job, folder, 3, user := User([PROMPT, replace(PROMPT, base=True)]))
     model = exported(job, folder)
     trained = generated(model)
@@ -263,6 +266,29 @@ def test_members_and_spares_get_answers_between_steps_and_training_is_unchanged(
         (answer,) = users[peer].answers
         wanted = generated(with_prompts.model(answer[0].step), replace(PROMPT, ids=tuple(peer.encode())))
         assert users[peer].tokens == [wanted] and 0 < answer[0].step < 4
+
+
+@pytest.mark.system
+def test_requests_join_a_long_answer_of_a_pool_between_its_tokens(pooled: Job, tmp_path: Path) -> None:
+    pool = Pool(pooled, tmp_path)
+    long = replace(PROMPT, max_tokens=40, context=64)
+    short = replace(long, ids=tuple(b"of herring swims in the sea"), max_tokens=3)
+    formatted = replace(long, stop=(0,), grammar='start: "cod"')
+    first = User([long], lambda: pool.serving_since > 0)
+    later = [User([prompt], lambda: any(first.answers)) for prompt in (short, formatted, replace(long, grammar="?"))]
+    overtaken = []
+
+    def reply_to_first(reply: Reply) -> None:
+        User.reply(first, reply)
+        overtaken.append(all(user.done for user in later))
+
+    first.reply = reply_to_first
+    both = SimpleNamespace(take=lambda: first.take() or later[0].take(), done=True)
+    pool.run({D: both, A: later[1], B: later[2], "only awaited": first}, server=D)
+    model = pool.model()
+    assert (first.tokens, later[0].tokens) == ([generated(model, long)], [generated(model, short)])
+    assert later[1].tokens == [[*b"cod", 0]] and "cannot be enforced" in later[2].answers[0][0].error
+    assert overtaken[-2]
 
 
 @pytest.mark.system

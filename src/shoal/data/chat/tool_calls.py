@@ -97,6 +97,16 @@ def parameters_of(name: str, tools: Tools) -> Mapping[str, Any]:
     return next((schema for schema in schemas if isinstance(schema, Mapping)), {})
 
 
+def types_of(schema: Any) -> list[Any]:
+    """The JSON types that `schema` names, also in its alternatives."""
+    if not isinstance(schema, Mapping):
+        return []
+    if isinstance(alternatives := schema.get("anyOf"), list):
+        return [name for alternative in alternatives for name in types_of(alternative)]
+    names = schema.get("type", [])
+    return names if isinstance(names, list) else [names]
+
+
 def _skip(marker: str, text: str) -> str:
     if (rest := after(marker, text)) is None:
         raise ValueError(f"{marker!r} is missing")
@@ -105,9 +115,8 @@ def _skip(marker: str, text: str) -> str:
 
 def _is_text(schema: Mapping[str, Any], name: str, value: str) -> bool:
     """Between tags, only the schema tells the text "12" from the number."""
-    with suppress(LookupError, TypeError, AttributeError):
-        argument = schema["properties"][name]
-        types = str([choice.get("type") for choice in argument.get("anyOf", [argument])])
+    with suppress(LookupError, TypeError):
+        types = types_of(schema["properties"][name])
         return "string" in types and not ("null" in types and _literal(value) is None)
     return False
 

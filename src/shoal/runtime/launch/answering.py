@@ -1,48 +1,47 @@
-"""Where commands get their answers: from a model in this process, or from the stages of a run.
-
-An `Answerer` yields the replies to some prompts, up to the last token. Closing its iterator cancels the answers.
-"""
+"""Where commands get their answers: from a model in this process, or from the stages of a run."""
 
 from __future__ import annotations
 
 import signal
 import threading
 import warnings
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections import deque
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 import torch
 from torch import nn
 
 from shoal.core import loading, prompts
+from shoal.core.constraints import Constraints
 from shoal.core.prompts import Prompting
 from shoal.core.state import checkpoint as checkpoints
 from shoal.core.state.checkpoint import Found
 from shoal.core.tasks import load_task
 from shoal.core.world import Peer
-from shoal.errors import Notice, UserError
+from shoal.errors import Notice, ShoalError, UserError
 from shoal.job import AUTO, Job, published
 from shoal.models import hugging_face, weight_files
+from shoal.models.batching import Batching, Draft, next_tokens
 from shoal.models.compact import store_in_float16
-from shoal.models.decoding import Decoder, Prompt, answering, batches
+from shoal.models.decoding import Decoder, Prompt, answering
 from shoal.runtime.export import export
 from shoal.runtime.launch import heap, mailbox
+from shoal.runtime.launch.answerer import Answerer, Replies
 from shoal.runtime.launch.credentials import is_going_on
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.processes import Ending, child_command, launch
 from shoal.runtime.launch.signals import StopSignals
-from shoal.runtime.loop.chat import OPERATOR_GRAPH, Reply
+from shoal.runtime.loop.chat_session import OPERATOR_GRAPH, Reply
 from shoal.runtime.step.compute import precision
 from shoal.runtime.step.generation import can_generate, longest_context
 from shoal.utils import cgroups, devices, placeholders
 from shoal.utils.gpu import autocast, prefers_float16
 from shoal.utils.system import command_line
 from shoal.utils.text import size
-
-Answerer = Callable[[Sequence[Prompt]], Generator[Reply, None, None]]
 
 USABLE = 0.8
 """The share of a device's memory that weights may take. The rest is for the cache and for other programs."""
@@ -56,7 +55,7 @@ class TooLarge(UserError):
     """The model fits on no device of this machine."""
 
 
-class LocalModel:
+class LocalModel(Answerer):
     """A checkpoint's model in this process, with its frozen weights quantised as they were in training.
 
     Args:
@@ -85,6 +84,9 @@ class LocalModel:
             warnings.warn(f"answering on {gpu}", Notice, stacklevel=2)
         self._in_float16 = job.run.precision == AUTO and prefers_float16(self.device) and load_task(job).generates
         self._place(self.model)
+        self._constraints = Constraints(partial(prompts.tokenizer_of, job))
+        self._outboxes = dict[Draft, tuple[deque[Reply | Exception], int]]()
+        """For each unfinished answer, the queue of its request and its index there."""
 
     def _place(self, model: nn.Module) -> nn.Module:
         export.download(self._job, model)
@@ -108,22 +110,51 @@ class LocalModel:
             return autocast(self.device, "float16")
         return nullcontext() if self.device.type == "cpu" else precision(self._job, self.device)
 
-    def __call__(self, asked: Sequence[Prompt]) -> Generator[Reply, None, None]:
-        for group in batches(self.model, asked, BATCH_TOKENS, in_float64=self._job.run.precision == "float64"):
-            first = asked[group[0]]
-            model = self.initial if first.base and self._job.model.adapt.name == "none" else self.model
-            on_overflow = self._widen if self._in_float16 else None
-            decoder = Decoder(model, {index: asked[index] for index in group}, self.device, on_overflow=on_overflow)
-            written = {index: list[int]() for index in group}
-            with answering(model, first):
-                while written:
-                    with torch.no_grad(), self.computing():
-                        tokens = decoder.next_tokens(written)
-                    for index, token in tokens.items():
-                        written[index].append(token)
-                        if ending := asked[index].ending(written[index]):
-                            del written[index]
-                        yield Reply(index=index, token=token, ending=ending, step=self.step)
+    def submit(self, prompts: Sequence[Prompt]) -> Replies:
+        outbox = deque[Reply | Exception]()
+        drafts = [self._batching.add(prompt) for prompt in prompts]
+        self._outboxes |= {draft: (outbox, index) for index, draft in enumerate(drafts)}
+        try:
+            while outbox or any(draft in self._outboxes for draft in drafts):
+                reply = outbox.popleft() if outbox else None
+                if isinstance(reply, Exception):
+                    raise reply
+                yield reply
+        finally:
+            for draft in drafts:
+                self._remove(draft)
+
+    def advance(self) -> None:
+        batch = self._batching.next_pass()
+        try:
+            tokens = self._next_tokens(batch) if batch else []
+        except Exception as error:  # the model's own code may raise anything, and other passes may work
+            for draft in batch:
+                self._outboxes[draft][0].append(error)
+                self._remove(draft)
+            return
+        for draft, token in zip(batch, tokens, strict=True):
+            outbox, index = self._outboxes[draft]
+            draft.tokens.append(token)
+            reply = Reply(index=index, token=token, ending=draft.prompt.ending(draft.tokens), step=self.step)
+            outbox.append(ShoalError(draft.problem) if draft.problem else reply)
+            if draft.problem or reply.ending:
+                self._remove(draft)
+
+    @cached_property
+    def _batching(self) -> Batching:
+        return Batching(self.model, BATCH_TOKENS, in_float64=self._job.run.precision == "float64")
+
+    def _remove(self, draft: Draft) -> None:
+        self._batching.remove(draft)
+        self._outboxes.pop(draft, None)
+
+    def _next_tokens(self, batch: Sequence[Draft]) -> list[int]:
+        first = batch[0].prompt
+        model = self.initial if first.base and self._job.model.adapt.name == "none" else self.model
+        create = partial(Decoder, model, device=self.device, on_overflow=self._widen if self._in_float16 else None)
+        with answering(model, first), torch.no_grad(), self.computing():
+            return next_tokens(batch, create, self._constraints.of)
 
 
 def _widened(job: Job, limit_bytes: float) -> Job:
@@ -234,7 +265,7 @@ def _of_active_run(prepared: Prepared) -> Answerer:
     """Asks the workers that are training or serving the run."""
     root = prepared.folder.root
     within = prepared.job.run.wait_deadline
-    return lambda asked: mailbox.ask(root, asked, within=within, alive=lambda: is_going_on(root))
+    return mailbox.Workers(root, within, lambda: is_going_on(root))
 
 
 @contextmanager
@@ -267,12 +298,6 @@ def on_new_workers(prepared: Prepared, server: ForkServer | None) -> Iterator[An
         causes = [f"{failure.peer}: {failure.text}" for ending in endings for failure in ending.failures]
         return mailbox.NoAnswer(causes[0] if causes else "the run's workers have ended")
 
-    def answer(asked: Sequence[Prompt]) -> Generator[Reply, None, None]:
-        try:
-            yield from mailbox.ask(folder.root, asked, within=run.wait_deadline, alive=thread.is_alive)
-        except mailbox.NoAnswer as error:
-            raise (error if thread.is_alive() else failed()) from None
-
     thread = threading.Thread(target=supervise, name="workers", daemon=True)  # a Python program may exit with them up
     with folder.claimed():
         thread.start()
@@ -280,7 +305,7 @@ def on_new_workers(prepared: Prepared, server: ForkServer | None) -> Iterator[An
             while not ready.wait(mailbox.POLL_S):  # the workers' own deadlines end the thread
                 if not thread.is_alive():
                     raise failed()
-            yield answer
+            yield mailbox.Workers(folder.root, run.wait_deadline, thread.is_alive, failed)
         finally:
             signals.received += [signal.SIGTERM] * 2  # at once: they have nothing to save
             thread.join()

@@ -12,17 +12,18 @@ import json
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
 from shoal.errors import ShoalError, UserError
 from shoal.models.decoding import Prompt
+from shoal.runtime.launch.answerer import Answerer, Replies
 from shoal.runtime.launch.credentials import is_going_on
-from shoal.runtime.loop.chat import Reply
+from shoal.runtime.loop.chat_session import Reply
 from shoal.utils.files import write_whole
 from shoal.utils.system import locked
 
@@ -44,7 +45,6 @@ class FolderMailbox:
 
     def __init__(self, run: Path) -> None:
         self._root = run / FOLDER
-        self._taken: Path | None = None
 
     def __enter__(self) -> FolderMailbox:
         with suppress(OSError):
@@ -55,38 +55,46 @@ class FolderMailbox:
         with suppress(OSError):  # a command may still be reading its replies
             self._root.rmdir()
 
-    def take(self) -> Sequence[Prompt]:
+    def take(self) -> FolderRequest | None:
         with suppress(OSError):
             for folder in sorted(self._root.iterdir()):
-                self._taken = folder
-                if (folder / PROMPTS).exists() and self.wanted():
-                    with suppress(FileExistsError):  # another worker of this machine has it
-                        (folder / REPLIES).touch(exist_ok=False)
-                        return self._read(folder / PROMPTS)
-        return ()
+                request = FolderRequest(folder)
+                if (folder / PROMPTS).exists() and request.wanted() and request.claim():
+                    return request
+        return None
 
-    def _read(self, file: Path) -> Sequence[Prompt]:
+
+@dataclass(slots=True)
+class FolderRequest:
+    """See `shoal.runtime.loop.chat.UserRequest`."""
+
+    folder: Path
+    prompts: Sequence[Prompt] = ()
+
+    def claim(self) -> bool:
+        """Read the prompts, unless a worker of this machine has taken them."""
         try:
-            return TypeAdapter(list[Prompt]).validate_json(file.read_bytes())
+            (self.folder / REPLIES).touch(exist_ok=False)
+            self.prompts = TypeAdapter(list[Prompt]).validate_json((self.folder / PROMPTS).read_bytes())
+        except FileExistsError:
+            return False
         except ValueError:
             self.reply(Reply(error="the workers cannot read the prompt; they may run another version of Shoal"))
-            return ()
+        return bool(self.prompts)
 
     def reply(self, reply: Reply) -> None:
-        assert self._taken is not None
         try:
-            with (self._taken / REPLIES).open("a", encoding="utf-8") as file:
+            with (self.folder / REPLIES).open("a", encoding="utf-8") as file:
                 file.write(json.dumps(asdict(reply)) + "\n")
         except OSError:
-            shutil.rmtree(self._taken, ignore_errors=True)  # this tells the command, and needs no disk space
+            shutil.rmtree(self.folder, ignore_errors=True)  # this tells the command, and needs no disk space
 
     def wanted(self) -> bool:
         """Also deletes the files of a command that was killed."""
-        assert self._taken is not None
         with suppress(OSError):
-            if is_going_on(self._taken):
+            if is_going_on(self.folder):
                 return True
-            shutil.rmtree(self._taken)
+            shutil.rmtree(self.folder)
         return False
 
 
@@ -95,14 +103,35 @@ def is_open(run: Path) -> bool:
     return (run / FOLDER).is_dir() and is_going_on(run)
 
 
-def ask(
-    run: Path, prompts: Sequence[Prompt], *, within: float, alive: Callable[[], bool]
-) -> Generator[Reply, None, None]:
-    """The replies of the run's workers, up to the last token. Closing the iterator cancels the answers.
+@dataclass(frozen=True)
+class Workers(Answerer):
+    """Asks the workers of the run in the folder `run`.
 
     Args:
         within: the longest wait for a reply, in seconds.
         alive: whether the workers still run.
+        failure: why they have ended, if that is known.
+    """
+
+    run: Path
+    within: float
+    alive: Callable[[], bool]
+    failure: Callable[[], NoAnswer] | None = None
+
+    def submit(self, prompts: Sequence[Prompt]) -> Replies:
+        try:
+            yield from _ask(self.run, prompts, self.within, self.alive)
+        except NoAnswer:
+            if self.failure is None or self.alive():
+                raise
+            raise self.failure() from None
+
+    def advance(self) -> None:
+        time.sleep(POLL_S)
+
+
+def _ask(run: Path, prompts: Sequence[Prompt], within: float, alive: Callable[[], bool]) -> Replies:
+    """The replies of the run's workers.
 
     Raises:
         NoAnswer: they report a failure, end, or stay silent.
@@ -123,6 +152,9 @@ def ask(
                 raise _unwritable(run, error) from error
             unfinished = len(prompts)
             for line in _lines(folder / REPLIES, within, alive):
+                if line is None:
+                    yield None
+                    continue
                 reply = Reply(**json.loads(line))
                 if reply.error:
                     raise NoAnswer(reply.error)
@@ -141,8 +173,8 @@ def _unwritable(run: Path, error: OSError) -> UserError:
     return UserError(f"cannot be written: {error.strerror}", file=str(run / FOLDER), hint="free some disk space there")
 
 
-def _lines(file: Path, within: float, alive: Callable[[], bool]) -> Iterator[bytes]:
-    """The complete lines of a file that grows, until its writer has ended."""
+def _lines(file: Path, within: float, alive: Callable[[], bool]) -> Iterator[bytes | None]:
+    """The complete lines of a file that grows, until its writer has ended; None while there is no new one."""
     done = 0
     until = time.monotonic() + within
     running = True
@@ -158,4 +190,4 @@ def _lines(file: Path, within: float, alive: Callable[[], bool]) -> Iterator[byt
             raise NoAnswer(f"the run's workers cannot write their answer to {file.parent.parent}; is the disk full?")
         if time.monotonic() > until:
             raise NoAnswer(f"the run's workers have not replied for {within:g} s (run.wait_deadline)")
-        time.sleep(POLL_S)
+        yield None

@@ -285,7 +285,7 @@ class Run:
             training.tell(Report(kind="serving", fields={"step": done, "chat": True}))
         folder = self._run_options.folder
         model = await served_model(pipeline, done, self._history.best, folder and folder.checkpoints)
-        while await chat.serve(pipeline, model, stop=should_stop(), over=ends_serving):
+        while await chat.serve(pipeline, model, stop=should_stop, over=ends_serving):
             if await self._membership.regroup(after_serving=True) != self._members:
                 return await self._leave_epoch()
         return Signal.COMPLETED

@@ -21,9 +21,10 @@ from shoal.data import Corpus
 from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models.decoding import BATCH, TRAINING_BATCH, Decoder, Draws, Prompt, answering, batches
+from shoal.models.decoding import BATCH, TRAINING_BATCH, Decoder, Prompt, answering, batches
 from shoal.models.generate import evaluating
 from shoal.models.losses import IGNORE
+from shoal.models.sampling import FAILED, Draws
 from shoal.runtime.step.evaluate import forward
 from shoal.runtime.step.module_stage import ModuleStage
 from shoal.runtime.step.pipeline import Pipeline, Sending
@@ -35,8 +36,6 @@ SAMPLE = "sample"
 ROLLOUT = "rollout"
 _PROBLEM = "rollout-problem"
 _PROBLEM_BYTES = 256
-_FAILED = -1
-"""Sent instead of a token."""
 _CODE = "def "
 _OPENING_TOKENS = 12
 
@@ -165,14 +164,14 @@ async def _answer(
             if outputs:
                 tokens = outputs[SAMPLE].tolist()
                 longer = {index: [*written[index], token] for index, token in zip(written, tokens, strict=True)}
-                is_wanted = _FAILED not in tokens and (drawn is None or await drawn(longer))
+                is_wanted = FAILED not in tokens and (drawn is None or await drawn(longer))
                 for peer in sorted({*peers} - {last}):
                     send(peer, here, dense(torch.tensor([*tokens, is_wanted])))
             else:
                 message = await world.recv(here, source=last)
                 *tokens, is_wanted = message.one(torch.zeros(len(written) + 1, dtype=torch.int64)).tolist()
             for index, token in zip(written, tokens, strict=True):
-                if token != _FAILED:
+                if token != FAILED:
                     answers[index].tokens.append(token)
     await send.done()
     return answers
@@ -192,7 +191,7 @@ def _groups(pipeline: Pipeline, model: nn.Module, prompts: Sequence[Prompt], *, 
 
 
 class _Batch:
-    """This worker's part of a batch of answers. A stage that fails sends empty activations, which later ones pass on.
+    """This worker's part of a batch of answers.
 
     Args:
         prompts: by their index in `answers`.
@@ -223,40 +222,63 @@ class _Batch:
     def compute(self, stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """The stage's activations for the next tokens, or these tokens at the last stage."""
         written = self.unfinished()
-        first = next(iter(written))
-        if not any(values[edge.value].shape == (0,) for edge in stage.input_edges):
-            try:
-                with (
-                    self._pipeline.precision(),
-                    adapter_off(self._model) if self._prompts[first].base else nullcontext(),
-                ):
-                    return self._compute(stage, values, written)
-            except Exception as error:  # the model's own code may raise anything
-                self._answers[first].problem = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
-        empty = {edge.value: torch.empty(0, dtype=getattr(torch, edge.dtype)) for edge in stage.output_edges}
-        return {SAMPLE: torch.full((len(written),), _FAILED)} if stage.last else empty
+        prompts = [self._prompts[index] for index in written]
+        draw = partial(self._next_tokens, stage, written)
+        outputs, problem = stage_pass(self._pipeline, self._model, stage, values, prompts, draw)
+        if problem:
+            self._answers[next(iter(written))].problem = problem
+        return outputs
 
-    def _compute(
-        self, stage: Stage, values: Mapping[str, Tensor], written: Mapping[int, Sequence[int]]
-    ) -> dict[str, Tensor]:
+    def _next_tokens(self, stage: Stage, written: Mapping[int, Sequence[int]]) -> list[int]:
         pipeline = self._pipeline
-        model = self._model
-        span = stage.segment.span
         if stage.place not in self._decoders:
-            layers = span.own if span is not None and len(pipeline.devices) > 1 else None
-            shares_prefixes = pipeline.loaded is not None and pipeline.loaded.task.shares_prefixes
-            decoder = Decoder(model, self._prompts, pipeline.world.device, layers, shares_prefixes=shares_prefixes)
+            layers = layers_of(pipeline, stage)
+            shares = pipeline.loaded is not None and pipeline.loaded.task.shares_prefixes
+            decoder = Decoder(self._model, self._prompts, pipeline.world.device, layers, shares_prefixes=shares)
             self._decoders[stage.place] = decoder
             for index, draws in decoder.draws.items():
                 self._answers[index].draws = draws
+        return [*self._decoders[stage.place].next_tokens(written).values()]
 
-        def tokens() -> dict[str, Tensor]:
-            return {SAMPLE: torch.tensor([*self._decoders[stage.place].next_tokens(written).values()])}
 
+def layers_of(pipeline: Pipeline, stage: Stage) -> Sequence[str] | None:
+    """The argument `layers` of the stage's `Decoder`."""
+    span = stage.segment.span
+    return span.own if span is not None and len(pipeline.devices) > 1 else None
+
+
+def stage_pass(
+    pipeline: Pipeline,
+    model: nn.Module,
+    stage: Stage,
+    values: Mapping[str, Tensor],
+    prompts: Sequence[Prompt],
+    draw: Callable[[], list[int]],
+) -> tuple[dict[str, Tensor], str]:
+    """The outputs of `stage` when `draw` calls the model for `prompts`, and the cause if that fails.
+
+    A stage that fails sends empty activations, which later ones pass on.
+    """
+
+    def tokens() -> dict[str, Tensor]:
+        return {SAMPLE: torch.tensor(draw())}
+
+    def outputs() -> dict[str, Tensor]:
         if isinstance(stage, ModuleStage):
             return stage.infer(values, Inputs(samples=1, batch=(), seed=lambda _: None, step=0), model, tokens)
         with torch.no_grad(), nullcontext() if pipeline.offload is None else pipeline.offload.present(model, SAMPLE):
             return tokens()
+
+    problem = ""
+    if not any(values[edge.value].shape == (0,) for edge in stage.input_edges):
+        try:
+            with pipeline.precision(), adapter_off(model) if prompts[0].base else nullcontext():
+                return outputs(), ""
+        except Exception as error:  # the model's own code may raise anything
+            problem = f"{type(error).__name__}: {str(error).strip().partition(chr(10))[0]}"
+    if stage.last:
+        return {SAMPLE: torch.full((len(prompts),), FAILED)}, problem
+    return {edge.value: torch.empty(0, dtype=getattr(torch, edge.dtype)) for edge in stage.output_edges}, problem
 
 
 def sample_prompt(world: World, job: Job, corpus: Corpus) -> Prompt:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import errno
 import ipaddress
+import re
 import secrets
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
 
 from shoal.errors import UserError
 
 SHORTEST_KEY = 16
+_ORIGIN = re.compile(r"[a-z][a-z0-9+.-]*://([a-z0-9._-]+|\[[0-9a-f:]+\])(:\d+)?")
 
 
 def listen(address: str, port: int, key: str | None) -> socket.socket:
@@ -32,6 +35,25 @@ def listen(address: str, port: int, key: str | None) -> socket.socket:
             raise UserError("it is in use, or reserved", key="--port", value=port, hint="write another") from error
         hint = "write an address of this machine, or 0.0.0.0 for all"
         raise UserError("cannot listen there", key="--address", value=address, hint=hint) from error
+
+
+def allowed_origins(names: Sequence[str], key: str | None) -> set[str]:
+    """The values of ``--allow-origin``, as browsers write them.
+
+    Raises:
+        UserError: one is not an origin, or all are allowed without a `key`.
+    """
+    origins = set[str]()
+    for name in names:
+        origin = name.lower().rstrip("/")
+        if origin == "*" and key is None:
+            hint = "name your page's origin, or set SHOAL_API_KEY"
+            raise UserError("every web page could use the model", key="--allow-origin", value=name, hint=hint)
+        if origin != "*" and not _ORIGIN.fullmatch(origin):
+            hint = "write a scheme and a host without a path, such as http://localhost:3000"
+            raise UserError("it is not an origin", key="--allow-origin", value=name, hint=hint)
+        origins.add(origin.removesuffix(":443" if origin.startswith("https:") else ":80"))
+    return origins
 
 
 def is_loopback(host: str) -> bool:

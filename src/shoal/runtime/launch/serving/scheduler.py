@@ -1,38 +1,42 @@
-"""The queue of a server. One thread answers the prompts that wait, a batch at a time."""
+"""The queue of a server. One thread passes its prompts on between two tokens, and the replies back."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 
-from shoal.errors import ShoalError
+from shoal.errors import LACKS_MEMBERS, ShoalError
 from shoal.models.decoding import BATCH, Prompt
-from shoal.runtime.launch.answering import Answerer
-from shoal.runtime.launch.serving.api import Refusal
-from shoal.runtime.loop.chat import Reply
+from shoal.runtime.launch.answerer import Answerer, Replies
+from shoal.runtime.launch.serving.parameters import Refusal
+from shoal.runtime.loop.chat_session import Reply
 
 PLACES = 64
-"""Requests that wait or are being answered."""
+"""Prompts that wait or are being answered."""
 CLOSE_S = 10.0
 """The time that the pass under way gets when the server stops."""
 
 
 @dataclass(slots=True, eq=False)
-class _Place:
+class Place:
+    """Of the prompt `index` of a request, all of whose `replies` go to one queue."""
+
     prompt: Prompt
+    index: int
+    replies: asyncio.Queue[Reply]
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
-    replies: asyncio.Queue[Reply] = field(default_factory=asyncio.Queue[Reply])
     is_open: bool = True
     """Its client still waits for tokens."""
 
     def deliver(self, reply: Reply) -> None:
         if self.is_open:
-            self.is_open = not (reply.ending or reply.error)
+            if reply.ending or reply.error:
+                self.is_open = False
             with suppress(RuntimeError):  # the server has stopped
-                self.loop.call_soon_threadsafe(self.replies.put_nowait, reply)
+                self.loop.call_soon_threadsafe(self.replies.put_nowait, replace(reply, index=self.index))
 
 
 class Scheduler:
@@ -40,8 +44,8 @@ class Scheduler:
 
     def __init__(self, answerer: Answerer) -> None:
         self._answerer = answerer
-        self._places = set[_Place]()
-        self._waiting = list[_Place]()
+        self._places = set[Place]()
+        self._waiting = list[Place]()
         self._change = threading.Condition()
         self._is_closed = False
         self._thread = threading.Thread(target=self._work, name="answers", daemon=True)
@@ -56,54 +60,64 @@ class Scheduler:
             self._change.notify()
         self._thread.join(CLOSE_S)
 
-    def check_room(self) -> None:
-        """Raise `Refusal` if the queue is full."""
-        if len(self._places) >= PLACES:
-            raise Refusal(429, f"the server is busy with {PLACES} requests; try again later")
+    def check_room(self, prompts: int = 1) -> None:
+        """Raise `Refusal` if the queue is too full."""
+        if len(self._places) + prompts > PLACES:
+            raise Refusal(429, f"the server is busy with {len(self._places)} prompts; try again later")
 
     @contextmanager
-    def place(self, prompt: Prompt) -> Iterator[asyncio.Queue[Reply]]:
-        """The replies to `prompt`. Leaving the context gives the place up. Call it on the event loop.
+    def places(self, prompts: Sequence[Prompt]) -> Iterator[list[Place]]:
+        """Leaving the context gives them up. Call it on the event loop.
 
         Raises:
             Refusal: the queue is full.
         """
-        self.check_room()
-        place = _Place(prompt)
+        self.check_room(len(prompts))
+        replies = asyncio.Queue[Reply]()
+        places = [Place(prompt, index, replies) for index, prompt in enumerate(prompts)]
         with self._change:
-            self._places.add(place)
-            self._waiting.append(place)
+            self._places.update(places)
+            self._waiting += places
             self._change.notify()
         try:
-            yield place.replies
+            yield places
         finally:
             with self._change:
-                place.is_open = False
-                self._places.remove(place)
-                self._waiting = [other for other in self._waiting if other is not place]
+                for place in places:
+                    place.is_open = False
+                self._places.difference_update(places)
+                self._waiting = [place for place in self._waiting if place.is_open]
 
     def _work(self) -> None:
-        while batch := self._next_batch():
-            try:
-                self._answer(batch)
-            except Exception as error:  # the model's own code may raise anything, and the next batch may work
-                text = str(error) if isinstance(error, ShoalError) else f"{type(error).__name__}: {error}"
-                for place in batch:
-                    place.deliver(Reply(error=" ".join(text.split())))
+        active = dict[Place, Replies]()
+        while self._admit(active):
+            for place, replies in list(active.items()):
+                _pass_on(place, replies)
+                if not place.is_open:
+                    active.pop(place).close()
+            if active:
+                self._answerer.advance()
+        for replies in active.values():
+            replies.close()
 
-    def _next_batch(self) -> list[_Place]:
-        """Empty once the scheduler is closed."""
+    def _admit(self, active: dict[Place, Replies]) -> bool:
+        """Wait for work, and fill `active` up. False once the scheduler is closed."""
         with self._change:
-            self._change.wait_for(lambda: self._waiting or self._is_closed)
-            batch = self._waiting[:BATCH]
-            del self._waiting[:BATCH]
-            return [] if self._is_closed else batch
+            self._change.wait_for(lambda: active or self._waiting or self._is_closed)
+            while self._waiting and len(active) < BATCH:
+                place = self._waiting.pop(0)
+                active[place] = self._answerer.submit([place.prompt])
+            return not self._is_closed
 
-    def _answer(self, batch: Sequence[_Place]) -> None:
-        """Generation ends as soon as no client of the batch waits."""
-        with closing(self._answerer([place.prompt for place in batch])) as replies:
-            for reply in replies:
-                if not reply.waiting:
-                    batch[reply.index].deliver(reply)
-                if self._is_closed or not any(place.is_open for place in batch):
-                    return
+
+def _pass_on(place: Place, replies: Replies) -> None:
+    """Deliver the replies that have arrived. A client does not wait for members that may never return."""
+    try:
+        while place.is_open and (reply := next(replies)) is not None:
+            if reply.waiting.startswith(LACKS_MEMBERS):
+                place.deliver(Reply(error=reply.waiting))
+            elif not reply.waiting:
+                place.deliver(reply)
+    except Exception as error:  # the model's own code may raise anything, and other prompts may work
+        text = str(error) if isinstance(error, ShoalError) else f"{type(error).__name__}: {error}"
+        place.deliver(Reply(error=" ".join(text.split())))

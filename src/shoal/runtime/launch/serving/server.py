@@ -7,22 +7,22 @@ import json
 import secrets
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from shoal.core.constraints import Constraints
 from shoal.core.prompts import Prompting
-from shoal.data.detokenizer import Detokenizer
-from shoal.runtime.launch.serving import api
-from shoal.runtime.launch.serving.api import Refusal
 from shoal.runtime.launch.serving.listening import is_loopback
-from shoal.runtime.launch.serving.scheduler import Scheduler
-from shoal.runtime.loop.chat import Reply
+from shoal.runtime.launch.serving.parameters import Refusal
+from shoal.runtime.launch.serving.requests import chat_request, text_request
+from shoal.runtime.launch.serving.responses import Response
+from shoal.runtime.launch.serving.scheduler import Place, Scheduler
+from shoal.runtime.loop.chat_session import Reply
 from shoal.utils import system
 
 REQUEST_BYTES = 1 << 20
@@ -33,26 +33,26 @@ REPLY_S = 3600.0
 SHUTDOWN_S = 0.5
 
 
-@dataclass(frozen=True, slots=True)
-class _Piece:
-    """The next text of an answer that has `tokens` so far. The last piece has a `finish_reason`."""
-
-    text: str
-    tokens: int
-    finish_reason: str | None = None
-
-
 class Server:
     """Serves the model `name`.
 
     Args:
         key: that clients must send. Without one, only requests that are addressed to loopback are answered.
         on_failure: is told why the model could not answer.
+        origins: of the web pages that may use it; "*" stands for all.
     """
 
     def __init__(
-        self, name: str, prompting: Prompting, scheduler: Scheduler, key: str | None, on_failure: Callable[[str], None]
+        self,
+        name: str,
+        prompting: Prompting,
+        scheduler: Scheduler,
+        key: str | None,
+        on_failure: Callable[[str], None],
+        origins: Collection[str] = (),
     ) -> None:
+        self._origins = origins
+        self._constraints = Constraints(lambda: prompting.tokenizer)
         self._name = name
         self._prompting = prompting
         self._scheduler = scheduler
@@ -75,6 +75,7 @@ class Server:
     async def start(self, listener: socket.socket) -> web.AppRunner:
         """A client that disconnects cancels its handler."""
         application = web.Application(middlewares=[self._guard], client_max_size=REQUEST_BYTES)
+        application.on_response_prepare.append(self._add_origin)
         application.router.add_get("/v1/models", self._models)
         application.router.add_get("/v1/models/{name}", self._model)
         application.router.add_post("/v1/chat/completions", partial(self._complete, is_chat=True))
@@ -94,12 +95,37 @@ class Server:
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Check the client, and turn errors into the API's."""
         try:
+            if request.method == "OPTIONS" and "Origin" in request.headers:
+                return self._preflight(request)
             self._check_client(request)
             return await handler(request)
         except Refusal as refusal:
             return web.json_response(refusal.body(), status=refusal.status)
+        except web.HTTPNotFound:
+            problem = f"{request.path[:100]} is not served; use /v1/chat/completions, /v1/completions or /v1/models"
+            return web.json_response(Refusal(404, problem).body(), status=404)
         except web.HTTPException as error:
             return web.json_response(Refusal(error.status, error.text or error.reason).body(), status=error.status)
+
+    def _is_from_allowed_page(self, request: web.Request) -> bool:
+        origin = request.headers.get("Origin")
+        return origin is not None and ("*" in self._origins or origin in self._origins)
+
+    def _preflight(self, request: web.Request) -> web.Response:
+        """A browser asks, without the key, whether a page may send its request."""
+        if not self._is_from_allowed_page(request):
+            raise Refusal(403, "this web page may not use the server; name its origin with --allow-origin")
+        headers = {
+            "Access-Control-Allow-Methods": "GET, POST",
+            "Access-Control-Allow-Headers": request.headers.get("Access-Control-Request-Headers", ""),
+            "Access-Control-Allow-Private-Network": "true",
+        }
+        return web.Response(status=204, headers=headers)
+
+    async def _add_origin(self, request: web.Request, response: web.StreamResponse) -> None:
+        response.headers["Vary"] = "Origin"
+        if self._is_from_allowed_page(request):
+            response.headers["Access-Control-Allow-Origin"] = request.headers["Origin"]
 
     def _check_client(self, request: web.Request) -> None:
         """A web page can make a browser send to loopback, but only under another host name or content type."""
@@ -133,32 +159,27 @@ class Server:
             content = await asyncio.wait_for(request.read(), CLIENT_S)
         except TimeoutError:
             raise Refusal(408, f"the request did not arrive within {CLIENT_S:g} s") from None
-        asked = api.parse(content, self._prompting, is_chat=is_chat)
-        response = api.Response(model=self._name, is_chat=is_chat, prompt_tokens=len(asked.prompt.ids))
-        with self._scheduler.place(asked.prompt) as replies:
-            pieces = self._pieces(asked, replies)
-            if asked.streams:
-                return await _stream(request, response, pieces, with_usage=asked.streams_usage)
-            whole = [piece async for piece in pieces]
-        text = "".join(piece.text for piece in whole)
-        return web.json_response(response.whole(text, whole[-1].finish_reason or "stop", whole[-1].tokens))
+        prompting = self._prompting
+        checked = chat_request(content, prompting, self._constraints) if is_chat else text_request(content, prompting)
+        response = Response(checked, self._name, is_chat=is_chat)
+        with self._scheduler.places(checked.prompts) as places:
+            if checked.streams:
+                next_part = partial(self._next_part, response, places)
+                return await _stream(request, response, next_part, with_usage=checked.streams_usage)
+            while await self._next_part(response, places) is not None:
+                pass
+        return web.json_response(response.whole())
 
-    async def _pieces(self, asked: api.CompletionRequest, replies: asyncio.Queue[Reply]) -> AsyncIterator[_Piece]:
-        """Raises `Refusal` if the model fails."""
-        text = Detokenizer(self._prompting.tokenizer, asked.prompt.ids if asked.continues else ())
-        stops = api.StopTexts(asked.stop)
-        tokens = 0
-        while True:
-            reply = await self._next_reply(replies)
-            tokens += reply.token is not None
-            new = "" if reply.token is None or reply.ending == "end" else text.add(reply.token)
-            certain = stops.add(new + text.rest() if reply.ending else new)
-            if stops.is_reached or reply.ending:
-                reason = "stop" if stops.is_reached or reply.ending == "end" else "length"
-                yield _Piece(certain + stops.held, tokens, reason)
-                return
-            if certain:
-                yield _Piece(certain, tokens)
+    async def _next_part(self, response: Response, places: Sequence[Place]) -> int | None:
+        """The index of the next choice that grows; None once all have ended. Raises `Refusal` if the model fails."""
+        while not all(choice.finish_reason for choice in response.choices):
+            reply = await self._next_reply(places[0].replies)
+            choice = response.choices[reply.index]
+            if choice.add(reply):
+                if choice.finish_reason:
+                    places[reply.index].is_open = False
+                return reply.index
+        return None
 
     async def _next_reply(self, replies: asyncio.Queue[Reply]) -> Reply:
         try:
@@ -173,10 +194,10 @@ class Server:
 
 
 async def _stream(
-    request: web.Request, response: api.Response, pieces: AsyncIterator[_Piece], *, with_usage: bool
+    request: web.Request, response: Response, next_part: Callable[[], Awaitable[int | None]], *, with_usage: bool
 ) -> web.StreamResponse:
-    """Server-sent events. They begin with the first piece, so that an earlier failure has a status of its own."""
-    piece = await anext(pieces)
+    """Server-sent events. They begin with the first part, so that an earlier failure has a status of its own."""
+    index = await next_part()
     stream = web.StreamResponse(headers={"Content-Type": "text/event-stream", "Cache-Control": "no-cache"})
 
     async def send(event: Mapping[str, Any] | str) -> None:
@@ -186,13 +207,13 @@ async def _stream(
     with suppress(ConnectionError, TimeoutError):
         await stream.prepare(request)
         try:
-            await send(response.chunk(piece.text, piece.finish_reason, is_first=True))
-            async for piece in pieces:
-                await send(response.chunk(piece.text, piece.finish_reason, is_first=False))
+            while index is not None:
+                await send(response.chunk(index))
+                index = await next_part()
         except Refusal as refusal:
             await send(refusal.body())
             return stream
         if with_usage:
-            await send(response.usage_chunk(piece.tokens))
+            await send(response.usage_chunk())
         await send("[DONE]")
     return stream
