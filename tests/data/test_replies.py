@@ -9,11 +9,12 @@ import pytest
 from chat_styles import STYLES, save_tokenizer
 from shoal import data
 from shoal.data.chat import load_template
+from shoal.data.chat.jinja import Jinja
 from shoal.data.chat.replies import ParsedReply
 from shoal.data.chat.template import features_of
 from shoal.data.chat.tool_calls import ToolCall
 from shoal.data.records.template_usage import template_usage_of
-from shoal.data.tokenizer import load_tokenizer
+from shoal.data.tokenizer import Bytes, load_tokenizer
 from shoal.data.turns import Conversation
 
 pytestmark = pytest.mark.system
@@ -84,6 +85,19 @@ def test_unfinished_and_malformed_parts_are_kept(tmp_path, settings):
     assert parse(template, call, tools=None) == ParsedReply(call)
     for broken in (call[:35], call.replace("{}", "{")):
         assert parse(template, f"<think>a</think>{broken}") == ParsedReply(broken, "a")
+
+
+@pytest.mark.parametrize(
+    ("notation", "is_read"),
+    [("{{ c.name }} {{ c | tojson }}", True), ("{{ c.name }}{{ c.arguments.values() | list }}", False)],
+)
+def test_other_notations_are_read_or_known_to_be_unreadable(notation, is_read):
+    calls = "{% for c in (m.tool_calls or []) | map(attribute='function') %}[CALL]" + notation + "{% endfor %}"
+    turns = "{% for m in messages %}{{ m.role }}: {{ m.content }}" + calls + ";{% endfor %}"
+    template = Jinja({"default": turns + "{{ 'assistant:' if add_generation_prompt }}"}, Bytes())
+    assert template.reads_calls == is_read and parse(template, " Cod") == ParsedReply("Cod")
+    reply = parse(template, '[CALL]find {"name": "find", "arguments": {}}' * 2)
+    assert reply.tool_calls == ((ToolCall("find", {}),) * 2 if is_read else ())
 
 
 def test_text_is_passed_on_before_the_end(tmp_path):

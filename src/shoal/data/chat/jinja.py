@@ -110,7 +110,7 @@ class Jinja(Template):
             texts = rendered([_ASKED], opening=True), rendered(_answered(_PROBE).turns).partition(_PROBE)[0]
             prompt, opening = (text.removeprefix(question) for text in texts)
             differ = prompt != opening and all(text.startswith(question) for text in texts)
-            if differ and self.reply_format.has_reasoning_marker(prompt + opening):
+            if differ and (THINKING in self.source or self.reply_format.has_reasoning_marker(prompt + opening)):
                 return prompt, opening
         return None
 

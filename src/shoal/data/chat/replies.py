@@ -87,7 +87,7 @@ class MarkerParser(ReplyParser):
         self._tools = tools or ()
         self._calls = None if tools is None else markers.calls
         self._section = _Section.REASONING if markers.is_reasoning_after(prompt) else _Section.UNDECIDED
-        self._follows_marker = self._section is _Section.REASONING
+        self._follows_marker = self._section is _Section.REASONING or markers.answer_opening.isspace()
         self._held = ""
 
     def feed(self, text: str) -> ParsedReply:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from shoal.data.chat.markers import CALL_ID, TAG, after, atoms, shared_start
-from shoal.data.chat.tool_calls import ArgumentTags, CallFormat, ToolCall
+from shoal.data.chat.tool_calls import NAME_STAND_IN, ArgumentTags, CallFormat, ToolCall
 from shoal.data.turns import ASSISTANT, USER, Conversation, Turn
 
 THINKING = "enable_thinking"
@@ -20,7 +20,7 @@ Render = Callable[[Conversation], str]
 _QUESTION = "5172839046"
 _ANSWER = "8093716425"
 _REASONING = "6402851937"
-_CALL = ToolCall("f2958", {"a3071": "v4182", "b5293": "w6304"})
+_CALL = ToolCall(NAME_STAND_IN, {"a3071": "v4182", "b5293": "w6304"})
 _SCHEMA = {"type": "object", "properties": {name: {"type": "string", "description": "a"} for name in _CALL.arguments}}
 _TOOLS = [{"type": "function", "function": {"name": _CALL.name, "description": "b", "parameters": _SCHEMA}}]
 
@@ -65,7 +65,7 @@ def derive_format(render: Render, special: Collection[str]) -> ReplyFormat:
         rest = after(markers.reasoning_closing, after(markers.reasoning_opening, text) or text)
         return text if rest is None else rest.lstrip()
 
-    answer_opening = body(before_answer) if body(before_answer).strip() else ""
+    answer_opening = body(before_answer)
     end = next((atom for atom in atoms(ending) if atom in special and not atom.isspace()), "")
     last = "".join(atoms(one_call.rstrip())[-1:])
     call_end = last if end and last in special and end not in body(one_call) else ""
@@ -118,10 +118,11 @@ def _call_format(text_of: Callable[[Sequence[ToolCall]], str]) -> CallFormat | N
     notation = _json_notation(opening, rest) or _tagged_notation(opening, rest)
     if notation is None or not opening.strip():
         return None
-    pieces = text_of([_CALL, _CALL]).split(_CALL.name)
-    if len(pieces) == 3:
-        notation = replace(notation, separator=pieces[1].removeprefix(rest.removesuffix(notation.closing)))
-    trial = ToolCall(_CALL.name, {"a": 1, "b": "c d", "e": [2]})
+    first = opening + _CALL.name + rest.removesuffix(notation.closing)
+    separator, has_second, _ = text_of([_CALL, _CALL]).partition(first)[2].partition(_CALL.name)
+    if has_second:
+        notation = replace(notation, separator=separator)
+    trial = ToolCall("g", {"a": 1, "b": "c d", "e": [2]})
     return notation if notation.read(text_of([trial]), ())[0] == [trial] else None
 
 

@@ -14,6 +14,7 @@ from shoal.data.chat.markers import after, pattern
 Tools = Sequence[Mapping[str, Any]]
 """JSON schemas of functions, as OpenAI's API and chat templates take them."""
 NAME = re.compile(r"[\w.-]+")
+NAME_STAND_IN = "f2958"
 _PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}
 
 
@@ -52,13 +53,17 @@ class CallFormat:
         """Whether a call is plain JSON, and so counts only at the beginning of a reply."""
         return "".join(self.opening.split()).startswith(("{", "[{"))
 
+    def head(self, name: str) -> str:
+        """`name` and the marker after it, in which some templates repeat it."""
+        return name + self.middle.replace(NAME_STAND_IN, name)
+
     def read(self, text: str, tools: Tools) -> tuple[list[ToolCall], str]:
         """The calls at the beginning of `text`, and the rest of it. Malformed or incomplete calls stay text."""
         calls = list[ToolCall]()
         with suppress(ValueError, RecursionError):
             rest = _skip(self.opening, text)
             while name := NAME.match(rest := rest.lstrip()):
-                arguments, rest = self._arguments(_skip(self.middle, rest[name.end() :]), parameters_of(name[0], tools))
+                arguments, rest = self._arguments(_skip(self.head(name[0]), rest), parameters_of(name[0], tools))
                 calls.append(ToolCall(name[0], arguments))
                 following = after(self.separator or self.closing + self.opening, rest)
                 if not following:

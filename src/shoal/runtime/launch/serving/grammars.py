@@ -50,7 +50,7 @@ class Grammar:
         """Any answer that holds no call."""
         if notation.is_bare:
             return r"/[^\s{\[](?s:.*)/"
-        if self._markers.answer_opening:
+        if self._markers.answer_opening.strip():
             return f"{self._literal(self._markers.answer_opening)} {_ANY_TEXT}"
         tag = json.dumps(atoms(notation.opening.strip())[0])
         self._rules.append(f"TEXT: /(?s:.+)/ & ~({_ANY_TEXT} {tag} {_ANY_TEXT})")
@@ -61,7 +61,7 @@ class Grammar:
         for function in functions:
             schema = {"type": "object", "additionalProperties": False, **(function.parameters or {})}
             tags = notation.tags
-            arguments[function.name + notation.middle] = self._tagged(tags, schema) if tags else self._json(schema)
+            arguments[notation.head(function.name)] = self._tagged(tags, schema) if tags else self._json(schema)
 
         def call_after(marker: str) -> str:
             # The lexer is greedy, so a call that begins like a JSON answer must be divided like one.
