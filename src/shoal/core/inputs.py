@@ -32,6 +32,7 @@ from shoal.data.text import TextCorpus
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.models import partial
+from shoal.utils import cache
 
 RECORD = "inputs.json"
 TOKENS = "data.tokens"
@@ -198,7 +199,7 @@ def restore_model(job: Job) -> bool:
     """Put what the run has kept of a joined member's base model back into the cache. Returns whether it was gone."""
     if job.inputs is None or job.model.pretrained is None:
         return False
-    return partial.restore(job.inputs / PRETRAINED, job.base / job.model.pretrained)
+    return partial.restore(job.inputs / PRETRAINED, cache.use(job.base / job.model.pretrained))
 
 
 def with_restored_model(job: Job, read: Callable[[], T]) -> T:

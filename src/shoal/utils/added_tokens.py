@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.utils import hub
-from shoal.utils.cache import cache_folder
+from shoal.utils import cache, hub
 
 
 def extended(path: Path, tokens: Sequence[str]) -> Path:
@@ -29,7 +28,7 @@ def extended(path: Path, tokens: Sequence[str]) -> Path:
     digest = hashlib.sha256(json.dumps(list(tokens)).encode())
     for file in filter(Path.is_file, files):
         digest.update(file.read_bytes())
-    folder = cache_folder() / f"{digest.hexdigest()}.tokenizer"
+    folder = cache.use(cache.cache_folder() / f"{digest.hexdigest()}.tokenizer")
     if not folder.is_dir():
         try:
             _write(path, tokens, folder)

@@ -16,6 +16,7 @@ from shoal.runtime.launch.external.ranks import RankInfo
 from shoal.runtime.launch.external.torchrun import Make, assemble
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.logs import EventLog, write_spans
+from shoal.runtime.launch.members import cache_space
 from shoal.runtime.launch.messages import Failure, failure
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.preparation.resources import shrink_launcher
@@ -26,6 +27,7 @@ from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
 from shoal.simulation.jobs import Rehearsal, planned, rehearse
 from shoal.simulation.lab import Change
+from shoal.utils import cache
 from shoal.utils.text import plural
 
 
@@ -101,6 +103,7 @@ def launch_workers(
 ) -> Ending:
     """Start this machine's workers and wait for them to exit. Further arguments are passed to `launch`."""
     run = prepared.job.run
+    cache_space.trim(cache.limit_bytes())
     shrink_launcher()
     return launch(
         prepared.folder,

@@ -42,5 +42,14 @@ def folder_of(run: bytes, runs: Path) -> RunFolder | None:
     return None
 
 
+def folders() -> list[RunFolder]:
+    """Where each run was last started. It may have been moved or deleted since."""
+    known = list[RunFolder]()
+    for note in sorted((state_folder() / "runs").glob("[!.]*")):
+        with suppress(OSError):
+            known.append(RunFolder(Path(note.read_text(encoding="utf-8", errors="surrogateescape"))))
+    return known
+
+
 def _note(run: bytes) -> Path:
     return state_folder() / "runs" / run.hex()

@@ -39,7 +39,7 @@ from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
 from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in, restore
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
-from shoal.runtime.launch.members import published_files
+from shoal.runtime.launch.members import cache_space, published_files
 from shoal.runtime.launch.members.fetching import Fetcher
 from shoal.runtime.launch.members.fitting import TooSmall, check_extras
 from shoal.runtime.launch.members.versions import Versions, check_protocol, check_torch
@@ -50,6 +50,7 @@ from shoal.runtime.step.handshake import torch_release
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.downloads import ArtifactStore, Downloader, NoSource
 from shoal.utils import pieces
+from shoal.utils.cache import use
 from shoal.utils.files import Source, duplicate, write_whole
 from shoal.utils.pieces import Artifact
 
@@ -315,7 +316,7 @@ async def take(
     def locate(label: str) -> Path:
         _validated(host, lambda: manifest.artifacts[label].hashes)
         known = _cached_tokens(cache, manifest.rows) if label == "tokens" else None
-        return held.setdefault(label, known or _validated(host, lambda: place(label)))
+        return held.setdefault(label, use(known or _validated(host, lambda: place(label))))
 
     async def get(label: str) -> Path:
         if not (path := held.get(label) or locate(label)).exists():
@@ -374,9 +375,8 @@ async def take(
         large.append("tokens")
     if job.model.weights is not None:
         large.append(published_files.WEIGHTS)
-    pieces.check_room(
-        cache, coming_bytes + sum(manifest.artifacts[label].size for label in large if not locate(label).exists())
-    )
+    large_bytes = sum(manifest.artifacts[label].size for label in large if not locate(label).exists())
+    await asyncio.to_thread(cache_space.make_room, cache, coming_bytes + large_bytes)
 
     sent = job.data.source == "tokens" or (job.data.private and job.data.tokenizer == _TOKENIZER)
     if sent and job.data.tokenizer != "bytes":

@@ -27,7 +27,7 @@ from shoal.job.paths import PATH_KEYS, absolute, paths_of, value_of
 from shoal.models import partial
 from shoal.runtime.launch.preparation import consent
 from shoal.runtime.worker import RunFolder
-from shoal.utils import hub
+from shoal.utils import cache, hub
 from shoal.utils.cache import cache_folder
 from shoal.utils.files import duplicate, write_whole
 
@@ -59,6 +59,7 @@ def store(job: Job, folder: RunFolder, world: str, *, skeleton: Sequence[partial
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # planning has shown them
         corpus = loading.load_corpus(job)
+    _use_cache(job, corpus)
     outline = inputs.outline_of(corpus)
     if outline and earlier and earlier.outline and committed(folder.checkpoints):
         # the checkpoint's embeddings follow from the first data
@@ -82,6 +83,15 @@ def store(job: Job, folder: RunFolder, world: str, *, skeleton: Sequence[partial
     )
     write_whole(root / inputs.RECORD, record.model_dump_json(indent=1) + "\n")
     return job.with_inputs(root)
+
+
+def _use_cache(job: Job, corpus: Corpus) -> None:
+    """Keep what the run reads from being evicted while its launcher lives."""
+    for key in PATH_KEYS:
+        for path in paths_of(job, key):
+            cache.use(job.base / path)
+    if isinstance(corpus, TextCorpus | SequenceCorpus):
+        cache.use(corpus.rows.path)
 
 
 def _keep_tokens(job: Job, corpus: Corpus, copy: Path, *, hosted: bool) -> None:
