@@ -57,6 +57,8 @@ def test_the_commands_are_a_decision() -> None:
     """A new command or flag changes this list on purpose, or not at all."""
     assert sorted(" ".join(words) for words in COMMANDS) == [
         "attained",
+        "borrow",
+        "cache",
         "chat",
         "cluster show",
         "compare",
@@ -85,6 +87,7 @@ def test_the_commands_are_a_decision() -> None:
         "lab up",
         "learn",
         "leave",
+        "lend",
         "list",
         "operators",
         "peers",

@@ -17,7 +17,7 @@ import forks
 
 ROOT = Path(__file__).parent.parent.parent
 GUIDES = "fine-tuning elastic machines large-models slow-links wrapper profiling troubleshooting limits design"
-GUIDES += " federated reinforcement python"
+GUIDES += " federated reinforcement python lending"
 PAGES = {
     name: (ROOT / name).read_text(encoding="utf-8")
     for name in ("README.md", *(f"docs/{guide}.md" for guide in GUIDES.split()))
@@ -38,11 +38,20 @@ ADAPTER = "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_
 USED = "cli/test_serve.py::test_a_published_model_improves_and_is_served"
 REWARDED = "cli/test_rewards.py::test_a_model_learns_and_the_run_is_reported_and_exported"
 HOMES = "cli/test_two_homes.py"
+LENT = "cli/test_lending.py::test_a_lent_machine_serves_three_runs_of_its_host_and_no_other_key"
+CACHE = "cli/test_cache.py::test_the_cache_is_listed_limited_and_cleared"
 ELSEWHERE = {
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --host --relay public": (
         f"{HOMES}::test_a_public_relay_introduces_two_homes_again_after_an_address_change"
     ),
     "shoal host my-job/job.toml --relay public": f"{HOMES}::test_all_weights_are_not_trained_through_a_public_relay",
+    "shoal borrow --relay public": LENT,
+    'shoal lend INVITATION --memory "6 GB" --disk "30 GB"': LENT,
+    "shoal borrow --list": LENT,
+    "shoal borrow --end NAME": LENT,
+    "shoal cache": CACHE,
+    "shoal cache --clear": CACHE,
+    'shoal cache --limit "20 GB"': CACHE,
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/reinforcement/colours.jsonl --reward pattern"
     " --steps 16 --set grpo.max_tokens=10": REWARDED,
     "shoal export runs/colours --out adapter": REWARDED,

@@ -19,10 +19,10 @@ FIRST = (
 GROUPS = {
     "Start": ("finetune", "init", "doctor", "data", "train"),
     "Use the result": ("evaluate", "chat", "serve", "export"),
-    "Elastic runs": ("host", "join", "leave", "peers", "invite", "expel", "relay"),
+    "Elastic runs": ("host", "join", "leave", "peers", "invite", "expel", "relay", "borrow", "lend"),
     "Measure and predict": ("probe", "plan", "simulate"),
     "Inspect a run": ("watch", "report", "explain", "compare", "replay"),
-    "Look up": ("list", "show"),
+    "Look up": ("list", "show", "cache"),
     "Lab": ("lab",),
 }
 FLAGS = {

@@ -21,6 +21,7 @@ from typing import Annotated, Any
 import typer
 
 from shoal.cli import (
+    caching,
     chat,
     data,
     doctor,
@@ -31,6 +32,7 @@ from shoal.cli import (
     joining,
     labs,
     learning,
+    lending,
     listing,
     membership,
     models,
@@ -64,6 +66,8 @@ finetuning.add_to(app)
 training.add_to(app)
 joining.add_to(app)
 membership.add_to(app)
+lending.add_to(app)
+caching.add_to(app)
 planning.add_to(app)
 predicting.add_to(app)
 worth.add_to(app)

@@ -49,7 +49,7 @@ def error_from(fields: Mapping[str, Any]) -> ShoalError:
     """An error with this ``text``, ``code`` and ``exit_status``, and with the details of a `UserError`."""
     kind = UserError if fields["exit_status"] == UserError.exit_status else ShoalError
     error = kind(fields["text"])
-    vars(error).update({name: value for name, value in fields.items() if name != "text"})
+    vars(error).update({name: value for name, value in fields.items() if name not in ("text", "type")})
     return error
 
 
@@ -57,7 +57,8 @@ def _fields_of(error: Exception) -> dict[str, Any]:
     if not isinstance(error, ShoalError):
         return {"text": f"{type(error).__name__}: {error}", "code": "crash", "exit_status": 1}
     details = {name: getattr(error, name) for name in _DETAILS} if isinstance(error, UserError) else {}
-    return {"text": " ".join(str(error).split()), "code": error.code, "exit_status": error.exit_status, **details}
+    text = " ".join(str(error).split())
+    return {"text": text, "type": type(error).__name__, "code": error.code, "exit_status": error.exit_status, **details}
 
 
 class _Caller:

@@ -60,12 +60,14 @@ class JoinSource:
     Args:
         invitation: text that contains one, or the folder of a run that this machine has been in. None reads the text
             from standard input.
+        lent: the host has started this launch, not this machine's user.
     """
 
     invitation: str | None = field(repr=False)
     allow: tuple[str, ...] = ()
     data: tuple[str, ...] = ()
     min_members: int | None = None
+    lent: bool = False
 
     def __post_init__(self) -> None:
         _check_count("--min-members", self.min_members, limits.DEVICES)

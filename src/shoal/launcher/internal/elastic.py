@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import warnings
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,8 +18,11 @@ from shoal.launcher.internal.resources import limits_of
 from shoal.launcher.invitation_texts import reply_text
 from shoal.launcher.job_settings import PLANNING, all_overrides, function_name
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec
+from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.launch.credentials import NetworkFolder, noted
 from shoal.runtime.launch.forkserver import ForkServer
+from shoal.runtime.launch.lending.dispatcher import Dispatcher
+from shoal.runtime.launch.lending.protocol import is_standing
 from shoal.runtime.launch.members import hosting, joining, known_runs
 from shoal.runtime.launch.members.member import may_train_alone
 from shoal.runtime.launch.members.reachability import Reach
@@ -69,11 +72,15 @@ def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
         invitation = _read_invitation(emit) if text is None else Invitation.find(text)
         if connecting.update_running_member(invitation, emit):
             return 0
+        if is_standing(invitation):
+            raise UserError("this invitation is for all runs of a host", key="INVITATION", hint="use `shoal lend`")
         folder = known_runs.folder_of(invitation.admits.run, spec.runs)
         if folder is not None:
             warnings.warn(f"this machine has been in that run: returning to {folder.root}", Notice, stacklevel=1)
     with phase(emit, "looking for a member of the run") as tell:
         prepared = _prepare_member(spec, invitation, folder, tell, emit)
+    if spec.source.lent and prepared.job.data.private:
+        raise UserError("a lent machine offers no private data", hint="to take part, use `shoal join`")
     command = spec.resume_command(prepared.folder.root, serves=spec.serve)
     session = Session(emit=emit, world="joined", command=command, options=tuple(spec.member_words(serves=spec.serve)))
     return in_open_run(prepared, session, server=server)
@@ -142,8 +149,20 @@ def in_open_run(
         network = NetworkFolder(prepared.folder.root)
         if _continues_alone(prepared) and network.contacts():
             recorder.note("no other member answers: continuing alone, and merging with members that appear")
-        with noted(prepared.folder.root), MembershipNotifier(network, recorder, invite_for, joined=prepared.joined):
-            return running.launch_workers(prepared, recorder.tell, server, open_run=True, as_one=prepared.as_one)
+        dispatcher = Dispatcher(
+            network,
+            lambda text: recorder.note(text, {"kind": "borrowing", "text": text}),
+            serve=prepared.job.run.serve and is_pooled(prepared.job),
+        )
+        borrows = not network.came_with and not prepared.job.data.private
+        with (
+            noted(prepared.folder.root),
+            MembershipNotifier(network, recorder, invite_for, joined=prepared.joined),
+            dispatcher if borrows else nullcontext(),
+        ):
+            ending = running.launch_workers(prepared, recorder.tell, server, open_run=True, as_one=prepared.as_one)
+            dispatcher.has_finished = ending.exit_status == 0
+            return ending
 
     return running.until_it_fits(attempt, prepared, session, server)
 
