@@ -69,14 +69,16 @@ def main() -> int:
     if not system.can_isolate():
         sys.exit("cannot create network and mount namespaces; run this as root")
     os.environ.update(ENVIRONMENT)
+    sys.path.append(str(Path(__file__).parents[1]))  # the helpers of all tests
     from .playing import play_all  # imports torch, which reads the environment
 
     out = arguments.out.resolve()
     outcomes = Counter[str]()
     for result in play_all(list(scripts.values()), out, jobs=max(1, arguments.jobs), patience_s=arguments.patience):
         outcomes[result.outcome] += 1
+        network = scripts[result.name].network
         cost = f"{len(result.actions)} actions, {result.seconds:.0f} s, {result.cpu_seconds:.0f} s of CPU"
-        say(f"{result.name} {result.kind}: {result.outcome} ({cost}) {result.reason}".rstrip())
+        say(f"{result.name} {result.kind}, {network}: {result.outcome} ({cost}) {result.reason}".rstrip())
         if arguments.results:
             with arguments.results.open("a") as file:
                 file.write(json.dumps({"label": arguments.label, **asdict(result)}) + "\n")

@@ -8,20 +8,28 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from . import materials, system
+from . import lending, materials, system
 from .machines import Command
+from .network import SERVER
 from .pace import Brake, Pace
 from .session import PERIOD, Member, Session, Violation, require_success
 
 INTERRUPTED = 128 + signal.SIGINT
 WAITING = "(waiting for|no member answers|loading their layers)"
 """How a command says why it makes no progress."""
+RELAY_LINE = r"--relay (shoal1\w+)"
 PROMPTS = ("cod eel", "pike ray", "tuna bass")
 
 
 def host(session: Session) -> None:
     """Start the run, and wait for its invitation."""
     member = session.host
+    if session.script.network == "shoal-relay":
+        relay = session.start(session.new_member(SERVER, 1.0).machine, ["relay"])
+        _await_output(session, relay, lambda: relay.last(RELAY_LINE), "its line")
+        session.network.relay = str(relay.last(RELAY_LINE))
+    if session.script.lent == "bystander":
+        lending.add_bystander(session)
     _give_data(session, member, member.data)
     session.take_part(member, session.hosting_words(member.machine, member.data))
     member.folder = member.command.folder
@@ -29,6 +37,8 @@ def host(session: Session) -> None:
 
 
 def join(session: Session, member: Member, _: str = "") -> bool:
+    if member.lent:
+        return not member.running and lending.lend(session, member)
     inviters = [other for other in session.healthy if other is session.host or other.command.steps]
     if member.running or member.expelled or member.folder is not None or not inviters:
         return False
@@ -77,6 +87,8 @@ def ctrl_c(session: Session, member: Member, how: str = "") -> bool:
         return False
     member.may_end = True
     _interrupt(session, member.command, twice=how == "twice", may_fail=member.was_full)
+    if member is session.host and how != "twice":
+        lending.await_release(session)
     return True
 
 
@@ -122,7 +134,7 @@ def resume(session: Session, member: Member, how: str = "") -> bool:
     """Return with the command that was printed; or the host with the one it first "typed"; or with "other-data"."""
     if member.running or member.expelled:
         return False
-    if member.folder is None:
+    if member.folder is None or member.lent:
         return join(session, member)
     if how == "other-data" and not member.machine.is_full:
         return _resume_with_other_data(session, member)
@@ -242,10 +254,24 @@ def expel(session: Session, member: Member, name: str) -> bool:
     return True
 
 
-def clear_cache(session: Session, member: Member, _: str = "") -> bool:
+def clear_cache(session: Session, member: Member, how: str = "") -> bool:
+    """Delete the folder, or use Shoal's "command"."""
     if not member.machine.cache.exists():
         return False
-    shutil.rmtree(member.machine.cache, ignore_errors=True)  # a running command may write to it meanwhile
+    if how == "command":
+        session.run(member.machine, "cache", "--clear")
+    else:
+        shutil.rmtree(member.machine.cache, ignore_errors=True)  # a running command may write to it meanwhile
+    return True
+
+
+def readdress(session: Session, member: Member, _: str = "") -> bool:
+    session.network.readdress(member.name)
+    return True
+
+
+def link(session: Session, member: Member, quality: str) -> bool:
+    session.network.set_link(member.name, quality)
     return True
 
 
@@ -326,6 +352,8 @@ BY_VERB: dict[str, Callable[[Session, Member, str], bool]] = {
     "export": export,
     "expel": expel,
     "clear-cache": clear_cache,
+    "readdress": readdress,
+    "link": link,
     "move": move,
     "fill": fill,
     "free": free,

@@ -4,13 +4,24 @@ from __future__ import annotations
 
 import fcntl
 import shutil
+from dataclasses import dataclass
 from pathlib import Path
 
-from . import actions, materials
+from . import actions, lending, materials
+from .scripts import EXACT_LINKS
 from .session import PERIOD, STEPS, Inconclusive, Member, Session, Violation
 
 ROUNDING = 5e-5
 """How far float32 sums in another order move a weight during a run. A single step moves it about 2e-3."""
+
+
+@dataclass(frozen=True)
+class Exports:
+    """A member's adapter after the last step, and the step and adapter that it exports by default."""
+
+    last: materials.Adapter | None
+    step: str | None
+    result: materials.Adapter | None
 
 
 def finish(session: Session, references: Path) -> list[str]:
@@ -25,14 +36,23 @@ def finish(session: Session, references: Path) -> list[str]:
     session.log("full speed")
     session.actions_left = None
     _await_last_step(session, finishers)
+    lending.end_loans(session)
     savers = [member for member in finishers if member.command.status == 0]
-    adapters = {member.name: _final_export(session, member) for member in savers}
-    adapter = _require_equal(adapters)
+    exports = {member.name: _final_export(session, member) for member in savers}
     checks = ["full disk"] if any(member.was_full for member in finishers) else []
     for member in [*late, *(member for member in finishers if member not in savers)]:
         if server := next((other for other in savers if other in member.acquainted), None):
             checks.append("late member")
-            _require_equal({server.name: adapter, member.name: _fetch_result(session, member, server)})
+            exports[member.name] = _fetch_result(session, member, server)
+    adapter = _require_equal({name: each.last for name, each in exports.items()})
+    steps = {name: each.step for name, each in exports.items()}
+    if len(set(steps.values())) > 1:
+        raise Violation(f"unequal exports: the members export the steps {steps}")
+    _require_equal({name: each.result for name, each in exports.items()})
+    if str(STEPS) not in steps.values():
+        checks.append("best step")
+    if any(member.lent for member in savers):
+        checks.append("lent member")
 
     if not session.sends_signs:
         actions.require_only(adapter, session.markers, "the final model")
@@ -78,7 +98,7 @@ def _gather(session: Session) -> list[Member]:
     for member in members:
         member.was_full = False
     for member in full:
-        if len(session.healthy) > 1:
+        if sum(not other.lent for other in session.healthy) > 1:
             actions.fill(session, member)
     return late
 
@@ -90,15 +110,18 @@ def _await_last_step(session: Session, finishers: list[Member]) -> None:
         running = [member for member in finishers if member.running]
         return session.step < STEPS and running != finishers and not session.can_train(running)
 
-    session.wait(lambda: stranded() or not any(member.running for member in finishers), "the run to finish")
+    def all_have_ended() -> bool:
+        return not any(member.running for member in finishers if not member.lent)
+
+    session.wait(lambda: stranded() or all_have_ended(), "the run to finish")
     if stranded():
         for member in finishers:
             member.machine.free()
             actions.resume(session, member)
-        session.wait(lambda: not any(member.running for member in finishers), "the run to finish")
+        session.wait(all_have_ended, "the run to finish")
 
 
-def _fetch_result(session: Session, member: Member, server: Member) -> materials.Adapter | None:
+def _fetch_result(session: Session, member: Member, server: Member) -> Exports:
     """`server` brings the finished run up again, and `member` returns to it."""
     session.log(f"{member.name} comes late")
     for each in (member, server):
@@ -114,16 +137,19 @@ def _fetch_result(session: Session, member: Member, server: Member) -> materials
     return _final_export(session, member)
 
 
-def _final_export(session: Session, member: Member) -> materials.Adapter | None:
+def _final_export(session: Session, member: Member) -> Exports:
     if member.command.last(r"^done +(\d+) of") != str(STEPS):
         raise Violation(f"early end: {member.command} does not report {STEPS} steps as done")
     printed = [words for words in member.command.next_commands if words[0] == "export"]
     if not printed:
         raise Violation(f"no result: {member.command} does not suggest an export")
     adapter = session.export(member, printed[0][1])
-    if (step := session.commands[-1].last(r"after (\d+) step")) != str(STEPS):
+    step = session.commands[-1].last(r"after (\d+) step")
+    if step == str(STEPS):
+        return Exports(adapter, step, adapter)
+    if not session.script.overfits:
         raise Violation(f"no result: {member.name} exports step {step} of {STEPS}")
-    return adapter
+    return Exports(session.export(member, printed[0][1], "--step", str(STEPS)), step, adapter)
 
 
 def _require_equal(adapters: dict[str, materials.Adapter | None]) -> materials.Adapter:
@@ -137,11 +163,11 @@ def _require_equal(adapters: dict[str, materials.Adapter | None]) -> materials.A
 
 
 def _equals_one_process(session: Session) -> bool:
-    """A pool always does. All-reduce does unless members have trained apart, after which their models are averaged."""
+    """A pool with exact links does. So does all-reduce, unless members have trained apart and averaged their models."""
     if session.script.rewarded:  # rounding may change a sampled token
         return False
     if session.script.kind == "pooled":
-        return True
+        return session.script.network == "loopback" or EXACT_LINKS in session.script.settings
     if "mixing.name=all-reduce" not in session.script.settings:
         return False
     commands = [command for member in session.members.values() for command in member.commands]
@@ -151,7 +177,7 @@ def _equals_one_process(session: Session) -> bool:
 def _one_process(session: Session, references: Path) -> materials.Adapter:
     """The result of ``shoal train`` with one worker on the host's job."""
     script = session.script
-    folder = references / f"{script.kind}-{script.start}"
+    folder = references / f"{script.kind}-{script.start}-{script.overfits}"
     references.mkdir(exist_ok=True)
     with folder.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -159,10 +185,10 @@ def _one_process(session: Session, references: Path) -> materials.Adapter:
             member = session.new_member("reference", 1.0)
             materials.write_records(member.machine.work / member.data, session.host.marker)
             words = [word for word in session.hosting_words(member.machine, member.data) if word != "--host"]
-            words = [word for word in words if word not in session.offer]
+            words = [word for word in words if word not in (*session.offer, *session.network.relay_words)]
             words[0] = "train" if script.start == "host" else "finetune"
             words += ["--workers", "1", "--set", "plan.name=data-parallel", "--set", "run.precision=float32"]
             training = session.run(member.machine, *words)
-            session.run(member.machine, "export", str(training.folder), "--out", "adapter")
+            session.run(member.machine, "export", str(training.folder), "--out", "adapter", "--step", str(STEPS))
             shutil.copytree(member.machine.work / "adapter", folder)
     return materials.read_adapter(folder)

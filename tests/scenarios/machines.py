@@ -15,15 +15,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
+import lenders
 from shoal.cli.main import main
 from shoal.runtime.launch import kernel
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.preparation import resources
 
 from . import system
+from .network import Network
 from .pace import Brake
 
 DISK_MEGABYTES = 24
+MOST_LENT_RUNS = 12
 DUMP_STACKS = signal.SIGRTMIN + 1
 """Makes a process write its threads' stacks to its standard error."""
 _STEP = re.compile(r"step (\d+)/\d+  ((?:loss|reward) \S+  )?.*  (sent .*  received \S+ \w+)")
@@ -99,9 +102,11 @@ class Command:
 
     @property
     def next_commands(self) -> list[list[str]]:
-        """The commands under "next" in its summary, without the word ``shoal``."""
+        """The commands under "next" in its last summary, without the word ``shoal``."""
         commands = list[list[str]]()
         for line in self.lines:
+            if line.startswith("next "):
+                commands.clear()
             if line.startswith("next ") or (commands and line.startswith(" ")):
                 words = shlex.split(line.removeprefix("next"), comments=True)
                 commands += [words[1:]] if words[:1] == ["shoal"] else []
@@ -120,7 +125,8 @@ class Command:
 class Machine:
     """One core, a host name, and a small disk with a home: keys, caches and the working folder."""
 
-    def __init__(self, name: str, home: Path) -> None:
+    def __init__(self, name: str, home: Path, network: Network) -> None:
+        self.network = network
         self.name = name
         self.home = home
         self.work = home / "work"
@@ -154,7 +160,9 @@ def _become(machine: Machine, words: list[str], screen: Path, brake: Brake | Non
         signal.signal(signal.SIGINT, signal.default_int_handler)
         faulthandler.register(DUMP_STACKS)
         _enter(machine)
-        if brake is not None:
+        if brake is not None and words[0] == "lend":
+            lenders.fork_launchers(MOST_LENT_RUNS, brake.apply)
+        elif brake is not None:
             brake.apply()
         sys.argv = ["shoal", *words]
         main()
@@ -169,6 +177,7 @@ def _become(machine: Machine, words: list[str], screen: Path, brake: Brake | Non
 
 
 def _enter(machine: Machine) -> None:
+    machine.network.enter(machine.name)
     os.chdir(machine.work)
     system.set_host_name(machine.name)
     for name in [name for name in os.environ if name.startswith("XDG_")]:

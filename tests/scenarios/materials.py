@@ -32,6 +32,7 @@ REWARD_SETTINGS = (
     "data.fields=['prompt', 'completion', 'completion']",  # the marker becomes a part of the prompt
     "run.keep_best=false",  # the reward soon stops rising, and the last step must be exported
 )
+OVERFITTING_SETTINGS = ("data.validation=['unlike.jsonl']", "run.eval_every=10", "run.keep_best=true")
 Adapter = dict[str, torch.Tensor]
 
 
@@ -70,6 +71,12 @@ def write_records(path: Path, marker: str) -> None:
         for first, second in generator.sample(pairs, RECORDS)
     ]
     path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("".join(json.dumps(record) + "\n" for record in records))
+
+
+def write_unlike_records(path: Path) -> None:
+    """Held-out records whose answers have no letter of the training data, so that training makes them less likely."""
+    records = [{"prompt": f"{word} {word}", "completion": string.digits[::-1]} for word in WORDS]
     path.write_text("".join(json.dumps(record) + "\n" for record in records))
 
 

@@ -34,6 +34,7 @@ PRELOADED = """
     shoal.cli.conversation shoal.core.graph.choice shoal.core.graph.modules.module_graph
     shoal.runtime.launch.session shoal.runtime.launch.members.hosting shoal.runtime.launch.members.member
     shoal.runtime.launch.preparation.finetuning shoal.runtime.launch.answering
+    shoal.launcher.lending shoal.launcher.borrowing
 """
 """Modules that commands import on demand."""
 HURRIED_S = 0.5
@@ -120,7 +121,9 @@ def _play_isolated(script: Script, root: Path, shared: Path, patience_s: float) 
         system.isolate()
         began = time.monotonic()
         (root / "script.toml").write_text(script.to_toml())
-        result = _play(Session(script, root, shared / "model", patience_s), shared / "references")
+        session = Session(script, root, shared / "model", patience_s)
+        with session.network:
+            result = _play(session, shared / "references")
         system.end_descendants()
         usages = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
         result.cpu_seconds = round(sum(usage.ru_utime + usage.ru_stime for usage in usages), 1)

@@ -10,6 +10,13 @@ from dataclasses import asdict, dataclass, field, replace
 import tomli_w
 
 KINDS = ("data-parallel", "pooled", "private")
+NETWORKS = ("loopback", "direct", "shoal-relay", "iroh-relay", "public-relay")
+"""All but the first are labs. With a relay, every member is behind a router. A stand-in plays the public relay."""
+LINKS = {
+    "slow": {"bandwidth": 4e6 / 8, "latency": 0.06, "loss": 0.0},
+    "lossy": {"bandwidth": 50e6 / 8, "latency": 0.02, "loss": 0.01},
+    "fast": {"bandwidth": 200e6 / 8, "latency": 0.002, "loss": 0.0},
+}
 LEAST_ACTIONS = 8
 """A scenario counts only if so many of its actions took effect."""
 UNCOUNTED = ("wake", "free")
@@ -21,6 +28,10 @@ _SETTINGS = {
     "pooled": (["plan.name=equal-compute"], ["plan.name=op-fence"]),
     "private": ([], [], ["mixing.secure=true"]),
 }
+EXACT_LINKS = "compress.name=none"
+"""Without it, a pool in the lab rounds its activations."""
+_NOT_WHILE_LENT = ("false-start", "move", "fill")
+"""A lent machine is not told its folder, and does not return to a run that it has had to refuse."""
 _ACTION_LISTS = ("actions", "reserve")
 _CHECKPOINTS = ([], ["run.checkpoint_every=6"], ["run.checkpoint_interval='5 s'"])
 
@@ -51,6 +62,9 @@ class Script:
         settings: its ``--set`` options, beyond those of all scenarios.
         stalls: loading and some steps take longer than the peer deadline.
         rewarded: the task is GRPO, with a reward function that only the host has.
+        overfits: the held-out loss is lowest before the last step.
+        network: one of `NETWORKS`.
+        lent: the member that types `shoal lend`. In a private run it is "bystander", which is no member.
         late: a member that, if it is away after the last action, returns only when the run has finished.
         reserve: further actions, which are played only while too few have taken effect.
         members: the slowness of each; the first is the host.
@@ -62,6 +76,9 @@ class Script:
     settings: list[str] = field(default_factory=list)
     stalls: bool = False
     rewarded: bool = False
+    overfits: bool = False
+    network: str = "loopback"
+    lent: str = ""
     late: str = ""
     actions: list[Action]
     reserve: list[Action] = field(default_factory=list)
@@ -70,6 +87,10 @@ class Script:
     @property
     def host(self) -> str:
         return next(iter(self.members))
+
+    @property
+    def has_routers(self) -> bool:
+        return self.network.endswith("-relay")
 
     def to_toml(self) -> str:
         lists = {key: [str(action) for action in getattr(self, key)] for key in _ACTION_LISTS}
@@ -91,26 +112,41 @@ def draw(seed: int) -> Script:
     generator = random.Random(seed)
     kind = KINDS[seed % len(KINDS)]
     names = generator.sample(NAMES, generator.choice((2, 3)))
-    cast = _Cast(kind, names, generator)
+    network = generator.choice(NETWORKS)
+    lent = ""
+    if generator.random() < 0.4:
+        lent = "bystander" if kind == "private" else names[-1]
+    rewarded = kind != "private" and generator.random() < 0.25
+    cast = _Cast(kind, names, generator, network=network, lent=lent)
     actions = cast.draw(LEAST_ACTIONS + generator.randint(1, 3))
+    is_exact = kind == "pooled" and network != "loopback" and seed % 2 == 0
     return Script(
         name=str(seed),
         kind=kind,
         start=generator.choice(("finetune", "host")),
-        settings=[*generator.choice(_SETTINGS[kind]), *generator.choice(_CHECKPOINTS)],
+        settings=[
+            *generator.choice(_SETTINGS[kind]),
+            *generator.choice(_CHECKPOINTS),
+            *([EXACT_LINKS] if is_exact else []),
+        ],
         stalls=generator.random() < 0.2,
         late=generator.choice(["", *cast.may_be_late()]),
         actions=actions,
         members={name: generator.choice(SLOWNESS) for name in names},
         reserve=cast.draw(2 * LEAST_ACTIONS),
-        rewarded=kind != "private" and generator.random() < 0.25,
+        rewarded=rewarded,
+        overfits=kind != "private" and not rewarded and generator.random() < 0.5,
+        network=network,
+        lent=lent,
     )
 
 
 class _Cast:
     """The state in which the actions so far should have left the members, and what can happen next."""
 
-    def __init__(self, kind: str, names: list[str], generator: random.Random) -> None:
+    def __init__(self, kind: str, names: list[str], generator: random.Random, *, network: str, lent: str) -> None:
+        self._network = network
+        self._lent = lent if lent in names else None
         self._kind = kind
         self._generator = generator
         self._host = names[0]
@@ -125,7 +161,8 @@ class _Cast:
     def may_be_late(self) -> list[str]:
         if len(self._in("running", "suspended", "stopped")) <= self._needed:
             return []
-        return [name for name in self._in("stopped") if name != self._host or self._kind != "pooled"]
+        needed = (self._host, self._lent) if self._kind == "pooled" or self._lent else ()
+        return [name for name in self._in("stopped") if name not in needed]
 
     def draw(self, count: int) -> list[Action]:
         actions = list[Action]()
@@ -140,10 +177,20 @@ class _Cast:
     def _options(self) -> Iterator[tuple[Action, float]]:
         """Each possible action with its weight. What has happened already is less likely."""
         for action, weight in self._possible():
+            if not self._suits_lending(action):
+                continue
             if action.verb not in ("join", "resume", *UNCOUNTED):
                 weight /= 1 + 2 * sum(earlier.verb == action.verb for earlier in self._history)
             if not self._history or action != self._history[-1]:
                 yield action, weight
+
+    def _suits_lending(self, action: Action) -> bool:
+        if action.member == self._lent:
+            is_uninvited = action.verb == "join" and self._states[self._host] != "running"
+            return action.verb not in _NOT_WHILE_LENT and not is_uninvited
+        if action.verb == "second-run":  # the lent machine would join it, and its screen would mix the two runs
+            return not self._lent or action.member != self._host
+        return action.argument != self._lent
 
     def _possible(self) -> Iterator[tuple[Action, float]]:
         running = self._in("running")
@@ -169,7 +216,12 @@ class _Cast:
             yield Action("chat", name), 1.0
             yield Action("export", name), 1.0
         for name in self._in("running", "stopped"):
-            yield Action("clear-cache", name), 0.8
+            yield Action("clear-cache", name), 0.5
+            yield Action("clear-cache", name, "command"), 0.5
+            if self._network != "loopback":
+                yield Action("link", name, self._generator.choice([*LINKS])), 2.0
+            if self._network.endswith("-relay"):
+                yield Action("readdress", name), 2.5
             if name == self._full:
                 yield Action("free", name), 1.5
                 continue

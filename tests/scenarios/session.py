@@ -13,6 +13,7 @@ from shoal.runtime.launch.heap import MEMBER_BYTES
 
 from . import materials
 from .machines import Command, Machine
+from .network import Network
 from .pace import Brake, Pace
 from .scripts import Script, members_needed
 
@@ -50,6 +51,7 @@ class Member:
         data: the file that it was last told to train on, in its working folder.
         folder: its run folder, once it has one.
         commands: those with which it has taken part; the last may be running.
+        lent: its command is `shoal lend`, which trains only while the host does.
         may_end: the tester has ended its command, or expects a refusal.
         was_full: its disk has been full since that command began.
         acquainted: the members that it has met; one of the two can dial the other.
@@ -62,6 +64,7 @@ class Member:
     folder: Path | None = None
     commands: list[Command] = field(default_factory=list)
     acquainted: set[Member] = field(default_factory=set)
+    lent: bool = False
     running: bool = False
     may_end: bool = False
     suspended: bool = False
@@ -113,6 +116,7 @@ class Session:
 
     def __init__(self, script: Script, root: Path, model: Path, patience_s: float) -> None:
         self.script = script
+        self.network = Network(script)
         self.root = root
         self.model = model
         self.patience_s = patience_s
@@ -137,7 +141,7 @@ class Session:
     def new_member(self, name: str, slowness: float) -> Member:
         joined_rows = self.script.start == "finetune" or self.script.rewarded
         brake = Brake(self.pace, slowness, self.batch, self.script.stalls, joined_rows)
-        return Member(Machine(name, self.root / "homes" / name), brake)
+        return Member(Machine(name, self.root / "homes" / name, self.network), brake, lent=name == self.script.lent)
 
     def log(self, text: str) -> None:
         with (self.root / "log.txt").open("a") as file:
@@ -177,7 +181,15 @@ class Session:
         if script.rewarded:
             (machine.work / "scores.py").write_text(materials.REWARD)
             settings += materials.REWARD_SETTINGS
-        return [*words, *self.offer, *(word for setting in settings for word in ("--set", setting))]
+        if script.overfits:
+            materials.write_unlike_records(machine.work / "unlike.jsonl")
+            settings += materials.OVERFITTING_SETTINGS
+        return [
+            *words,
+            *self.network.relay_words,
+            *self.offer,
+            *(word for setting in settings for word in ("--set", setting)),
+        ]
 
     @property
     def offer(self) -> list[str]:
@@ -215,9 +227,9 @@ class Session:
         member.present_since = time.monotonic()
         return command.folder is not None
 
-    def export(self, member: Member, run: str, *, may_refuse: bool = False) -> materials.Adapter | None:
+    def export(self, member: Member, run: str, *options: str, may_refuse: bool = False) -> materials.Adapter | None:
         out = self.root / "exports" / f"{len(self.commands) + 1:02}-{member.name}"
-        command = self.run(member.machine, "export", run, "--out", str(out), may_refuse=may_refuse)
+        command = self.run(member.machine, "export", run, "--out", str(out), *options, may_refuse=may_refuse)
         return materials.read_adapter(out) if command.status == 0 else None
 
     # ---------------------------------------------------------------------------------------------------------- waits
@@ -235,7 +247,8 @@ class Session:
 
     @property
     def healthy(self) -> list[Member]:
-        return [member for member in self.members.values() if member.active and not member.machine.is_full]
+        members = [member for member in self.members.values() if member.active and not member.machine.is_full]
+        return [member for member in members if not member.lent or self.host in members]
 
     def can_train(self, members: Sequence[Member]) -> bool:
         """Whether the manual promises that `members` find each other and train."""

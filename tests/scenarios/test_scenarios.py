@@ -15,14 +15,14 @@ import transformers
 
 from offline import unavailable
 from scenarios import materials
-from scenarios.scripts import KINDS, LEAST_ACTIONS, UNCOUNTED, Script, draw
+from scenarios.scripts import KINDS, LEAST_ACTIONS, NETWORKS, UNCOUNTED, Script, draw
 
 HERE = Path(__file__).parent
 
 
 def test_seeds_give_different_scripts_that_cover_every_action_in_every_kind_of_run() -> None:
     verbs = {"join", "ctrl-c", "kill", "suspend", "resume", "false-start", "chat", "export", "expel", "clear-cache"}
-    verbs |= {"move", "fill", "second-run", *UNCOUNTED}
+    verbs |= {"move", "fill", "second-run", "readdress", "link", *UNCOUNTED}
     scripts = [draw(seed) for seed in range(200)]
     assert len({replace(script, name="").to_toml() for script in scripts}) == 200
     assert all(sum(action.verb not in UNCOUNTED for action in script.actions) > LEAST_ACTIONS for script in scripts)
@@ -31,6 +31,8 @@ def test_seeds_give_different_scripts_that_cover_every_action_in_every_kind_of_r
         assert {action.verb for script in of_kind for action in script.actions} == verbs
         assert len({(script.start, script.stalls) for script in of_kind}) == 4
         assert any(script.rewarded for script in of_kind) == (kind != "private")
+        assert any(script.overfits for script in of_kind) == (kind != "private")
+        assert {script.network for script in of_kind if script.lent} == set(NETWORKS)
 
 
 def test_a_printed_script_replays_its_seed() -> None:
