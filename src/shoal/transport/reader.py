@@ -37,6 +37,8 @@ class Reader:
         remembers_rate: bool = False,
     ) -> None:
         self._receive = receive
+        self.pauses = True
+        """False for a stream whose reads are short even if much has arrived."""
         self._pin = pin
         self._limits = limits
         self._longest_pause_s = longest_pause_s
@@ -80,7 +82,7 @@ class Reader:
         self._start += ahead
         now = asyncio.get_running_loop().time
         began, buffered = now(), ahead
-        is_timed = self._remembers_rate and len(into) - buffered >= BATCH_BYTES
+        is_timed = self.pauses and self._remembers_rate and len(into) - buffered >= BATCH_BYTES
         reads = 0
         while ahead < len(into):
             ahead += (got := await self._receive(into[ahead:]))
@@ -88,7 +90,7 @@ class Reader:
             pause = pause_s(ahead - buffered, now() - began, len(into) - ahead, self._longest_pause_s)
             if is_timed and reads == 1:
                 pause = max(pause, self._expected_s(len(into) - ahead))
-            if pause >= SHORTEST_PAUSE_S and got < BATCH_BYTES:
+            if self.pauses and pause >= SHORTEST_PAUSE_S and got < BATCH_BYTES:
                 await asyncio.sleep(pause)
         if is_timed:
             overslept = reads <= 2

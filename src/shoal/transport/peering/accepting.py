@@ -11,7 +11,7 @@ from shoal.core.world import Peer
 from shoal.transport.peering import handshake
 from shoal.transport.peering._protocol import Admitted, Door, Refused
 from shoal.transport.peering.connection import Connection
-from shoal.transport.peering.engine import STRANGER, hang_up, iroh, path, seen
+from shoal.transport.peering.engine import SIDE_PROTOCOL, STRANGER, hang_up, iroh, path, seen
 from shoal.transport.peering.handshake import (
     ADMITTED,
     CROSSED,
@@ -61,6 +61,7 @@ class Acceptor:
     Args:
         connected: looks up the connection to a peer.
         agreed: called for each admitted client.
+        holder: looks up the connection to a key.
         refused: called with the key and the observed endpoint of each client that admission control has refused.
     """
 
@@ -72,11 +73,13 @@ class Acceptor:
         *,
         connected: Callable[[Peer], Connection | None],
         agreed: Callable[[Agreed], None],
+        holder: Callable[[bytes], Connection | None],
         refused: Callable[[bytes, str], None],
         note: Callable[[str], None],
     ) -> None:
         self._endpoint, self._door, self._calls = endpoint, door, calls
         self._connected, self._agreed, self._note = connected, agreed, RateLimitedLog(note)
+        self._holder = holder
         self._refused = refused
         self._pending = set[asyncio.Task[None]]()
 
@@ -104,6 +107,11 @@ class Acceptor:
             async with asyncio.timeout(GREETING_SECONDS):
                 engine = await (await incoming.accept()).connect()
                 where = getattr(path(engine), "remote_addr", "an unknown address")
+                if engine.alpn() == SIDE_PROTOCOL:
+                    main = self._holder(engine.remote_id().to_bytes())
+                    if main is not None and await main.sides.accept(engine):
+                        engine = None
+                    return
                 agreed = await self._greet(engine)
             if agreed is not None:
                 engine = None

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
+from shoal.core.world import Tag
 from shoal.transport import URGENT, Frame, Limits, Malformed, OnFrame
 from shoal.transport.frame import pack, view
 from shoal.transport.outbox import Outbox
-from shoal.transport.peering.engine import BYE, MALFORMED, hang_up, path, reason, said
+from shoal.transport.peering.engine import BYE, MALFORMED, reason, said
 from shoal.transport.peering.handshake import Agreed
 from shoal.transport.peering.striping import StripedStream
+from shoal.transport.peering.widening import SideConnections
 from shoal.transport.reader import Reader
 
 PIECE_BYTES = 1 << 20
@@ -23,7 +25,12 @@ _LONGEST_PAUSE_S = 0.025
 """Between reads of one tensor. A read through iroh takes several times the CPU time of one from a socket."""
 _RATE_SECONDS = 5.0
 _LOSS_PACKETS = 5000
+_LOSS_SECONDS = 0.5  # between readings, each of which asks all connections
 _FEWEST_PACKETS = 200
+_WIDTH = "link/width"
+"""An urgent frame of this kind says on how many connections the bulk lane continues when its streams end."""
+_MOST_ANNOUNCED = 1000
+_BULK_BYTES = 16 * 1024  # shorter writes fit into any congestion window
 CLOSED = "its connection closed"
 
 
@@ -87,8 +94,15 @@ class _Lane:
 
     async def _write(self, parts: list[memoryview]) -> None:
         for piece in pieces(parts):
-            await self._strands.write(piece)
+            await self._write_piece(piece)
             self._of.sent.add(len(piece), self._of.now())
+
+    async def _write_piece(self, piece: memoryview) -> None:
+        await self._strands.write(piece)
+
+    async def _after_streams(self) -> None:
+        """Called when the peer has finished the present streams."""
+        raise _Ended
 
     async def _read(self) -> None:
         with suppress(_Ended):
@@ -96,32 +110,73 @@ class _Lane:
                 self._of.take(await self._reader.frame())
 
     async def _receive(self, into: memoryview) -> int:
-        got = await self._strands.read(len(into))
-        if not got:
-            raise _Ended
+        while not (got := await self._strands.read(len(into))):
+            await self._after_streams()
         into[: len(got)] = got
         self._of.count(len(got))
         return len(got)
 
 
+class _BulkLane(_Lane):
+    """A lane that moves to new streams whenever its number of connections changes, even within a frame."""
+
+    def __init__(self, of: Connection, streams: Sequence[Any], limits: Limits) -> None:
+        super().__init__(of, streams, limits)
+        self.announced = asyncio.Queue[int | None]()
+        """The peer's coming widths; None after the last."""
+        self._width = 1
+        self._fewest_streams = len(streams)
+
+    async def _write_piece(self, piece: memoryview) -> None:
+        sides = self._of.sides
+        if len(piece) >= _BULK_BYTES:
+            sides.wake()
+        if (width := sides.width) != self._width and not self._of.is_closing:
+            self._width = width
+            await self._of.send(Frame(Tag(_WIDTH, width)), URGENT)
+            streams = await sides.open_streams(width, max(width, self._fewest_streams))
+            await self._strands.write_to(streams, spread=width > 1)
+        await self._strands.write(piece)
+
+    async def _after_streams(self) -> None:
+        if (width := await self.announced.get()) is None:
+            raise _Ended
+        streams = await self._of.sides.accept_streams(width, max(width, self._fewest_streams))
+        self._strands.read_from(streams, spread=width > 1)
+        self._reader.pauses = width == 1
+
+
 class Connection:
-    """Sends and receives frames over one QUIC connection.
+    """Sends and receives frames over one QUIC connection, and over further ones on a lossy link.
 
     Args:
         heard: called with the number of bytes of each read.
+        dial_side: as `dial` for `SideConnections`.
     """
 
     def __init__(
-        self, it: Agreed, *, limits: Limits, on_frame: OnFrame, on_end: OnEnd, heard: Callable[[int], None]
+        self,
+        it: Agreed,
+        *,
+        limits: Limits,
+        on_frame: OnFrame,
+        on_end: OnEnd,
+        heard: Callable[[int], None],
+        dial_side: Callable[[str], Awaitable[Any]],
     ) -> None:
         loop = asyncio.get_running_loop()
         self.peer, self.key, self.status, self.engine, self.now = it.peer, it.key, it.status, it.engine, loop.time
         self.sent, self.received = Rate(self.now()), Rate(self.now())
         self._on_frame, self._on_end, self._heard, self._limits = on_frame, on_end, heard, limits
         self._loss = LossMeter()
-        self._closing = self._over = False
+        self._last_loss: float | None = None
+        self._loss_at = -math.inf
+        self.is_closing = self._over = False
         self.heard_at = self.now()
-        self._urgent, self._bulk = (_Lane(self, streams, limits) for streams in (it.urgent, it.bulk))
+        self.sides = SideConnections(it.engine, dial_side)
+        self._urgent = _Lane(self, it.urgent, limits)
+        self._bulk = _BulkLane(self, it.bulk, limits)
+        self._urgent.task.add_done_callback(lambda _: self._bulk.announced.put_nowait(None))
         self._task = loop.create_task(self._run(), name=f"connection to {it.peer}")
 
     @property
@@ -129,9 +184,15 @@ class Connection:
         return self.engine.stats().udp_rx_datagrams
 
     def loss(self) -> float | None:
-        """See `Way.loss`. Only the selected path counts: probes of the others are often lost."""
-        taken = path(self.engine)
-        return None if taken is None else self._loss.update(taken.stats.udp_tx_datagrams, taken.stats.lost_packets)
+        """See `Way.loss`."""
+        if self.now() >= self._loss_at + _LOSS_SECONDS:
+            self._loss_at = self.now()
+            self._last_loss = self._measure_loss()
+        return self._last_loss
+
+    def _measure_loss(self) -> float | None:
+        paths = self.sides.statistics().values()
+        return self._loss.update(sum(each.udp_tx_datagrams for each in paths), sum(each.lost_packets for each in paths))
 
     async def send(self, frame: Frame, priority: int) -> None:
         head, flat = pack(frame, limits=self._limits)
@@ -141,7 +202,7 @@ class Connection:
 
     async def close(self, grace: float) -> None:
         """Send what is queued, and wait until the peer has taken it, all within `grace`."""
-        self._closing = True
+        self.is_closing = True
         with suppress(TimeoutError):
             async with asyncio.timeout(grace):
                 with suppress(Exception):  # iroh raises if the peer is gone
@@ -158,18 +219,22 @@ class Connection:
         for lane in (self._urgent, self._bulk):
             lane.outbox.end(why)
             lane.task.cancel()
-        hang_up(self.engine, code)
+        self.sides.close(code)
         self._on_end(self, why)
 
     async def ended(self) -> None:
         """Wait for all tasks of the connection to stop, after `end`."""
-        await asyncio.wait([self._task, self._urgent.task, self._bulk.task])
+        await asyncio.wait([self._task, self._urgent.task, self._bulk.task, self.sides.task])
         await asyncio.gather(self._urgent.outbox.ended(), self._bulk.outbox.ended())
 
     # ---------------------------------------------------------------------------------------------- for its lanes
 
     def take(self, frame: Frame) -> None:
-        if not self._closing and not self._over:
+        if frame.tag.kind == _WIDTH:
+            if self._bulk.announced.qsize() >= _MOST_ANNOUNCED:
+                raise Malformed("it announces streams that it does not use")
+            self._bulk.announced.put_nowait(frame.tag.step)
+        elif not self.is_closing and not self._over:
             self._on_frame(self.peer, frame)
 
     def count(self, nbytes: int) -> None:

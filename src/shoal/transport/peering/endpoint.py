@@ -107,6 +107,7 @@ class Endpoint:
             calls,
             connected=self._connections.get,
             agreed=self._stand,
+            holder=self._holder,
             refused=self._dial_back,
             note=self._note,
         )
@@ -222,12 +223,20 @@ class Endpoint:
             old.end("has reconnected", REPLACED)
         self._learn(it.seen)
         connection = self._connections[it.peer] = Connection(
-            it, limits=self._limits, on_frame=self._on_frame, on_end=self._ended, heard=partial(self._count, it.peer)
+            it,
+            limits=self._limits,
+            on_frame=self._on_frame,
+            on_end=self._ended,
+            heard=partial(self._count, it.peer),
+            dial_side=partial(self._dial_side, it.key),
         )
         self._serving[it.peer] = self._keep(self._forwarding.serve(connection), f"forward for {it.peer}")
         self._on_met(it.peer)
         for sought, _ in self._sought.values():
             sought.news.set()  # the new peer may be able to forward
+
+    async def _dial_side(self, key: bytes, place: str) -> Any:
+        return await self._engine.connect(engine.target(Address(key), place), engine.SIDE_PROTOCOL)
 
     def _ended(self, connection: Connection, why: str) -> None:
         if self._connections.get(connection.peer) is connection:
