@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
 import struct
@@ -23,6 +24,8 @@ BETWEEN_STALLS_S = 12.0
 UPDATE_S = 0.08
 """The time that an optimizer takes for one bucket, on a member whose slowness is 1."""
 SLICE_S = 0.1
+MEASURING_STEP_S = 0.5
+"""The longest step before a worker's first update. A joiner times several, while the run's steps would run out."""
 
 
 class Pace:
@@ -65,6 +68,7 @@ class Brake:
     joined_rows: bool = False
     _launcher: int = 0
     _loaded: bool = False
+    _has_updated: bool = False
     _next_stall: float = 0.0
 
     def apply(self) -> None:
@@ -95,11 +99,13 @@ class Brake:
             return
         samples = output.shape[:2].numel() / RECORD_POSITIONS if self.joined_rows else len(output)
         share = samples / self.batch / LAYERS
-        self.pace.sleep(lambda: self.pace.step_s * self.slowness * share)
+        longest_s = math.inf if self._has_updated else MEASURING_STEP_S
+        self.pace.sleep(lambda: min(self.pace.step_s, longest_s) * self.slowness * share)
         if self.stalls and time.monotonic() > self._next_stall:
             self.pace.sleep(lambda: STALL_S)
             self._next_stall = time.monotonic() + BETWEEN_STALLS_S
 
     def _before_update(self, *_: object) -> None:
         if self._is_worker():
+            self._has_updated = True
             self.pace.sleep(lambda: UPDATE_S * self.slowness)
