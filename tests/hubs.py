@@ -6,7 +6,7 @@ import hashlib
 import json
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -26,6 +26,9 @@ class Server(ThreadingHTTPServer):
         self.range_bytes, self.tokens = 0, set[str | None]()
         self.refusals = dict[str, int]()
         """A file, or "about" for the API → how many more of its requests meet a rate limit."""
+        self.range_limit: int | None = None
+        """The bytes after which the answer to a range breaks off, or stalls if `stalls` is set."""
+        self.stalls = False
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -69,7 +72,11 @@ class Handler(BaseHTTPRequestHandler):
         for name, value in {"Content-Length": str(len(content)), **(headers or {})}.items():
             self.send_header(name, value)
         self.end_headers()
-        self.wfile.write(b"" if self.command == "HEAD" else content)
+        limit = self.server.range_limit if status == 206 else None
+        with suppress(ConnectionError):  # the client has the rest from another source
+            self.wfile.write(b"" if self.command == "HEAD" else content[:limit])
+        if limit is not None and self.server.stalls:
+            self.server.ended.wait(600)
 
     def log_message(self, format: str, *args: Any) -> None:
         pass

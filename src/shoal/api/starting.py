@@ -169,6 +169,7 @@ def join(
     allow: str | Sequence[str] = (),
     data: Data | None = None,
     min_members: int | None = None,
+    prefetch: bool = True,
     name: str | None = None,
     port: int | None = None,
     address: str | None = None,
@@ -185,6 +186,7 @@ def join(
     Args:
         invitation: or the folder of a run that this machine has been in.
         data: this member's own, in a run with private data.
+        prefetch: False is ``--no-prefetch``.
 
     Raises:
         UserError: the invitation is invalid, no member answers, or this machine cannot take part.
@@ -196,7 +198,11 @@ def join(
         paths = in_memory.paths_of(data, Path(runs))
     spec = LaunchSpec(
         source=JoinSource(
-            invitation=os.fspath(invitation), allow=_texts(allow), data=tuple(paths), min_members=min_members
+            invitation=os.fspath(invitation),
+            allow=_texts(allow),
+            data=tuple(paths),
+            min_members=min_members,
+            prefetch=prefetch,
         ),
         placement=Elastic(name=name, port=port, address=address),
         resources=_resources(workers, memory, threads, device),

@@ -133,6 +133,9 @@ def join(
         int | None,
         typer.Option("--min-members", min=1, help="With private data, train once this many members are in the run."),
     ] = None,
+    no_prefetch: Annotated[
+        bool, typer.Option("--no-prefetch", help="In a pool, download no layers in advance for the case of a failure.")
+    ] = False,
     serve: Serve = False,
     workers: LocalWorkers = None,
     memory: Memory = None,
@@ -158,6 +161,7 @@ def join(
         allow=tuple(allow or ()),
         data=tuple(data or ()),
         min_members=min_members,
+        prefetch=not no_prefetch,
     )
     spec = LaunchSpec(
         source=source,

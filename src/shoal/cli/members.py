@@ -11,6 +11,7 @@ from shoal.runtime.launch.credentials import MemberView, View
 from shoal.runtime.launch.members.machines import machines_of
 from shoal.utils import registry
 from shoal.utils.text import aligned, count, size
+from shoal.utils.transfer_rate import DownloadStatus
 
 LEAST_LOSS = 0.0005
 """Less packet loss would be shown as 0.0%."""
@@ -87,6 +88,8 @@ def _state(workers: Sequence[MemberView], pipeline_speed: float) -> tuple[str, s
     first = next((worker for worker in workers if "step" in worker.doing), workers[0])
     name = workers[0].peer + (f" ({len(workers)} devices)" if len(workers) > 1 else "")
     doing = {"guest": "downloading to join", "relay": "forwarding"}.get(first.part) or _doing(first.doing)
+    if (download := DownloadStatus.decode(first.doing.get("download"))) is not None:
+        doing += f": {download}" if first.part == "guest" else f", downloading {download}"
     speeds = _speeds(workers)
     speed = sum(speeds)
     if not speed and first.doing.get("holds"):

@@ -68,6 +68,7 @@ class JoinSource:
     data: tuple[str, ...] = ()
     min_members: int | None = None
     lent: bool = False
+    prefetch: bool = True
 
     def __post_init__(self) -> None:
         _check_count("--min-members", self.min_members, limits.DEVICES)
@@ -220,7 +221,8 @@ class LaunchSpec:
     def member_words(self, *, serves: bool) -> list[str]:
         """This machine's options for ``shoal join``, when it returns to an elastic run."""
         allowed = self.source.allow if isinstance(self.source, JoinSource) else ()
-        return [*self.resources.words(), *option_words(serve=serves, allow=allowed)]
+        no_prefetch = isinstance(self.source, JoinSource) and not self.source.prefetch
+        return [*self.resources.words(), *option_words(serve=serves, allow=allowed, no_prefetch=no_prefetch)]
 
     def typed_words(self) -> list[str]:
         """The words after ``shoal`` that start a job with fixed membership, without ``--resume`` and ``--steps``."""

@@ -7,7 +7,7 @@ that depends on the whole files, so a partial copy builds the same skeleton and 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
@@ -118,33 +118,36 @@ class Copy:
         path = hub.cached_file(self._origin.name, self._origin.commit, name)
         return path if path is not None and Artifact.of(path) == artifact else None
 
-    def from_hub(
-        self,
-        wanted: Mapping[str, Sequence[int]],
-        arrived: Callable[[int], None] = lambda nbytes: None,
-        stopped: Callable[[], bool] = lambda: False,
-    ) -> str:
-        """Download pieces by byte range; this blocks. Returns why the Hub did not provide them, or "" if it did.
+    def read_from_hub(self, name: str, numbers: range) -> Generator[bytes, None, None]:
+        """These pieces of a file, verified, from one request; this blocks.
+
+        Raises:
+            hub.Unavailable: the Hub does not provide them.
+        """
+        if self._origin is None:
+            raise hub.Unavailable("these files are not on the Hub")
+        artifact = self.files[name]
+        hashes = artifact.hashes
+        start = numbers.start * PIECE_BYTES
+        stop = min(artifact.size, numbers.stop * PIECE_BYTES)
+        stream = hub.read_range(self._origin.name, self._origin.commit, name, start, stop, PIECE_BYTES)
+        for number, piece in zip(numbers, stream, strict=False):
+            if hashlib.sha256(piece).digest() != hashes[number]:
+                raise hub.Unavailable(f"{name} of {self._origin.name} on the Hub differs from the run's")
+            yield piece
+
+    def from_hub(self, wanted: Mapping[str, Sequence[int]]) -> str:
+        """Download pieces; this blocks. Returns why the Hub did not provide them, or "" if it did.
 
         Raises:
             OSError: they cannot be stored.
         """
-        if self._origin is None:
-            return "these files are not on the Hub"
         for name, numbers in wanted.items():
-            artifact = self.files[name]
-            hashes, writer = artifact.hashes, pieces.Writer(self.folder / name, artifact.size)
+            writer = pieces.Writer(self.folder / name, self.files[name].size)
             try:
                 for run in _runs(numbers):
-                    span = run.start * PIECE_BYTES, min(artifact.size, run.stop * PIECE_BYTES)
-                    stream = hub.read_range(self._origin.name, self._origin.commit, name, *span, PIECE_BYTES)
-                    for number, piece in zip(run, stream, strict=False):
-                        if hashlib.sha256(piece).digest() != hashes[number]:
-                            return f"{name} of {self._origin.name} on the Hub differs from the run's"
+                    for number, piece in zip(run, self.read_from_hub(name, run), strict=True):
                         writer.put(number, piece)
-                        arrived(len(piece))
-                        if stopped():
-                            return "the download was stopped"
                         if number % COMMIT_PIECES == 0:
                             writer.commit()
             except hub.Unavailable as error:

@@ -9,7 +9,9 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,12 +24,14 @@ from miniatures import miniature
 from shoal.core import loading
 from shoal.core.checks import verdicts
 from shoal.data.tokenizer import save_bytes
-from shoal.errors import UserError
+from shoal.errors import PeerLost, UserError
 from shoal.job import Job, published
 from shoal.models.partial import manifest_in
 from shoal.models.trained import digests
 from shoal.planners import planning
 from shoal.runtime.elastic import elastic_pipeline
+from shoal.runtime.elastic.placement import Placement
+from shoal.runtime.elastic.takeover import could_take_over
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.launch.members import fetching, manifest
 from shoal.runtime.launch.members.fitting import fitted
@@ -38,7 +42,7 @@ from shoal.runtime.loop.weights import Weights, WeightsUnavailable
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import rehearse
 from shoal.transport.peering.lobby import Lobby
-from shoal.utils import pieces, placeholders
+from shoal.utils import hub, pieces, placeholders
 from shoal.utils.pieces import Artifact
 
 pytestmark = pytest.mark.system
@@ -243,6 +247,104 @@ def test_members_with_parts_replace_the_host(pool: Pool) -> None:
         await pool.run.close()
 
     asyncio.run(test())
+
+
+def hold_back(pool: Pool, source: Member, *, after: int, until: asyncio.Event) -> None:
+    """`source` sends only `after` pieces before the event."""
+    serve = source.lobby.downloader._serve
+    requests = count()
+
+    async def serve_later(*request: Any) -> None:
+        if next(requests) >= after:
+            await until.wait()
+        await serve(*request)
+
+    pool.patch.setattr(source.lobby.downloader, "_serve", serve_later)
+
+
+@pytest.mark.parametrize("range_limit", [None, 3_000_000], ids=["steady", "breaks off"])
+def test_the_hub_supplies_what_a_slow_member_has_not_sent(pool: Pool, range_limit: int | None) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        joiner = await pool.join("joiner", host.catalogue)
+        pool.offline(False)
+        pool.hub.range_limit = range_limit
+        pool.hub.requests = 0
+        hold_back(pool, host, after=2, until=asyncio.Event())
+        await joiner.fetch(0, 1, 2, 3)
+        (fetched,) = joiner.events
+        assert 0 < fetched["bytes"] - fetched["hub_bytes"] <= 2 * pieces.PIECE_BYTES
+        assert pool.hub.requests == (1 if range_limit is None else 5)
+        assert_same_values(joiner, host, 0, 1, 2, 3)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("fault", ["refuses", "stalls"])
+def test_members_supply_the_model_if_the_hub_fails(pool: Pool, fault: str) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        joiner = await pool.join("joiner", host.catalogue)
+        pool.offline(False)
+        pool.patch.setattr(hub, "ANSWER_S", 600.0)  # the download must not wait for this
+        pool.hub.refusals["model.safetensors"] = 100 if fault == "refuses" else 0
+        pool.hub.range_limit = pieces.PIECE_BYTES + 1000
+        pool.hub.stalls = True
+        has_failed = asyncio.Event()
+        hold_back(pool, host, after=0, until=has_failed)
+        names = joiner.names(0, 1, 2, 3)
+        fetch = asyncio.create_task(joiner.weights.fetch(names, lambda done, of: done and has_failed.set()))
+        async with asyncio.timeout(60):
+            while not (await asyncio.wait([fetch], timeout=0.05))[0]:
+                if 0 < pool.hub.refusals["model.safetensors"] < 100:
+                    has_failed.set()
+        await fetch
+        assert joiner.events[0]["hub_bytes"] == (0 if fault == "refuses" else pieces.PIECE_BYTES)
+        assert_same_values(joiner, host, 0, 1, 2, 3)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_no_weights_pass_through_a_public_relay(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host("plan.name=data-parallel")
+        pool.patch.setattr(Lobby, "way", lambda lobby, peer: SimpleNamespace(public_relay=True))
+        with pytest.raises(
+            PeerLost, match=r"host-\w+ is connected only through a public relay.*OFFLINE.*forwarded port"
+        ):
+            await pool.join("offline", host.catalogue)
+        pool.offline(False)
+        joiner = await pool.join("joiner", host.catalogue)
+        assert_same_values(joiner, host, 0, 1, 2, 3)
+        own_weights = pool.run.shelves[host.lobby.me].put(bytes(pieces.PIECE_BYTES))
+        with pytest.raises(PeerLost, match="carries no model weights"):
+            await joiner.lobby.downloader.fetch(own_weights, pool.root / "weights", most=1e9, is_weights=True)
+        assert all(lobby.heard(host.lobby.me) < pieces.PIECE_BYTES for lobby in pool.run.lobbies.values())
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_a_member_prefetches_only_the_nearest_layers_that_it_could_hold(pool: Pool) -> None:
+    job = pool.prepare("plan.name=even").job
+    cluster = here(["first", "second", "spare"])
+    plan = planning.plan(job, replace(cluster, devices=cluster.devices[:2]))
+    first, second = (segment.device for segment in plan.routes[0].segments)
+    sizes = elastic_pipeline._parameter_sizes(job)
+
+    def layers(peer: str, free_bytes: float) -> set[int]:
+        used_bytes = plan.planned_bytes(peer) if peer in plan.peers else 0.0
+        devices = tuple(replace(device, memory_bytes=used_bytes + free_bytes) for device in cluster.devices)
+        names = could_take_over(Placement(plan, replace(cluster, devices=devices)), peer, sizes)
+        return {int(name.partition(".layers.")[2][0]) for name in names if ".layers." in name}
+
+    shares = (0.3, 0.7, 1.1)
+    assert [layers(first, share * plan.planned_bytes(second)) for share in shares] == [set(), {2}, {2, 3}]
+    assert [layers(second, share * plan.planned_bytes(first)) for share in shares] == [set(), {1}, {0, 1}]
+    assert layers("spare", 0.9 * min(map(plan.planned_bytes, plan.peers))) == set()
+    assert layers("spare", max(map(plan.planned_bytes, plan.peers))) == {0, 1, 2, 3}
 
 
 def test_other_bytes_on_the_hub_are_refused(pool: Pool, tmp_path: Path) -> None:
@@ -466,7 +568,7 @@ def test_a_member_reads_its_model_again_if_the_cache_is_being_cleared_meanwhile(
         network = pool.root / "joiner" / "run"
         relocation.store(joiner.job, folder, "open", skeleton=manifest.skeleton_in(manifest.stored_in(network)))
         job = relocation.restored(joiner.job, folder)
-        expected = elastic_pipeline._parameter_names(host.job)
+        expected = [*elastic_pipeline._parameter_sizes(host.job)]
         doomed = [published.model_folder(job) / "config.json"]
         load_corpus = loading.load_corpus
 
@@ -478,7 +580,7 @@ def test_a_member_reads_its_model_again_if_the_cache_is_being_cleared_meanwhile(
 
         monkeypatch.setattr(loading, "load_corpus", load_corpus_and_delete)
         if reader == "names":
-            names = elastic_pipeline._parameter_names(job)
+            names = [*elastic_pipeline._parameter_sizes(job)]
         else:
             names = loading.inspect_job(job, lambda loaded: [name for name, _ in loaded.model.named_parameters()])
         assert not doomed

@@ -11,7 +11,8 @@ import pytest
 from lobbies import Run
 from shoal.errors import PeerLost, UserError
 from shoal.transport.peering import downloads
-from shoal.transport.peering.downloads import WINDOW, ArtifactStore
+from shoal.transport.peering.downloads import ArtifactStore
+from shoal.transport.peering.piece_requests import LEAST_WINDOW, WINDOW, Download
 from shoal.utils.pieces import PIECE_BYTES, Artifact
 
 CONTENT = random.Random(0).randbytes(40 * PIECE_BYTES + 1234)
@@ -59,7 +60,7 @@ def test_it_comes_from_all_who_have_it(tmp_path: Path) -> None:
         assert not (tmp_path / "got.part").exists()
         assert seen == sorted(seen) and seen[0] == 0 and seen[-1] == len(CONTENT)
         heard = [run.lobbies[guest.me].heard(host.me) for host in hosts]
-        assert min(heard[:2]) >= WINDOW * PIECE_BYTES
+        assert min(heard[:2]) >= len(CONTENT) / 8
         assert heard[2] < 10_000
         assert await guest.downloader.fetch_bytes(PARCEL, most=1e9) == CONTENT
         await run.close()
@@ -104,6 +105,15 @@ def test_two_workers_of_one_machine_may_fetch_the_same(tmp_path: Path) -> None:
         await run.close()
 
     asyncio.run(test())
+
+
+@pytest.mark.parametrize(("pieces_per_s", "window"), [(0.5, LEAST_WINDOW + 1), (4, LEAST_WINDOW + 4), (100, WINDOW)])
+def test_a_member_is_asked_for_what_it_sends_in_a_second(pieces_per_s: float, window: int) -> None:
+    download = Download(PARCEL.name, PARCEL.hashes, lambda number, piece: None, dict.fromkeys(range(41)))
+    download.arrivals["member"].extend(number / pieces_per_s for number in range(-99, 1))
+    while download.has_room("member", 0.0):
+        download.asked[download.next_for("member", 0.0)]["member"] = 0.0
+    assert download.load("member") == window
 
 
 def test_a_download_goes_on_where_it_was_broken_off(tmp_path: Path) -> None:

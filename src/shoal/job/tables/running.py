@@ -115,6 +115,11 @@ class Run(Table):
         description="Keep the workers up after the last step, until Ctrl-C. In an elastic run they give the model to"
         " members that come late, and `shoal chat` can use a model in stages. A finished run can be resumed for this.",
     )
+    prefetch: bool = Field(
+        default=True,
+        description="A member of a pool also downloads the layers that it could take over after a failure. Each member"
+        " decides this for itself, with `shoal join --no-prefetch`.",
+    )
     drift_alarm: Share = Field(
         default=0.1,
         gt=0,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 import warnings
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -32,7 +33,7 @@ from shoal.runtime.launch.processes import Ending
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.progress import Tell
-from shoal.utils.text import size
+from shoal.utils.transfer_rate import RateMeter
 
 
 def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
@@ -93,9 +94,10 @@ def _prepare_member(
     source = spec.source
     placement = spec.placement
     assert isinstance(source, JoinSource) and isinstance(placement, Elastic)
+    meter = RateMeter()
 
     def progress(done: int, total: int, what: str) -> None:
-        tell(0, 0, f"{what}: {size(done)} of {size(total)}" if total else what)
+        tell(0, 0, f"{what}: {meter.update(done, total, time.monotonic())}" if total else what)
 
     def show_reply(reply: Invitation) -> None:
         emit(Phase(""))  # a progress line would break into the text
@@ -103,7 +105,7 @@ def _prepare_member(
         emit(Phase("waiting for a member to dial this machine"))
 
     reach = Reach(port=placement.port, address=placement.address).settled()
-    settings: dict[str, Any] = {"run.serve": spec.serve}
+    settings: dict[str, Any] = {"run.serve": spec.serve, "run.prefetch": source.prefetch}
     if source.min_members is not None:
         settings["data.min_members"] = source.min_members
     machine: dict[str, Any] = {"workers": spec.resources.workers, "resources": limits_of(spec.resources)}

@@ -9,6 +9,7 @@ from types import TracebackType
 
 from shoal.errors import UserError
 from shoal.launcher.internal.connecting import RelayWatch
+from shoal.launcher.internal.download_notes import DownloadNotes
 from shoal.launcher.internal.recording import Recorder
 from shoal.launcher.internal.stalls import stall_cause
 from shoal.launcher.invitation_texts import (
@@ -52,6 +53,7 @@ class MembershipNotifier:
         self._contact_polls = CONTACT_POLLS if network.contacts() else 0
         self._members: set[str] | None = None
         self._names: dict[str, str] = {}
+        self._downloads = DownloadNotes(recorder.note)
         self._received_bytes = 0
         self._noted_at = time.monotonic()
 
@@ -61,6 +63,7 @@ class MembershipNotifier:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         self._over.set()
         self._thread.join()
+        self._downloads.finish()
 
     def _follow(self) -> None:
         while not self._over.wait(POLL_S):
@@ -74,6 +77,7 @@ class MembershipNotifier:
                 self._invite_for = None
             elif self._invitation is not None:
                 self._renew_invitation(self._invitation)
+            self._downloads.update(views, time.monotonic())
             self._report_download(views[0])
             self._report_stall(views[0])
             for note in self._relays.notes(views[0]):
@@ -119,6 +123,8 @@ class MembershipNotifier:
         """Report what a joiner has received: the traffic that measures its links, and the training state."""
         received_bytes = view.doing.get("received_bytes", 0)
         is_due = time.monotonic() > self._noted_at + DOWNLOAD_NOTE_S
+        if "download" in view.doing:  # it has lines of its own
+            return
         if is_due and received_bytes > self._received_bytes + DOWNLOAD_NOTE_BYTES:
             self._received_bytes = received_bytes
             self._noted_at = time.monotonic()

@@ -47,6 +47,8 @@ def _reason(awaited: MemberView, view: View) -> str:
     """A peer's status is untrusted, so none of its text is shown."""
     if "computing" in awaited.doing:
         return f", which is {ACTIVITIES.get(str(awaited.doing['computing']), 'computing')}"
+    if "download" in awaited.doing and not awaited.doing.get("prefetching"):
+        return ", which is downloading its layers"
     if awaited.received_bytes_per_s > max(awaited.sent_bytes_per_s, TRANSFER_BYTES_PER_S):
         return f", which is sending at {size(round(awaited.received_bytes_per_s))}/s"
     if awaited.sent_bytes_per_s > TRANSFER_BYTES_PER_S:

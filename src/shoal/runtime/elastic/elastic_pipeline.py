@@ -46,7 +46,6 @@ from shoal.runtime.elastic.placement import (
     assumed,
     cluster_of,
     layers_of,
-    neighbours_of,
     parameters_of,
 )
 from shoal.runtime.elastic.pool_compaction import ROUNDED_SHARE, exact_copy_s, is_slow_to_copy
@@ -56,6 +55,7 @@ from shoal.runtime.elastic.pool_plans import free_link_share, waits_for_links
 from shoal.runtime.elastic.replication import Replicator
 from shoal.runtime.elastic.resharding import Shard, State, Version
 from shoal.runtime.elastic.spares import Notices, among
+from shoal.runtime.elastic.takeover import could_take_over
 from shoal.runtime.flows.flow_trainer import continue_step, unfinished_paths
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import Saver
@@ -73,6 +73,7 @@ from shoal.runtime.step.setup import Executor, ModelPart, Parts, hello
 from shoal.runtime.step.state_transfer import ProgressText
 from shoal.utils import registry
 from shoal.utils.text import size
+from shoal.utils.transfer_rate import DownloadStatus
 
 T = TypeVar("T")
 
@@ -113,7 +114,7 @@ class Pool(Membership):
         given = plan.pipelined and {*plan.peers} <= {*self._own.peers} and not waits_for_links(job, plan)
         self._placement = Placement(plan, self._own) if given else None
         self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
-        self._names: list[str] = []  # of the parameters, where weights are downloaded
+        self._sizes: dict[str, int] = {}  # of the parameters, where weights are downloaded
         self._holdings = Holdings(
             world,
             job,
@@ -140,7 +141,7 @@ class Pool(Membership):
 
     async def prepare(self) -> None:
         if not isinstance(self._run_options.weights, LocalWeights):
-            self._names = await self._world.run(partial(_parameter_names, self._job), LOAD)
+            self._sizes = await self._world.run(partial(_parameter_sizes, self._job), LOAD)
         await self._holdings.open(resume=self._run_options.resume)
 
     # ---------------------------------------------------------------------------------------------- while training
@@ -294,7 +295,7 @@ class Pool(Membership):
         has_steps_left = state is None or not is_last_step(self._job, state.step, self._history.best)
         if self._missing_code and staying and has_steps_left:
             return Order(why=self._missing_code)
-        return await self._planner.order(reports, state, self._placement, self._names)
+        return await self._planner.order(reports, state, self._placement, [*self._sizes])
 
     async def _hand_over(self, reports: Mapping[Peer, Status], state: State) -> dict[Peer, Status]:
         """Copy the checkpoint of a finished run to the members that lack it. Returns the `reports`, in which those
@@ -330,7 +331,7 @@ class Pool(Membership):
             seen_to=self._history.reported_step,
             epoch=self._number,
             knows_plan=self._placement is not None,
-            missing=tuple(weights.missing_bytes([name]) for name in self._names),
+            missing=tuple(weights.missing_bytes([name]) for name in self._sizes),
             move_s=self._move_s,
             leaving=self._leaving,
             serves=self._run_options.serve,
@@ -476,11 +477,11 @@ class Pool(Membership):
         return ProgressText(self._world, "the training state", lambda text: self._tell("waiting", text=text))
 
     def _expanded(self, parameters: Collection[str]) -> Collection[str]:
-        return self._names if ANY in parameters else parameters
+        return self._sizes if ANY in parameters else parameters
 
     async def _download(self, plan: Plan) -> str:
-        def progress(done: int, total: int) -> None:
-            self._tell("waiting", text=f"downloading this member's layers: {size(done)} of {size(total)}")
+        def progress(status: DownloadStatus) -> None:
+            self._tell("waiting", text=f"downloading this member's layers: {status}")
 
         run_options = self._run_options
         parameters = self._expanded(parameters_of(plan, self._world.me))
@@ -504,19 +505,28 @@ class Pool(Membership):
         self._replicator = self._holdings.replicator(version, plan.peers, placement.cluster)
         if self._replicator is not None and self._job.compress.is_compact:
             self._replicator = replace(self._replicator, free_share=free_link_share(plan, world.me))
-        wanted = self._expanded((order.upcoming or {}).get(world.me, ()))
-        self._upcoming = wanted if self._run_options.weights.missing_bytes(wanted) else ()
-        near = (
-            {ANY} if world.me in spares else {n for p in neighbours_of(plan, world.me) for n in parameters_of(plan, p)}
-        )
-        self._run_options.weights.prefetch(self._upcoming or self._expanded(near))
         layers = {peer: layers_of(plan, peer) for peer in plan.peers}
         world.event("epoch", number=self._number, step=step, peers=list(plan.peers), layers=layers.get(world.me, ""))
         fields = {"epoch": self._number, "layers": layers, "spares": spares, "rolled_back": rolled_back}
         self._tell("plan", **fields)
+        self._prefetch(placement, order)
         await self._holdings.drop_live()
         if folder is not None:
             await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
+
+    def _prefetch(self, placement: Placement, order: Order) -> None:
+        """Download this member's layers of a better plan in the background, or else those that it could take over."""
+        weights = self._run_options.weights
+        me = self._world.me
+        wanted = self._expanded((order.upcoming or {}).get(me, ()))
+        self._upcoming = wanted if weights.missing_bytes(wanted) else ()
+        purpose = "will take over"
+        if not self._upcoming:
+            wanted = could_take_over(placement, me, self._sizes) if self._job.run.prefetch else ()
+            purpose = "could take over after a failure; `shoal join --no-prefetch` declines that"
+        weights.prefetch(wanted)
+        if nbytes := weights.missing_bytes(wanted):
+            self._tell("note", text=f"downloading {size(nbytes)} of layers that this member {purpose}")
 
     def _replicated(self, step: int, result: Path | str) -> None:
         self._history.record_best(latest([self._history.best, self._holdings.best]))
@@ -589,9 +599,9 @@ def _with_absent(why: str, reports: Mapping[Peer, Status], state: State | None) 
     return f"{why}; absent: {', '.join(absent)}" if absent else why
 
 
-def _parameter_names(job: Job) -> list[str]:
+def _parameter_sizes(job: Job) -> dict[str, int]:
     loaded = with_restored_model(job, partial(loading.skeleton, job))
-    return [name for name, _ in loaded.model.named_parameters()]
+    return {name: parameter.numel() for name, parameter in loaded.model.named_parameters()}
 
 
 def _load_part(executor: Executor) -> ModelPart:

@@ -141,12 +141,6 @@ def layers_of(plan: Plan, peer: Peer) -> str:
     )
 
 
-def neighbours_of(plan: Plan, device: Peer) -> set[Peer]:
-    """The devices of the stages before and after those of `device`."""
-    routes = [[segment.device for segment in route.segments] for route in plan.routes]
-    return {b for route in routes for k, a in enumerate(route) if a == device for b in route[max(0, k - 1) : k + 2]}
-
-
 class Chooser:
     """Chooses plans for one job, and remembers the planner's last answers.
 

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from shoal.core.world import World
 from shoal.errors import ShoalError
+from shoal.utils.transfer_rate import DownloadStatus, RateMeter
 
 PROGRESS_S = 3.0
 POLL_S = 0.1
@@ -57,19 +58,21 @@ async def download(
     world: World,
     weights: Weights,
     parameters: Collection[str],
-    progress: Callable[[int, int], None],
+    progress: Callable[[DownloadStatus], None],
     should_stop: Callable[[], bool],
 ) -> str:
     """Fetch `parameters`, with `progress` every `PROGRESS_S`. Returns why they are not all there, or nothing."""
     told_at = world.now()
+    meter = RateMeter()
     if not weights.missing_bytes(parameters):
         return ""
 
     def now_and_then(done: int, total: int) -> None:
         nonlocal told_at
+        status = meter.update(done, total, world.now())
         if world.now() >= told_at + PROGRESS_S:
             told_at = world.now()
-            progress(done, total)
+            progress(status)
 
     async def fetch() -> str:
         try:

@@ -1,4 +1,4 @@
-"""Downloads the artifacts that a newcomer needs, in pieces from several members at once.
+"""Downloads the artifacts that a newcomer needs, in pieces from all members and a mirror at once.
 
 An artifact is named by the SHA-256 of its pieces' SHA-256s. Every piece is verified whichever peer sent it, and an
 interrupted download resumes from the pieces on disk. Members keep artifacts in an `ArtifactStore`; `Downloader`
@@ -11,10 +11,9 @@ import asyncio
 import hashlib
 import os
 import threading
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -24,21 +23,19 @@ from shoal.core.world import Payload, Peer, Tag
 from shoal.errors import PeerLost, UserError
 from shoal.transport import Frame
 from shoal.transport.frame import flat_bytes, view
+from shoal.transport.peering.piece_requests import OVERDUE_S, WINDOW, Download, Mirror, Put
 from shoal.utils import system
 from shoal.utils.pieces import PIECE_BYTES, Artifact, open_range, pieces_of
+from shoal.utils.transfer_rate import DownloadStatus
 
-WINDOW = 16
-"""Outstanding requests per member: 4 MiB, the bandwidth-delay product of 1 Gbit/s and 30 ms."""
 PATIENCE_S = 30.0
 """Time limit for one piece, and for waiting while no member is connected."""
-OVERDUE_S = 1.0
-"""After a member has been silent this long, its pieces are also requested from an idle one."""
 ASK, GIVE = "lobby/ask", "lobby/piece"
 PRIORITY = -1
 """Priority of all lobby traffic: below that of training."""
+ON_PUBLIC_RELAY = "is connected only through a public relay, which carries no model weights"
 
 Give = Callable[[Peer, Frame], Awaitable[None]]
-Put = Callable[[int, memoryview], None]
 Progress = Callable[[int, int], None]
 """``progress(bytes done, total bytes)``."""
 
@@ -85,68 +82,34 @@ def _read_piece(path: Path, start: int) -> bytes:
     return b""
 
 
-@dataclass(slots=True, eq=False)
-class _Download:
-    """One download in progress. `asked` maps each outstanding piece to the peers asked and the request times."""
-
-    name: str
-    hashes: Sequence[bytes]
-    put: Put
-    missing: dict[int, None]
-    window: int = WINDOW
-    asked: dict[int, dict[Peer, float]] = field(default_factory=lambda: defaultdict(dict))
-    untried: dict[Peer, deque[int]] = field(default_factory=dict)
-    lacks: dict[Peer, set[int]] = field(default_factory=lambda: defaultdict(set))
-    useless: dict[Peer, str] = field(default_factory=dict)
-    error: OSError | None = None
-    changed: asyncio.Event = field(default_factory=asyncio.Event)
-
-    def load(self, peer: Peer) -> int:
-        return sum(peer in by for by in self.asked.values())
-
-    def next_for(self, peer: Peer, now: float) -> int | None:
-        """The next piece to request from `peer`. Once all are requested, overdue ones are requested again."""
-        if peer not in self.untried:
-            self.untried[peer] = deque(self.missing)
-        while self.untried[peer]:
-            number = self.untried[peer].popleft()
-            if number in self.missing and number not in self.asked and number not in self.lacks[peer]:
-                return number
-        if self.load(peer):
-            return None
-        late = (number for number, by in self.asked.items() if len(by) < 2 and now - min(by.values()) > OVERDUE_S)
-        return next((number for number in late if number not in self.lacks[peer]), None)
-
-    def release(self, peer: Peer, number: int) -> None:
-        """This piece is no longer expected from `peer`."""
-        if self.asked[number].pop(peer, None) is not None and not self.asked[number]:
-            del self.asked[number]
-            for untried in self.untried.values():
-                untried.appendleft(number)
-
-    def drop(self, peer: Peer) -> None:
-        """Nothing more is expected from `peer`."""
-        for number in [*self.asked]:
-            self.release(peer, number)
-
-
 class Downloader:
     """Requests pieces from members and serves their requests.
 
     Args:
         give: sends a frame.
         shelf: the artifacts to serve.
+        on_public_relay: whether the traffic with a member passes through a public relay at the moment.
     """
 
-    def __init__(self, give: Give, shelf: ArtifactStore) -> None:
-        self._give, self._shelf = give, shelf
+    def __init__(self, give: Give, shelf: ArtifactStore, on_public_relay: Callable[[Peer], bool]) -> None:
+        self._give = give
+        self._shelf = shelf
+        self._on_public_relay = on_public_relay
+        self.status: DownloadStatus | None = None
+        """That of the weights which are being downloaded, for other members' screens. Their caller sets it."""
+        self.is_prefetching = False
         self.sources: set[Peer] = set()
         """The connected members."""
         self.received_bytes = 0
         """Bytes of all received pieces, including duplicates."""
-        self._downloads: dict[str, _Download] = {}
+        self._downloads: dict[str, Download] = {}
         self._serving: defaultdict[Peer, int] = defaultdict(int)
         self._tasks: set[asyncio.Task[None]] = set()
+
+    @property
+    def relayed(self) -> set[Peer]:
+        """The connected members that are not asked for weights."""
+        return set(filter(self._on_public_relay, self.sources))
 
     def met(self, peer: Peer) -> None:
         self.sources.add(peer)
@@ -175,7 +138,9 @@ class Downloader:
             self._serving[peer] += 1
             self._begin(self._serve(peer, name, number))
 
-    async def fetch(self, artifact: Artifact, path: Path, *, most: float, progress: Progress = _silent) -> None:
+    async def fetch(
+        self, artifact: Artifact, path: Path, *, most: float, progress: Progress = _silent, is_weights: bool = False
+    ) -> None:
         """Download an artifact to `path` atomically, resuming an earlier partial download.
 
         Args:
@@ -201,7 +166,7 @@ class Downloader:
             def count() -> None:
                 progress(min((len(hashes) - len(missing)) * PIECE_BYTES, artifact.size), artifact.size)
 
-            await self._download_all(_Download(artifact.name, hashes, put, missing), count)
+            await self._download_all(Download(artifact.name, hashes, put, missing, is_weights=is_weights), count)
             os.fsync(file.fileno())
         _finish(part, path)
 
@@ -214,13 +179,20 @@ class Downloader:
             pieces[number] = bytes(piece)
 
         hashes = artifact.hashes
-        await self._download_all(_Download(artifact.name, hashes, put, dict.fromkeys(range(len(hashes)))), lambda: None)
+        await self._download_all(Download(artifact.name, hashes, put, dict.fromkeys(range(len(hashes)))), lambda: None)
         return b"".join(pieces[number] for number in sorted(pieces))
 
     async def fetch_pieces(
-        self, artifact: Artifact, numbers: Iterable[int], put: Put, *, window: int = WINDOW, patient: bool = False
+        self,
+        artifact: Artifact,
+        numbers: Iterable[int],
+        put: Put,
+        mirror: Mirror,
+        *,
+        window: int = WINDOW,
+        patient: bool = False,
     ) -> None:
-        """Call `put` with each of these pieces that some member has; the others are left out.
+        """Call `put` with each of these pieces of weights that `mirror` or a member has; the others are left out.
 
         Args:
             window: outstanding requests per member.
@@ -229,8 +201,20 @@ class Downloader:
         Raises:
             OSError: what `put` raised.
         """
-        download = _Download(artifact.name, artifact.hashes, put, dict.fromkeys(numbers), window)
-        await self._download(download, lambda: None, PATIENCE_S if patient else 0.0)
+        missing = dict.fromkeys(sorted(numbers, reverse=True))
+        download = Download(artifact.name, artifact.hashes, put, missing, window, is_weights=True, mirror=mirror)
+
+        async def supply() -> None:
+            try:
+                await mirror.supply(missing, download.accept)
+            except Exception as error:
+                download.error = error
+
+        supplying = asyncio.create_task(supply(), name="mirror")
+        try:
+            await self._download(download, lambda: None, PATIENCE_S if patient else 0.0)
+        finally:
+            supplying.cancel()
 
     async def close(self) -> None:
         """Stop serving pieces."""
@@ -240,13 +224,15 @@ class Downloader:
 
     # ------------------------------------------------------------------------------------------------------ asking
 
-    async def _download_all(self, download: _Download, count: Callable[[], None]) -> None:
+    async def _download_all(self, download: Download, count: Callable[[], None]) -> None:
         await self._download(download, count, PATIENCE_S)
         if download.missing:
+            if download.is_weights:
+                download.useless |= dict.fromkeys(self.relayed, ON_PUBLIC_RELAY)
             raise _nobody(download)
 
-    async def _download(self, download: _Download, count: Callable[[], None], patience_s: float) -> None:
-        """Returns when all pieces have arrived, no member has the rest, or none was connected for `patience_s`."""
+    async def _download(self, download: Download, count: Callable[[], None], patience_s: float) -> None:
+        """Returns when all pieces have arrived, no source has the rest, or none was connected for `patience_s`."""
         self._downloads[download.name] = download
         loop = asyncio.get_running_loop()
         alone_since = loop.time()
@@ -256,7 +242,7 @@ class Downloader:
                 download.changed.clear()
                 for peer in sorted(self.sources - download.useless.keys()):
                     self._ask(download, peer, loop.time())
-                if download.asked:
+                if download.asked or (download.mirror is not None and not download.mirror.problem):
                     alone_since = loop.time()
                 elif self.sources or loop.time() - alone_since >= patience_s:
                     return
@@ -270,13 +256,15 @@ class Downloader:
         finally:
             del self._downloads[download.name]
 
-    def _ask(self, download: _Download, peer: Peer, now: float) -> None:
+    def _ask(self, download: Download, peer: Peer, now: float) -> None:
         """Fill the request window of `peer`."""
-        while download.load(peer) < download.window and (number := download.next_for(peer, now)) is not None:
+        if not download.has_room(peer, now) or (download.is_weights and self._on_public_relay(peer)):
+            return
+        while download.has_room(peer, now) and (number := download.next_for(peer, now)) is not None:
             download.asked[number][peer] = now
             self._begin(self._post(peer, Frame(Tag(ASK, 0, (download.name, number)))))
 
-    def _give_up_on_slow(self, download: _Download, now: float) -> None:
+    def _give_up_on_slow(self, download: Download, now: float) -> None:
         for peer in {peer for by in download.asked.values() for peer, at in by.items() if now - at > PATIENCE_S}:
             download.useless[peer] = f"sent nothing for {PATIENCE_S:g} s"
             download.drop(peer)
@@ -285,10 +273,12 @@ class Downloader:
         self.received_bytes += sum(tensor.nbytes for tensor in body.tensors)
         download = self._downloads.get(name)
         if download is None or peer not in download.asked.get(number, ()):
-            return  # another member was faster
+            return  # another source was faster
+        now = asyncio.get_running_loop().time()
+        download.arrivals[peer].append(now)
         for by in download.asked.values():  # it is alive: only silence counts
             if peer in by:
-                by[peer] = asyncio.get_running_loop().time()
+                by[peer] = now
         if not body.tensors:
             download.lacks[peer].add(number)
             download.release(peer, number)
@@ -296,11 +286,7 @@ class Downloader:
             download.useless[peer] = "sent something else"
             download.drop(peer)
         else:
-            try:
-                download.put(number, piece)
-                del download.missing[number], download.asked[number]
-            except OSError as error:
-                download.error = error
+            download.accept(number, piece)
         download.changed.set()
 
     def _wake(self) -> None:
@@ -342,7 +328,7 @@ class NoSource(PeerLost):
         return self.why
 
 
-def _nobody(download: _Download) -> PeerLost:
+def _nobody(download: Download) -> PeerLost:
     refusals = download.useless | {peer: "does not have it" for peer, lacks in download.lacks.items() if lacks}
     peer, why = next(iter(refusals.items()), ("", ""))
     if not peer:

@@ -54,7 +54,7 @@ class Lobby(DelegatingLinks):
         on_expelled: Callable[[dict[str, str]], None] = unheard,
     ) -> None:
         super().__init__(links)
-        self.downloader = Downloader(partial(links.send, priority=PRIORITY), shelf)
+        self.downloader = Downloader(partial(links.send, priority=PRIORITY), shelf, self._is_on_public_relay)
         self.doing: dict[Peer, Mapping[str, Any]] = {}
         """The status that each other peer has published."""
         self.here: set[Peer] = set()
@@ -148,6 +148,11 @@ class Lobby(DelegatingLinks):
                 with suppress(ValueError):  # not an address
                     self.seek(peer, address)
 
+    def _is_on_public_relay(self, peer: Peer) -> bool:
+        with suppress(PeerLost):
+            return self.way(peer).public_relay
+        return False
+
     def _spread(self) -> None:
         """Gossip the revocations and expulsions that admission control has learned since the last call."""
         if news := [name for name in self._door.revoked if name not in self._known]:
@@ -223,6 +228,8 @@ class Lobby(DelegatingLinks):
         kind, words = frame.tag.kind, frame.tag.part
         if kind in (ASK, GIVE):
             self.downloader.take(peer, frame)
+        elif kind == _DOING and peer not in self._insiders:  # a guest has no other status
+            self.doing[peer] = {"download": json.loads(str(words[0]))["download"]}
         elif peer not in self._insiders:
             raise ValueError(kind)
         elif kind == _REVOKED:

@@ -1,10 +1,10 @@
-"""Downloads the weights that a member needs from other members, falling back to the Hub."""
+"""Downloads the weights that a member needs from the other members and the Hub at once."""
 
 from __future__ import annotations
 
 import asyncio
 import shutil
-import threading
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -12,10 +12,13 @@ from typing import Any
 
 from shoal.errors import ShoalError, UserError
 from shoal.models.partial import Copy, Extent, Wanted, restore
+from shoal.runtime.launch.members.hub_mirror import HubMirror
 from shoal.runtime.loop.weights import WeightsUnavailable
-from shoal.transport.peering.downloads import WINDOW, Downloader, Progress
+from shoal.transport.peering.downloads import ON_PUBLIC_RELAY, Downloader, Progress
+from shoal.transport.peering.piece_requests import WINDOW
 from shoal.utils import pieces
 from shoal.utils.text import size
+from shoal.utils.transfer_rate import RateMeter
 
 COMMIT_S = 2.0
 """Interval between commits of downloaded pieces, which bounds what a killed download loses."""
@@ -92,34 +95,38 @@ class Fetcher:
             pieces.check_room(self._copy.folder, total)
             members_before = self._downloader.received_bytes
             hub_before = self.hub_bytes
+            meter = RateMeter()
+            why = ""
+            self._downloader.is_prefetching = background
 
             def arrived(nbytes: int) -> None:
                 nonlocal done
                 done += nbytes
+                self._downloader.status = meter.update(done, total, time.monotonic())
                 progress(done, total)
 
             try:
                 arrived(0)
                 for name, numbers in wanted.items():
-                    await self._from_members(name, numbers, arrived, background=background, patient=patient)
+                    why = await self._download_file(name, numbers, arrived, background, patient) or why
                     patient = patient and bool(self._downloader.sources)
-                why = ""
-                if wanted := self._copy.missing(extents):
-                    why = await self._from_hub(wanted, arrived)
             except OSError as error:
                 problem = f"weights cannot be stored: {error.strerror}"
                 hint = "free some space, then join again"
                 raise UserError(problem, file=str(self._copy.folder), hint=hint) from error
             finally:
+                self._downloader.status = None
                 hub = self.hub_bytes - hub_before
                 if nbytes := self._downloader.received_bytes - members_before + hub:
                     self._log("fetched", bytes=nbytes, hub_bytes=hub, background=background)
             if wanted := self._copy.missing(extents):
                 raise self._unavailable(wanted, extents, why)
 
-    async def _from_members(
-        self, name: str, numbers: Sequence[int], arrived: Callable[[int], None], *, background: bool, patient: bool
-    ) -> None:
+    async def _download_file(
+        self, name: str, numbers: Sequence[int], arrived: Callable[[int], None], background: bool, patient: bool
+    ) -> str:
+        """Returns why the Hub has failed, if it has."""
+        mirror = HubMirror(self._copy, name)
         artifact = self._copy.files[name]
         writer = await asyncio.to_thread(pieces.Writer, self._copy.folder / name, artifact.size)
 
@@ -136,24 +143,12 @@ class Fetcher:
         committing = asyncio.create_task(commit(), name="commit pieces")
         try:
             window = BACKGROUND_WINDOW if background else WINDOW
-            await self._downloader.fetch_pieces(artifact, numbers, put, window=window, patient=patient)
+            await self._downloader.fetch_pieces(artifact, numbers, put, mirror, window=window, patient=patient)
         finally:
+            self.hub_bytes += mirror.received_bytes
             committing.cancel()
             await asyncio.to_thread(writer.commit)
-
-    async def _from_hub(self, wanted: Wanted, arrived: Callable[[int], None]) -> str:
-        loop = asyncio.get_running_loop()
-        stop = threading.Event()
-
-        def count(nbytes: int) -> None:
-            self.hub_bytes += nbytes
-            if not stop.is_set():
-                loop.call_soon_threadsafe(arrived, nbytes)
-
-        try:
-            return await asyncio.to_thread(self._copy.from_hub, wanted, count, stop.is_set)
-        finally:
-            stop.set()
+        return mirror.problem
 
     async def _prefetch(self) -> None:
         """Download the requested parameters in order, as far as the disk's reserve allows."""
@@ -184,4 +179,7 @@ class Fetcher:
         listed = ", ".join(names[:SHOWN])
         if len(names) > SHOWN:
             listed += f" and {len(names) - SHOWN} more"
+        if relayed := self._downloader.relayed:
+            remedy = "use a model that this machine can get from the Hub, a forwarded port or a relay of your own"
+            return WeightsUnavailable(f"{min(relayed)} {ON_PUBLIC_RELAY}, and {why}; {remedy}")
         return WeightsUnavailable(f"no connected member has {size(self._copy.bytes_of(wanted))} of {listed}, and {why}")

@@ -328,7 +328,13 @@ async def take(
             if is_tokenizer and copy is not None and (cached := copy.cached(path.name, artifact)) is not None:
                 write_whole(path, cached.read_bytes())
             else:
-                await downloader.fetch(artifact, path, most=most, progress=lambda done, of: progress(done, of, label))
+                await downloader.fetch(
+                    artifact,
+                    path,
+                    most=most,
+                    progress=lambda done, of: progress(done, of, label),
+                    is_weights=label in _WEIGHTS,
+                )
         return path
 
     async def get_folder(group: str) -> Path:

@@ -193,6 +193,8 @@ class StatusLobby(Lobby):
         doing = self._status.to_dict()
         if doing["doing"] == JOINING:
             doing["received_bytes"] = sum(self.heard(peer) for peer in self.here)
+        if (download := self.downloader.status) is not None:
+            doing |= {"download": download.encode(), "prefetching": self.downloader.is_prefetching}
         self.revoke(self._network.revoked())
         self.expel(self._network.expelled())
         self.turned_away = self.turned_away or next(filter(None, map(self.told, self.addresses)), "")

@@ -26,6 +26,7 @@ from shoal.transport.peering.keys import config_folder, key_part, machine_secret
 from shoal.transport.peering.lobby import Lobby
 from shoal.utils import system
 from shoal.utils.pieces import Artifact
+from shoal.utils.transfer_rate import RateMeter
 
 MEET_S = 60.0
 """How long a joining machine looks for a member."""
@@ -35,6 +36,7 @@ REPLY_WAIT_S = 900.0
 DIRECT_S = 10.0
 """How long it waits for a direct path after a public relay has introduced it."""
 LOOK_S = 0.05
+PUBLISH_S = 1.0
 
 OnReply = Callable[[Invitation], None]
 """Shows a reply: the invitation with this machine as its only contact, for a member that cannot be reached."""
@@ -202,8 +204,8 @@ class GuestConnection:
             host,
             allowed=allowed,
             home=home,
-            progress=progress,
             check=self.check_path,
+            progress=self._publishing(progress),
             **options,
         )
         return JoinResult(
@@ -220,6 +222,22 @@ class GuestConnection:
             async with asyncio.timeout(seconds):
                 await self._wait(until)
         return until()
+
+    def _publishing(self, progress: Progress) -> Progress:
+        """`progress`, which also tells the members how far the download has come."""
+        meter = RateMeter()
+        due = time.monotonic()
+
+        def publish(done: int, total: int, label: str) -> None:
+            nonlocal due
+            now = time.monotonic()
+            status = meter.update(done, total, now)
+            if now >= due or done == total:
+                due = now + PUBLISH_S
+                self._lobby.say({"download": status.encode() if done < total else None})
+            progress(done, total, label)
+
+        return publish
 
     async def _wait(self, until: Callable[[], bool]) -> None:
         """Dial every peer that is introduced, until the condition holds."""

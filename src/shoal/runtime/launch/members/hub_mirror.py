@@ -1,0 +1,92 @@
+"""The Hub as a source of one weight file, beside the members."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncGenerator, Collection, Generator
+from contextlib import aclosing, closing, suppress
+from itertools import count
+
+from shoal.models.partial import Copy
+from shoal.transport.peering.piece_requests import Put
+from shoal.utils import hub
+
+RETRY_S = 10.0
+LONGEST_RETRY_S = 300.0
+"""The pause after a request that has brought nothing. It doubles each time."""
+READ_AHEAD = 16
+"""Pieces that may wait for the event loop."""
+
+
+class HubMirror:
+    """The `shoal.transport.peering.piece_requests.Mirror` of the file `name`.
+
+    It asks for all consecutive pieces at once, because the Hub limits the number of requests.
+    """
+
+    def __init__(self, copy: Copy, name: str) -> None:
+        self._copy = copy
+        self._name = name
+        self.problem = ""
+        self.received_bytes = 0
+
+    async def supply(self, missing: Collection[int], put: Put) -> None:
+        pause_s = RETRY_S
+        while missing:
+            received_before = self.received_bytes
+            try:
+                await self._request(missing, put)
+            except hub.Unavailable as error:
+                if self.received_bytes == received_before:
+                    self.problem = str(error)
+                    await asyncio.sleep(pause_s)
+                    self.problem = ""
+                    pause_s = min(2 * pause_s, LONGEST_RETRY_S)
+
+    async def _request(self, missing: Collection[int], put: Put) -> None:
+        """Read from the first missing piece up to one that a member has sent meanwhile."""
+        number = min(missing)
+        stop = next(later for later in count(number) if later not in missing)
+        async with aclosing(_in_thread(self._copy.read_from_hub(self._name, range(number, stop)))) as stream:
+            async for piece in stream:
+                self.received_bytes += len(piece)
+                if number not in missing:
+                    return
+                put(number, memoryview(piece))
+                number += 1
+
+
+async def _in_thread(pieces: Generator[bytes, None, None]) -> AsyncGenerator[bytes, None]:
+    """`pieces`, read by a daemon thread, so that neither a download nor the process waits for a stalled request."""
+    loop = asyncio.get_running_loop()
+    arrivals = asyncio.Queue[bytes | Exception | None]()
+    room = threading.Semaphore(READ_AHEAD)
+    abandoned = threading.Event()
+
+    def deliver(item: bytes | Exception | None) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(arrivals.put_nowait, item)
+
+    def read() -> None:
+        try:
+            with closing(pieces):
+                for piece in pieces:
+                    room.acquire()
+                    if abandoned.is_set():
+                        return
+                    deliver(piece)
+            deliver(None)
+        except Exception as error:
+            deliver(error)
+
+    threading.Thread(target=read, name="hub", daemon=True).start()
+    try:
+        while (item := await arrivals.get()) is not None:  # `hub.read_range` has the deadline
+            if isinstance(item, Exception):
+                raise item
+            room.release()
+            yield item
+    finally:
+        abandoned.set()
+        room.release()
