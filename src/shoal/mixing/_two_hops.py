@@ -13,7 +13,7 @@ Error-Compensated Compression", ICML 2019; for the chunked form, Tang et al., "1
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
 import torch
@@ -139,6 +139,7 @@ class CodedSum:
         clean: applied to residuals and results, because some codecs turn zeros into other values.
         number: numbers each sum; see `Residuals`.
         spares: owners that contribute nothing and are sent the result.
+        followers: owners that take no part, because another device of their machine stands for them.
     """
 
     def __init__(
@@ -150,7 +151,9 @@ class CodedSum:
         clean: Clean = clear_padding,
         number: Callable[[Block, int], int] = step_number,
         spares: Spares | None = None,
+        followers: Collection[Peer] = (),
     ) -> None:
+        self._followers = followers
         self._spares = spares or Spares(world, (), window=0)
         self._world, self._coded, self._clean = world, Coded(world, codec), clean
         self._residuals = Residuals(world, number)
@@ -171,7 +174,7 @@ class CodedSum:
             await self._sum(block, vector, t, kind, vector.new_zeros(0) if tail is None else tail)
 
     async def _sum(self, block: Block, vector: Tensor, t: int, kind: str, tail: Tensor) -> None:
-        peers, world = self._spares.contributors(block), self._world
+        peers, world = self._contributors(block), self._world
         cuts = self._cuts(block.numel, len(peers))
         if world.me not in peers:
             await self._follow(block, vector, t, kind, tail, cuts)
@@ -205,7 +208,7 @@ class CodedSum:
         self, block: Block, vector: Tensor, t: int, kind: str, tail: Tensor, cuts: Sequence[Sequence[slice]]
     ) -> None:
         """A spare's part: receive the summed chunks and the summed tail."""
-        peers, world = self._spares.contributors(block), self._world
+        peers, world = self._contributors(block), self._world
         tags = [Tag(kind, t, (*block.key, k, "down")) for k in range(len(cuts))]
         sums = [[await world.recv(tag, source=peer) for peer in peers] for tag in tags]
         summed = await world.recv(Tag(kind, t, (*block.key, "tail")), source=peers[0])
@@ -215,6 +218,9 @@ class CodedSum:
             tail.copy_(summed.one(tail, finite=False))
 
         await world.run(write, _work(kind, block, 2))
+
+    def _contributors(self, block: Block) -> list[Peer]:
+        return [peer for peer in self._spares.contributors(block) if peer not in self._followers]
 
     def _cuts(self, numel: int, n: int) -> Sequence[Sequence[slice]]:
         """The pieces of a sum, each with a slice of every owner's chunk. Cuts are at multiples of the codec's `grain`,
@@ -238,7 +244,7 @@ class CodedSum:
         """Encode this worker's contributions, by piece and owner, and update its residual."""
         self._residuals.begin(block, t)
         if SERVER in block.mixing_state and block.key not in self._reassigned:
-            peers = self._spares.contributors(block)
+            peers = self._contributors(block)
             self._reassign_residual(block, chunks(block.numel, len(peers))[peers.index(self._world.me)])
         self._reassigned.add(block.key)
         if self._feedback:
@@ -308,7 +314,7 @@ class OneHopSum(CodedSum):
     """
 
     async def _sum(self, block: Block, vector: Tensor, t: int, kind: str, tail: Tensor) -> None:
-        peers, world, tag = self._spares.contributors(block), self._world, Tag(kind, t, block.key)
+        peers, world, tag = self._contributors(block), self._world, Tag(kind, t, block.key)
         came, sends = dict[Peer, Message](), list[Task[None]]()
         if world.me in peers:
             encode = partial(self._encode, block, vector, [tail], t, [[slice(0, block.numel)]])

@@ -3,7 +3,7 @@
 There is no need to name it; set the policy. Whenever its members, their speeds or their links change, an elastic run
 chooses this algorithm's options. An option that the job sets is fixed, and `codec`, `hops` or `late` rule out a
 `period`. Members without samples are not waited for. With fixed membership the defaults apply: exact gradients, summed
-in two hops.
+in two hops. In an elastic run, a machine sums its devices' gradients before it sends them to others.
 
 The dense gradient of a large tied embedding is sent as soon as the output head has computed it, and the few rows of the
 lookups follow uncompressed.
@@ -44,6 +44,7 @@ from shoal.mixing._base import Base, chosen
 from shoal.mixing._deltas import OVERLAP, StreamedDeltas
 from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._lookups import add_lookups, sends_head_early
+from shoal.mixing._machines import MachineSum
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._spares import Spares, window_of
 from shoal.mixing._two_hops import CodedSum, OneHopSum
@@ -98,8 +99,11 @@ class Adaptive(Base):
         self.spare_window = window_of(received)
         """The steps by which a member without samples may lag."""
         self._spares = Spares(self.world, context.idle, window=self.spare_window)
+        workers = [peer for peer in self.world.peers if peer not in context.idle]
+        are_replicas = all(block.owners.peers == self.world.peers for block in self.blocks)
+        self._machine = MachineSum(self.world, workers, context.machines if are_replicas else {})
         self._sum = (OneHopSum if options.hops == 1 else CodedSum)(
-            self.world, codec, feedback=True, spares=self._spares
+            self.world, codec, feedback=True, spares=self._spares, followers=self._machine.followers
         )
         self._head_sums: dict[Key, Task[Tensor]] = {}
         self._agreed: dict[Key, Tensor] = {}
@@ -183,7 +187,12 @@ class Adaptive(Base):
         return done
 
     async def _reduce(self, block: Block, wire: Tensor, t: int) -> Tensor:
+        if self.world.me in self._machine.followers:
+            await self._machine.follow(block, wire, t)
+            return wire
+        await self._machine.collect(block, wire, t)
         await self._sum(block, wire[: block.numel], t, kind="reduce", tail=wire[block.numel :])
+        await self._machine.distribute(block, wire, t)
         return wire
 
     async def _drain(self, block: Block) -> None:

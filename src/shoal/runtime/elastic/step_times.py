@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate, permutations
+from itertools import accumulate
 from typing import Any
 
 from shoal.compress import parse
@@ -73,24 +73,22 @@ class StepTimes:
             machines.setdefault(self.machines.get(peer) or peer, []).append(peer)
         return [*machines.values()]
 
-    def _shared_links(self, peers: Sequence[Peer]) -> MeasuredLinks:
-        """The links of `peers` if they all send at once, so that a machine's devices share its uplink."""
-        machine = {peer: devices for devices in self.by_machine(peers) for peer in devices}
-        if all(len(devices) == 1 for devices in machine.values()):
-            return self.links
-        links: dict[Peer, dict[Peer, tuple[float, float]]] = {peer: {} for peer in peers}
-        for a, b in permutations(peers, 2):
-            latency_s, bandwidth = self.links[a][b]
-            sharing = 1 if b in machine[a] else max(len(machine[a]), len(machine[b]))
-            links[a][b] = latency_s, bandwidth / sharing
-        return links
+    def _within_machines_s(self, machines: Iterable[Sequence[Peer]]) -> float:
+        """The time in which each machine's first device collects the others' gradients and returns the sum."""
+        nbytes = self.step_bytes("none")
+        links = ([self.links[head][peer] for peer in followers] for head, *followers in machines)
+        return 2 * max(sum(latency_s + nbytes / bandwidth for latency_s, bandwidth in each) for each in links)
 
     def gradient_step_s(self, shares: Mapping[Peer, int], options: Mapping[str, Any]) -> float:
         peers = [peer for peer in shares if shares[peer]]
         spares = [peer for peer in shares if not shares[peer]]
         hops = options["hops"]
         late = options["late"]
-        all_reduce = replace(DirectAllReduce.measured(self._shared_links(peers), peers), hops=hops)
+        machines = self.by_machine(peers)
+        if len(machines) == 1:
+            machines = [[peer] for peer in peers]
+        heads = [devices[0] for devices in machines]
+        all_reduce = replace(DirectAllReduce.measured(self.links, heads), hops=hops)
         last_pass_s = min(((shares[peer] - 1) % self.micro + 1) / self.speed_of(peer) for peer in peers)
         byte_s = all_reduce.sending_s(1.0)
         sizes = self._block_bytes(options["codec"])
@@ -98,9 +96,9 @@ class StepTimes:
         queued = accumulate(nbytes for _, nbytes in transfers)  # a bucket, and all that become ready after it
         hidden = ((1 - ready) * last_pass_s for ready, _ in transfers)
         exposed_s = max(0.0, *(nbytes * byte_s - early for nbytes, early in zip(queued, hidden, strict=True)))
-        sum_s = all_reduce.latency_s + exposed_s
-        busy_s = sum(sizes) * (byte_s + all_to_all_byte_s(self.links, peers, spares) / all_reduce.chunks)
-        slowed_s = self.compute_s(shares) + self._handling_s(peers, sum(sizes), hops)
+        sum_s = all_reduce.latency_s + exposed_s + self._within_machines_s(machines)
+        busy_s = sum(sizes) * (byte_s + all_to_all_byte_s(self.links, heads, spares) / all_reduce.chunks)
+        slowed_s = self.compute_s(shares) + self._handling_s(heads, sum(sizes), hops)
         return max(slowed_s, sum_s, busy_s) if late else max(slowed_s + sum_s, busy_s)
 
     def _transfers(self, sizes: Sequence[int], contributors: int, *, late: bool) -> Iterator[tuple[float, int]]:

@@ -293,7 +293,7 @@ def _mixing(world: World, job: Job, plan: Plan, blocks: list[Block], gate: Gate,
             samples=1 if loaded is None else len(loaded.corpus.train),
             steps=job.run.steps,
             batch=plan.route_of(world.me).share,
-            machines=plan.island if world.open else {},  # streamed deltas send one per machine
+            machines=plan.island if world.open else {},  # adaptive sends one update per machine
             loaded=loaded,
         )
         parts.append((name, registry.strategy("mixing", name)(context), context.blocks))
