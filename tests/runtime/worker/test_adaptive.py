@@ -222,6 +222,42 @@ def test_a_spare_that_stalls_is_waited_for_only_after_a_window_of_steps(make_job
     assert stalled.seconds == pytest.approx(plain.seconds, rel=1e-3)
 
 
+def test_progress_reports_do_not_wait_for_a_spare(make_job: MakeJob) -> None:
+    job = make_job(*RUN, "run.log_every=1")
+    played = train(job, homes(2, FAR, speed={1: 0.05}), Freeze("p0001", 4.0, 0.4))
+    assert [choice["shares"]["p0001"] for choice in played.choices] == [0]
+    assert played.ends[1] < 4.0 < played.ends[-3]
+    reports = played.reports("step")
+    assert [fields["seconds"] for fields in reports][1:] == pytest.approx(played.ends[1:], abs=0.01)
+    at_spare = [report.fields for peer, report in played.told if (peer, report.kind) == ("p0001", "step")]
+    assert [fields["loss"] for fields in at_spare] == [fields["loss"] for fields in reports]
+
+
+def two_machines() -> Cluster:
+    return flat(3, flops=FLOPS, hosts=[0, 1, 1], link=lambda a, b: FAST if a == b else FAR)
+
+
+@pytest.mark.parametrize("hops", [1, 2])
+def test_a_machine_with_two_devices_sends_one_gradient(make_job: MakeJob, alone: Played, hops: int) -> None:
+    job = make_job(*RUN, f"mixing.hops={hops}", "mixing.codec=none", "mixing.late=false")
+    played = train(job, two_machines(), cluster=two_machines())
+    assert all(played.choices[-1]["shares"].values())
+    spans = [span for trace in played.simulation.traces.values() for span in trace.spans if span.lane == "send"]
+    received = sum(span.args["bytes"] for span in spans if "reduce" in span.name and span.args["to"] == "p0000")
+    assert received == pytest.approx(STEPS * 4 * played.reports("start")[0]["parameters"], rel=0.05)
+    assert len({outcome.digest for outcome in played.stayed}) == 1
+    assert played.stayed[0].eval_loss == pytest.approx(alone.stayed[0].eval_loss, rel=1e-5)
+
+
+@pytest.mark.parametrize("failed", ["p0000", "p0001"])
+def test_a_machines_devices_stay_equal_through_a_failure(make_job: MakeJob, alone: Played, failed: Peer) -> None:
+    job = make_job(*RUN, "mixing.codec=int8", "mixing.late=true")
+    played = train(job, two_machines(), Crash(failed, step=9), cluster=two_machines())
+    first, second = played.stayed
+    assert first.digest == second.digest
+    assert first.eval_loss == pytest.approx(alone.stayed[0].eval_loss, rel=0.02)
+
+
 def state_bytes(played: Played) -> float:
     """The bytes of state that the first member has sent."""
     spans = played.simulation.traces["p0000"].spans

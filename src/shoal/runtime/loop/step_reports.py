@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from shoal.core.tasks import task_of
+from shoal.core.world import Peer
 from shoal.data.accounting import accounting_of
 from shoal.job import Job
 from shoal.runtime.loop.contributions import contribution, contribution_fields, workload_fields
@@ -54,6 +55,8 @@ class StepReporter:
         self._history = history
         self._meter = meter
         self._tell = tell
+        self._spares: tuple[Peer, ...] = ()
+        """The members that reports do not wait for. The first one does, since they may have trained before."""
 
     def report(self, done: int, parts: Parts) -> None:
         """Sum the losses since the last report over all workers, in the background, and report them."""
@@ -98,7 +101,8 @@ class StepReporter:
                 fields["local_received_bytes"] = int(sum(row[3] for row in local_rows))
             self._tell(Report(kind="step", fields=fields))
 
-        self._meter.gather("metric", done, [*values, *predictions], report_sums)
+        self._meter.gather("metric", done, [*values, *predictions], report_sums, spares=self._spares)
+        self._spares = self._epoch.plan.idle
         self._warn_unfrozen(done, parts)
 
     def warn_refused(self, done: int, parts: Parts) -> None:

@@ -6,13 +6,16 @@ same in every world.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 import torch
+from torch import Tensor
 
-from shoal.core.decisions import collect, decide_at_leader
-from shoal.core.world import Tag, Task, World
+from shoal.core.decisions import collect, decide_at_leader, read, to_payload
+from shoal.core.world import Peer, Tag, Task, World, patiently
+
+OnRows = Callable[[list[list[float]]], None]
 
 
 @dataclass(slots=True)
@@ -51,10 +54,18 @@ class Meter:
         self._everyone = everyone
         self._pending: list[Task[None]] = []
 
-    def gather(self, kind: str, step: int, values: Sequence[float], then: Callable[[list[list[float]]], None]) -> None:
-        """Send `values` to the leader; there, or everywhere, call `then` with those of all peers in their order."""
+    def gather(
+        self, kind: str, step: int, values: Sequence[float], then: OnRows, *, spares: Collection[Peer] = ()
+    ) -> None:
+        """Send `values` to the leader; there, or everywhere, call `then` with those of all peers in their order.
+
+        Args:
+            spares: with `everyone`, peers that are not waited for. The others take their values for zeros.
+        """
         self._pending = [task for task in self._pending if not task.done()]
-        self._pending.append(self._world.spawn(self._collect(Tag(kind, step), list(values), then), f"meter {kind}"))
+        self._pending.append(
+            self._world.spawn(self._collect(Tag(kind, step), list(values), then, spares), f"meter {kind}")
+        )
 
     async def flush(self) -> None:
         """Wait for all pending `gather` calls."""
@@ -62,14 +73,25 @@ class Meter:
             await task
         self._pending.clear()
 
-    async def _collect(self, tag: Tag, values: list[float], then: Callable[[list[list[float]]], None]) -> None:
+    async def _collect(self, tag: Tag, values: list[float], then: OnRows, spares: Collection[Peer]) -> None:
         own_row = torch.tensor(values, dtype=torch.float64)
         if self._everyone:
-            like = own_row.new_zeros(len(self._peers), len(values))
-            rows = [
-                *await decide_at_leader(self._world, self._peers, tag, own_row, torch.stack, answer=like, patient=True)
-            ]
+            rows = await self._exchange(tag, own_row, spares)
         else:
             rows = await collect(self._world, self._peers, tag, own_row)
         if rows is not None:
             then([row.tolist() for row in rows])
+
+    async def _exchange(self, tag: Tag, own_row: Tensor, spares: Collection[Peer]) -> list[Tensor]:
+        world = self._world
+        workers = [peer for peer in self._peers if peer not in spares]
+        like = own_row.new_zeros(len(workers), len(own_row))
+        if world.me in spares:
+            message = await patiently(lambda: world.recv(tag, source=workers[0]))
+            table = read(message, like) if world.numeric else like
+        else:
+            table = await decide_at_leader(world, workers, tag, own_row, torch.stack, answer=like, patient=True)
+        if world.me == workers[0]:
+            self._pending += [world.spawn(world.send(spare, tag, to_payload(table)), tag.kind) for spare in spares]
+        rows = {world.me: own_row} | dict(zip(workers, table, strict=True))
+        return [rows.get(peer, torch.zeros_like(own_row)) for peer in self._peers]
