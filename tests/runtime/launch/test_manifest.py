@@ -232,7 +232,8 @@ def test_another_version_with_the_same_protocol_is_accepted(
     [
         (
             {"shoal": "9.9", "protocol": 99, "parcels": "in a form that is yet to come"},
-            rf"shoal 9\.9 \(protocol 99\), and here is {shoal.__version__} \(protocol \d+\); install version 9\.9",
+            rf"shoal 9\.9 \(protocol 99\), and here is {shoal.__version__} \(protocol \d+\); install version 9\.9"
+            " from the same clone or wheel as the host",
         ),
     ],
 )

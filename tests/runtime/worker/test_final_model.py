@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -12,10 +13,12 @@ from runtime.worker.hosted import Members, fill_disk
 from runtime.worker.networks import NET
 from runtime.worker.test_own_trouble import A, B, C, members_of
 from runtime.worker.test_pooled_faults import plans_once
-from shoal.errors import UserError
+from shoal.analysis.report import Progress
+from shoal.errors import LACKS_MEMBERS, UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic import placement
+from shoal.runtime.elastic.elastic_pipeline import Pool
 from shoal.simulation.virtual.faults import Arrive, Crash, Partition
 
 pytestmark = pytest.mark.system
@@ -109,6 +112,42 @@ def test_pool_that_cannot_hold_the_model_still_hands_it_over(
     assert not session.fields(B, "plan") and session.fields(B, "serving")
     assert session.ended_at[D] < 6.0 and not session.outcomes[D].stopped
     members.check_exports((A, D))
+
+
+def test_served_pool_names_its_absent_member_and_serves_without_delay_when_that_returns(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members = members_of("pooled", make_job, tmp_path)
+    choose = placement.Chooser.choose
+    wait = Pool._wait
+    leaders: list[tuple[str | None, str]] = []
+
+    def choose_for_three(chooser: placement.Chooser, machines: Any, *arguments: Any, **options: Any) -> Any:
+        if len(machines) < 3:
+            return placement.PlanChoice(plan=None, why="too small")
+        return choose(chooser, machines, *arguments, **options)
+
+    def wait_and_ask(pool: Pool, why: str) -> None:
+        wait(pool, why)
+        leaders.append(pool.leader())
+
+    monkeypatch.setattr(placement.Chooser, "choose", choose_for_three)
+    monkeypatch.setattr(Pool, "_wait", wait_and_ask)
+    session = members.run((A, B, C), Crash(C, at=10.0), Arrive(C, 12.0), serving={A}, leaves={A: 20.0})
+    assert leaders == [(None, f"{LACKS_MEMBERS}: too small; absent: {C}")] * 2
+    assert [fields["chat"] for fields in session.fields(A, "serving")] == [True, False, True]
+    assert len(session.fields(A, "eval")) == 1
+    assert [outcome.stopped for outcome in session.outcomes.values()] == [False] * 3
+
+
+def test_member_that_returns_to_a_finished_pool_shows_the_runs_length(make_job: MakeJob, tmp_path: Path) -> None:
+    members = members_of("pooled", make_job, tmp_path)
+    members.run((A, B, C))
+    reports = [report for peer, report in members.run((A, B, C)).reports if peer == B]
+    progress = Progress()
+    for report in reports[: [report.kind for report in reports].index("checkpoint")]:
+        progress(report)
+    assert progress.steps == 6
 
 
 def test_running_statistics_are_equal_in_all_exports(make_job: MakeJob, tmp_path: Path) -> None:
