@@ -10,8 +10,8 @@ from typing import Any, cast
 import pytest
 
 from shoal.launcher.internal.notifier import MembershipNotifier
-from shoal.launcher.invitation_texts import invitation_text
-from shoal.runtime.launch.credentials import NetworkFolder, View
+from shoal.launcher.invitation_texts import invitation_text, more_members_text
+from shoal.runtime.launch.credentials import MemberView, NetworkFolder, View
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import peer_name
@@ -36,6 +36,17 @@ def test_the_invitation_is_printed_again_when_the_router_has_opened_a_port(tmp_p
     first, second = map(Invitation.find, printed)
     assert "reachable at 100.0.0.7" in printed[1] and second.admits == first.admits
     assert Address.read(second.contacts[0].address).places == ("100.0.0.7:50000", "192.168.1.5:4433")
+
+
+def test_an_invitation_lists_a_machine_with_two_devices_once(tmp_path: Path) -> None:
+    network = NetworkFolder(tmp_path).make(RunCredentials.new())
+    address = str(Address(KEY, ("192.168.1.5:4433",)))
+    workers = [peer_name(label, KEY) for label in ("friend", "friend-2")]
+    others = tuple(
+        MemberView(peer=peer, part="member", address=address, doing={"machine": workers}) for peer in workers
+    )
+    network.show(View(me=peer_name("host", KEY), address=address, at=time.time(), doing={}, others=others))
+    assert "lists 1 other member," in more_members_text(network.invite(time.time() + 60))
 
 
 @pytest.mark.parametrize(

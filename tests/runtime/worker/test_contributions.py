@@ -60,6 +60,13 @@ def test_a_progress_line_has_the_recent_shares_and_no_speed_up() -> None:
     assert screen.getvalue().endswith("(friend 40%, host 60%)\n")
 
 
+def test_a_machine_with_two_devices_has_one_share() -> None:
+    progress = Progress(steps=2)
+    progress.overall.machines = {"friend": "friend", "friend-2": "friend"}
+    progress(report(1, TOGETHER | {"friend-2": [20.0, 6.0, 6.25, 0.0]}))
+    assert progress.recent.shares == progress.overall.shares == {"friend": 0.5, "host": 0.5}
+
+
 def test_the_summary_compares_steps_and_evaluations_with_the_time_of_the_whole_run(tmp_path: Path) -> None:
     evaluation = Report(kind="eval", fields={"step": 2, "loss": 1.0})
     summary = summary_of(tmp_path, report(1, ALONE), report(2, TOGETHER), evaluation, evaluation, done(2, 44.0))

@@ -14,6 +14,8 @@ class Contributions:
     """Sums over progress reports; see `shoal.runtime.loop.contributions`."""
 
     flops: dict[str, float] = field(default_factory=dict[str, float])
+    machines: Mapping[str, str] = field(default_factory=dict[str, str])
+    """Worker → the name of its machine, where that is known."""
 
     def add(self, fields: Mapping[str, Any]) -> None:
         for peer, flops in fields.get("flops", {}).items():
@@ -23,7 +25,11 @@ class Contributions:
     def shares(self) -> dict[str, float]:
         """Member → its fraction of the work; empty unless there are several."""
         total = sum(self.flops.values())
-        return {peer: flops / total for peer, flops in sorted(self.flops.items())} if len(self.flops) > 1 else {}
+        by_member: dict[str, float] = {}
+        for peer, flops in self.flops.items():
+            member = self.machines.get(peer, peer)
+            by_member[member] = by_member.get(member, 0.0) + flops
+        return {member: flops / total for member, flops in sorted(by_member.items())} if len(by_member) > 1 else {}
 
 
 def shares_text(shares: Mapping[str, float]) -> str:

@@ -141,7 +141,7 @@ class Progress:
                 self.received_bytes = fields.get("local_received_bytes", fields["received_bytes"])
                 self.seconds, self.accuracy = fields["seconds"], fields.get("accuracy")
                 self.metrics = metrics_in(fields, self.task)
-                self.recent = Contributions()
+                self.recent = Contributions(machines=self.overall.machines)
                 self.recent.add(fields)
                 self.overall.add(fields)
                 self.speed_up.add_steps(fields)

@@ -346,7 +346,7 @@ def summarize(
         memory_above_plan=memory_above_plan or {},
         rounds=max([0, *(e.rounds for e in ends)]),
         member_rounds=next((e.member_rounds for e in ends), {}),
-        missing=next((list(e.missing) for e in ends), []),
+        missing=sorted({progress.overall.machines.get(peer, peer) for end in ends[:1] for peer in end.missing}),
         work_shares=progress.overall.shares,
         lowest=lowest,
         task_metrics={label: values for label, values in task_metrics.items() if values},

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
 
@@ -75,7 +76,7 @@ class MembershipNotifier:
             elif self._invite_for is not None:
                 self._invite(self._invite_for)
                 self._invite_for = None
-            elif self._invitation is not None:
+            elif self._invitation is not None and _knows_machines(views):
                 self._renew_invitation(self._invitation)
             self._downloads.update(views, time.monotonic())
             self._report_download(views[0])
@@ -87,6 +88,7 @@ class MembershipNotifier:
             if all(other.doing for other in others):  # until its status arrives, a worker's machine is unknown
                 statuses = {other.peer: other.doing for other in others} | {view.me: view.doing for view in views}
                 self._report_members({self._name(workers) for workers in machines_of(statuses)})
+                self._recorder.name_machines(self._names)
 
     def _name(self, workers: tuple[str, ...]) -> str:
         """A machine's name, which stays the same while its workers connect or leave one after another."""
@@ -144,3 +146,8 @@ class MembershipNotifier:
         changes = [f"{peer} joined" for peer in sorted(members - before)]
         changes += [f"{peer} left" for peer in sorted(before - members)]
         self._recorder.note(f"{', '.join(changes)}: {len(members)} in the run")
+
+
+def _knows_machines(views: Sequence[View]) -> bool:
+    """Whether the status of every connected member, which names its machine, has arrived."""
+    return all(other.doing for view in views for other in view.others if other.part == "member")

@@ -106,6 +106,10 @@ class Recorder:
         """Show why the run is waiting; an empty `cause` ends that."""
         self._progress.cause = cause
 
+    def name_machines(self, names: Mapping[str, str]) -> None:
+        """Show each of these workers under the name of its machine."""
+        self._progress.overall.machines = dict(names)
+
     def tell(self, report: Report) -> None:
         """Record and emit a report from the leader."""
         self._progress(report)

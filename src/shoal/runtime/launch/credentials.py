@@ -34,6 +34,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
+from shoal.runtime.launch.members.machines import machines_of
 from shoal.runtime.launch.time_breakdown import Spent
 from shoal.transport.peering.invitation import MOST_CONTACTS, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part
@@ -179,6 +180,7 @@ class NetworkFolder:
 
     def _hosts(self) -> list[Contact]:
         """Contacts that can admit a joining machine: this machine, relays, then other members, nearest first.
+        Each machine has one, since its workers leave together.
 
         Raises:
             UserError: no local worker is in the run, so no current address is known.
@@ -193,7 +195,12 @@ class NetworkFolder:
         by_peer = dict[str, Contact]()
         for contact in (*contacts, *self.contacts()):  # a relay may not be connected yet
             by_peer.setdefault(contact.peer, contact)
-        return [*by_peer.values()]
+        statuses = {seen.peer: seen.doing for seen in ordered} | {view.me: view.doing for view in views}
+        machine_of = {peer: workers[0] for workers in machines_of(statuses) for peer in workers}
+        by_machine = dict[str, Contact]()
+        for peer, contact in by_peer.items():
+            by_machine.setdefault(machine_of.get(peer, peer), contact)
+        return [*by_machine.values()]
 
     def invite(self, expires: float) -> Invitation:
         """Create an invitation that is valid until `expires`, a Unix time on this machine's clock.
