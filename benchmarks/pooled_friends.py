@@ -2,7 +2,7 @@
 
     python benchmarks/pooled_friends.py test.jsonl         about twenty minutes on two cores; needs the lab
 
-Every member has its own folder, caches and home router, and meets the others through a relay; only the first host has
+Every member has its own folder, caches and home router, and meets the others through a relay; only the first two have
 the model. Each process runs under `ulimit -d`. The first host is killed, a fifth member joins, another one is suspended
 and returns. The fifth exports the adapter. Its held-out loss is compared with that of one undisturbed process, and the
 adapter is loaded with peft. Exits with 1 if the losses differ by more than 0.1 %.

@@ -17,7 +17,6 @@ from typing import Any
 
 import forks
 from shoal import cluster as clusters
-from shoal.runtime.launch.logs import read_events
 from shoal.simulation import lab as labs
 from shoal.simulation.lab.nat import Kind
 
@@ -149,7 +148,6 @@ def scenario(
     *,
     suspend_s: float,
     flags: Sequence[str] = (),
-    prefetch: bool = True,
     on_failure: Callable[[], object] = lambda: None,
 ) -> tuple[Member, float]:
     """Four members train; the first host is killed, a fifth member joins, and the third is suspended and returns.
@@ -158,17 +156,16 @@ def scenario(
 
     Args:
         flags: for ``host`` and ``join``.
-        prefetch: kill the host only when the others have downloaded their neighbours' layers, since no Hub is in reach.
         on_failure: called after the kill, and after the suspension.
     """
     relay = start("relay", "relay").until(None)["invitation"]
     first = start("first", "host", str(job), "--relay", relay, *flags, hub=True)
     invitation = first.until("invitation")["invitation"]
-    second, third, fourth = (start(name, "join", invitation, *flags) for name in ("second", "third", "fourth"))
+    second = start("second", "join", invitation, *flags, hub=True)  # its cache stands in for the Hub
+    third = start("third", "join", invitation, *flags)
+    start("fourth", "join", invitation, *flags)
     second.until("plan", with_members(4))
     second.until("checkpoint")
-    while prefetch and not all(prefetched(member) for member in (second, third, fourth)):
-        second.until("step")
 
     first.signal(signal.SIGKILL)
     say("the first host is killed")
@@ -187,12 +184,6 @@ def scenario(
     loss = fifth.until("summary")["held_out_loss"]
     assert fifth.process.wait(60) == 0
     return fifth, loss
-
-
-def prefetched(member: Member) -> bool:
-    """Has it finished a download in the background?"""
-    logs = (member.home / RUN / "events").glob("*.jsonl")
-    return any(e.kind == "fetched" and e.fields.get("background") for log in logs for e in read_events(log))
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ def host_view(download: object) -> View:
 def test_the_rate_is_recent_and_excludes_what_was_there_before() -> None:
     meter = RateMeter()
     assert str(meter.update(100 * MB, 400 * MB, 0.0)) == "100 MB of 400 MB"
-    assert str(meter.update(120 * MB, 400 * MB, 2.0)) == "120 MB of 400 MB, 10 MB/s, 0:28 left"
+    assert str(meter.update(120 * MB, 400 * MB, 2.0)) == "120 MB of 400 MB, 10 MB/s, 28 s left"
     slowed = [meter.update((120 + second) * MB, 400 * MB, 2.0 + second) for second in range(1, 21)]
     assert slowed[-1].left_s == 260
     assert meter.update(0, 5 * MB, 30.0).left_s is None

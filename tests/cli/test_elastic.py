@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import time
+from inspect import signature
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 
+from shoal.cli import joining
+from shoal.cli.finetuning import finetune
 from shoal.launcher.internal.notifier import MembershipNotifier
 from shoal.launcher.invitation_texts import invitation_text, more_members_text
+from shoal.launcher.spec import LaunchSpec
 from shoal.runtime.launch.credentials import MemberView, NetworkFolder, View
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Invitation, RunCredentials
@@ -54,3 +58,15 @@ def test_an_invitation_lists_a_machine_with_two_devices_once(tmp_path: Path) -> 
 )
 def test_an_invitation_says_how_long_it_is_valid(seconds: float, text: str) -> None:
     assert f" for {text};" in invitation_text(RunCredentials.new().invite(expires=0, contacts=[]), seconds)
+
+
+def test_finetune_has_the_options_of_host() -> None:
+    about_the_job_file = {"job", "recipe"}
+    assert signature(joining.host).parameters.keys() - signature(finetune).parameters.keys() <= about_the_job_file
+
+
+def test_a_member_that_declines_prefetching_is_told_to_return_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    specs: list[LaunchSpec] = []
+    monkeypatch.setattr(joining, "launch_and_exit", lambda spec, as_json: specs.append(spec))
+    joining.join(["invitation"], no_prefetch=True)
+    assert specs[0].member_words(serves=False) == ["--no-prefetch"]

@@ -13,6 +13,7 @@ from miniature import TEXT
 from pacing import Gate
 from shoal.data.tokenizer import save_bytes
 from shoal.runtime.launch.heap import MEMBER_BYTES
+from shoal.utils.pieces import PIECE_BYTES
 from simulation.lab.conftest import own_labs
 
 pytestmark = pytest.mark.system
@@ -45,9 +46,11 @@ def test_friends_finish_although_members_fail_join_and_sleep(
     own_labs: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
-    sizes = {"num_hidden_layers": 4, "hidden_size": 32, "intermediate_size": 256, "num_attention_heads": 2}
+    sizes = {"num_hidden_layers": 4, "hidden_size": 32, "intermediate_size": 248, "num_attention_heads": 2}
     torch.manual_seed(0)
     transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=256, **sizes)).save_pretrained(tmp_path / "model")
+    weights = tmp_path / "model" / "model.safetensors"
+    assert weights.stat().st_size < 2 * PIECE_BYTES, "no piece may leave the run with the host"
     save_bytes(tmp_path / "model")
     (tmp_path / "text.txt").write_text(TEXT * 100)
     (job := tmp_path / "job.toml").write_text(JOB)
@@ -59,7 +62,7 @@ def test_friends_finish_although_members_fail_join_and_sleep(
     with friends.homes(tmp_path, "10 Mbps", forked=True) as start:
         flags = ("--memory", f"{MEMBER_BYTES + STAGE_BYTES:.0f} B", "--threads", "1")
         fifth, loss = friends.scenario(
-            start, job, suspend_s=8.0, flags=flags, prefetch=False, on_failure=lambda: gate.hold(next(later_holds))
+            start, job, suspend_s=8.0, flags=flags, on_failure=lambda: gate.hold(next(later_holds))
         )
 
     found = friends.check(fifth, job, str(tmp_path / "model"))

@@ -318,7 +318,7 @@ def test_no_weights_pass_through_a_public_relay(pool: Pool) -> None:
         pool.offline(False)
         joiner = await pool.join("joiner", host.catalogue)
         assert_same_values(joiner, host, 0, 1, 2, 3)
-        own_weights = pool.run.shelves[host.lobby.me].put(bytes(pieces.PIECE_BYTES))
+        own_weights = pool.run.shelves[host.lobby.me].put(b"w" * pieces.PIECE_BYTES)
         with pytest.raises(PeerLost, match="carries no model weights"):
             await joiner.lobby.downloader.fetch(own_weights, pool.root / "weights", most=1e9, is_weights=True)
         assert all(lobby.heard(host.lobby.me) < pieces.PIECE_BYTES for lobby in pool.run.lobbies.values())
@@ -340,9 +340,9 @@ def test_a_member_prefetches_only_the_nearest_layers_that_it_could_hold(pool: Po
         names = could_take_over(Placement(plan, replace(cluster, devices=devices)), peer, sizes)
         return {int(name.partition(".layers.")[2][0]) for name in names if ".layers." in name}
 
-    shares = (0.3, 0.7, 1.1)
-    assert [layers(first, share * plan.planned_bytes(second)) for share in shares] == [set(), {2}, {2, 3}]
-    assert [layers(second, share * plan.planned_bytes(first)) for share in shares] == [set(), {1}, {0, 1}]
+    shares = (0.2, 0.5, 1.1)  # of three layers at the first stage, and one at the second
+    assert [layers(first, share * plan.planned_bytes(second)) for share in shares] == [set(), set(), {3}]
+    assert [layers(second, share * plan.planned_bytes(first)) for share in shares] == [set(), {2}, {0, 1, 2}]
     assert layers("spare", 0.9 * min(map(plan.planned_bytes, plan.peers))) == set()
     assert layers("spare", max(map(plan.planned_bytes, plan.peers))) == {0, 1, 2, 3}
 

@@ -77,7 +77,7 @@ def test_a_dead_member_is_replaced_and_what_came_stays(tmp_path: Path) -> None:
         guest, parted = await run.peer("guest", "guest"), asyncio.Event()
 
         def cut(done: int, of: int) -> None:
-            if done:
+            if done > PIECE_BYTES:
                 run.cables.cut(first.me, guest.me)
                 parted.set()
 

@@ -195,7 +195,8 @@ class NetworkFolder:
         by_peer = dict[str, Contact]()
         for contact in (*contacts, *self.contacts()):  # a relay may not be connected yet
             by_peer.setdefault(contact.peer, contact)
-        statuses = {seen.peer: seen.doing for seen in ordered} | {view.me: view.doing for view in views}
+        statuses = {seen.peer: seen.doing for seen in (*self.former_members(), *ordered)}
+        statuses |= {view.me: view.doing for view in views}
         machine_of = {peer: workers[0] for workers in machines_of(statuses) for peer in workers}
         by_machine = dict[str, Contact]()
         for peer, contact in by_peer.items():
