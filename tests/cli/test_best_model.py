@@ -4,6 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from cli.test_chat import answers, succeeds
 from cli.test_chat_with_friends import MEMORY, write_job
@@ -74,6 +76,22 @@ def test_a_run_that_has_stopped_early_goes_on_only_with_more_patience(shoal):
     assert refused.status == 2 and "run.patience" in refused.err
     resumed = succeeds(shoal, "simulate", RUN, "--resume", "--set", "run.patience=2")
     assert f"done        {step + 2 * period} of {STEPS} steps" in resumed and f"step-{step:08}\n" in resumed
+
+
+def test_a_friend_that_joins_after_the_best_step_exports_it(shoal, machines, started, tmp_path):
+    prepare(shoal)
+    a, b = machines("a"), machines("b")
+    started.append(host := a.start("host", tmp_path / "fish.toml", "--serve", "--name", "a", "--json"))
+    reports = {}
+    while not {"serving", "invitation"} <= reports.keys():
+        report = json.loads(host.stdout.readline())
+        reports[report["kind"]] = report
+    started.append(friend := b.start("join", reports["invitation"]["invitation"], "--name", "b", "--json"))
+    summary = until(friend, "summary")
+    exports = [json.loads(succeeds(shoal, "export", m.home / summary["folder"], "--json")) for m in (a, b)]
+    assert exports[0]["step"] == exports[1]["step"] == summary["lowest"]["step"] < STEPS
+    weights = [load_file(Path(export["path"], "model.safetensors")) for export in exports]
+    torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
 def test_patience_needs_held_out_data(shoal):

@@ -82,6 +82,15 @@ def test_a_pool_whose_model_no_member_can_hold_is_evaluated_and_served(shoal, ma
         next(abandoned)
         assert streamed(client, "a shoal", max_tokens=10) == wanted["text"]
     assert streamed(client, "a shoal", max_tokens=10) == wanted["text"]
+    started.append(host_server := a.start("serve", friends.RUN, "--port", 0, "--json"))
+    host_client = client_of(host_server)
+    friend.send_signal(signal.SIGINT)
+    friend.communicate()
+    with pytest.raises(openai.InternalServerError, match=r"503.*waiting for members: .*absent: b-"):
+        streamed(host_client, "a shoal")
+    started.append(friend := b.start("join", friends.RUN, *MEMORY, "--json"))
+    assert until(friend, "serving")["chat"]
+    assert streamed(host_client, "a shoal", max_tokens=10) == wanted["text"]
     host.send_signal(signal.SIGINT)
     friend.communicate()
     with pytest.raises(openai.InternalServerError, match="workers ended"):
