@@ -8,7 +8,7 @@ from typing import Any
 
 from shoal.errors import UserError
 from shoal.runtime.launch.credentials import MemberView, View
-from shoal.runtime.launch.members.machines import machines_of
+from shoal.runtime.launch.machines import machines_of
 from shoal.utils import registry
 from shoal.utils.text import aligned, count, size
 from shoal.utils.transfer_rate import DownloadStatus

@@ -21,7 +21,7 @@ from shoal.launcher.invitation_texts import (
     public_address_text,
 )
 from shoal.runtime.launch.credentials import NetworkFolder, View
-from shoal.runtime.launch.members.machines import machines_of
+from shoal.runtime.launch.machines import machines_of
 from shoal.runtime.launch.members.reachability import access_of
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import size

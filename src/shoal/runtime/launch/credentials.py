@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.runtime.launch.members.machines import machines_of
+from shoal.runtime.launch.machines import machines_of
 from shoal.runtime.launch.time_breakdown import Spent
 from shoal.transport.peering.invitation import MOST_CONTACTS, Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part
