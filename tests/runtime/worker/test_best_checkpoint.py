@@ -204,3 +204,12 @@ def test_the_newest_checkpoint_is_used_until_an_evaluation_is_worse_and_the_best
     assert chosen(tmp_path, 4).step == 4
     assert checkpoint.make_room(tmp_path) and checkpoint.committed(tmp_path) == [2, 4]
     assert checkpoint.make_room(tmp_path) and checkpoint.committed(tmp_path) == [4]
+
+
+@pytest.mark.quick
+def test_the_newest_of_equal_evaluations_is_best_but_uses_up_patience() -> None:
+    kept = None
+    for step, rewards in ((4, 0.1 + 0.2 + 0.3), (8, 0.6), (12, 0.6), (16, 0.5)):
+        kept = best.in_meta(best.as_meta(best.updated(kept, step, {"": (-rewards, 3)})))
+    assert best.preferred_step(kept, 16) == 12
+    assert kept.steps_without_gain == 12

@@ -14,17 +14,24 @@ from typing import Any
 from pydantic import TypeAdapter
 
 KEY = "best"
+ROUNDING = 1e-12
+"""Equal rewards that are added in another order differ by less than this share."""
 Losses = Mapping[str, tuple[float, float]]
 """Held-out set → the summed loss and the number of targets. With private data, each member has a set."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Best:
-    """The `step` with the lowest `losses`, among the evaluations up to the step `evaluated`."""
+    """The newest `step` with the lowest `losses`, among the evaluations up to the step `evaluated`.
+
+    Args:
+        equal_since: the first step with these losses, if it is an earlier one.
+    """
 
     step: int
     evaluated: int
     losses: Losses
+    equal_since: int | None = None
 
     @property
     def loss(self) -> float:
@@ -34,7 +41,7 @@ class Best:
 
     @property
     def steps_without_gain(self) -> int:
-        return self.evaluated - self.step
+        return self.evaluated - (self.equal_since or self.step)
 
 
 _BEST = TypeAdapter(Best)
@@ -46,7 +53,10 @@ def updated(best: Best | None, step: int, losses: Losses) -> Best | None:
         return best and replace(best, evaluated=max(step, best.step))
     if best is not None and best.step < step:  # otherwise the steps since then have been rolled back
         common = [name for name, (_, targets) in best.losses.items() if name in losses and losses[name][1] == targets]
-        if common and sum(losses[name][0] - best.losses[name][0] for name in common) >= 0:
+        change = sum(losses[name][0] - best.losses[name][0] for name in common)
+        if common and abs(change) <= ROUNDING * sum(abs(losses[name][0]) for name in common):
+            return Best(step=step, evaluated=step, losses=losses, equal_since=best.equal_since or best.step)
+        if change > 0:
             return replace(best, evaluated=step)
     return Best(step=step, evaluated=step, losses=losses)
 
