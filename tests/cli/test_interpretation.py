@@ -195,6 +195,18 @@ def test_split_folders_are_not_classes(guess, splits):
     assert {name: sum(counts.values()) for name, counts in classes.items()} == {"across": 3, "upright": 3}
 
 
+@pytest.mark.parametrize("data", ["pets", "pets/train"])
+def test_flat_split_folders_are_refused_with_the_table_of_their_labels(shoal, data):
+    write_images(Path("pets"), 2)
+    Path("pets/across").rename("pets/train")
+    Path("pets/upright").rename("pets/test")
+    for name in ("sample_submission", "train"):
+        write_records(Path(f"pets/{name}.csv"), [{"id": "0.png", "label": "cat"}, {"id": "1.png", "label": "dog"}])
+    ran = shoal("finetune", "vit", data, "--dry-run")
+    assert ran.status == 2
+    assert "labels in a table such as pets/train.csv are not read" in ran.err
+
+
 def test_folders_with_the_same_subfolders_give_both_commands(readings):
     for year in (2023, 2024):
         write_images(Path("pets", str(year)), 3, seed=year)

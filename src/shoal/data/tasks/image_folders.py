@@ -98,6 +98,12 @@ def repeated_subfolders(root: Path) -> tuple[list[str], list[str]] | None:
     return outer, [*names]
 
 
+def are_splits(folders: Collection[str]) -> bool:
+    """Whether these are the names of several splits. "steam train" and "diesel train" are not."""
+    splits = {*map(_split, folders)}
+    return len(splits) > 1 and "" not in splits
+
+
 def _subfolders(folder: Path) -> list[str]:
     _, names, _ = next(os.walk(folder), ("", [], []))
     return sorted(name for name in names if not _is_hidden(name))

@@ -15,7 +15,7 @@ from typing import Any
 
 from shoal.core.tasks import saved_task, suggested_task, task_of
 from shoal.data import conversion, formats
-from shoal.data.accounting import is_empty
+from shoal.data.accounting import Accounting, is_empty
 from shoal.data.content import plain
 from shoal.data.formats import columnar
 from shoal.data.records import Forms
@@ -24,7 +24,7 @@ from shoal.data.splits import find_files, find_splits
 from shoal.data.tasks import fields
 from shoal.data.tasks.fields import Records
 from shoal.data.tasks.image_folders import FORMATS as IMAGE_FORMATS
-from shoal.data.tasks.image_folders import repeated_subfolders
+from shoal.data.tasks.image_folders import are_splits, find_images, repeated_subfolders
 from shoal.data.tokenizer import has_tokenizer
 from shoal.errors import UserError
 from shoal.job import Job, published
@@ -201,6 +201,7 @@ def _has_samples(file: _File) -> bool:
 def _check_image_folders(job: Job, invocation: Invocation) -> None:
     if job.data.labels is not None:
         return
+    _refuse_images_without_classes(job)
     for name in invocation.data:
         if (layout := repeated_subfolders(Path(name).expanduser())) is None:
             continue
@@ -212,6 +213,24 @@ def _check_image_folders(job: Job, invocation: Invocation) -> None:
             f"predict {_listed(outer)}": invocation.command("--set", f"data.labels={toml.inline(outer)}"),
         }
         raise _ambiguous(problem, readings)
+
+
+def _refuse_images_without_classes(job: Job) -> None:
+    """Competitions publish flat folders ``train`` and ``test``, with the classes in a table."""
+    images = find_images(job.data.files, None, job.base, Accounting(), validates=False)
+    classes = sorted({image.label for image in images})
+    if not classes or (len(classes) > 1 and not are_splits(classes)):
+        return
+    folder = images[0].path.parent
+    tables = [path for each in (folder, folder.parent) for path in sorted(each.glob("[!.]*")) if formats.reader(path)]
+    table = next((path for path in tables if re.search("train|label|metadata", path.name, re.IGNORECASE)), None)
+    if table is None and len(classes) == 1:  # loading reports it
+        return
+    problem = f"the images are in {_listed(classes)}, and not in a folder for each class"
+    if tables:
+        problem += f"; labels in a table such as {_shown(table or tables[0])} are not read"
+    hint = "move each image into a subfolder that is named after its class; if these are classes, set data.labels"
+    raise UserError(problem, key="DATA", hint=hint)
 
 
 def _image_classes(job: Job, invocation: Invocation) -> Choices:
