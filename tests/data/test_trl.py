@@ -179,7 +179,7 @@ THOUGHT = [ASKED, turn("assistant", "<think>Hm.</think> \nn"), AGAIN[0], turn("a
     [
         ("qwen3", THOUGHT, [" \nn<|im_end|>\n", "<think>\nSo.\n</think>\n\nCod.<|im_end|>\n"]),
         ("qwen3_5_think", THOUGHT, [" \nn<|im_end|>\n", "So.\n</think>\n\nCod.<|im_end|>\n"]),
-        ("deepseekv3", THOUGHT, [" \nn<｜end▁of▁sentence｜>", "Cod.<｜end▁of▁sentence｜>"]),
+        ("deepseekv3", THOUGHT, [" \nn<｜end▁of▁sentence｜>", "So.\n</think>\n\nCod.<｜end▁of▁sentence｜>"]),
         ("glm5_3", CHATS[2]["messages"][:4], ["</think>n<|user|>", f"</think>{AGAIN[1]['content']}"]),
         ("smolvlm", [ASKED, ANSWER], [" n<end_of_utterance>\n"]),
         ("gptoss", [ASKED, ANSWER] * 2, [f"<|channel|>final<|message|>n<|{end}|>" for end in ("end", "return")]),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NotRequired, TypedDict
 
@@ -79,6 +80,10 @@ def oddities(turns: Sequence[Turn]) -> list[str]:
     notes = [f'a message has the unknown role "{role[:40]}", and is not learned' for role in roles]
     if any(turn["role"] == USER and is_empty(turn["content"]) for turn in turns):
         notes.append("a message of the user has no text")
+    if any(
+        not isinstance(call["function"]["arguments"], dict) for turn in turns for call in turn.get("tool_calls", ())
+    ):
+        notes.append("the arguments of a tool call are no JSON object")
     return notes
 
 
@@ -141,6 +146,9 @@ def _call(call: Any) -> dict[str, Any]:
     if not isinstance(function, Mapping) or not isinstance(function.get("name"), str):
         raise ValueError('has a tool call without a name; write it as {"name": "…", "arguments": {…}}')
     arguments = first_of(function, ("arguments", "parameters"))
+    if isinstance(arguments, str) and arguments.lstrip().startswith('"'):  # encoded as JSON twice
+        with suppress(ValueError):
+            arguments = json.loads(arguments)
     arguments = {} if is_empty(arguments) else parsed(arguments)
     made = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
     return made | ({"id": call["id"]} if call.get("id") else {})

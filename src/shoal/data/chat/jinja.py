@@ -13,6 +13,7 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
+from shoal.data.chat import reasoning_text
 from shoal.data.chat.patterns import Pattern, Roles, roles_of, with_stand_ins
 from shoal.data.chat.preambles import CALLS, REASONING, RESULTS, TOOLS, with_thinking_switch
 from shoal.data.chat.replies import LibraryParser, ParsedReply, ReplyParser
@@ -152,7 +153,11 @@ class Jinja(Template):
 
     def _located_parts(self, conversation: Conversation, notes: list[str]) -> list[Part]:
         reasoning = [ParsedReply.of(turn).reasoning for turn in conversation.turns if turn["role"] == ASSISTANT]
+        if any(reasoning) and self.reply_format.reasoning_closing != reasoning_text.CLOSING:
+            conversation = reasoning_text.with_reasoning_fields(conversation)
         conversation = self._adapted(conversation, notes)
+        if any(reasoning) and self._removes_last_reasoning:
+            conversation = reasoning_text.disguised(conversation)
         turns = conversation.turns
         whole, blocks = self._render(conversation)
 
@@ -161,8 +166,12 @@ class Jinja(Template):
 
         layout = Layout(turns, whole, render, self._control, terminated=self._terminated)
         notes += [f"the chat template leaves out the text of {_kind(turn)}" for turn in layout.left_out()]
-        if any(text not in whole for text in reasoning):
+        if reasoning and reasoning[-1] not in whole:
+            notes.append("the chat template leaves out the last answer's reasoning, so it is not learned")
+        elif any(text not in whole for text in reasoning):
             notes.append("the chat template leaves out some reasoning")
+        if any(len(turn.get("tool_calls", ())) > 1 for turn in turns) and not self._renders_further_calls:
+            notes.append("the chat template leaves out all but one tool call of a message; give each its own message")
         if blocks and all(turn.get("learned", True) for turn in turns):
             return _cut(whole, blocks)
         spans = [layout.answer(index) for index, turn in enumerate(turns) if is_learned(turn)]
@@ -196,6 +205,19 @@ class Jinja(Template):
             if _PROBE in self._trial(inlined(trial, {CALLS} - found - {feature}), self._dialect):
                 found.add(feature)
         return found
+
+    @cached_property
+    def _removes_last_reasoning(self) -> bool:
+        """Whether it cuts reasoning out of an answer's text, and writes no tags of its own."""
+        text = self._trial(inlined(_trials()[REASONING], {REASONING}), self._dialect)
+        return not self.renders(REASONING) and _PROBE not in text and not self.reply_format.has_reasoning_marker(text)
+
+    @cached_property
+    def _renders_further_calls(self) -> bool:
+        trial = _trials()[CALLS]
+        question, answer = trial.turns
+        twice: Turn = {**answer, "tool_calls": 2 * answer.get("tool_calls", [])}
+        return self._trial(replace(trial, turns=[question, twice]), self._dialect).count(_PROBE) > 1
 
     @cached_property
     def _terminated(self) -> bool:
@@ -357,4 +379,5 @@ def _cut(whole: str, spans: Sequence[Span]) -> list[Part]:
         if stop > (start := max(start, at)):
             parts += [(whole[at:start], False), (whole[start:stop], True)]
             at = stop
-    return [*parts, (whole[at:], False)]
+    parts.append((whole[at:], False))
+    return [(reasoning_text.revealed(text), learned) for text, learned in parts]

@@ -31,7 +31,7 @@ from shoal.data.tokenizer import RENDERING, Part, Tokenizer
 from shoal.data.turns import Conversation
 from shoal.utils import progress
 
-FORMAT = 9
+FORMAT = 10
 """Cache version. Increase it when the same records would give other tokens, another split or another accounting."""
 
 
