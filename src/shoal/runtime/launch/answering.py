@@ -35,7 +35,7 @@ from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.processes import Ending, child_command, launch
 from shoal.runtime.launch.signals import StopSignals
-from shoal.runtime.loop.chat_session import OPERATOR_GRAPH, Reply
+from shoal.runtime.loop.chat_session import OPERATOR_GRAPH, Reply, missing_base
 from shoal.runtime.step.compute import precision
 from shoal.runtime.step.generation import can_generate, longest_context
 from shoal.utils import cgroups, devices, placeholders
@@ -101,8 +101,16 @@ class LocalModel(Answerer):
 
     @cached_property
     def initial(self) -> nn.Module:
-        """A second model, as it was before the first step."""
-        return self._place(loading.skeleton(self._job, corpus=loading.outline(self._job)).model)
+        """A second model, as it was before the first step. With an adapter, the two share their frozen weights."""
+        with warnings.catch_warnings(action="ignore", category=Notice):  # the run has shown them
+            has_adapter = self._job.model.adapt.name != "none"
+            model = loading.skeleton(self._job, weights=not has_adapter, corpus=loading.outline(self._job)).model
+        if has_adapter:
+            loaded = dict(self.model.named_parameters())
+            unread = {name: each for name, each in model.named_parameters() if placeholders.is_placeholder(each)}
+            shared = {each: loaded[name] for name, each in unread.items() if not each.requires_grad}
+            placeholders.replace(model, lambda parameter: shared.get(parameter, parameter))
+        return self._place(model)
 
     def computing(self) -> AbstractContextManager[object]:
         """The precision in which it answers."""
@@ -151,7 +159,10 @@ class LocalModel(Answerer):
 
     def _next_tokens(self, batch: Sequence[Draft]) -> list[int]:
         first = batch[0].prompt
-        model = self.initial if first.base and self._job.model.adapt.name == "none" else self.model
+        model = self.model
+        if first.base and missing_base(self._job):
+            model = self.initial
+            first = replace(first, base=False)  # any adapter stays on
         create = partial(Decoder, model, device=self.device, on_overflow=self._widen if self._in_float16 else None)
         with answering(model, first), torch.no_grad(), self.computing():
             return next_tokens(batch, create, self._constraints.of)

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from shoal.core.constraints import Constraints
 from shoal.core.world import Peer, Tag, dense
+from shoal.job import Job
 from shoal.models.batching import Batching, Draft, next_tokens
 from shoal.models.decoding import Decoder, Prompt
 from shoal.models.generate import evaluating
@@ -177,10 +178,19 @@ class ChatSession:
         job = self._pipeline.job
         if not can_generate(self._pipeline.routes[0]):
             return OPERATOR_GRAPH
-        if prompt.base and job.model.adapt.name == "none":
-            return "the run trains all weights, so its workers do not hold the base model"
+        if prompt.base and (problem := missing_base(job)):
+            return problem
         if min(prompt.context, len(prompt.ids) + prompt.max_tokens) > (longest := longest_context(job)):
             return f"the run's workers take at most {longest:,} tokens"
         if not all(0 <= token < self._vocab for token in prompt.ids):
             return "the prompt has tokens that are not in the run's vocabulary"  # on a GPU they would be fatal
         return ""
+
+
+def missing_base(job: Job) -> str:
+    """Why switching the adapter off does not give the model before training; empty if it does."""
+    if job.model.adapt.name == "none":
+        return "the run trains all weights, so its workers do not hold the base model"
+    if job.model.adapt.initial is not None:
+        return "the run continues an adapter, so its workers do not hold the base model; try --no-stages"
+    return ""
