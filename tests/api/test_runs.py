@@ -77,7 +77,7 @@ def test_a_run_is_trained_inside_an_event_loop_and_its_model_is_used(home, capsy
     assert run.answer("name a fish", max_tokens=3).split() == ["a", "cod", "."]
     with mock.patch("builtins.open", side_effect=AssertionError), mock.patch("io.open", side_effect=AssertionError):
         assert run.answer("name a fish", max_tokens=2).split() == ["a", "cod"]
-    scores = run.evaluate(RECORDS[:2])
+    scores = run.evaluate(RECORDS[:2], max_tokens=24)
     assert scores["samples"] == 2 and scores["scores"]["trained"]["token F1"]["value"] > 0.5
     assert run.load() is model
 

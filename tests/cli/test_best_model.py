@@ -52,7 +52,7 @@ def test_the_best_checkpoint_is_named_and_used(shoal):
     assert f"overfitted  the held-out loss was lowest at step {step} " in summary and f"step-{step:08}\n" in summary
     assert "--steps" not in summary and f"shoal evaluate {RUN}\n" in summary
     assert json.loads(succeeds(shoal, "export", RUN, "--json"))["step"] == step
-    assert json.loads(succeeds(shoal, "evaluate", RUN, "--json"))["step"] == step
+    assert json.loads(succeeds(shoal, "evaluate", RUN, "--max-tokens", 8, "--json"))["step"] == step
     assert [answers(shoal, RUN, "a", "--max-tokens", 1, *more)[0]["step"] for more in ((), ("--step", STEPS))] == [
         step,
         STEPS,

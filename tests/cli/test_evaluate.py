@@ -1,6 +1,7 @@
 """``shoal evaluate`` predicts what transformers does with the export, on held-out data and on other files."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -8,8 +9,11 @@ import torch
 import transformers
 from sklearn.metrics import confusion_matrix, f1_score
 
+from chat_styles import save_tokenizer
 from cli.test_chat import RUN, generated, load, succeeds
-from task_jobs import CASES, FILMS, QUESTIONS, save_model, write_images, write_job, write_records
+from shoal.runtime.launch.answering import LocalModel
+from shoal.runtime.loop.chat_session import Reply
+from task_jobs import CASES, FILMS, QUESTIONS, Case, save_model, write_images, write_job, write_records
 
 pytestmark = pytest.mark.system
 LEARNS = {"optimizer__lr": 0.02, "run__steps": 12, "run__precision": "float32"}
@@ -26,7 +30,7 @@ def evaluated(shoal, *words):
 
 
 def train_generator(shoal, **more):
-    save_model(Path("model"), "llama", num_hidden_layers=1)
+    save_model(Path("model"), "llama", num_hidden_layers=1, max_position_embeddings=80)
     write_records(Path("data.jsonl"), [{**each, "answer": "a cod"} for each in QUESTIONS])
     keys = {"model.pretrained": "model", "data.source": "records", "data.files": ["data.jsonl"], "data.sequence": 32}
     keys |= {"data.held_out": 0.34, "data.system": "swims", "batch.size": 4, "run.threads": 1}
@@ -64,7 +68,7 @@ def test_a_conversation_is_scored_on_its_last_answer_however_long(shoal):
     train_generator(shoal, run__steps=1)
     turns = [("user", "name a tree"), ("assistant", "oak"), ("user", "very " * 50), ("assistant", "a cod .")]
     write_records(Path("long.jsonl"), [{"messages": [{"role": role, "content": text} for role, text in turns]}])
-    (prediction,) = evaluated(shoal, "long.jsonl")[1]
+    (prediction,) = evaluated(shoal, "long.jsonl", "--max-tokens", 8)[1]
     assert prediction["reference"] == "a cod ." and prediction["input"].endswith("very </s> assistant")
     assert "assistant oak" in prediction["input"]
 
@@ -72,7 +76,7 @@ def test_a_conversation_is_scored_on_its_last_answer_however_long(shoal):
 @pytest.mark.parametrize("name", ["t5", "bart", "dpo"])
 def test_other_generators_are_compared_with_the_right_answers(shoal, name):
     succeeds(shoal, "simulate", CASES[name].write(Path(), layers=1), "--workers", 1)
-    _, predictions = evaluated(shoal, CASES[name].file)
+    _, predictions = evaluated(shoal, CASES[name].file, "--max-tokens", 8)
     assert [prediction["reference"] for prediction in predictions] == [each["answer"] for each in QUESTIONS]
 
 
@@ -88,6 +92,7 @@ def test_a_classifier_is_scored_with_the_classes_of_training(shoal, adapter):
     records = [{**film, "label": "fine"} for film in FILMS]
     write_records(Path("new.jsonl"), records)
     result, predictions = evaluated(shoal, "new.jsonl")
+    assert result["overlap"] == 6
     succeeds(shoal, "export", RUN, "--out", "out")
     with torch.no_grad():
         wanted = [
@@ -108,7 +113,9 @@ def test_images_are_taken_from_the_test_split(shoal):
     succeeds(shoal, "simulate", CASES["images"].write(Path(), layers=1), "--workers", 1)
     write_images(Path("new/train"), 3, seed=1)
     write_images(Path("new/test"), 1, seed=2)
-    _, predictions = evaluated(shoal, "new")
+    shutil.copy("images/across/1.png", "new/test/across/0.png")
+    result, predictions = evaluated(shoal, "new")
+    assert result["overlap"] == 1
     assert [(each["input"], each["reference"]) for each in predictions] == [
         (f"test/{label}/0.png", label) for label in ("across", "upright")
     ]
@@ -125,3 +132,73 @@ def test_what_cannot_be_scored_is_refused_in_one_line(shoal):
     assert "DATA: no file matches" in refusal("absent.jsonl")
     write_records(Path("texts.jsonl"), [{"text": "a cod swims"}])
     assert "has no prompts with answers" in refusal("texts.jsonl")
+
+
+@pytest.mark.parametrize("frozen", ["published", "int8"])
+def test_the_base_of_a_continued_adapter_includes_that_adapter(shoal, frozen):
+    train_generator(shoal, model__adapt__name="lora", model__adapt__frozen=frozen)
+    earlier = evaluated(shoal, "--max-tokens", 4)[1]
+    succeeds(shoal, "export", RUN, "--out", "first")
+    shutil.rmtree("runs")
+    write_records(Path("oaks.jsonl"), [{**each, "answer": "oak"} for each in QUESTIONS])
+    settings = ("--set=model.adapt.initial=first", "--set=data.files=['oaks.jsonl']", "--set=run.steps=5")
+    succeeds(shoal, "simulate", "job.toml", "--workers", 1, *settings)
+    later = {each["input"]: each for each in evaluated(shoal, "data.jsonl", "--max-tokens", 4)[1]}
+    for each in earlier:
+        assert each["base"] != each["trained"] == later[each["input"]]["base"] != later[each["input"]]["trained"]
+    answer = succeeds(shoal, "chat", RUN, QUESTIONS[0]["question"], "--base", "--max-tokens", 4)
+    assert answer.strip() == next(iter(later.values()))["base"]
+
+
+@pytest.mark.parametrize("family", ["t5", "llama"])
+def test_references_are_the_records_own_text_and_overlap_is_counted(shoal, family):
+    records = [{**each, "answer": f"{{a}} Pike {number}"} for number, each in enumerate(QUESTIONS)]
+    job = Case(family, "", None, records).write(Path(), layers=1, data__held_out=0.34)
+    succeeds(shoal, "simulate", job, "--workers", 1)
+    for data, overlap in (([], 0), (["data.jsonl"], 4)):
+        result, predictions = evaluated(shoal, *data, "--max-tokens", 1)
+        assert result["overlap"] == overlap
+        for each in predictions:
+            assert each["reference"] == records[each["input"].count("very") // 2]["answer"]
+    assert "the training data has the input of 4 of 6 samples" in result["notes"][0]
+    Path("data.jsonl").unlink()
+    assert not any("[UNK]" in each["reference"] for each in evaluated(shoal, "--max-tokens", 1)[1])
+
+
+def scripted(tokenizer, *, base, trained):
+    """Stands in for `LocalModel.__call__`, with one reply of each model."""
+
+    def answer(_, prompts):
+        for index, prompt in enumerate(prompts):
+            tokens = tokenizer.encode((base if prompt.base else trained) + tokenizer.eos_token)[: prompt.max_tokens]
+            for count, token in enumerate(tokens, 1):
+                yield Reply(index=index, token=token, ending=prompt.ending(tokens[:count]))
+
+    return answer
+
+
+@pytest.mark.parametrize(
+    ("style", "reply", "keys"),
+    [
+        ("qwen3", "<think>\n{}\n</think>\n\n[1]", {}),
+        ("qwen3", "<think>\n{}\n</think>\n\n[1]", {"grpo__rewards": ["json"], "grpo__max_tokens": 16}),
+        ("gpt-oss", "<|channel|>analysis<|message|>{}<|end|><|start|>assistant<|channel|>final<|message|>[1]", {}),
+    ],
+)
+def test_answers_are_judged_without_their_reasoning_however_long(shoal, monkeypatch, style, reply, keys):
+    records = [{"question": letter, "answer": "[1]"} for letter in "ab"]
+    job = Case("llama", "", None, records).write(Path(), model__adapt__name="lora", data__sequence=64, **keys)
+    save_model(Path("model"), "llama", num_hidden_layers=1, vocab_size=272, eos_token_id=None)
+    tokenizer = save_tokenizer(Path("model"), style)
+    succeeds(shoal, "simulate", job, "--workers", 1)
+    long = reply.format(" ".join(map(str, range(100))))
+    monkeypatch.setattr(LocalModel, "__call__", scripted(tokenizer, base=long, trained=reply.format("Hm")))
+    scores = evaluated(shoal, "data.jsonl")[0]["scores"]
+    for model in scores.values():
+        assert model["exact match"]["value"] == model["valid JSON"]["value"] == 1
+    if keys:
+        assert [model["reward"]["value"] for model in scores.values()] == [0, 1]
+    monkeypatch.setattr(LocalModel, "__call__", scripted(tokenizer, base="no" * 900, trained=""))
+    result, predictions = evaluated(shoal, "data.jsonl")
+    assert len(predictions[0]["base"]) <= 128
+    assert any("repeating itself" in note for note in result["notes"])

@@ -21,6 +21,7 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.data.tasks.prompts import record_of
 from shoal.errors import Notice
+from shoal.job.stored import load_stored
 from shoal.runtime.launch.preparation import consent
 from shoal.runtime.launch.preparation.prepare import prepare
 from shoal.simulation import lab as labs
@@ -51,6 +52,10 @@ def test_a_model_learns_and_the_run_is_reported_and_exported(shoal):
     assert "loss" not in ran.out
     metrics = json.loads(Path("runs/data/1/summary.json").read_text())["task_metrics"]
     assert metrics["before"]["reward"] < 0 < 0.7 < metrics["after"]["reward"] < 0.9
+    scores = json.loads(shoal("evaluate", "runs/data/1", "--step", 12, "--max-tokens", 5, "--json").out)["scores"]
+    for model, moment in (("base", "before"), ("trained", "after")):
+        assert [*scores[model]] == ["reward", "reward pattern", "reward scores:brief"]
+        assert scores[model]["reward"]["value"] == pytest.approx(metrics[moment]["reward"], abs=1e-4)
     for command in ("report", "explain"):
         assert shoal(command, "runs/data/1").status == 0
     page = Path("runs/data/1/report.html").read_text()
@@ -96,6 +101,9 @@ def test_a_run_without_a_signal_stops_and_says_why(shoal, tmp_path, reward, sett
     ("words", "message"),
     [
         (["--reward", "exakt"], "no such reward"),
+        (["--reward", "../scores.py:brief"], "must be a module in the job's folder"),
+        (["--reward", "scores (1).py:brief"], "rename the file"),
+        (["--reward", "scores.py"], "scores.py:FUNCTION"),
         (["--reward", "exact=much"], "its weight is no number"),
         (["--reward", "scores:breif"], "did you mean 'brief'"),
         (["--reward", "pattern"], "no record has its pattern"),
@@ -126,6 +134,13 @@ def test_prompts_are_read_in_their_usual_forms():
     assert [sample[0].tolist() for sample in samples] == [ids["input_ids"]] * 3
     assert [record_of(sample)["answer"] for sample in samples] == ["cod"] * 3
     assert [record_of(sample)["prompt"] for sample in samples] == ["name a fish", [question], [question]]
+
+
+def test_a_run_of_an_earlier_release_keeps_getting_csv_cells_as_text():
+    write_records(Path("sums.csv"), [{"prompt": "name a fish", "total": 12}])
+    for load, total in ((jobs.load, 12), (load_stored, "12")):
+        job = load("job.toml", ["data.files=['sums.csv']", "model.task=grpo"])
+        assert record_of(loading.load_corpus(job).train[0])["columns"] == {"total": total}
 
 
 def test_a_joiner_runs_a_reward_only_if_its_user_names_it(tmp_path, monkeypatch):

@@ -71,7 +71,8 @@ def test_a_pool_whose_model_no_member_can_hold_is_evaluated_and_served(shoal, ma
     write_records(b.home / "new.jsonl", [{"question": "a shoal" * n, "answer": "of cod"} for n in range(1, 4)])
     predictions = []
     for where in ("--stages", "--no-stages"):
-        result = json.loads(succeeds(shoal, "evaluate", a.home / friends.RUN, b.home / "new.jsonl", where, "--json"))
+        options = (where, "--max-tokens", 24, "--json")
+        result = json.loads(succeeds(shoal, "evaluate", a.home / friends.RUN, b.home / "new.jsonl", *options))
         predictions.append(Path(result["predictions"]).read_text())
     assert predictions[0] == predictions[1] and predictions[0].count("\n") == 3
 

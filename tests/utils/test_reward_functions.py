@@ -31,7 +31,14 @@ def chatty(prompts, completions):
 
 def call(*texts, truncated=False, **record):
     record = {"prompt": "Why?", "answer": "", "pattern": "", "columns": {}, **record}
-    return Call(record=record, texts=[*texts], tokens=[[1]] * len(texts), truncated=[truncated] * len(texts), state={})
+    return Call(
+        record=record,
+        texts=[*texts],
+        answers=[text.rpartition("</think>")[2] for text in texts],
+        tokens=[[1]] * len(texts),
+        truncated=[truncated] * len(texts),
+        state={},
+    )
 
 
 @pytest.fixture(scope="module")
@@ -48,6 +55,10 @@ def functions(tmp_path_factory):
         ("exact", {"answer": "New York"}, " new  york.\n", "New York or Paris"),
         ("number", {"answer": "2 × 600\n#### 1,200"}, "It is 1200.0 dollars.", "1200, 1300 or 1400"),
         ("pattern", {"pattern": "<a>.*</a>"}, "<a>1\n2</a>", "<a>1</a> and more"),
+        ("pattern", {"pattern": "<think>.+</think>Yes"}, "<think>Hm</think>Yes", "Yes"),
+        ("exact", {"answer": "<think>Well</think> Yes"}, "<think>Hm</think>Yes", "<think>Yes</think>No"),
+        ("exact", {"answer": '["Yes", "Indeed"]', "accepted": ["Yes", "Indeed"]}, "indeed", "Yes, Indeed"),
+        ("json", {"answer": "[1, 2]", "accepted": ["1", "2"]}, "[1,2]", "[1]"),
         ("json", {}, '{"a": 1}', '{"a": NaN}'),
         ("json", {"answer": '{"a": 1, "b": 2}'}, '{"b":2,"a":1}', "{}"),
     ],
@@ -69,7 +80,7 @@ def test_a_record_without_an_answer_gets_no_reward(functions):
         ("own:undefined", "returned nan for the answer 'yes'"),
         ("own:short", "returned a list of 1 instead of 2"),
         ("own:scalar", "returned 1.0 instead of a list"),
-        ("own:needs_column", "missing 1 required positional argument: 'solution'"),
+        ("own:needs_column", "needs solution, but as in TRL it gets the lists prompts, completions"),
         ("own:raise_s", "did you mean 'raises'"),
         ("own:exits", "ended its process"),
     ],

@@ -38,9 +38,7 @@ def evaluate(
     ] = None,
     max_tokens: Annotated[
         int | None,
-        typer.Option(
-            "--max-tokens", min=1, help="The longest answer (default: somewhat more than the data's longest)."
-        ),
+        typer.Option("--max-tokens", min=1, help="The longest answer (default: as in chat, or what the data needs)."),
     ] = None,
     stages: Stages = None,
     step: CheckpointStep = None,
@@ -49,8 +47,9 @@ def evaluate(
 ) -> None:
     """Score the base model and the trained one, with confidence intervals, and write each prediction to a file.
 
-    A generator's most likely answers are scored by exact match, final number, valid JSON and token F1. A classifier
-    gets its accuracy, macro F1 and confusion matrix. `shoal report` then shows the scores and some answers.
+    The base model is the one with which the run has started. A generator's most likely answers are scored by exact
+    match, tool calls, final number, valid JSON, token F1 and the run's rewards. A classifier gets its accuracy,
+    macro F1 and confusion matrix. `shoal report` then shows the scores and some answers.
     """
     with model_source(run, step=step, peer=peer, stages=stages, silent=as_json) as source:
         from shoal.analysis.evaluation.runs import evaluate_run

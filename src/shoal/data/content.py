@@ -38,6 +38,11 @@ def text_or_json(value: Any) -> str:
     return text_of(value)
 
 
+def is_flat_list(value: Any) -> bool:
+    """Whether `value` is a list of texts or numbers."""
+    return isinstance(value, list) and all(isinstance(item, str | int | float) for item in value)
+
+
 def are_parts(content: Any) -> bool:
     """Whether `content` is a list of content parts, as opposed to data that happens to have such keys."""
     if not isinstance(content, list):

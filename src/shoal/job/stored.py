@@ -35,6 +35,7 @@ KEPT: Mapping[str, Any] = {
     "data.rendering": 1,
     "data.variables": {},
     "data.pack": None,
+    "grpo.csv_numbers": False,
     "batch.micro": None,
     "plan.recompute": None,
     "plan.execution": "graph",
@@ -71,6 +72,8 @@ def with_implied(tables: Mapping[str, Any]) -> dict[str, Any]:
         implied["data.encoding"] = "bytes"  # versions without data.pack did not decode text
     if source.value(("model", "loss")) in (None, NEXT_TOKEN):
         implied["model.task"] = "causal-lm"
+    if source.value(("grpo", "rewards")) is None:
+        del implied["grpo.csv_numbers"]
     for key, value in implied.items():
         path = tuple(key.split("."))
         if isinstance(source.value(path[:-1]), dict) and source.value(path) is None:

@@ -5,21 +5,14 @@
 
 from __future__ import annotations
 
-import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import dataclass
-from typing import Any
 
 from shoal.data import Corpus
-from shoal.data.tasks.prompts import record_of
-from shoal.errors import Notice, UserError
 from shoal.tasks._base import Batch, Defaults, Metric
 from shoal.tasks._families import Policy
-from shoal.utils.answers import CHECKS, problem_with, reference_for
-from shoal.utils.rewards.functions import RewardFailed, RewardFunctions
-from shoal.utils.text import plural
+from shoal.tasks._reward_checks import check_rewards
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -87,32 +80,4 @@ class RewardTask(Policy, ABC):
         """What a replica trains on, and the number of further targets that count although they need no pass."""
 
     def check(self, corpus: Corpus) -> None:
-        settings = self.job.grpo
-        for name in sorted(CHECKS.keys() & {*(settings.rewards or ())}):
-            _check_references(name, corpus)
-        if not settings.run_functions:
-            return
-        with closing(RewardFunctions(self.job.base, settings.deadline)) as functions:
-            for name in settings.functions:
-                try:
-                    functions.load(name)
-                except RewardFailed as failure:
-                    raise self.job.error("grpo.rewards", f"{name} {failure}", shown=False) from None
-
-
-def _check_references(name: str, corpus: Any) -> None:
-    """Refuse data for which the built-in reward `name` could never be earned."""
-    missing = []
-    for dataset in (corpus.train, corpus.held_out):
-        for record in map(record_of, dataset):
-            if (reference := reference_for(name, record)) is None:
-                missing.append(record["number"])
-            elif problem := problem_with(name, reference):
-                problem = f'for the reward "{name}", record {record["number"]} {problem}'
-                raise UserError(problem, key="data.files", value=reference[:60], hint="correct the record")
-    field = "pattern" if name == "pattern" else "answer"
-    if len(missing) == len(corpus.train) + len(corpus.held_out):
-        raise UserError(f"no record has its {field}", key="grpo.rewards", value=name, hint=f'add a field "{field}"')
-    if missing:
-        records = f"{plural(len(missing), 'record')} with no {field} (first: record {min(missing)})"
-        warnings.warn(f'the reward "{name}" does not apply to {records}', Notice, stacklevel=2)
+        check_rewards(self.job, corpus)

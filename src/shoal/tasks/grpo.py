@@ -93,9 +93,9 @@ class Grpo(RewardTask):
     def questions(self, dataset: Any) -> Sequence[Question | None]:
         tokenizer = load_tokenizer(published.tokenizer(self.job), self.job.base)
 
-        def read(index: int) -> Question | None:
-            answer = record_of(dataset[index])["answer"]
-            return (dataset[index][0].tolist(), tokenizer.encode(answer)) if answer else None
+        def read(index: int) -> Question:
+            sample = dataset[index]
+            return sample[0].tolist(), tokenizer.encode(record_of(sample)["answer"])
 
         return Questions(len(dataset), read)
 

@@ -1,11 +1,17 @@
 """The metrics of ``shoal evaluate``, against scikit-learn and SciPy."""
 
-from decimal import Decimal
+from contextlib import closing
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from shoal.analysis.evaluation import metrics
+from shoal.analysis.evaluation.judging import answer_scores
+from shoal.analysis.evaluation.references import Reference, calls_of
+from shoal.data.chat.replies import ParsedReply
+from shoal.data.chat.tool_calls import ToolCall
+from shoal.utils.rewards.functions import RewardFunctions
 
 
 @pytest.mark.parametrize(("seed", "classes", "count"), [(0, 2, 40), (1, 5, 12), (2, 30, 50), (3, 3, 1)])
@@ -37,23 +43,6 @@ def test_the_interval_of_macro_f1_is_wide_if_a_class_is_rare():
     assert scores["macro F1"].low < 0.55 < 0.9 < scores["accuracy"].low
 
 
-@pytest.mark.parametrize(
-    ("text", "number"),
-    [
-        ("9 * 2 = 18\n#### 1,800", "1800"),
-        ("It costs $3.50.", "3.5"),
-        ("x = \N{MINUS SIGN}4", "-4"),
-        ("pages 3-7", "7"),
-        ("1,2,3", "3"),
-        ("about .5", "0.5"),
-        ("the end.5 more", "5"),
-        ("none", None),
-    ],
-)
-def test_final_number(text, number):
-    assert metrics.final_number(text) == (number and Decimal(number))
-
-
 def test_token_f1_equals_scikit_learns_on_distinct_words_and_counts_repeats():
     from sklearn import metrics as reference
 
@@ -64,8 +53,39 @@ def test_token_f1_equals_scikit_learns_on_distinct_words_and_counts_repeats():
     assert [metrics.token_f1(answer, "?") for answer in ("?", "!", "cod")] == [1, 0, 0]
 
 
+def test_combining_marks_belong_to_their_word():
+    assert metrics.token_f1("काला है", "केला है") == 0.5
+    assert metrics.token_f1("cafe\N{COMBINING ACUTE ACCENT}", "Café") == 1
+
+
+def test_the_interval_of_an_unbounded_reward_is_normal():
+    from scipy import stats
+
+    rewards = [-3.0, 0.5, 2.0, 7.0]
+    score = metrics.mean_score(rewards)
+    assert (score.low, score.high) == pytest.approx(stats.norm.interval(0.95, np.mean(rewards), stats.sem(rewards)))
+
+
+def scores_of(replies, references):
+    with closing(RewardFunctions(Path(), 60.0)) as functions:
+        return answer_scores(zip(replies, references, strict=True), functions)
+
+
 def test_answers_get_the_metrics_that_their_references_suit():
-    scores = metrics.answer_scores(['{"a": 1}', '{"a": NaN}', "7", "[" * 10**5], ['{"a": 1}', "[2]", '{"b": 7}', "[]"])
+    references = [Reference([text]) for text in ('{"a": 1}', "[2]", '{"b": 7}', "[]")]
+    scores = scores_of(map(ParsedReply, ['{"a": 1}', '{"a": NaN}', "7", "[" * 10**5]), references)
     assert [*scores] == ["exact match", "valid JSON", "token F1"] and scores["valid JSON"].value == 0.25
-    scores = metrics.answer_scores(["so 18.0", "17", "no"], ["#### 18", "#### 18", "no"])
+    references = [Reference(["#### 18"]), Reference(["#### 18"]), Reference(["never", "no"])]
+    scores = scores_of(map(ParsedReply, ["so 18.0", "17", "No."]), references)
     assert (scores["final number"].value, scores["final number"].count) == (0.5, 2) and "valid JSON" not in scores
+    assert scores["exact match"].value == 1 / 3
+
+
+def test_tool_calls_are_compared_by_name_and_arguments():
+    def calling(name, **arguments):
+        return ParsedReply(tool_calls=(ToolCall(name, arguments),))
+
+    reference = Reference([""], calls_of(calling("f", a=1, b=2)))
+    replies = [calling("f", b=2, a=1), calling("f", a=1, b=3), calling("g", a=1, b=2), ParsedReply()]
+    scores = scores_of(replies, [reference] * 4)
+    assert {name: score.value for name, score in scores.items()} == {"exact match": 0.25, "tool calls": 0.25}

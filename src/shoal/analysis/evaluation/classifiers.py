@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from shoal.analysis.evaluation.metrics import class_scores, confusion
+from shoal.analysis.evaluation.overlap import count_overlap, overlap_notes
 from shoal.analysis.evaluation.results import BASE, TRAINED, Evaluation, Prediction, examples_of
 from shoal.analysis.evaluation.samples import Samples, shuffled
 from shoal.core import loading
@@ -64,11 +65,14 @@ def evaluate(
     notes = [f"always answering with the most frequent class would be right for {_majority(labels):.1%}"]
     if job.model.pretrained and [*published.configuration(job).get("id2label", {}).values()] != classes:
         notes.append("the base model does not know these classes, so its head is untrained")
+    overlap = count_overlap(job, samples.dataset, indices, tell)
+    notes += overlap_notes(overlap, len(indices))
     evaluation = Evaluation(
         data=samples.name,
         step=local.step,
         samples=len(indices),
         available=len(samples.dataset),
+        overlap=overlap,
         scores={model: class_scores(guesses[model], labels) for model in models},
         confusion=confusion(names[TRAINED], references),
         notes=notes,

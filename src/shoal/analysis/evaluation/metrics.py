@@ -1,24 +1,26 @@
-"""Metrics of answers and of predicted classes, each between 0 and 1, with 95 % confidence intervals."""
+"""Metrics of answers and of predicted classes, with 95 % confidence intervals."""
 
 from __future__ import annotations
 
 import math
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import NormalDist, fmean
+from statistics import NormalDist, fmean, stdev
 
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.utils.answers import final_number, is_json
-
+REWARD = "reward"
+"""Begins the names of the metrics that are no shares."""
 CONFIDENCE = 0.95
 RESAMPLES = 1000
+_Z = NormalDist().inv_cdf((1 + CONFIDENCE) / 2)
 _UNSPACED = "\u0e00-\u0e7f\u3040-\u30ff\u3400-\u9fff"
 """Thai, kana and Chinese characters, which have no spaces between words."""
-_WORD = re.compile(rf"[{_UNSPACED}]|[^\W{_UNSPACED}]+")
+_WORD = re.compile(rf"[{_UNSPACED}]|[^ {_UNSPACED}]+")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,38 +34,35 @@ class Score:
 
 
 def mean_score(values: Sequence[float]) -> Score:
-    """With Wilson's interval, which is conservative for values between 0 and 1."""
-    return _wilson(fmean(values), len(values))
+    """With Wilson's interval, which is conservative for values between 0 and 1. Other values get a normal one."""
+    mean = fmean(values)
+    count = len(values)
+    if all(0 <= value <= 1 for value in values):
+        return _wilson(mean, count)
+    radius = _Z * stdev(values) / math.sqrt(count) if count > 1 else 0.0
+    return Score(value=mean, low=mean - radius, high=mean + radius, count=count)
 
 
 def _wilson(share: float, count: int) -> Score:
-    z = NormalDist().inv_cdf((1 + CONFIDENCE) / 2)
-    centre = (share + z**2 / (2 * count)) / (1 + z**2 / count)
-    radius = z * math.sqrt(share * (1 - share) / count + z**2 / (4 * count**2)) / (1 + z**2 / count)
+    centre = (share + _Z**2 / (2 * count)) / (1 + _Z**2 / count)
+    radius = _Z * math.sqrt(share * (1 - share) / count + _Z**2 / (4 * count**2)) / (1 + _Z**2 / count)
     return Score(value=share, low=max(0.0, centre - radius), high=min(1.0, centre + radius), count=count)
 
 
 def token_f1(answer: str, reference: str) -> float:
     """The F1 score of the words of `answer`, without regard to their order, case and punctuation."""
-    given, wanted = (Counter(_WORD.findall(text.casefold())) for text in (answer, reference))
+    given = _words(answer)
+    wanted = _words(reference)
     if not given or not wanted:
         return float(answer == reference)
     return 2 * (given & wanted).total() / (given.total() + wanted.total())
 
 
-def answer_scores(answers: Sequence[str], references: Sequence[str]) -> dict[str, Score]:
-    """The final number and valid JSON count where the reference has them, if at least half of the references do."""
-    pairs = list(zip(answers, references, strict=True))
-    numbers = [
-        final_number(a) == wanted for a, r in pairs if not is_json(r) and (wanted := final_number(r)) is not None
-    ]
-    results: dict[str, Sequence[float]] = {
-        "exact match": [answer == reference for answer, reference in pairs],
-        "final number": numbers,
-        "valid JSON": [is_json(answer) for answer, reference in pairs if is_json(reference)],
-        "token F1": [token_f1(answer, reference) for answer, reference in pairs],
-    }
-    return {name: mean_score(values) for name, values in results.items() if 2 * len(values) >= len(pairs)}
+def _words(text: str) -> Counter[str]:
+    """Combining marks, such as the vowel signs of Indian scripts, belong to their word."""
+    characters = unicodedata.normalize("NFC", text.casefold())
+    spaced = "".join(each if each == "_" or unicodedata.category(each)[0] in "LMN" else " " for each in characters)
+    return Counter(_WORD.findall(spaced))
 
 
 def class_scores(predicted: Sequence[int], labels: Sequence[int]) -> dict[str, Score]:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict
 
-from shoal.analysis.evaluation.metrics import CONFIDENCE, Score
+from shoal.analysis.evaluation.metrics import CONFIDENCE, REWARD, Score
 from shoal.data.accounting import escaped
 from shoal.runtime.worker import RunFolder
 from shoal.utils.files import write_whole
@@ -47,6 +47,7 @@ class Evaluation(BaseModel):
     Args:
         data: `HELD_OUT`, or what the user has named.
         samples: how many of the `available` ones were evaluated.
+        overlap: how many of those have an input that is in the training data, if that is known.
         scores: by model and metric.
         confusion: of a trained classifier; see `shoal.analysis.evaluation.metrics.confusion`.
     """
@@ -57,6 +58,7 @@ class Evaluation(BaseModel):
     step: int
     samples: int
     available: int
+    overlap: int | None = None
     scores: dict[str, dict[str, Score]]
     confusion: dict[str, dict[str, int]] = {}
     notes: list[str] = []
@@ -72,7 +74,7 @@ class Evaluation(BaseModel):
         rows = []
         for metric, score in self.scores[TRAINED].items():
             name = metric if score.count == self.samples else f"{metric} (of {score.count:,})"
-            rows.append([name, *(_cell(scores[metric]) for scores in self.scores.values())])
+            rows.append([name, *(_cell(metric, scores.get(metric)) for scores in self.scores.values())])
         return Table(head, rows)
 
     def confusion_table(self) -> Table | None:
@@ -88,7 +90,11 @@ class Evaluation(BaseModel):
         return Table(["class", "predicted", "samples"], rows).first(MATRIX_CLASSES) if rows else None
 
 
-def _cell(score: Score) -> Bar:
+def _cell(metric: str, score: Score | None) -> str:
+    if score is None:
+        return ""
+    if metric.startswith(REWARD):
+        return f"{score.value:6.3f} ({score.low:.3f} to {score.high:.3f})"
     return Bar(f"{score.value:6.1%} ({100 * score.low:.1f} to {100 * score.high:.1f})", score.value)
 
 

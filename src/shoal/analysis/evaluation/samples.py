@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from shoal.analysis.evaluation.results import HELD_OUT
-from shoal.core import loading
+from shoal.core import inputs, loading
 from shoal.core.tasks import load_task
 from shoal.data import Corpus, conversion
 from shoal.data.hub_datasets import copies, names
@@ -38,22 +38,29 @@ _ERRORS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Samples:
-    """One `dataset` of a `corpus`. `name` describes it, and `folder_name` is the same for the same files."""
+    """One `dataset` of the `corpus` of `job`. `name` describes it, and `folder_name` is the same for the same files."""
 
+    job: Job
     corpus: Corpus
     dataset: Any
     name: str
     folder_name: str
 
 
-def held_out(job: Job) -> Samples:
-    """Raises `UserError` if the run has held nothing out."""
+def run_corpus(job: Job) -> Corpus:
+    """The data of the run itself."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", Notice)  # the run has shown them
-        corpus = loading.load_corpus(job)
+        return loading.load_corpus(job)
+
+
+def held_out(job: Job) -> Samples:
+    """Raises `UserError` if the run has held nothing out."""
+    corpus = run_corpus(job)
     if not len(corpus.held_out):
         raise UserError("the run has held no data out", key=_ARGUMENT, hint="name a file that it was not trained on")
-    return Samples(corpus=corpus, dataset=corpus.held_out, name=HELD_OUT, folder_name=HELD_OUT)
+    job = inputs.with_available_data(job)
+    return Samples(job=job, corpus=corpus, dataset=corpus.held_out, name=HELD_OUT, folder_name=HELD_OUT)
 
 
 def from_files(job: Job, patterns: Sequence[str]) -> Samples:
@@ -76,7 +83,8 @@ def from_files(job: Job, patterns: Sequence[str]) -> Samples:
             values["data.sequence"] = max(job.data.sequence, LONGEST_RECORD)
             values["data.system"] = system_prompt_of(outline) or job.data.system
             values["data.variables"] = template_usage_of(outline).variables
-        corpus: Any = load_task(job.with_values(values)).corpus()
+        job = job.with_values(values)
+        corpus: Any = load_task(job).corpus()
     except UserError as error:
         if error.key not in _ERRORS:
             raise
@@ -86,7 +94,7 @@ def from_files(job: Job, patterns: Sequence[str]) -> Samples:
     name = str(dataset or files[0].name) + f" and {len(files) - 1:,} more" * (len(files) > 1)
     stem = re.sub(r"[^A-Za-z0-9_-]+", "-", files[0].name.partition(".")[0]).strip("-")[:40] or "data"
     digest = hashlib.sha256(repr(files).encode(errors="replace")).hexdigest()[:6]
-    return Samples(corpus=corpus, dataset=corpus.train, name=name, folder_name=f"{stem}-{digest}")
+    return Samples(job=job, corpus=corpus, dataset=corpus.train, name=name, folder_name=f"{stem}-{digest}")
 
 
 def _local_path(job: Job, pattern: str) -> str:

@@ -25,8 +25,7 @@ _NONE = "\x1f"
 def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, str]]:
     csv.field_size_limit(json_values.MOST)
     name = document.path.name
-    with opened(document, newline="") as file:
-        separator = _separator(file.read(_HEAD))
+    separator = separator_of(document)
     with opened(document, newline="") as file:
         names: list[str] | None = None
         for line, row in _rows(file, separator, name):
@@ -40,6 +39,11 @@ def read(document: Document, fields: Collection[str] | None = None) -> Iterator[
                 hint = f'put cells that hold a {separator!r} into double quotes, as in "one, two"'
                 raise UserError(problem, key="data.files", hint=hint)
             yield dict(zip(names, row, strict=False))
+
+
+def separator_of(document: Document) -> str:
+    with opened(document, newline="") as file:
+        return _separator(file.read(_HEAD))
 
 
 def distinct(names: Sequence[str]) -> list[str]:

@@ -10,12 +10,14 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import chain, product, takewhile
+from string import ascii_uppercase
 from typing import Any
 
 from shoal.data.accounting import Accounting, Place, is_empty
-from shoal.data.content import REASONING, joined, plain, text_of
+from shoal.data.content import REASONING, is_flat_list, joined, plain, text_of
 from shoal.data.records.names import (
     ANSWERS,
+    CHOICES,
     CHOSEN,
     CONTEXTS,
     CONVERSATIONS,
@@ -249,6 +251,7 @@ def _asked(form: Form) -> list[str]:
 def _prompt(fields: _Fields, asked: Sequence[str]) -> list[Turn]:
     """A context follows an instruction, as in Alpaca and Dolly, and precedes a question."""
     values = [messages_or_text(fields.record.get(name)) for name in asked]
+    values[1:] = map(_list_as_lines, asked[1:], values[1:])
     turns = list[Turn]()
     if values and isinstance(values[0], list):
         turns = fields.turns(asked[0], values.pop(0))
@@ -258,6 +261,15 @@ def _prompt(fields: _Fields, asked: Sequence[str]) -> list[Turn]:
         texts = [*texts, *contexts] if plain(asked[0]) == "instruction" else [*contexts, *texts]
     question = "\n\n".join(filter(None, texts))
     return turns + [Turn(role=USER, content=question)] * bool(question)
+
+
+def _list_as_lines(name: str, value: Any) -> Any:
+    """A list of texts or numbers with one on each line, and choices with their letters. Other values are unchanged."""
+    if not is_flat_list(value):
+        return value
+    if plain(name.partition(".")[0]) in CHOICES and len(value) <= len(ascii_uppercase):
+        return "\n".join(f"{letter}. {item}" for letter, item in zip(ascii_uppercase, value, strict=False))
+    return "\n".join(map(str, value))
 
 
 def _optional_text(fields: _Fields, names: Sequence[str]) -> str:

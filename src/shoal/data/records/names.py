@@ -14,6 +14,7 @@ PROMPTS = ("prompt", "instruction", "question", "query", "problem", "input")
 ANSWERS = ("completion", "response", "output", "answer", "solution", "target")
 CONTEXTS = ("context", "passage", "input")
 SYSTEMS = ("system", "system_prompt", "system_instruction", "systeminstruction")
+CHOICES = ("choices", "options")
 CHOSEN = "chosen"
 REJECTED = "rejected"
 

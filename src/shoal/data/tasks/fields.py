@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from shoal.data.records.names import (
     side_of,
 )
 from shoal.data.splits import Splits, find_splits
+from shoal.data.turns import parsed
 from shoal.errors import UserError
 
 Records = Sequence[Mapping[str, Any]]
@@ -29,6 +31,10 @@ Records = Sequence[Mapping[str, Any]]
 LABELS = ("label", "labels", "class", "category", "sentiment", "intent", "target")
 """Names of a label field, in order of preference. Only the first two make a text generator a classifier."""
 _ANSWERS = (*CONVERSATIONS, "completion", "response", "output", "answer")
+_RIGHT_ANSWERS = (
+    *("answer", "ground_truth", *ANSWERS),
+    *("reward_model.ground_truth", "answers.text", "answers", "golden_answers"),
+)
 _TEXTS = (
     *(("sentence1", "sentence2"), ("premise", "hypothesis"), ("question1", "question2"), ("question", "sentence")),
     *(("text1", "text2"), ("text_a", "text_b"), ("text", "text_pair"), ("question", "passage")),
@@ -131,14 +137,29 @@ def prompt_fields(records: Records, file: str, given: Sequence[str] | None) -> t
     Raises:
         UserError: they are not clear.
     """
-    names = _names(records)
+    names = _names([with_nested(record, [*(given or ()), *_RIGHT_ANSWERS]) for record in records])
     check_given(given, [*names.values()], file)
     if given is not None and len(given) > 1:
         return tuple(given[:-1]), given[-1]
     prompt = given or _first_form([(name,) for name in (*PROMPTS, *CONVERSATIONS, *TEXTS)], names)
     if not prompt:
         raise _unclear(file, names, "the prompt", 'write fields = ["prompt"], or ["prompt", "answer"]')
-    return tuple(prompt), next((names[name] for name in ("answer", "ground_truth", *ANSWERS) if name in names), None)
+    return tuple(prompt), next((names[name] for name in _RIGHT_ANSWERS if name in names), None)
+
+
+def with_nested(record: Mapping[str, Any], paths: Sequence[str]) -> dict[str, Any]:
+    """`record` with a field for each of the dotted `paths` that leads into one of its tables."""
+    nested = {}
+    for path in paths:
+        value: Any = record
+        for key in path.split("."):
+            table = None
+            with suppress(ValueError):
+                table = parsed(value)
+            value = table.get(key) if isinstance(table, Mapping) else None
+        if value is not None:
+            nested[path] = value
+    return {**record, **nested}
 
 
 def source_and_target(records: Records) -> tuple[str, ...] | None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -12,14 +13,22 @@ import torch
 from torch import Tensor
 
 from shoal.data.accounting import Place, is_empty
-from shoal.data.content import plain, text_or_json
+from shoal.data.content import REASONING, is_flat_list, plain, text_or_json
+from shoal.data.formats import separated
 from shoal.data.records import blaming, digest_of, read_form
+from shoal.data.records.names import CHOICES
+from shoal.data.records.number_columns import NumberColumns
 from shoal.data.tasks import fields
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, Rows
 from shoal.data.tokenizer import Part, Tokenizer
-from shoal.data.turns import ASSISTANT, Conversation, is_messages, messages_or_text, read_turns
+from shoal.data.turns import ASSISTANT, Conversation, is_messages, messages_or_text, parsed, read_turns
 
+Record = dict[str, Any]
+"""See `record_of`."""
+MEASURED = 1000
+"""Records whose answers are tokenised to estimate their lengths."""
+_FOOTER = re.compile(r"(grand |sub)?totals?:?|```", re.IGNORECASE)
 _PLACEHOLDER = "answer of the model"
 """The name and the text of a field that lets a prompt be read like one with an answer."""
 
@@ -49,10 +58,37 @@ class Prompted(Layout):
         return {label: [(text, False)] for label, text in texts.items() if text}
 
 
-def record_of(sample: Rows) -> dict[str, Any]:
+def record_of(sample: Rows) -> Record:
     """Its ``number`` in its file, its ``prompt`` as text or messages, all other ``columns``, and the right ``answer``
-    and a ``pattern``, which may be empty."""
+    and a ``pattern``, which may be empty. If the answer is a list, ``accepted`` has its items."""
     return json.loads(sample[1].astype(np.uint8).tobytes())
+
+
+def question_of(record: Record) -> str:
+    """The prompt's text, or that of its last message."""
+    prompt = record["prompt"]
+    return prompt if isinstance(prompt, str) else prompt[-1]["content"]
+
+
+def described(record: Record) -> str:
+    """Names it in a message."""
+    return f"record {record['number']} ({question_of(record)[:60]!r})"
+
+
+def sampled_records(dataset: Any, count: int) -> list[Record]:
+    """At most `count` records, the same ones each time."""
+    indices = np.random.default_rng(0).choice(len(dataset), min(count, len(dataset)), replace=False)
+    return [record_of(dataset[index]) for index in sorted(indices.tolist())]
+
+
+def answer_lengths(corpus: Any) -> list[int]:
+    """The tokens that some records' answers need, with an end token. A worked solution beside an answer counts."""
+    lengths = []
+    for record in sampled_records(corpus.train, MEASURED):
+        worked = [value for name, value in record["columns"].items() if plain(name) in ("solution", *REASONING)]
+        texts = [text for text in (*record.get("accepted", [record["answer"]]), *worked) if isinstance(text, str)]
+        lengths.append(len(corpus.encode(max(texts, key=len))) + 1)
+    return lengths
 
 
 def entries(request: Request) -> Iterator[Entry]:
@@ -61,9 +97,14 @@ def entries(request: Request) -> Iterator[Entry]:
     for file in request.files():
         form, answer_field = fields.prompt_fields(file.first, file.name, request.fields)
         columns = dict.fromkeys(name for record in file.first for name in record)
+        numbers = NumberColumns()
+        is_csv = file.reader is separated.read
+        if is_csv and request.csv_numbers:
+            numbers.scan(file, request.accounting, texts=form, answer=answer_field)
+        source = _Source(form=form, answer=answer_field, numbers=numbers, is_csv=is_csv)
         for place, record in file:
             with blaming(place):
-                if (reading := _read(request, place, columns | dict(record), form, answer_field)) is None:
+                if (reading := _read(request, place, columns | dict(record), source)) is None:
                     continue
                 conversation, stored = reading
                 ids = [*request.template.opening, *request.tokenizer.encode(request.template.prompt(conversation))]
@@ -77,12 +118,29 @@ def entries(request: Request) -> Iterator[Entry]:
             )
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Source:
+    """How the records of a file are read: the fields of the prompt, and that of the answer."""
+
+    form: Sequence[str]
+    answer: str | None
+    numbers: NumberColumns
+    is_csv: bool
+
+
 def _read(
-    request: Request, place: Place, record: Mapping[str, Any], form: Sequence[str], answer_field: str | None
-) -> tuple[Conversation, dict[str, Any]] | None:
-    """The conversation to answer, and its `record_of`. None if the record is dropped."""
-    request.accounting.fields(place, record, record)
+    request: Request, place: Place, columns: Mapping[str, Any], source: _Source
+) -> tuple[Conversation, Record] | None:
+    """The conversation to answer, and its `record_of`. None if the record is dropped.
+
+    Further fields count neither as used nor as ignored, because that depends on the rewards.
+    """
+    form = source.form
+    named = [*form] if source.answer is None else [*form, source.answer]
+    record = dict.fromkeys(named) | fields.with_nested(columns, named)
     reading = read_form({**record, _PLACEHOLDER: _PLACEHOLDER}, (*form, _PLACEHOLDER), exact=request.fields is not None)
+    used = {name: value for name, value in record.items() if name in named or name in reading.used}
+    request.accounting.fields(place, used, used)
     reading.account(request.accounting, place)
     if not isinstance(reading.sample, Conversation):
         request.accounting.drop(place, reading.dropped)
@@ -92,18 +150,37 @@ def _read(
     if not turns or all(is_empty(record[name]) for name in form):
         request.accounting.drop(place, "the prompt is missing or empty")
         return None
+    if source.is_csv and _FOOTER.fullmatch(turns[-1]["content"].strip()):
+        request.accounting.drop(place, "a row of totals, or the end of a code block")
+        return None
     messages = [{key: value for key, value in turn.items() if key != "learned"} for turn in turns]
     has_messages = isinstance(messages_or_text(record[form[0]]), list)
+    answer = last_message if source.answer is None else source.numbers.text(source.answer, record[source.answer])
+    if any(_is_index_of(answer, record[name]) for name in form if plain(name) in CHOICES):
+        request.accounting.note(place, "the choices are shown with letters, but the answer is a number")
     stored = {
         "number": place.number,
         "prompt": messages if has_messages else turns[-1]["content"],
-        "answer": last_message if answer_field is None else _answer_text(record[answer_field]),
+        "answer": last_message if source.answer is None else _answer_text(answer),
         "pattern": next((text_or_json(value) for name, value in record.items() if plain(name) == "pattern"), ""),
-        "columns": {name: value for name, value in record.items() if name != "prompt"},
+        "columns": {name: source.numbers.value(name, value) for name, value in columns.items() if name != "prompt"},
     }
+    if accepted := _accepted_answers(answer, is_csv=source.is_csv):
+        stored["accepted"] = accepted
     return request.system_prompts.applied(replace(reading.sample, turns=turns)), stored
 
 
 def _answer_text(value: Any) -> str:
     answer = messages_or_text(value)
     return read_turns(answer)[-1]["content"] if is_messages(answer) else text_or_json(answer)
+
+
+def _accepted_answers(answer: Any, *, is_csv: bool) -> list[str]:
+    """The items of a list. In a CSV file they must be quoted, since [0, 1] may be an interval."""
+    if is_csv and isinstance(answer, str) and answer.startswith(("['", '["')):
+        answer = parsed(answer)
+    return [str(item) for item in answer if not is_empty(item)] if is_flat_list(answer) else []
+
+
+def _is_index_of(answer: Any, choices: Any) -> bool:
+    return is_flat_list(choices) and str(answer).isdigit() and str(answer) not in map(str, choices)

@@ -35,6 +35,7 @@ class Request:
     limit: int
     accounting: Accounting
     system_prompts: SystemPrompts
+    csv_numbers: bool = True
 
     def files(self) -> list[RecordFile]:
         return open_records(self.splits, self.encoding, self.accounting)

@@ -26,7 +26,7 @@ from shoal.data.tasks.store import Entry, Layout, SequenceCorpus
 from shoal.data.tokenizer import Tokenizer, load_tokenizer
 from shoal.errors import UserError
 
-FORMAT = 4
+FORMAT = 5
 """Cache version. Increase it when the same files would give other rows, another split or another accounting."""
 TEXT_TASKS: Mapping[str, tuple[Callable[[Request], Iterator[Entry]], type[Layout]]] = {
     "classification": (labelled.entries, labelled.Labelled),
@@ -56,12 +56,14 @@ def load_sequences(
     labels: Sequence[str] | None = None,
     system: str | None = None,
     variables: Variables = None,
+    csv_numbers: bool = True,
 ) -> SequenceCorpus:
     """The corpus for one of `TEXT_TASKS`, from the cache or written there first. Arguments as for `shoal.data.load`.
 
     Args:
         saved_labels: the classes that the model was saved with.
         labels: the job's ``data.labels``.
+        csv_numbers: its ``grpo.csv_numbers``.
 
     Raises:
         UserError: the source does not suit the task, or the files or the tokenizer cannot be used.
@@ -105,6 +107,7 @@ def load_sequences(
             tokenizer=words,
             template=renderer,
             limit=limit,
+            csv_numbers=csv_numbers,
             accounting=accounting,
             system_prompts=SystemPrompts(system, usage),
         )
@@ -122,7 +125,7 @@ def load_sequences(
         )
 
     key = (FORMAT, task, source, words.digest, renderer and renderer.digest, float(held_out), encoding, fields, system)
-    key += (variables or None, [*saved_labels], *(labels or ()))
+    key += (csv_numbers, variables or None, [*saved_labels], *(labels or ()))
     rows = _cached_records(splits, key, limit, write) if records else text.cached(splits, (*key, limit), write)
     corpus = SequenceCorpus(rows, layout, lambda: words, splits.unalias)
     corpus.accounting.warn()

@@ -24,6 +24,7 @@ from torch import Tensor
 from shoal.data import tokens
 from shoal.data.accounting import Accounting, Place
 from shoal.data.corpus import Corpus, Example
+from shoal.data.packing import Origins
 from shoal.data.records import hold_out
 from shoal.data.tasks.labels import classes_of
 from shoal.data.tokenizer import Part, Tokenizer
@@ -191,6 +192,12 @@ class SequenceCorpus(Corpus):
             for index in range(min(count, len(split)))
         ]
 
+    def origins(self, split: Sequences) -> Origins:
+        """The record of each sample of `split`. Raises `LookupError` for a file of an earlier version."""
+        origins = Origins.from_json(self.rows.about["places"][split is self.held_out], len(split))
+        origins.rename(self._name_of)
+        return origins
+
     def digest(self) -> str:
         described = [self.rows.digest, len(self.rows.train), self.rows.about["settings"]]
         return hashlib.sha256(json.dumps(described, sort_keys=True).encode()).hexdigest()[:16]
@@ -238,6 +245,7 @@ def write(
     places = ([spool.places[k] for k in order[:NAMED] for _ in range(spool.counts[k])][:NAMED] for order in orders)
     about = {
         "settings": {**settings, "separator": separator, "labels": [*classes.values()]},
+        "places": [spool.origins(order, alias).to_json() for order in orders],
         "accounting": accounting.to_json(),
         "origins": [[(alias(file), number) for file, number in split] for split in places],
         **defaults(),
@@ -292,6 +300,14 @@ class _Spool:
         self.training += not entry.validation
         if entry.label is not None:
             self.first_of_class.setdefault(entry.label, entry.place)
+
+    def origins(self, order: Sequence[int], alias: Callable[[str], str]) -> Origins:
+        origins = Origins()
+        for index in order:
+            for _ in range(self.counts[index]):
+                origins.append(self.places[index])
+        origins.rename(alias)
+        return origins
 
     def ids_of(self, index: int, numbers: Mapping[str, int], separator: int) -> NDArray[Any]:
         ids = self._ids[self._starts[index] : self._starts[index + 1]]

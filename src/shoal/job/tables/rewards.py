@@ -6,10 +6,12 @@ import re
 
 from pydantic import Field, field_validator, model_validator
 
-from shoal.job.tables.base import ATTRIBUTE, Table
+from shoal.job.tables.base import Table
 from shoal.utils import limits
-from shoal.utils.answers import CHECKS
+from shoal.utils.rewards.judge import CHECKS
 from shoal.utils.units import Seconds, WrongValueError
+
+_FUNCTION = re.compile(r"\w[\w.-]*:[^\W\d][\w.]*")
 
 
 class Grpo(Table):
@@ -36,6 +38,9 @@ class Grpo(Table):
     patience: int = Field(
         default=30, ge=0, description="The run stops after this many steps in which no group gave a signal; 0: never."
     )
+    csv_numbers: bool = Field(
+        default=True, description="Whether rewards get a CSV file's columns of numbers as numbers, instead of as text."
+    )
     run_functions: bool = Field(
         default=True,
         description="Whether this machine runs the Python rewards. `shoal join` sets it to false without --allow.",
@@ -55,9 +60,18 @@ class Grpo(Table):
     @classmethod
     def _rewards_exist(cls, names: list[str] | None) -> list[str] | None:
         for name in names or ():
-            if name not in CHECKS and not re.fullmatch(ATTRIBUTE, name):
-                hint = f"write {', '.join(CHECKS)}, or module:function for a file in the job's folder"
-                raise WrongValueError("no such reward", hint)
+            if name in CHECKS or _FUNCTION.fullmatch(name):
+                continue
+            file = name.rpartition(":")[0]
+            if name.endswith(".py"):
+                raise WrongValueError("it names a file, but no function", f"write {name}:FUNCTION")
+            if re.search(r"[/\\]", file):
+                hint = "move or link the file into that folder; in a job file, write folder.file:function"
+                raise WrongValueError("a reward's file must be a module in the job's folder, or below it", hint)
+            if file and not _FUNCTION.fullmatch(f"{file}:function"):
+                raise WrongValueError("its file's name may have only letters, digits, _ and -", "rename the file")
+            hint = f"write {', '.join(CHECKS)}, or module:function for a file in the job's folder"
+            raise WrongValueError("no such reward", hint)
         return names
 
     @model_validator(mode="after")

@@ -11,7 +11,7 @@ from shoal.errors import UserError
 from shoal.launcher.events import Emit, JobWritten, phase
 from shoal.launcher.job_settings import function_name
 from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, LaunchSpec
-from shoal.runtime.launch.preparation import finetuning, job_writing
+from shoal.runtime.launch.preparation import finetuning, job_writing, prepare
 from shoal.utils import toml
 
 
@@ -37,7 +37,11 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
             class_names=source.class_names,
             options=spec.finetune_words(),
         )
-        preview = Preview.of(finetuning.chosen_job(settings))
+        job = finetuning.chosen_job(settings)
+        preview = Preview.of(job)
+    if source.dry_run:  # otherwise the run does it
+        with phase(emit, "checking the job"):
+            prepare.check_task(job)
     file = job_writing.write_job(settings)
     emit(JobWritten(file=file, settings=settings, preview=preview))
     resources = spec.resources

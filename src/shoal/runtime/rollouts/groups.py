@@ -15,9 +15,9 @@ from torch import nn
 
 from shoal.core.decisions import LONG_WAIT_S, to_payload
 from shoal.core.world import Tag, Work
-from shoal.data.tasks.prompts import record_of
+from shoal.data.tasks.prompts import question_of, record_of
 from shoal.models.decoding import Prompt
-from shoal.runtime.rollouts.scoring import Answers, Rewards, Scoring, question_of, rewards_in
+from shoal.runtime.rollouts.scoring import Answers, Rewards, Scoring, rewards_in, text_of
 from shoal.runtime.rollouts.spare_samplers import SpareSamplers
 from shoal.runtime.step.compute import MadeBatch, micro_batches
 from shoal.runtime.step.evaluate import OnBatch, announced
@@ -91,7 +91,7 @@ class Rollouts(StepHook):
         (rollout,) = group.rollouts
         return {
             "prompt": question_of(record_of(self._dataset(train=False)[sample]))[:EXAMPLE_CHARACTERS],
-            "answer": self._scoring.text_of(rollout.tokens)[:EXAMPLE_CHARACTERS],
+            "answer": text_of(self._scoring.prompting, rollout.tokens)[:EXAMPLE_CHARACTERS],
             "score": rollout.reward,
         }
 

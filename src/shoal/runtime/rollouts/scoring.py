@@ -18,10 +18,11 @@ from shoal.core import loading
 from shoal.core.decisions import LONG_WAIT_S, read, to_payload, validated
 from shoal.core.prompts import Prompting, prompting
 from shoal.core.world import Message, Peer, Tag, Work, World, patiently
-from shoal.data.tasks.prompts import record_of
+from shoal.data.tasks.prompts import described, record_of
+from shoal.data.tasks.store import Rows
 from shoal.errors import BadMessage, PeerLost, UserError
 from shoal.job import Job
-from shoal.utils.rewards.functions import RewardFailed, RewardFunctions
+from shoal.utils.rewards.functions import RewardFailed, RewardFunctions, weighted_sums
 from shoal.utils.rewards.process import Call
 from shoal.utils.text import printable
 
@@ -84,13 +85,6 @@ class Scoring:
         """The first use loads the tokenizer, so it belongs into a computation."""
         return prompting(self._job, self._corpus)
 
-    def text_of(self, tokens: Sequence[int]) -> str:
-        """An answer without special tokens."""
-        tokenizer = self.prompting.tokenizer
-        words = [token for token in tokens if token < tokenizer.vocab and token not in self.prompting.ends]
-        library = getattr(tokenizer, "transformers", None)
-        return tokenizer.decode(words) if library is None else library.decode(words, skip_special_tokens=True)
-
     async def rewards(self, answers: Answers) -> Rewards | None:
         """None if no member can compute them."""
         world = self._world
@@ -141,38 +135,44 @@ class Scoring:
         if self.failure:
             return None
         try:
-            return [self._weighted_sums(self._call(answers, *group)) for group in answers.groups]
+            return [self._weighted_sums(answers, *group) for group in answers.groups]
         except RewardFailed as failure:
             self.failure = printable(" ".join(str(failure).split()))
             return None
 
-    def _call(self, answers: Answers, sample: int, group: list[list[int]]) -> Call:
-        job = self._job
-        epoch = answers.step * job.batch.size / len(self._corpus.train)
-        return Call(
-            record=record_of(self._dataset(answers)[sample]),
-            texts=[self.text_of(tokens) for tokens in group],
-            tokens=group,
-            truncated=[tokens[-1] not in self.prompting.ends for tokens in group],
-            state={"global_step": answers.step, "max_steps": job.run.steps, "epoch": epoch},
-        )
-
-    def _weighted_sums(self, call: Call) -> list[float | None]:
+    def _weighted_sums(self, answers: Answers, sample: int, group: list[list[int]]) -> list[float | None]:
         settings = self._job.grpo
-        sums: list[float | None] = [None] * len(call.texts)
-        for name, weight in zip(settings.rewards or (), settings.weights or itertools.repeat(1.0), strict=False):
+        state = trainer_state(self._job, answers.step, len(self._corpus.train))
+        call = call_for(self.prompting, self._dataset(answers)[sample], group, state)
+        rewards = []
+        for name in settings.rewards or ():
             try:
-                rewards = self._functions.rewards(name, call)
+                rewards.append(self._functions.rewards(name, call))
             except RewardFailed as failure:
-                prompt = question_of(call.record)[:60]
-                raise RewardFailed(f"on record {call.record['number']} ({prompt!r}), {name} {failure}") from None
-            for k, reward in enumerate(rewards):
-                if reward is not None:
-                    sums[k] = (sums[k] or 0.0) + weight * reward
-        return sums
+                raise RewardFailed(f"on {described(call.record)}, {name} {failure}") from None
+        return weighted_sums(rewards, settings.weights)
 
 
-def question_of(record: dict[str, Any]) -> str:
-    """The prompt's text, or that of its last message."""
-    prompt = record["prompt"]
-    return prompt if isinstance(prompt, str) else prompt[-1]["content"]
+def trainer_state(job: Job, step: int, training_samples: int) -> dict[str, float]:
+    return {"global_step": step, "max_steps": job.run.steps, "epoch": step * job.batch.size / training_samples}
+
+
+def call_for(prompting: Prompting, sample: Rows, group: list[list[int]], state: dict[str, float]) -> Call:
+    """What the rewards get for a `group` of answers to the prompt of `sample`."""
+    prompt = sample[0].tolist()
+    return Call(
+        record=record_of(sample),
+        texts=[text_of(prompting, tokens) for tokens in group],
+        answers=[prompting.reply(prompt, tokens, tools=None).answer for tokens in group],
+        tokens=group,
+        truncated=[not tokens or tokens[-1] not in prompting.ends for tokens in group],
+        state=state,
+    )
+
+
+def text_of(prompting: Prompting, tokens: Sequence[int]) -> str:
+    """All that the model has written, without special tokens."""
+    tokenizer = prompting.tokenizer
+    words = [token for token in tokens if token < tokenizer.vocab and token not in prompting.ends]
+    library = getattr(tokenizer, "transformers", None)
+    return tokenizer.decode(words) if library is None else library.decode(words, skip_special_tokens=True)

@@ -1,1 +1,1 @@
-"""Runs reward functions in a process of their own, which can be killed if one hangs. Nothing here imports torch."""
+"""The judge of answers, and the process in which it and reward functions run. Nothing here imports torch."""

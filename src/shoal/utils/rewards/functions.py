@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -23,6 +24,16 @@ class RewardFailed(Exception):
     """Its text continues a sentence that begins with the reward's name."""
 
 
+def weighted_sums(rewards: Sequence[Sequence[float | None]], weights: Sequence[float] | None) -> list[float | None]:
+    """For each answer, the sum of the `rewards` that apply to it, if any does."""
+    sums = list[float | None]()
+    for values in zip(*rewards, strict=True):
+        weighted = zip(values, weights or [1.0] * len(values), strict=True)
+        terms = [weight * value for value, weight in weighted if value is not None]
+        sums.append(sum(terms) if terms else None)
+    return sums
+
+
 class RewardFunctions:
     """The built-in rewards, and those in `folder`. Its methods block, and raise `RewardFailed`."""
 
@@ -31,6 +42,8 @@ class RewardFunctions:
         self._deadline_s = deadline_s
         self._process: subprocess.Popen[bytes] | None = None
         self._loaded: set[str] = set()
+        self.columns_read: set[str] = set()
+        """Those that a function has named as a parameter, or has read in a trial."""
 
     def load(self, name: str) -> None:
         if name not in self._loaded:
@@ -84,4 +97,5 @@ class RewardFunctions:
             raise RewardFailed("ended its process")
         if "problem" in reply:
             raise RewardFailed(reply["problem"])
+        self.columns_read.update(reply.get("columns", ()))
         return reply["rewards"]

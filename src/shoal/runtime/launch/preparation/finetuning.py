@@ -16,13 +16,16 @@ from shoal.core import loading, prompts, resolution
 from shoal.core.checks import with_checked_model
 from shoal.core.inputs import has_prompts
 from shoal.core.loading import with_steps
-from shoal.core.tasks import load_task
+from shoal.core.tasks import load_task, task_of
 from shoal.data import Corpus
 from shoal.data.accounting import TRAINING, accounting_of
 from shoal.data.chat import load_template
 from shoal.data.chat.formatted import Frame
+from shoal.data.chat.reply_format import THINKING
 from shoal.data.hub_datasets import names as dataset_names
 from shoal.data.packing import DYNAMIC
+from shoal.data.tasks.prompts import answer_lengths
+from shoal.data.turns import USER, Turn
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.job import from_source
@@ -43,6 +46,8 @@ from shoal.utils.text import count, plural
 
 LONGEST = 2048
 """The longest sequence that is chosen. Attention's cost grows with it, so a longer one is the user's decision."""
+LONGEST_ANSWER = 1024
+"""Likewise, of an answer that is rewarded."""
 TEXT_SEQUENCE = 512
 """The sequence length for plain text, which has no length of its own."""
 SHORTEST_WINDOW = 32
@@ -159,6 +164,7 @@ def choose(
         invocation = Invocation(model=model, data=data, overrides=overrides, class_names=class_names, options=options)
         task = _choose_reading(draft, invocation, resumed)
         _choose_sequence(draft, task)
+        _choose_answer_length(draft, stored)
         windowed = stored if stored is not None and stored.data.pack is True else None
         if windowed is None:
             _choose_packing(draft, task)
@@ -268,6 +274,35 @@ def _choose_sequence(draft: _Draft, task: Task) -> None:
     sequence = min(longest, 32 * math.ceil(needed / 32))
     reason = f"holds {share}" if needed <= longest else f"the longest record has {accounting.length(1.0):,} tokens"
     draft.default("data.sequence", sequence, reason)
+
+
+def _choose_answer_length(draft: _Draft, resumed: Job | None) -> None:
+    """A truncated answer earns no built-in reward, so answers get more room than the data's own need."""
+    job = draft.job()
+    if task_of(job) != "grpo" or draft.has("grpo.max_tokens"):
+        return
+    if resumed is not None:
+        length = resumed.grpo.max_tokens
+        reason = "as in the run that is resumed"
+    elif _reasons_first(job):
+        length = LONGEST_ANSWER
+        reason = "the model reasons first, unless data.variables.enable_thinking is false"
+    else:
+        lengths = sorted(answer_lengths(loading.load_corpus(job)))
+        usual = lengths[int(0.95 * len(lengths))]
+        length = max(job.grpo.max_tokens, min(LONGEST_ANSWER, 32 * math.ceil(1.25 * usual / 32)))
+        reason = f"95 % of the data's answers have at most {usual:,} tokens"
+    if length != job.grpo.max_tokens:
+        draft.default("grpo.max_tokens", length, reason)
+
+
+def _reasons_first(job: Job) -> bool:
+    """Whether the job's prompts differ from those with thinking off."""
+    prompting = prompts.prompting(job, loading.load_corpus(job))
+    question = [Turn(role=USER, content="Why?")]
+    with suppress(ValueError):
+        return prompting.ids(question) != prompting.ids(question, variables={THINKING: False})
+    return False
 
 
 def _measured_records(draft: _Draft, longest: int) -> Corpus:

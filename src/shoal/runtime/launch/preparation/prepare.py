@@ -166,7 +166,7 @@ def prepare(
         warn_of_unusable_gpus()  # before the download
     written_job = located(written_job, partial(published.pinned, written_job, weights=weights))
     written_job = located(written_job, partial(with_task, written_job))
-    located(written_job, partial(_check_task, written_job))
+    located(written_job, partial(check_task, written_job))
     job = _with_checked_model(written_job, requested, world, progress)
     job, cluster = _adapted_to_devices(job, cluster, worker_slots, resources, world)
 
@@ -341,7 +341,7 @@ def request(
         raise cannot_write(error, runs) from error
 
 
-def _check_task(job: Job) -> None:
+def check_task(job: Job) -> None:
     task = load_task(job)
     if type(task).check is not Task.check:  # otherwise the data need not be read yet
         task.check(loading.load_corpus(job))

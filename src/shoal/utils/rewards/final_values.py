@@ -1,0 +1,106 @@
+"""Finds the value with which a text ends: a number, or else a formula."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from dataclasses import dataclass
+from fractions import Fraction
+
+from shoal.utils import numerals
+
+_REWRITES = [
+    (re.compile(pattern), replacement)
+    for pattern, replacement in (
+        ("\N{MINUS SIGN}|(?<![\\w)])\N{EN DASH}(?=\\d)", "-"),
+        (r"\\(?:text\w*|math(?:rm|bf|it)|mbox)\{([^{}]*)\}", r" \1 "),
+        (r"\\(?:left|right|displaystyle)\b|\\!|\^\{\\circ\}|\^\\circ|\\(?=[$%])|(?<!\w)\*\*|\*\*(?!\w)", ""),
+        (r"\{,\}", ","),
+        (r"\\,", "\N{THIN SPACE}"),
+        (r"\\q?quad|(?<!\\)\\[; ]", " "),
+        (rf"(?<![\w)])-[{numerals.CURRENCIES}]", "-"),
+        (r"(?<=\d)(\s{1,3}(?:[ckm]?m|m/s|in|ft|[a-z]{4,12})) ?\^(?:[23]|\{[23]\})", r"\1"),  # square units
+        (r"(?<=\d) ?(?:\\times|\\cdot|[×*]| x ) ?10\^(?:\{([-+]?\d+)\}|([-+]?\d+))", r"e\1\2"),
+    )
+]
+"""They remove what only decorates a value."""
+_VULGAR_FRACTION = re.compile("[¼-¾⅐-⅞]")
+_LATEX_FRACTION = re.compile(r"\\[dt]?frac ?(?:\{(-?\d+)\}|(\d))(?:\{(\d+)\}|(\d))")
+_WORD = r"(?<![\\{a-z])(?!sqrt|(?:sin|cos|tan|log)\b)[a-z]{3,}|\b(?:i[stn]|[st]o|o[rf]|[bw]e|a[st])\b|[^\W\d_a-zα-ω]"
+_BOUNDARY = re.compile(rf"(?:{_WORD})\.?|[\n$=≈:#]|\\approx|(?<!\\)\\[][()]|[.!?](?!\S)", re.IGNORECASE)
+_VALUE = re.compile(r"\d|π|\\(?:pi|infty|[dt]?frac|sqrt)")
+_FORMULA = re.compile(
+    r"\\[a-zA-Z]|[\^√π]|sqrt"
+    r"|(?!(?<=\d)[eE]\+\d)[\w)] ?[+*×÷] ?[\w(]|[\w)] - [\w(]|[a-z)][-/]\d"  # an operation
+    r"|[(\[][^,()\[\]]+,(?!\d{3})[^()\[\]]+[)\]]"  # a point or an interval
+)
+_BOXED_FORMULA = re.compile(r"\d(?:, ?-|, \d|-\w|[abcinxyz]\b)")
+"""A list, a difference or a multiple. In a sentence, these would more likely be something else."""
+_NUMBER = re.compile(
+    r"(?P<sign>(?<![\w)])-)?(?:"
+    r"(?<![/\d])(?:(?P<whole>\d{1,9}) {1,2})?(?P<numerator>\d{1,99}) ?/ ?(?P<denominator>[1-9]\d{0,99})(?![/.,]?\d)"
+    rf"|(?P<decimal>(?:(?<![\w.])\.)?\d+(?:[.,{numerals.GROUPING}]\d+)*(?:[eE][-+]?\d{{1,3}}(?!\d))?)"
+    r")(?P<percent>\s?%)?"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Number:
+    """The `value` of "50 %" is 50."""
+
+    value: Fraction
+    is_fraction: bool = False
+    is_percentage: bool = False
+
+
+def final_value(text: str) -> Number | str | None:
+    """What the last ``\\boxed{}`` holds, or else the last number or formula. A formula is returned as LaTeX."""
+    box = _boxed(text)
+    text = _VULGAR_FRACTION.sub(_as_latex_fraction, box or text)
+    for pattern, replacement in _REWRITES:
+        text = pattern.sub(replacement, text)
+    passage = next(filter(_VALUE.search, reversed(_BOUNDARY.split(text))), "").strip(" ,;")
+    if box and (not passage or _BOXED_FORMULA.search(passage)):
+        return passage or text.strip() or None
+    plain = _with_plain_fractions(passage)
+    return passage if _FORMULA.search(plain) else _last_number(plain)
+
+
+def _boxed(text: str) -> str:
+    """Empty if `text` has no complete box."""
+    _, has_box, rest = text.rpartition("\\boxed{")
+    if not has_box:
+        return ""
+    depth = 1
+    for brace in re.finditer("[{}]", rest):
+        depth += 1 if brace[0] == "{" else -1
+        if not depth:
+            return rest[: brace.start()]
+    return ""
+
+
+def _as_latex_fraction(match: re.Match[str]) -> str:
+    numerator, denominator = unicodedata.normalize("NFKC", match[0]).split("\N{FRACTION SLASH}")
+    return f"\\frac{{{numerator}}}{{{denominator}}}"
+
+
+def _with_plain_fractions(text: str) -> str:
+    return _LATEX_FRACTION.sub(r"\1\2/\3\4", re.sub(r"(?<=\d)(?=\\[dt]?frac)", " ", text))
+
+
+def _last_number(text: str) -> Number | None:
+    if (whole := numerals.value_of(text)) is not None:  # only then may spaces separate thousands
+        return Number(Fraction(whole))
+    matches = [*_NUMBER.finditer(text)]
+    if not matches:
+        return None
+    match = matches[-1]
+    sign = -1 if match["sign"] else 1
+    is_percentage = bool(match["percent"])
+    if match["denominator"]:
+        fraction = int(match["whole"] or 0) + Fraction(int(match["numerator"]), int(match["denominator"]))
+        return Number(sign * fraction, is_fraction=True, is_percentage=is_percentage)
+    digits = match["decimal"]
+    candidates = (match[0].rstrip("%"), digits.rpartition(",")[2], re.split(r"\D", digits)[-1])  # as in 1,2,3
+    value = next((value for value in map(numerals.value_of, candidates) if value is not None), None)
+    return None if value is None else Number(Fraction(value), is_percentage=is_percentage)
