@@ -10,7 +10,8 @@ from chat_styles import STYLES, save_tokenizer
 from shoal import data
 from shoal.data.chat import load_template
 from shoal.data.chat.jinja import Jinja
-from shoal.data.chat.replies import ParsedReply
+from shoal.data.chat.replies import MarkerParser, ParsedReply
+from shoal.data.chat.reply_format import ReplyFormat
 from shoal.data.chat.template import features_of
 from shoal.data.chat.tool_calls import ToolCall
 from shoal.data.records.template_usage import template_usage_of
@@ -152,3 +153,17 @@ def test_thinking_follows_the_data(tmp_path, setting, every, last, variables):
     assert template_usage_of(corpus).variables == variables
     targets = corpus.train.batch([0])[1]
     assert ("<think>" in corpus.decode(targets[targets >= 0].tolist())) == variables.get("enable_thinking", True)
+
+
+@pytest.mark.parametrize(
+    ("prompt", "text", "reply"),
+    [
+        ("", "<think>\nYes", ParsedReply(reasoning="Yes")),
+        ("<think>\n\n</think>\n\n", "<think>\nYes", ParsedReply("Yes")),
+        ("<think>\n\n</think>\n\n", "<think>\nHm\n</think>\n\nYes", ParsedReply("Yes", "Hm")),
+    ],
+)
+def test_with_thinking_off_a_stray_opening_does_not_swallow_the_answer(prompt, text, reply):
+    for pieces in ([text], text):
+        parser = MarkerParser(ReplyFormat(), prompt, ())
+        assert ParsedReply.joined([*map(parser.feed, pieces), parser.finish()]) == reply

@@ -87,6 +87,7 @@ class MarkerParser(ReplyParser):
         self._tools = tools or ()
         self._calls = None if tools is None else markers.calls
         self._section = _Section.REASONING if markers.is_reasoning_after(prompt) else _Section.UNDECIDED
+        self._is_thinking_off = prompt.rstrip().endswith(markers.reasoning_closing)
         self._follows_marker = self._section is _Section.REASONING or markers.answer_opening.isspace()
         self._held = ""
 
@@ -113,7 +114,7 @@ class MarkerParser(ReplyParser):
             if self._section is _Section.UNDECIDED:
                 self._decide(is_last=is_last)
             elif self._section is _Section.REASONING:
-                parts.append(ParsedReply(reasoning=self._until(self._markers.reasoning_closing, _Section.UNDECIDED)))
+                parts.append(ParsedReply(reasoning=self._reasoning(is_last=is_last)))
             elif self._section is _Section.ANSWER:
                 parts.append(ParsedReply(self._answer()))
         return ParsedReply.joined(parts)
@@ -135,6 +136,15 @@ class MarkerParser(ReplyParser):
             if not is_last and may_become(self._held, marker):
                 return
         self._section = _Section.ANSWER
+
+    def _reasoning(self, *, is_last: bool) -> str:
+        """If the prompt has closed the reasoning, a further block counts only once it is closed too."""
+        closing = self._markers.reasoning_closing
+        if not self._is_thinking_off or pattern(closing).search(self._held):
+            return self._until(closing, _Section.UNDECIDED)
+        if is_last:
+            self._section = _Section.ANSWER
+        return ""
 
     def _answer(self) -> str:
         if self._calls is None or self._calls.is_bare:
