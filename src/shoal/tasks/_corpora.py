@@ -27,7 +27,8 @@ def sequences(job: Job, form: str) -> Corpus:
         return default(job)
     refuse_unused_keys(job)
     keys = {"source", "files", "validation", "sequence", "encoding", "fields", "template", "system", "variables"}
-    settings = job.data.model_dump(include=keys) | {"csv_numbers": job.grpo.csv_numbers}
+    settings = job.data.model_dump(include=keys)
+    settings["csv_numbers"] = job.grpo.csv_numbers
     return load_sequences(form, **_common_settings(job), **settings, tokenizer=published.tokenizer(job))
 
 
