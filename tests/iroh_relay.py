@@ -44,7 +44,10 @@ def running(lab: Lab, host: str) -> Iterator[str]:
 
 
 def shoal_command(url: str) -> list[str]:
-    """Replaces ``python -m shoal``, with the relay at `url` as the only public relay."""
+    """Replaces ``python -m shoal``, with the relay at `url` as the only public relay.
+
+    Start it with `forks.Program`: workers that are not forked would take the relay for the user's own.
+    """
     return [sys.executable, "-m", "iroh_relay", url]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
@@ -31,7 +32,7 @@ def launch(spec: LaunchSpec, emit: Emit) -> int:
         managers.check_available(rank)
         if rank is None:
             return managers.launch_on(spec, emit)
-    if isinstance(spec.placement, Elastic) and not isinstance(spec.source, JoinSource):
+    if isinstance(spec.placement, Elastic) and _begins_run(spec):
         spec = replace(spec, placement=with_consent(spec.placement, emit, resumes=spec.resume))
     with ExitStack() as stack:
         server = None
@@ -58,6 +59,16 @@ def launch(spec: LaunchSpec, emit: Emit) -> int:
         if rank is not None:
             return fixed.train_as_rank(spec, emit, rank)
         return fixed.train(spec, emit, server)
+
+
+def _begins_run(spec: LaunchSpec) -> bool:
+    match spec.source:
+        case FinetuneSource(dry_run=dry_run):
+            return not dry_run
+        case JobSource(path=path):
+            return os.path.exists(path)
+        case _:
+            return False
 
 
 def _preloaded_modules(spec: LaunchSpec) -> Sequence[str]:

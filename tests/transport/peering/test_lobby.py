@@ -4,10 +4,14 @@ import asyncio
 from typing import Any
 
 import pytest
+import torch
 
 from lobbies import Run
-from shoal.core.world import Tag
+from shoal.core.world import Tag, dense
+from shoal.errors import PeerLost
 from shoal.transport import Frame
+from shoal.transport.peering import Way
+from shoal.transport.peering.dialing import NO_DIRECT_PATH
 from shoal.transport.peering.keys import key_part
 from shoal.transport.peering.lobby import LAST_WORD_S
 
@@ -122,6 +126,30 @@ def test_who_makes_no_sense_is_left(kind: str, part: Any) -> None:
         await member.send(host.me, Frame(Tag(f"lobby/{kind}", 0, part)))
         await settled()
         assert lost == [(member.me, f"sent a 'lobby/{kind}' that makes no sense")]
+        await run.close()
+
+    asyncio.run(test())
+
+
+def test_a_link_that_falls_back_to_a_public_relay_ends_before_it_carries_weights(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        run = Run()
+        events = list[str]()
+        host = await run.peer("host", on_lost=lambda peer, why: events.append(why))
+        friend = await run.peer("friend", on_frame=lambda peer, frame: events.append(frame.tag.kind))
+        host.introductions_only = True
+        weights = Frame(Tag("weights"), dense(torch.ones(3)))
+        await settled()
+        await host.send(friend.me, weights)
+        monkeypatch.setattr(host, "way", lambda peer: Way(public_relay=True))
+        await host.send(friend.me, Frame(Tag("heartbeat")))
+        await settled()
+        with pytest.raises(PeerLost, match="public relay"):
+            await host.send(friend.me, weights)
+        await settled()
+        assert events == ["weights", "heartbeat", NO_DIRECT_PATH]
         await run.close()
 
     asyncio.run(test())
