@@ -29,7 +29,8 @@ def test_the_fork_server_starts_before_torch_is_imported(words: tuple[str, ...],
     """Otherwise the launcher and the worker each hold a copy of it."""
     argv = [sys.executable, "-c", REPORT_FORK, *words]
     result = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
-    assert result.stderr.strip() == "torch is imported: False"
+    lines = [line for line in result.stderr.splitlines() if "behind a router" not in line]
+    assert lines == ["torch is imported: False"]
 
 
 @pytest.mark.timeout(1000)
