@@ -123,6 +123,7 @@ def test_a_download_evicts_old_entries_and_only_a_quota_refuses_it(monkeypatch: 
         cache_space.make_room(used.parent, 3 * ENTRY_BYTES)
     cache_space.make_room(used.parent, ENTRY_BYTES)
     assert cache.entry_names() == ["new.tokens", "used.tokens"]
+    assert cache_space.room_bytes(used.parent) < 0
 
     monkeypatch.delenv(cache_space.QUOTA)
     cache.set_limit(1)

@@ -148,7 +148,8 @@ def make_room(folder: Path, nbytes: float) -> None:
         problem = f"this run needs {size(needed)} of disk space, and {size(quota)} are lent"
         raise UserError(problem, key="--disk", hint="lend more, or see what `shoal cache` keeps")
     trim(min(cache.limit_bytes(), quota) - nbytes)
-    pieces.check_room(folder, nbytes)
+    with suppress(FileNotFoundError):  # the cache has just been deleted, which the download reports
+        pieces.check_room(folder, nbytes)
 
 
 def room_bytes(folder: Path) -> float:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -12,6 +11,7 @@ from typing import Any
 
 from shoal.errors import ShoalError, UserError
 from shoal.models.partial import Copy, Extent, Wanted, restore
+from shoal.runtime.launch.members import cache_space
 from shoal.runtime.launch.members.hub_mirror import HubMirror
 from shoal.runtime.loop.weights import WeightsUnavailable
 from shoal.transport.peering.downloads import ON_PUBLIC_RELAY, Downloader, Progress
@@ -92,7 +92,7 @@ class Fetcher:
                 return
             total = self._copy.bytes_of(wanted)
             done = 0
-            pieces.check_room(self._copy.folder, total)
+            await asyncio.to_thread(cache_space.make_room, self._copy.folder, total)
             members_before = self._downloader.received_bytes
             hub_before = self.hub_bytes
             meter = RateMeter()
@@ -154,7 +154,7 @@ class Fetcher:
         """Download the requested parameters in order, as far as the disk's reserve allows."""
         with suppress(UserError, OSError):  # a full disk must not end the run
             while True:
-                room = shutil.disk_usage(self._copy.folder).free - pieces.RESERVE_BYTES
+                room = await asyncio.to_thread(cache_space.room_bytes, self._copy.folder)
                 extents: list[Extent] = []
                 for name, numbers in self._copy.missing(self._extents(self._to_prefetch)).items():
                     for number in numbers:
