@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from shoal.errors import UserError
+from shoal.errors import PeerError, UserError
 from shoal.launcher.lent_run import LentRun
 from shoal.launcher.spec import Elastic, JoinSource, LaunchSpec
 from shoal.runtime.launch.credentials import NetworkFolder, state_folder
@@ -230,6 +230,8 @@ def _problem_for_host(error: Mapping[str, Any] | None, status: int) -> str:
     """An error's file and hint stay here, because they name this machine's paths."""
     if status == LEFT:
         return "its user has typed `shoal leave`"
+    if error is not None and status == PeerError.exit_status:
+        return error["text"]
     if error is None or "problem" not in error:
         return f"its process has ended with status {status}"
     return ": ".join(filter(None, (error["key"], error["problem"])))

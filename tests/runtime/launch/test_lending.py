@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shoal.errors import UserError
+from shoal.errors import PeerLost, UserError
 from shoal.launcher import child, lending
 from shoal.launcher.internal import elastic
 from shoal.launcher.spec import Elastic, JoinSource, LaunchSpec
@@ -112,6 +112,11 @@ def test_only_crashes_and_lost_connections_are_retried(lender, runs, status, err
     assert len(runs) == attempts
     lender.follow(new_order("second"), 100.0)
     assert len(runs) == attempts + 1
+
+
+def test_the_host_learns_why_a_download_has_failed() -> None:
+    error = PeerLost(HOST.peer, 0, "is connected only through a public relay")
+    assert lending._problem_for_host(child._fields_of(error), error.exit_status) == str(error)
 
 
 def test_the_machine_leaves_a_run_that_outgrows_its_disk_limit(lender, runs, tmp_path: Path) -> None:
