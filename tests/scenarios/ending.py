@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import shutil
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from . import actions, lending, materials
 from .scripts import EXACT_LINKS
 from .session import PERIOD, STEPS, Inconclusive, Member, Session, Violation
 
+PATIENT_STEPS = 20
 ROUNDING = 5e-5
 """How far float32 sums in another order move a weight during a run. A single step moves it about 2e-3."""
 
@@ -113,12 +115,19 @@ def _await_last_step(session: Session, finishers: list[Member]) -> None:
     def all_have_ended() -> bool:
         return not any(member.running for member in finishers if not member.lent)
 
-    session.wait(lambda: stranded() or all_have_ended(), "the run to finish")
+    _await_end(session, lambda: stranded() or all_have_ended())
     if stranded():
         for member in finishers:
             member.machine.free()
             actions.resume(session, member)
-        session.wait(all_have_ended, "the run to finish")
+        _await_end(session, all_have_ended)
+
+
+def _await_end(session: Session, has_ended: Callable[[], bool]) -> None:
+    """On slow links the remaining steps may outlast the patience, so every `PATIENT_STEPS` new ones renew it."""
+    while not has_ended():
+        goal = session.step + PATIENT_STEPS
+        session.wait(lambda goal=goal: has_ended() or session.step >= goal, "the run to finish")
 
 
 def _fetch_result(session: Session, member: Member, server: Member) -> Exports:

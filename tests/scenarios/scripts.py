@@ -220,7 +220,8 @@ class _Cast:
             yield Action("clear-cache", name, "command"), 0.5
             if self._network != "loopback":
                 yield Action("link", name, self._generator.choice([*LINKS])), 2.0
-            if self._network.endswith("-relay"):
+            # the public relay's stand-in tells a process its address only once, so no direct path would follow
+            if self._network.endswith("-relay") and (self._network != "public-relay" or name not in running):
                 yield Action("readdress", name), 2.5
             if name == self._full:
                 yield Action("free", name), 1.5
