@@ -148,6 +148,8 @@ def test_a_published_model_learns_to_call_a_tool(downloaded, machines, started):
     machine.environment |= {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": constants.HF_HUB_CACHE}
     write_records(machine.home / "calls.jsonl", [weather(city, rng.randrange(30)) for city in cities * 3])
     short = ("batch.size=1", "optimizer.lr=1e-3", "run.eval_every=24", "run.sample=0", "run.threads=1")
-    machine.run("finetune", MODEL, "calls.jsonl", "--steps", 24, *(f"--set={setting}" for setting in short))
+    training = machine.start("finetune", MODEL, "calls.jsonl", "--steps", 24, *(f"--set={each}" for each in short))
+    errors = training.communicate(timeout=700)[1]
+    assert training.returncode == 0, errors
     started.append(machine.start("serve", "runs/calls", "--port", 0, "--json", prelude=ONE_THREAD))
     check_with_client(client_of(started[-1]), weather("Madrid", 34))
