@@ -92,6 +92,8 @@ def test_a_pool_whose_model_no_member_can_hold_is_evaluated_and_served(shoal, ma
     started.append(friend := b.start("join", friends.RUN, *MEMORY, "--json"))
     assert until(friend, "serving")["chat"]
     assert streamed(host_client, "a shoal", max_tokens=10) == wanted["text"]
+    schema = {"type": "json_schema", "json_schema": {"name": "fish", "schema": {"enum": ["cod", "eel"]}}}
+    assert streamed(client, "a shoal", response_format=schema) in ('"cod"', '"eel"')
     host.send_signal(signal.SIGINT)
     friend.communicate()
     with pytest.raises(openai.InternalServerError, match="workers ended"):

@@ -101,6 +101,14 @@ def test_other_notations_are_read_or_known_to_be_unreadable(notation, is_read):
     assert reply.tool_calls == ((ToolCall("find", {}),) * 2 if is_read else ())
 
 
+@pytest.mark.parametrize("name", ["plain", "none"])
+def test_the_built_in_templates_read_their_own_tags(tmp_path, name):
+    template = load_template(name, Bytes(), tmp_path)
+    message = ParsedReply("Cod.", "Hm.", (ToolCall("find", {"value": 1}),))
+    text, _ = template.parts(Conversation([QUESTION, message.as_turn()], TOOLS))[-1]
+    assert parse(template, text.removesuffix("\0")) == message
+
+
 def test_text_is_passed_on_before_the_end(tmp_path):
     parser = template_in(tmp_path, "qwen3").parser("")
     parts = [parser.feed(text) for text in ("<think>\nHm", "\n</think>\n\nA <", "b")]

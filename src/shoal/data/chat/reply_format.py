@@ -54,7 +54,7 @@ def derive_format(render: Render, special: Collection[str]) -> ReplyFormat:
     if not has_answer:
         return ReplyFormat()
     one_call = _rendered(render, _calling([_CALL]))
-    header = shared_start(*filter(None, [_rendered(render), before_answer, one_call]))
+    header = shared_start(_rendered(render), before_answer, one_call or before_answer)
     markers = _reasoning_markers(render, header)
     if header.rstrip().endswith(markers.reasoning_opening):
         header = header.rpartition(markers.reasoning_opening)[0]
