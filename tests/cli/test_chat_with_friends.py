@@ -117,6 +117,6 @@ def test_a_friend_behind_a_router_answers_and_is_named_when_it_fails(
             friend.signal(signal.SIGKILL)
             with pytest.raises(mailbox.NoAnswer, match=r"^second-\w+ failed during the answer"):
                 list(replies)
-        assert "waiting for members" in host.until("waiting")["text"]
+        assert host.until("waiting", lambda line: "waiting for members" in line["text"])
         host.process.send_signal(signal.SIGINT)
         assert host.until("summary")["step"] == 3
