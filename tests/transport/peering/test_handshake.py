@@ -59,7 +59,7 @@ def test_nobody_is_called_while_it_is_answered() -> None:
 
 
 def test_an_address_is_what_was_written() -> None:
-    where = Address(B, ("1.2.3.4:80", "[fd77::1]:4500"), "https://relay.example/")
+    where = Address(B, ("1.2.3.4:80", "[fd77::1]:4500", "oslo:80"), "https://relay.example/")
     assert Address.read(str(where)) == where
     assert str(Address(B)) == "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE@"
     many = Address(B, tuple(f"1.2.3.4:{port}" for port in range(1, 99)))
@@ -72,7 +72,7 @@ KEY = str(Address(B))
 @pytest.mark.parametrize(
     "text",
     [
-        *("", "@", "AQEB@", KEY[:-1], "é" + KEY, KEY[:-2] + "@1.2.3.4:80", KEY + "oslo:80", KEY + "1.2.3.4"),
+        *("", "@", "AQEB@", KEY[:-1], "é" + KEY, KEY[:-2] + "@1.2.3.4:80", KEY + "os lo:80", KEY + "1.2.3.4"),
         *(KEY + "1.2.3.4:0", KEY + "1.2.3.4:70000", KEY + "0.0.0.0:80", KEY + "224.0.0.1:80", KEY + "169.254.0.1:80"),
         *(KEY + "[fe80::1]:80", KEY + "1.2.3.4:80," * 9, KEY + "https://a,https://b", KEY + "," * 3000),
     ],
