@@ -30,14 +30,25 @@ MOST_LENT_RUNS = 12
 DUMP_STACKS = signal.SIGRTMIN + 1
 """Makes a process write its threads' stacks to its standard error."""
 _STEP = re.compile(r"step (\d+)/\d+  ((?:loss|reward) \S+  )?.*  (sent .*  received \S+ \w+)")
+_SHARE = re.compile(r"([\w-]+-[a-z2-7]{8}) \d+%")
 
 
 @dataclass(frozen=True)
 class Step:
-    """A progress line. Members that train together print the same loss and traffic."""
+    """A progress line. Members that train together print the same loss and traffic.
+
+    Reports do not wait for a spare's traffic, so with one they print the same loss and the same `workers`.
+    """
 
     number: int
-    figures: str
+    loss: str | None
+    traffic: str
+    workers: tuple[str, ...]
+
+    def is_shared_with(self, other: Step) -> bool:
+        has_same_workers = len(self.workers) > 1 and self.workers == other.workers
+        is_same_step = self.number == other.number and self.loss == other.loss
+        return is_same_step and (self.traffic == other.traffic or has_same_workers)
 
 
 class Command:
@@ -83,7 +94,7 @@ class Command:
         for line in content.decode(errors="replace").splitlines():
             self.lines.append(line)
             if match := _STEP.match(line):
-                self.steps.append(Step(int(match[1]), f"{match[2]}{match[3]}"))
+                self.steps.append(Step(int(match[1]), match[2], match[3], tuple(_SHARE.findall(line))))
 
     def last(self, pattern: str) -> str | None:
         """The first group of the last line that matches."""

@@ -271,7 +271,8 @@ class Session:
             members = self.healthy
             if not self.can_train(members):
                 return True
-            return bool(set.intersection(*(set(member.command.steps[seen[member] :]) for member in members)))
+            first, *others = (member.command.steps[seen[member] :] for member in members)
+            return any(all(any(map(step.is_shared_with, steps)) for steps in others) for step in first)
 
         self.wait(together, f"{', '.join(member.name for member in seen)} to take a step together")
         if not self.can_train(self.healthy):
