@@ -128,3 +128,42 @@ def test_newcomers_are_admitted_at_any_time_without_aborting_a_step(founder: str
     for seed in range(40):
         with closing(VirtualLoop(tie_seed=seed)) as loop:
             loop.run_until_complete(test(loop, random.Random(seed)))
+
+
+@pytest.mark.parametrize("went_on_alone", [False, True])
+def test_a_member_that_returns_to_a_restarted_founder_enters_its_epoch_under_a_new_mark(went_on_alone: bool) -> None:
+    """Under the founder's first mark, it would take that epoch for a later part of its own, or drop its messages."""
+    mark = first_members("a").mark
+    memberships = {"a": Members(4, ("a",), 20, mark), "b": Members(1, ("a", "b"), 9, mark)}
+    rosters = dict[str, Roster]()
+
+    def send(source: str, to: str, text: str) -> None:
+        loop.call_later(0.01, rosters[to].take, source, text)
+
+    async def next_epoch(me: str, current: Members) -> Members:
+        members = current
+        for step in range(current.since + 1, 100):
+            await asyncio.sleep(0.2)
+            members = await rosters[me].begin(step) or await rosters[me].stop(step)
+            if members != current:
+                break
+        return members
+
+    async def test() -> list[Members]:
+        for me, members in memberships.items():
+            options = {"send": partial(send, me), "on_broken": lambda *_: None, "patience": 60, "welcome": 60}
+            rosters[me] = Roster(loop, me, members, **options)
+            rosters[me].here.update(members.peers)
+            await rosters[me].stop(members.since)
+        rosters["b"].lost("a", "has reconnected")
+        if went_on_alone:
+            memberships["b"] = await rosters["b"].stop(9)
+        rosters["a"].met("b")
+        rosters["b"].met("a")
+        return await asyncio.gather(*(next_epoch(me, members) for me, members in memberships.items()))
+
+    with closing(VirtualLoop()) as loop:
+        at_founder, at_member = loop.run_until_complete(test())
+    assert at_founder == at_member
+    assert at_member.peers == ("a", "b")
+    assert at_member.mark != mark

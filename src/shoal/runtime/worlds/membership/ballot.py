@@ -91,6 +91,11 @@ def mark_of(epoch: int, *about: object) -> int:
     return (epoch << 32) + int.from_bytes(hashlib.sha256(repr(about).encode()).digest()[:4], "big")
 
 
+def has_first_mark(members: Members) -> bool:
+    """Whether nothing has failed since `first_members`."""
+    return members.mark >> 32 == 0
+
+
 def listed(members: Members) -> list[Any]:
     return [members.epoch, list(members.peers), members.since, members.mark, *members.bypassed]
 

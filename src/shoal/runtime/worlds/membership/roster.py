@@ -296,6 +296,8 @@ class Roster:
         elif reported is not None:
             self._view.restarted.discard(peer)
         self._view.knocks(peer, bool(note["knocks"]), note["with"])
+        if peer in self._view.guests and self._view.may_have_used_mark(reported):
+            self._tear(NOBODY, f"{peer!r} returns from before a restart")  # so that the next epoch has a new mark
         if not self._view.is_member(peer):
             self._notify(peer)  # its view of this membership may be outdated, so that it asks the wrong coordinator
         if (proposal := note["ask"]) is not None and not self._view.precedes_bypass(reported):
