@@ -176,7 +176,7 @@ def _equals_one_process(session: Session) -> bool:
     if session.script.rewarded:  # rounding may change a sampled token
         return False
     if session.script.kind == "pooled":
-        return session.script.network == "loopback" or EXACT_LINKS in session.script.settings
+        return EXACT_LINKS in session.script.settings
     if "mixing.name=all-reduce" not in session.script.settings:
         return False
     commands = [command for member in session.members.values() for command in member.commands]

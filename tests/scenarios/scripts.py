@@ -29,7 +29,7 @@ _SETTINGS = {
     "private": ([], [], ["mixing.secure=true"]),
 }
 EXACT_LINKS = "compress.name=none"
-"""Without it, a pool in the lab rounds its activations."""
+"""Without it, a pool rounds its activations in the lab, and also on the loopback of a busy machine."""
 _NOT_WHILE_LENT = ("false-start", "move", "fill")
 """A lent machine is not told its folder, and does not return to a run that it has had to refuse."""
 _ACTION_LISTS = ("actions", "reserve")
@@ -119,7 +119,7 @@ def draw(seed: int) -> Script:
     rewarded = kind != "private" and generator.random() < 0.25
     cast = _Cast(kind, names, generator, network=network, lent=lent)
     actions = cast.draw(LEAST_ACTIONS + generator.randint(1, 3))
-    is_exact = kind == "pooled" and network != "loopback" and seed % 2 == 0
+    is_exact = kind == "pooled" and (network == "loopback" or seed % 2 == 0)
     return Script(
         name=str(seed),
         kind=kind,

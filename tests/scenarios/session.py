@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import time
@@ -24,6 +25,8 @@ LAST_STEPS = 8
 """The steps that are kept for all members to train together after the last action."""
 ACTION_S = 2.5
 """The expected time for which an action needs the members to train."""
+USUAL_LOAD = 2.0
+"""Runnable processes per core. With more, actions take longer."""
 HOLD_S = 3.0
 """The time of a step while the tester waits for something else."""
 LONGEST_STEP_S = 6.0
@@ -307,7 +310,8 @@ class Session:
         """The step time with which the run lasts through the remaining actions."""
         if self.actions_left is None:
             return 0.0
-        spread_s = ACTION_S * (self.actions_left + 1) / max(0.1, STEPS - LAST_STEPS - self.step)
+        action_s = ACTION_S * max(1.0, os.getloadavg()[0] / os.cpu_count() / USUAL_LOAD)
+        spread_s = action_s * (self.actions_left + 1) / max(0.1, STEPS - LAST_STEPS - self.step)
         return min(LONGEST_STEP_S, max(spread_s, HOLD_S if hold else 0.0))
 
     def _watch(self) -> None:
