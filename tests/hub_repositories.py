@@ -62,6 +62,8 @@ class Server(ThreadingHTTPServer):
         """Requests with this in their method and path get no answer."""
         self.forbidden: str | None = None
         """The same for requests that are refused."""
+        self.range_limit: int | None = None
+        """As in `hubs.Server`."""
 
     def add(self, name: str, files: dict[str, bytes], **properties: bool) -> Repository:
         self.repositories[name] = Repository(**properties)
