@@ -20,5 +20,8 @@ def is_behind_router() -> bool:
 
 
 def _ipv4_addresses() -> list[str]:
-    hosts = [host for hosts in interfaces().values() for host in hosts]
+    try:
+        hosts = [host for hosts in interfaces().values() for host in hosts]
+    except OSError:  # a sandbox may hide the interfaces
+        return []
     return [host for host in hosts if ":" not in host and not ip_address(host).is_loopback]
