@@ -23,7 +23,7 @@ from shoal.transport.peering import widening
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 
-from transport.peering.ends import begin
+from transport.peering.ends import begin  # pyright: ignore[reportMissingImports]
 
 CLUSTER = """
 defaults.within_island = { latency = "20 ms", bandwidth = "50 Mbps" }
