@@ -70,7 +70,7 @@ def worth(
         from shoal.analysis.report.worth import worth_lines
         from shoal.core import loading, resolution
         from shoal.runtime.launch.preparation import finetuning
-        from shoal.runtime.launch.preparation.arrangement import FROZEN
+        from shoal.runtime.launch.preparation.holding import FROZEN
         from shoal.utils.text import to_json
 
     with waiting("predicting", silent=as_json), resolution.resolving(), _given_or_assumed(data) as files:

@@ -17,6 +17,7 @@ from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.elastic.tuning import Tuner, is_adaptive
 from shoal.runtime.launch.preparation.arrangement import Arrangement, Arranger
 from shoal.runtime.launch.preparation.defaults import open_defaults
+from shoal.runtime.launch.preparation.holding import Holder
 from shoal.utils.text import plural
 
 
@@ -69,7 +70,7 @@ def predict_worth(job: Job, cards: Sequence[Card], uplink_bytes_per_s: float, *,
     with warnings.catch_warnings(action="ignore", category=Notice):
         asks_for_pool = is_pooled(open_defaults(job))
     host = cards[0]
-    decision = arranger.decide(
+    decision = Holder(arranger).decide(
         homes([host], uplink_bytes_per_s),
         may_quantise=may_quantise and not asks_for_pool,
         may_split=False,

@@ -33,8 +33,9 @@ from shoal.job.paths import absolute, value_of
 from shoal.models import dequantized, hugging_face
 from shoal.models.untrained_tokens import untrained
 from shoal.runtime.launch.preparation import data_names, model_kinds, resuming
-from shoal.runtime.launch.preparation.arrangement import FROZEN, KERNEL_HINT, Arranger, this_machine
+from shoal.runtime.launch.preparation.arrangement import Arranger
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
+from shoal.runtime.launch.preparation.holding import FROZEN, KERNEL_HINT, Holder, this_machine
 from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
 from shoal.runtime.launch.preparation.job_writing import Setting, job_text
 from shoal.runtime.launch.preparation.slots import Slot
@@ -411,7 +412,9 @@ def _choose_arrangement(draft: _Draft, workers: int | None, memory_bytes: float 
         job = with_steps(with_checked_model(job))
         machine = this_machine(job, workers, memory_bytes)
         try:
-            decision = Arranger(job).decide(machine, may_quantise=may_quantise, may_split=not draft.has("plan.name"))
+            decision = Holder(Arranger(job)).decide(
+                machine, may_quantise=may_quantise, may_split=not draft.has("plan.name")
+            )
         except UserError:
             return  # the run reports it, unless it only lacked the weights
     settings = decision.settings or ({FROZEN: "published"} if may_quantise else {})
