@@ -20,11 +20,12 @@ if TYPE_CHECKING:
 
 compat.install()
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
-PROTOCOL = 4
+PROTOCOL = 5
 """Peers with the same protocol can train together, whatever their `__version__`. Increase it when a message, job or
-plan that peers exchange changes its format or meaning. docs/formats.md lists the releases' protocols."""
+plan that peers exchange changes its format or meaning. docs/formats.md lists the releases' protocols, and
+tests/released/wire pins the messages."""
 
 _LAZY = {"DecentralizedDataParallel": "shoal.dropin"} | dict.fromkeys(
     ("Run", "finetune", "join", "open", "start"), "shoal.api"

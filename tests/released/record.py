@@ -11,6 +11,10 @@ Results are recorded anew only where a fault of the release is mended, with the 
 that it touches are named, and the commit message names the fault::
 
     python tests/released/record.py digests "gossip ring" "gossip complete"
+
+The messages between members are pinned with today's code, as long as its protocol has not been released::
+
+    python tests/released/record.py messages
 """
 
 from __future__ import annotations
@@ -111,6 +115,13 @@ def stored_runs(_: Sequence[str]) -> None:
     write(HERE / "went_on.json", {"runs": went_on, "loop": losses})
 
 
+def messages(_: Sequence[str]) -> None:
+    """``wire/pinned.json``: what members send each other."""
+    from released.wire import pin
+
+    write(pin.FILE, pin.current())
+
+
 def write(file: Path, value: Mapping[str, object]) -> None:
     """JSON with a line for each entry of the second level, so that a change of one is a change of one line."""
     parts = []
@@ -132,5 +143,6 @@ if __name__ == "__main__":
         "stored": stored_runs,
         "project": project,
         "homes": stored_homes,
+        "messages": messages,
     }
     kinds[sys.argv[1]](sys.argv[2:])

@@ -1,0 +1,52 @@
+"""No message changes unless the number of the protocol does, or that number has not been released."""
+
+from __future__ import annotations
+
+import dataclasses
+import zlib
+
+import pytest
+
+import shoal
+from released import runs
+from released.wire import pin, records, samples
+from shoal.runtime.elastic import replicas
+
+RELEASED = max(pin.RELEASED_PROTOCOLS.values())
+
+
+@pytest.mark.parametrize("part", ["samples", "records", pytest.param("traffic", marks=pytest.mark.system)])
+def test_messages_are_as_pinned(part: str) -> None:
+    pin.check(pin.pinned()[part], pin.PARTS[part]())
+
+
+def test_the_pinned_messages_are_those_of_this_protocol() -> None:
+    assert pin.pinned()["protocol"] == shoal.PROTOCOL, f"run `{pin.RECORD}`"
+
+
+def test_every_release_has_its_protocol() -> None:
+    assert pin.RELEASED_PROTOCOLS.keys() == {file.stem for file in runs.HERE.glob("promised/*.json")}
+
+
+def test_a_new_field_is_reported_with_the_command_that_records_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = records.outlines()
+    longer = dataclasses.make_dataclass("RollCall", [("mood", int, 0)], bases=(replicas.RollCall,), frozen=True)
+    monkeypatch.setattr(replicas, "RollCall", longer)
+    monkeypatch.setattr(shoal, "PROTOCOL", RELEASED + 1)
+    with pytest.raises(AssertionError, match=rf"keep its number and run `{pin.RECORD}`\.\nroll-call: mood\n"):
+        pin.check(before, records.outlines())
+
+
+def test_another_encoding_under_a_released_protocol_asks_for_a_new_number(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = samples.encoded()
+    compress = zlib.compress
+    monkeypatch.setattr(zlib, "compress", lambda content: compress(content + b" "))
+    monkeypatch.setattr(shoal, "PROTOCOL", RELEASED)
+    with pytest.raises(AssertionError, match=rf"raise PROTOCOL to {RELEASED + 1} .*\nreport, decompressed\n"):
+        pin.check(before, samples.encoded())
+
+
+def test_a_released_protocol_is_not_recorded_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shoal, "PROTOCOL", RELEASED)
+    with pytest.raises(SystemExit, match=f"protocol {RELEASED} is released"):
+        pin.current()

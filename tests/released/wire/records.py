@@ -1,0 +1,94 @@
+"""The fields of the messages that are made from a class. Defaults count, because a sender leaves them out."""
+
+from __future__ import annotations
+
+import dataclasses
+import pkgutil
+from collections.abc import Iterator
+from types import UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+
+from pydantic import BaseModel
+
+from released import names
+
+RECORDS = {
+    "greeting": "transport.peering.admission:Greeting",
+    "manifest": "runtime.launch.members.manifest:RunManifest",
+    "weights' manifest": "models.partial:Manifest",
+    "plan": "core.plan:Plan",
+    "ballot": "runtime.worlds.membership.ballot:Proposal",
+    "roll-call": "runtime.elastic.replicas:RollCall",
+    "report": "runtime.elastic.member_state:MemberState",
+    "report's addendum": "runtime.elastic.member_state:Addendum",
+    "best model's offer": "runtime.elastic.best_model:_Offer",
+    "best model's contents": "runtime.elastic.best_model:_Contents",
+    "pool's unmeasured links": "runtime.elastic.pool_messages:Unmeasured",
+    "pool's status": "runtime.elastic.pool_messages:Status",
+    "pool's order": "runtime.elastic.pool_messages:Order",
+    "pool's loaded stage": "runtime.elastic.pool_messages:Loaded",
+    "pool's request for state": "runtime.elastic.resharding:_StateRequest",
+    "pool's stored checkpoint": "runtime.elastic.replication:_Stored",
+    "checkpoint's shard": "core.state.checkpoint:ShardInfo",
+    "experts' inventory": "runtime.experts.placement:Inventory",
+    "chat's request": "runtime.loop.chat:ChatRequest",
+    "chat's reply": "runtime.loop.chat:Reply",
+    "chat's round": "runtime.loop.chat:_Round",
+    "sampled text": "runtime.loop.samples:_Sample",
+    "rollout's answers": "runtime.rollouts.scoring:Answers",
+    "rollout's scores": "runtime.rollouts.scoring:Scores",
+    "spare's rollout": "runtime.rollouts.spare_samplers:StaleGroup",
+    "lender's introduction": "runtime.launch.lending.protocol:Introduction",
+    "lender's status": "runtime.launch.lending.protocol:LenderStatus",
+    "order to a lender": "runtime.launch.lending.protocol:Order",
+}
+"""Where a class is and what it is called are not pinned: change its entry here."""
+
+
+def classes() -> dict[str, type]:
+    return {name: pkgutil.resolve_name(f"shoal.{place}") for name, place in RECORDS.items()}
+
+
+def outlines() -> dict[str, str]:
+    """Each field of each record → its type and default; and each table of the job that a host serves → its keys."""
+    found = {f"{name}: {field}": text for name, kind in classes().items() for field, text in fields(kind)}
+    return found | {name: " ".join(sorted(table.keys)) for name, table in names.tables() if name.startswith("job")}
+
+
+def fields(kind: type, outer: tuple[type, ...] = ()) -> Iterator[tuple[str, str]]:
+    """Each field's name on the wire, with its type and default. `outer` are the classes that contain this one."""
+    outer = (*outer, kind)
+    if issubclass(kind, BaseModel):
+        for name, known in kind.model_fields.items():
+            default = "" if known.is_required() else _default(known.get_default(call_default_factory=True))
+            yield known.alias or name, _outline(known.annotation, outer) + default
+        return
+    hints = get_type_hints(kind)
+    for field in dataclasses.fields(kind):
+        value = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+        default = "" if value is dataclasses.MISSING else _default(value)
+        yield field.name, _outline(hints[field.name], outer) + default
+
+
+def _default(value: object) -> str:
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        value = dataclasses.asdict(value)
+    return f" = {value!r}"
+
+
+def _outline(kind: Any, outer: tuple[type, ...]) -> str:
+    origin = get_origin(kind)
+    if origin is Annotated:
+        return _outline(get_args(kind)[0], outer)
+    if origin is Literal:
+        return " | ".join(map(repr, get_args(kind)))
+    inner = [_outline(argument, outer) for argument in get_args(kind)]
+    if origin in (Union, UnionType):
+        return " | ".join(inner)
+    if origin is not None:
+        return f"{origin.__name__}[{', '.join(inner)}]"
+    if kind in outer:
+        return "itself"
+    if isinstance(kind, type) and (dataclasses.is_dataclass(kind) or issubclass(kind, BaseModel)):
+        return "{" + ", ".join(f"{name}: {text}" for name, text in sorted(fields(kind, outer))) + "}"
+    return "..." if kind is Ellipsis else getattr(kind, "__name__", type(kind).__name__)
