@@ -12,7 +12,7 @@ from shoal.cluster import cards
 from shoal.cluster.cards import Card
 from shoal.runtime.elastic.tuning import Tuner
 from shoal.runtime.launch.members.hosting import begin
-from shoal.runtime.launch.preparation import finetuning, job_writing
+from shoal.runtime.launch.preparation import finetuning, holding, job_writing
 from shoal.runtime.launch.preparation.slots import Slot
 from shoal.utils.devices import GpuInfo
 from task_jobs import QUESTIONS, save_model, write_records
@@ -77,21 +77,27 @@ def decided(*overrides, **options):
     ("megabytes", "gpu", "frozen", "planner", "reason"),
     [
         pytest.param([1000], {}, "published", None, "fit on the GPU", id="ample"),
-        pytest.param([9], {}, "published", None, "fit on the GPU", id="weights take most of it"),
-        pytest.param([5], {}, "published", None, "stream from main memory", id="streaming is hidden"),
-        pytest.param([5], {"model": "fast"}, "nf4", None, "`bitsandbytes` extra", id="streaming is slow"),
-        pytest.param([5], {"main_bytes": 2e6}, "nf4", None, "too much for this machine; in nf4", id="no main memory"),
+        pytest.param([9], {}, "published", None, "on the GPU; `--set model.adapt.frozen=nf4`", id="weights take most"),
+        pytest.param([5], {}, "nf4", None, "frozen=published` streams them exactly", id="streaming would be hidden"),
+        pytest.param([5], {"main_bytes": 2e6}, "nf4", None, "more main memory, `--set", id="no main memory"),
+        pytest.param([3], {}, "nf4", None, "in nf4 they stream from main memory", id="even nf4 streams"),
         pytest.param([5], {"kind": "mps"}, "nf4", None, "in nf4 they fit", id="shared memory"),
         pytest.param([6, 6], {"main_bytes": 4e6}, None, "op-fence", "divided among the GPUs", id="stages"),
         pytest.param([0.01], {}, "published", None, "only a pool", id="nothing fits"),
     ],
 )
-def test_weights_are_quantised_only_if_that_is_needed_or_much_faster(machine, megabytes, gpu, frozen, planner, reason):
+def test_weights_stay_on_the_gpu_in_nf4_if_they_must(machine, megabytes, gpu, frozen, planner, reason):
     machine(*megabytes, **gpu)
-    decision = decided()
+    decision = decided(pooled=True)
     assert decision[:2] == (frozen, planner)
     assert reason in decision[2]
-    assert ("bitsandbytes" in decision[2]) == (frozen == "nf4" and "kind" not in gpu)
+
+
+@pytest.mark.parametrize("installed", [False, True])
+def test_the_kernel_is_suggested_only_if_it_is_missing(machine, monkeypatch, installed):
+    machine(5)
+    monkeypatch.setattr(holding, "find_spec", lambda name: object() if installed else None)
+    assert ("bitsandbytes" in decided()[2]) != installed
 
 
 def test_hosting_changes_no_setting_of_a_model_that_is_quantised(machine):
@@ -119,7 +125,7 @@ def test_a_resumed_run_keeps_its_decision(machine, hosted):
 
 def test_a_host_that_streams_its_weights_needs_no_pool(machine):
     machine(5)
-    prepared = begin(job_writing.write_job(choose(pooled=True)), label="host")
+    prepared = begin(job_writing.write_job(choose(f"{FROZEN}=published", pooled=True)), label="host")
     (route,) = prepared.plan.routes
     assert prepared.job.plan.name == "data-parallel"
     assert route.segments[0].memory["name"] == "window"

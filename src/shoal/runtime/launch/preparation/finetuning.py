@@ -35,7 +35,7 @@ from shoal.models.untrained_tokens import untrained
 from shoal.runtime.launch.preparation import data_names, model_kinds, resuming
 from shoal.runtime.launch.preparation.arrangement import Arranger
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
-from shoal.runtime.launch.preparation.holding import FROZEN, KERNEL_HINT, Holder, this_machine
+from shoal.runtime.launch.preparation.holding import FROZEN, Holder, kernel_hints, this_machine
 from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
 from shoal.runtime.launch.preparation.job_writing import Setting, job_text
 from shoal.runtime.launch.preparation.slots import Slot
@@ -389,8 +389,8 @@ def _choose_adapter(draft: _Draft, task: Task, parameters: int, resumed: Job | N
     job = draft.job()
     quantization = dequantized.settings_in(published.configuration(job))
     if job.model.adapt.name == "lora" and quantization.get("load_in_4bit") and resumed is None:
-        hint = f"; {KERNEL_HINT}" if any(gpu.kind == "cuda" for gpu in Slot.here().gpus) else ""
-        draft.default(FROZEN, "nf4", f"the model is published in 4 bits{hint}")
+        hints = [hint for gpu in Slot.here().gpus[:1] for hint in kernel_hints(gpu.kind)]
+        draft.default(FROZEN, "nf4", "; ".join(["the model is published in 4 bits", *hints]))
 
 
 def _keep_arrangement(draft: _Draft, resumed: Job) -> None:

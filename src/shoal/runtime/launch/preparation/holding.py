@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from importlib.util import find_spec
 from typing import Any
 
 from shoal.cluster import Cluster
@@ -22,14 +23,16 @@ from shoal.runtime.launch.preparation.resources import Resources, less_launcher,
 from shoal.runtime.launch.preparation.slots import Slot, cluster_for, on_this_machine, within_free_memory
 from shoal.utils import registry
 from shoal.utils.devices import shares_host_memory
+from shoal.utils.installation import install_command
 from shoal.utils.text import size
 
 FROZEN = "model.adapt.frozen"
+EXACT = f"`--set {FROZEN}=published`"
+QUANTISED = f"`--set {FROZEN}=nf4`"
 CLEARLY_FASTER = 1.5
-"""nf4 raises the loss, so it replaces published weights that can be trained only if it is this many times as fast."""
+"""nf4 raises the loss, so at an equal `_risk` it replaces published weights only if it is this many times as fast."""
 AMPLE = 4.0
 """With this multiple of the training state's memory, quantising or splitting would free too little to matter."""
-KERNEL_HINT = "the `bitsandbytes` extra makes nf4 faster"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +81,7 @@ class Holder:
         self._state_bytes = self._weight_bytes + 4 * sum(each.nbytes for each in parameters if each.requires_grad)
 
     def decide(self, machine: Cluster, *, may_quantise: bool, may_split: bool, precision: str = "") -> Decision:
-        """The published weights in the fastest way that fits, unless none does or nf4 is clearly faster.
+        """The published weights, unless they do not fit, a GPU would have to offload, or nf4 is clearly faster.
 
         Args:
             precision: of the devices, unless they are those of this machine.
@@ -87,43 +90,61 @@ class Holder:
             UserError: the job cannot be planned, for another reason than memory.
         """
         weights = f"{size(self._weight_bytes)} of weights"
-        if self._is_ample(machine):
+        memory = Memory(less_launcher(machine), overhead_of(self._job, machine, self._model))
+        capacities = [memory.capacity(peer) for peer in machine.peers]
+        if AMPLE * self._state_bytes <= min(capacities):
             return Decision(text=f"{weights} fit {_place(machine)}")
+        may_split = may_split and len(machine.devices) > 1
+        on_gpu = machine.devices[0].kind != "cpu"
 
-        def fastest(job: Job) -> Arrangement | None:
-            candidates = self._candidates(job, machine, precision, may_split=may_split and len(machine.devices) > 1)
-            return min(candidates, key=lambda candidate: candidate.step_s, default=None)
+        def best(job: Job) -> Arrangement | None:
+            candidates = self._candidates(job, machine, precision, may_split=may_split)
+            return min(candidates, key=lambda each: (_risk(each, machine), each.step_s), default=None)
 
-        published = fastest(self._job)
+        would_stream = self._state_bytes > (sum(capacities) if may_split else min(capacities))
+        prefers_nf4 = on_gpu and may_quantise and would_stream  # planning takes seconds
+        published = None if prefers_nf4 else best(self._job)
         quantised = None
-        if may_quantise and (published is None or self._might_be_clearly_beaten(published, machine)):
-            quantised = fastest(self._job.with_values({FROZEN: "nf4"}))
-        if published is not None and (quantised is None or published.step_s < CLEARLY_FASTER * quantised.step_s):
-            comparison = "; nf4 would not be much faster" if may_quantise and published.is_constrained else ""
-            return self._decision(published, f"{weights} {_how(published, machine)}{comparison}")
+        if may_quantise and (published is None or self._might_be_beaten(published, machine)):
+            quantised = best(self._job.with_values({FROZEN: "nf4"}))
+        if prefers_nf4 and quantised is None:  # dequantising needs working memory
+            published = best(self._job)
+        if published is not None and (quantised is None or not _is_better(quantised, published, machine)):
+            other = ""
+            if may_quantise and not prefers_nf4:
+                gain = "would not be much faster" if published.is_constrained else "needs less memory"
+                other = f"; {QUANTISED} {gain}"
+            return self._decision(published, f"{weights} {_how(published, machine)}{other}")
         if quantised is None:
             return Decision(
                 text=f"{weights} are too much for this machine alone; only a pool can hold them", fits=False
             )
-        if published is None:
-            reason = f"{weights} are too much for this machine"
+        if published is not None and _risk(quantised, machine) == _risk(published, machine):
+            speed_up = published.step_s / quantised.step_s
+            reason = f"{speed_up:.1f} times as fast as if {weights} {_how(published, machine)}"
         else:
-            reason = (
-                f"{published.step_s / quantised.step_s:.1f} times as fast as if {weights} {_how(published, machine)}"
-            )
-        hint = f"; {KERNEL_HINT}" if machine.devices[0].kind == "cuda" else ""
-        return self._decision(quantised, f"{reason}; in nf4 they {_how(quantised, machine)}{hint}")
+            reason = f"{weights} are too much for {'the GPU' if on_gpu else 'this machine'}"
+        parts = [reason, f"in nf4 they {_how(quantised, machine)}"]
+        if published is not None:
+            parts.append(f"{EXACT} keeps them exact")
+        elif on_gpu and not shares_host_memory(machine.devices[0].kind):
+            parts.append(self._exact_hint(memory, machine.peers[0]))
+        return self._decision(quantised, "; ".join([*parts, *kernel_hints(machine.devices[0].kind)]))
 
-    def _is_ample(self, machine: Cluster) -> bool:
-        memory = Memory(less_launcher(machine), overhead_of(self._job, machine, self._model))
-        return AMPLE * self._state_bytes <= min(map(memory.capacity, machine.peers))
+    def _exact_hint(self, memory: Memory, peer: str) -> str:
+        """How a GPU that cannot hold the published weights could train them."""
+        lacking = self._state_bytes - memory.room_below(peer)
+        if lacking > 0:
+            return f"with {size(lacking)} more main memory, {EXACT} would stream them exactly"
+        return f"{EXACT} streams them exactly, from main memory"
 
-    def _might_be_clearly_beaten(self, arrangement: Arrangement, machine: Cluster) -> bool:
+    def _might_be_beaten(self, arrangement: Arrangement, machine: Cluster) -> bool:
         """No plan is faster than the bare passes on all devices. Planning takes seconds, so this is checked first."""
         costs = arrangement.plan.costs
         flops = self._job.batch.size * (costs.forward_flops + costs.backward_flops)
         least_s = flops / sum(device.flops for device in machine.devices)
-        return arrangement.is_constrained and arrangement.step_s >= CLEARLY_FASTER * least_s
+        is_slow = arrangement.is_constrained and arrangement.step_s >= CLEARLY_FASTER * least_s
+        return is_slow or _risk(arrangement, machine) > 0
 
     def _candidates(self, job: Job, machine: Cluster, precision: str, *, may_split: bool) -> Iterator[Arrangement]:
         if (whole := self._arranger.whole(job, machine, precision)) is not None:
@@ -142,6 +163,33 @@ class Holder:
         return Decision(text=text, settings=settings, arrangement=chosen)
 
 
+def kernel_hints(kind: str) -> list[str]:
+    """What would make nf4 faster on a device of this kind."""
+    if kind != "cuda" or find_spec("bitsandbytes") is not None:
+        return []
+    return [f"`{install_command('bitsandbytes')}` makes nf4 faster"]
+
+
+def _risk(arrangement: Arrangement, machine: Cluster) -> int:
+    """0 if everything stays on the GPUs, 1 if activations leave them, 2 if weights do.
+
+    Training with all tensors on the card is common practice, whereas offloading depends on the bus, the driver and the
+    operating system. A CPU's offloading has been measured, so only its time counts.
+    """
+    if machine.devices[0].kind == "cpu":
+        return 0
+    return int(arrangement.offloads) + int(_streams(arrangement))
+
+
+def _is_better(quantised: Arrangement, published: Arrangement, machine: Cluster) -> bool:
+    quantised_rank = _risk(quantised, machine), CLEARLY_FASTER * quantised.step_s
+    return quantised_rank <= (_risk(published, machine), published.step_s)
+
+
+def _streams(arrangement: Arrangement) -> bool:
+    return any(registry.split(segment.memory)[0] == "window" for segment in arrangement.segments)
+
+
 def _place(machine: Cluster) -> str:
     if machine.devices[0].kind == "cpu":
         return "in memory"
@@ -152,7 +200,7 @@ def _how(arrangement: Arrangement, machine: Cluster) -> str:
     """What happens to the weights."""
     on_cpu = machine.devices[0].kind == "cpu"
     below = "disk" if on_cpu else "main memory"
-    if any(registry.split(segment.memory)[0] == "window" for segment in arrangement.segments):
+    if _streams(arrangement):
         return f"stream from {below}"
     if arrangement.offloads:
         return f"fit {_place(machine)} with activations offloaded to {below}"
