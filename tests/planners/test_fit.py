@@ -43,10 +43,10 @@ def hold(*, held: float) -> DeviceDemand:
     ("memory", "bus", "chosen"),
     [
         (110.0, 4.0, "resident"),  # 64 of state, 40 saved and 6 else
-        (109.0, 100.0, {"name": "offload", "room": 8}),  # 64 + twice 10 on their way + 6, and 98 are given away
+        (109.0, 100.0, {"name": "offload", "room": 8, "reserve": 40}),  # 64 + twice 10 in transit + 6, of 98
         (109.0, 1.0, {"name": "window", "room": 16}),  # a slow way, and room for all parameters
         (70.0, 100.0, {"name": "window", "room": 13}),  # 4 for a gradient, 40 saved and 6 else leave 13 of 63
-        (49.0, 100.0, {"name": "window", "activations": 0, "room": 14}),  # 20 of activations on their way
+        (49.0, 100.0, {"name": "window", "activations": 0, "room": 14, "reserve": 40}),  # 20 in transit
     ],
 )
 def test_the_fastest_choice_that_fits(memory: float, bus: float, chosen: Any) -> None:

@@ -1,4 +1,4 @@
-"""Offload storage as CPU tensors: memory-mapped files for a CPU device, pinned host memory for a GPU.
+"""Offload storage as CPU tensors: memory-mapped files for a CPU device, host memory for a GPU.
 
 The files are unlinked at once, so they disappear with the process.
 """
@@ -20,7 +20,9 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from shoal.errors import UserError
+from shoal.memory._arena import Arena, aligned
 from shoal.utils import malloc, system
+from shoal.utils.devices import pinnable_bytes
 from shoal.utils.gpu import Gpu, gpu_of
 from shoal.utils.tensors import is_dense
 
@@ -31,12 +33,15 @@ RETURNED = 1 << 18
 """Freed allocations of this size or more return to the system at once. Smaller ones stay in the heap, which fragments,
 so that later tensors need new memory."""
 
+KEPT_PINNED = 0.75
+"""The share of a worker's pinned memory that stays pinned after the system has refused more."""
+
 
 class Place(ABC):
-    """An allocator of offload storage. Allocation is slow, so returned buffers are reused."""
+    """An allocator of offload storage. Allocation is slow, so borrowed buffers come from an `Arena`."""
 
     def __init__(self) -> None:
-        self._free: dict[int, list[Tensor]] = {}
+        self._arena = _empty_arena()
 
     @abstractmethod
     def make(self, nbytes: int) -> Tensor:
@@ -57,13 +62,22 @@ class Place(ABC):
         """As `keep`, for a tensor that stays for the whole run and is copied to the device in every pass."""
         return self.keep(tensor)
 
+    def reserve(self, nbytes: int) -> None:
+        """Allocate room for this many borrowed bytes, unless there is as much or some are borrowed now."""
+        if nbytes > self._arena.memory.numel() and self._arena.is_idle():
+            self._release(self._arena.memory)
+            self._arena = _empty_arena()  # or both allocations would exist at once
+            self._arena = Arena(self.make(aligned(nbytes)))
+
     def take(self, nbytes: int) -> Tensor:
-        """Borrow an uninitialised buffer; return it with `give`."""
-        free = self._free.get(nbytes)
-        return free.pop() if free else self.make(nbytes)
+        """Borrow an uninitialised buffer; return it with `give`. What exceeds the arena is allocated on its own, and
+        the arena grows once all buffers are back."""
+        self.reserve(self._arena.wanted_bytes)
+        part = self._arena.take(nbytes)
+        return self._make_temporary(nbytes) if part is None else part
 
     def give(self, taken: Tensor) -> None:
-        self._free.setdefault(taken.numel(), []).append(taken)
+        self._arena.give(taken)
 
     def copy(self, tensor: Tensor) -> Tensor:
         """An offloaded copy of `tensor` with the same strides."""
@@ -73,6 +87,13 @@ class Place(ABC):
     def building(self) -> AbstractContextManager[object]:
         """Context for constructing a model that may not fit in host memory."""
         return nullcontext()
+
+    def _make_temporary(self, nbytes: int) -> Tensor:
+        """A buffer that needs no `_release`."""
+        return self.make(nbytes)
+
+    def _release(self, made: Tensor) -> None:  # noqa: B027 - most storage is freed with its last reference
+        """Give up a result of `make`."""
 
 
 class Disk(Place):
@@ -107,18 +128,26 @@ class Disk(Place):
 
 
 class Host(Place):
-    """Pinned host memory for `gpu`, allocated at exactly the requested size."""
+    """Host memory for `gpu`, allocated at exactly the requested size. It is pinned as far as the system allows; the
+    driver stages copies of the rest through buffers of its own, which is slower."""
 
     def __init__(self, gpu: Gpu) -> None:
         super().__init__()
-        self._gpu, self._locked = gpu, list[Tensor]()
+        self._gpu = gpu
+        self._locked = list[Tensor]()
+        self._pinnable_bytes = pinnable_bytes()
         weakref.finalize(self, gpu.unlock, self._locked)
 
     def make(self, nbytes: int) -> Tensor:
         made = torch.zeros(nbytes, dtype=torch.uint8)
-        if nbytes:
-            self._gpu.lock(made)
-            self._locked.append(made)
+        if 0 < nbytes <= self._pinnable_bytes:
+            try:
+                self._gpu.lock(made)
+            except RuntimeError:
+                self._back_off()
+            else:
+                self._locked.append(made)
+                self._pinnable_bytes -= nbytes
         return made
 
     def holds(self, tensor: Tensor) -> bool:
@@ -127,7 +156,33 @@ class Host(Place):
     def keep_for_transfers(self, tensor: Tensor) -> Tensor:
         """Other host memory is not pinned, so the driver would copy it twice, and synchronously."""
         address = tensor.untyped_storage().data_ptr()
-        return tensor if any(each.data_ptr() == address for each in self._locked) else self.copy(tensor)
+        if any(each.data_ptr() == address for each in self._locked):
+            return tensor
+        fills_storage = tensor.untyped_storage().nbytes() == tensor.nbytes  # storages are transferred whole
+        if self.holds(tensor) and fills_storage and tensor.nbytes > self._pinnable_bytes:
+            return tensor
+        return self.copy(tensor)
+
+    def _back_off(self) -> None:
+        """After a refusal, pin no more, and leave some of the system's allowance to torch's buffers for messages."""
+        self._pinnable_bytes = 0.0
+        kept_bytes = KEPT_PINNED * sum(each.nbytes for each in self._locked)
+        while sum(each.nbytes for each in self._locked) > kept_bytes:
+            self._gpu.unlock([self._locked.pop()])
+
+    def _make_temporary(self, nbytes: int) -> Tensor:
+        return torch.empty(nbytes, dtype=torch.uint8)
+
+    def _release(self, made: Tensor) -> None:
+        for index, each in enumerate(self._locked):
+            if each is made:
+                self._gpu.unlock([self._locked.pop(index)])
+                self._pinnable_bytes += made.nbytes
+                return
+
+
+def _empty_arena() -> Arena:
+    return Arena(torch.empty(0, dtype=torch.uint8))
 
 
 def in_file(folder: Path, nbytes: int) -> Tensor:

@@ -99,9 +99,11 @@ class Offloading:
 
     Args:
         room: activation bytes that stay on the device; the newest piece always stays.
+        reserve: bytes of `place` to allocate for them at once.
     """
 
-    def __init__(self, place: Place, beside: Beside, *, room: float) -> None:
+    def __init__(self, place: Place, beside: Beside, *, room: float, reserve: float = 0) -> None:
+        place.reserve(int(reserve))
         self._place, self._beside, self._room = place, beside, room
         self._here = deque[weakref.ref[Piece]]()
         self._leaving = deque[Callable[[], Any]]()

@@ -27,6 +27,12 @@ class Options(Keys):
         ge=0,
         description="Bytes of the newest activations that stay on the device. Set it as high as device memory allows.",
     )
+    reserve: ByteCount = Field(
+        default=0,
+        ge=0,
+        description="Bytes to allocate at the start for offloaded activations; more follow if a pass needs them."
+        " The planner sets it for a GPU.",
+    )
     folder: str | None = Field(
         default=None,
         min_length=1,
@@ -58,7 +64,7 @@ class Offload:
 
     def keeper(self, device: torch.device, folder: Path, beside: Beside) -> Keeper:
         place = place_below(device, folder / (self.options.folder or ""))
-        return Offloader(Offloading(place, beside, room=self.options.room))
+        return Offloader(Offloading(place, beside, room=self.options.room, reserve=self.options.reserve))
 
 
 strategy = Offload

@@ -49,6 +49,12 @@ class Options(Keys):
         description="Bytes of activations that stay on the device; the rest are offloaded as with `offload`"
         " (default: all stay).",
     )
+    reserve: ByteCount = Field(
+        default=0,
+        ge=0,
+        description="Bytes to allocate at the start for offloaded activations; more follow if a pass needs them."
+        " The planner sets it for a GPU.",
+    )
     folder: str | None = Field(
         default=None,
         min_length=1,
@@ -83,7 +89,7 @@ class Window:
     def keeper(self, device: torch.device, folder: Path, beside: Beside) -> Keeper:
         place, offloading = place_below(device, folder / (self.options.folder or "")), None
         if self.options.activations is not None:
-            offloading = Offloading(place, beside, room=self.options.activations)
+            offloading = Offloading(place, beside, room=self.options.activations, reserve=self.options.reserve)
         return Streamer(place, beside, device, room=self.options.room, offloading=offloading)
 
 

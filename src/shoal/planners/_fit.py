@@ -7,7 +7,7 @@ be moved.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from shoal import memory
@@ -139,7 +139,7 @@ def _stay(device: Device, hold: DeviceDemand, chosen: Chosen) -> OffloadChoice:
     # `parts` count the activations of all stages at once, which may be more than the schedule ever holds
     saving = min(all_.device_bytes, hold.held - hold.arriving - hold.pinned) - least.device_bytes
     return OffloadChoice(
-        memory=chosen,
+        memory=chosen if device.kind == "cpu" else _with_reserve(chosen, parts, hold.flying),
         recompute=hold.recompute,
         held=hold.held - made.updates_below * hold.arriving - (0.0 if least == all_ else saving),
         beneath=least.below_bytes,
@@ -149,3 +149,12 @@ def _stay(device: Device, hold: DeviceDemand, chosen: Chosen) -> OffloadChoice:
         update_s=made.updates_below * hold.updated * slower,
         blocks_below=made.updates_below,
     )
+
+
+def _with_reserve(chosen: Chosen, parts: Sequence[Part], flying: int) -> Chosen:
+    """`chosen` with room for the activations that it offloads, so that main memory is taken and pinned only once."""
+    if getattr(registry.options("memory", chosen), "reserve", None) != 0:
+        return chosen
+    nbytes = memory.cost(chosen, [replace(part, state=0.0) for part in parts], flying=flying).below_bytes
+    name, options = registry.split(chosen)
+    return {"name": name, **options, "reserve": int(nbytes)} if nbytes else chosen

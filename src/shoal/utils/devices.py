@@ -7,6 +7,7 @@ Importing this one does not import torch.
 
 from __future__ import annotations
 
+import math
 import os
 import platform
 import re
@@ -21,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.utils import cgroups
+from shoal.utils import cgroups, system
 from shoal.utils.installation import replace_torch_hint
 
 KINDS = ("cpu", "cuda", "mps", "xpu")
@@ -39,6 +40,9 @@ QUERY_S = 10.0
 MEMORY_STEPS = 64
 MARGIN_STEPS = 2
 """Free memory is counted in steps of a GPU's total, so that small changes leave a plan as it is. Some stay free."""
+WINDOWS_PINNED_SHARE = 0.4
+WSL_PINNED_BYTES = 2**29
+"""Users report that Windows pins about half of the main memory, and WSL 1 GiB. torch's own buffers need the rest."""
 _AMD_WITH_BFLOAT16 = re.compile(r"gfx(908|90a|9[45]\w|1[1-9]\w\w)")  # CDNA, and RDNA 3 or later
 
 
@@ -83,6 +87,17 @@ def shares_host_memory(kind: str) -> bool:
 def stores_attention_scores(kind: str) -> bool:
     """Whether such a device may lack a fused attention kernel for training, as MPS does."""
     return kind not in ("cpu", "meta", "cuda", "xpu")
+
+
+def pinnable_bytes() -> float:
+    """The main memory that each GPU's worker may pin for offloading."""
+    if system.is_wsl():
+        total = WSL_PINNED_BYTES
+    elif system.IS_WINDOWS:
+        total = WINDOWS_PINNED_SHARE * cgroups.memory_bytes()
+    else:
+        return math.inf
+    return total / max(1, len(gpus()))
 
 
 def has_nvidia_driver() -> bool:

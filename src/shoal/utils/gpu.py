@@ -17,7 +17,7 @@ import platform
 import threading  # noqa: TID251 - a lock around the driver; it starts no thread
 import time  # noqa: TID251
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache, reduce
 from itertools import cycle
 from operator import add
@@ -142,11 +142,19 @@ class Gpu:
 
     def lock(self, tensor: Tensor) -> None:
         """Pin the memory of a host `tensor`, which must stay allocated until `unlock`. Unlike `locked`, this does not
-        round the size up to a power of two. Only CUDA and ROCm can; elsewhere copies are staged by the driver."""
-        if self.device.type == "cuda":
-            self.select()
-            runtime: Any = torch.cuda.cudart()
-            torch.cuda.check_error(int(runtime.cudaHostRegister(tensor.data_ptr(), tensor.nbytes, 0)))
+        round the size up to a power of two. Only CUDA and ROCm can; elsewhere copies are staged by the driver.
+
+        Raises:
+            RuntimeError: the system refuses. The GPU remains usable.
+        """
+        if self.device.type != "cuda":
+            return
+        self.select()
+        runtime: Any = torch.cuda.cudart()
+        if status := int(runtime.cudaHostRegister(tensor.data_ptr(), tensor.nbytes, 0)):
+            with suppress(RuntimeError):  # CUDA keeps the error until it is read, which torch does after each launch
+                torch.ones(1, device=self.device)
+            torch.cuda.check_error(status)
 
     def unlock(self, tensors: list[Tensor]) -> None:
         """Undo `lock` for all `tensors`, and empty the list."""

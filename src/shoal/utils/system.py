@@ -51,6 +51,11 @@ def prepare_process() -> None:
             stream.reconfigure(encoding="utf-8", errors="replace")
 
 
+def is_wsl() -> bool:
+    """Whether this is Linux within Windows."""
+    return sys.platform == "linux" and "microsoft" in os.uname().release.lower()
+
+
 def libc() -> Any:
     """The C library; None on Windows."""
     return None if IS_WINDOWS else ctypes.CDLL(None)
