@@ -1,12 +1,17 @@
 """The rows into which GPUs pack records, chosen on the CPU."""
 
+import json
+from dataclasses import replace
 from unittest import mock
 
 import pytest
 import torch.nn.functional as F
 
 import tiny_llama
+from gpu.test_recovery import finetune
 from shoal import cluster as clusters
+from shoal.core.plan import Plan, Segment
+from shoal.core.rows import row_of_samples
 from shoal.job import Job
 from shoal.models.lean import causal
 from shoal.planners import planning
@@ -28,7 +33,8 @@ def train(tmp_path, monkeypatch):
     plan = planning.plan(job, cluster)
     fetch = pipeline.fetch
 
-    def run():
+    def run(row_tokens=0):
+        own = plan.with_memory_settings(like=Segment(name="", device="", row_tokens=row_tokens))
         rows = []
 
         def recording(*arguments, **options):
@@ -38,7 +44,7 @@ def train(tmp_path, monkeypatch):
             return batch
 
         monkeypatch.setattr(pipeline, "fetch", recording)
-        (outcome,) = rehearse(job, cluster, plan).outcomes.values()
+        (outcome,) = rehearse(job, cluster, own).outcomes.values()
         return outcome.eval_loss, rows
 
     return run
@@ -49,6 +55,28 @@ def test_fused_attention_gets_rows_of_the_planned_tokens(train, monkeypatch):
     assert len(rows) == 4
     monkeypatch.setattr(pipeline, "is_gpu", lambda device: True)
     assert train() == (pytest.approx(loss, rel=1e-5), [sum(rows)])
+
+
+def test_planned_rows_take_any_number_of_records(train):
+    loss, rows = train()
+    assert train(row_tokens=64) == (pytest.approx(loss, rel=1e-5), [sum(rows) // 2] * 2)
+
+
+def test_planned_rows_fit_into_the_memory_that_they_were_planned_for(tmp_path):
+    tiny_llama.write_inputs(tmp_path, num_hidden_layers=1, hidden_size=64, intermediate_size=512)
+    records = [{"prompt": f"{n}:", "completion": "a" * (30 + n * 37 % 90)} for n in range(32)]
+    (tmp_path / "data.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records))
+    data = {"source": "records", "files": ["data.jsonl"], "template": "none", "pack": "dynamic", "sequence": 128}
+    model = {"pretrained": "llama", "adapt": {"name": "lora", "rank": 4}}
+    job = Job.model_validate({"folder": str(tmp_path), "model": model, "data": data, "batch": {"micro": 4}})
+    cluster = clusters.local(1)
+    cluster = replace(cluster, devices=(replace(cluster.devices[0], kind="mps"),))  # it has the stand-in's attention
+    memory = 0.98 * planning.plan(job, cluster).costs.memory_bytes
+
+    reports = finetune(tmp_path, STAND_IN_MEMORY=memory, STAND_IN_USABLE=memory)
+    plan = Plan.from_json((tmp_path / "runs/tiny/1/plan.json").read_text())
+    assert "replanned" not in reports
+    assert max(plan.planned_rows) > 1.2 * row_of_samples(2, 128, fused=False)
 
 
 def test_a_mac_gets_rows_and_segments_of_round_lengths(train, monkeypatch):

@@ -325,14 +325,27 @@ class Plan:
         return load.memory_bytes if load else self.costs.memory_of(peer)
 
     def with_memory_settings(self, micro: int = 0, like: Segment | None = None) -> Plan:
-        """A data-parallel plan with this micro-batch size, and checkpointing and offloading as in `like` (default:
-        none). Each member of an elastic run may choose these for itself. A pipeline's plan is returned unchanged."""
+        """A data-parallel plan with this micro-batch size, and checkpointing, offloading and rows as in `like`
+        (default: none). Each member of an elastic run may choose these for itself. A pipeline's plan is unchanged."""
         if any(segment.ops for route in self.routes for segment in route.segments):
             return self
         like = like or Segment(name="", device="")
-        own = {"recompute": like.recompute, "memory": like.memory, "pages": like.pages}
+        own = {"recompute": like.recompute, "memory": like.memory, "pages": like.pages, "row_tokens": like.row_tokens}
         routes = tuple(replace(r, segments=tuple(replace(s, **own) for s in r.segments)) for r in self.routes)
         return replace(self, routes=routes, micro=micro)
+
+    @property
+    def planned_rows(self) -> list[int]:
+        """The `Segment.row_tokens` of the segments that have them."""
+        return [segment.row_tokens for route in self.routes for segment in route.segments if segment.row_tokens]
+
+    def with_shortest_rows(self, *others: Plan) -> Plan:
+        """This plan with the least `Segment.row_tokens` of itself and `others` on every device. The workers of an
+        elastic run need that, since one that returns takes the settings of any other."""
+        working = [route for plan in (self, *others) for route in plan.routes if route.share]
+        tokens = min(segment.row_tokens for route in working for segment in route.segments)
+        routes = [replace(r, segments=tuple(replace(s, row_tokens=tokens) for s in r.segments)) for r in self.routes]
+        return replace(self, routes=tuple(routes))
 
     def digest(self) -> str:
         """A hash that peers compare before their first exchange. It excludes measured memory, which may differ."""
@@ -349,7 +362,7 @@ class Plan:
         for segment in (segment for route in raw["routes"] for segment in route["segments"]):
             if segment["span"] is None:  # omitting defaults keeps the digests of older plans
                 del segment["span"]
-            for key in ("kept_bytes", "upcast_bytes"):
+            for key in ("kept_bytes", "upcast_bytes", "row_tokens"):
                 if not segment[key]:
                     del segment[key]
             if segment["work"] is not None and segment["work"]["recomputed"] == 1.0:

@@ -74,6 +74,8 @@ class Segment:
         recompute: use activation checkpointing.
         kept_bytes: with checkpointing by block, the memory for activations of blocks that are then not recomputed.
         upcast_bytes: the memory for float32 copies of its blocks' frozen 16-bit matrices.
+        row_tokens: for the whole model with dynamic packing, the positions of a row, which then takes any number of
+            records. 0: they follow from the micro-batch size.
         memory: the memory (offloading) strategy: a name, or a table with its options.
         blocks: names of the buckets that hold its parameters.
         pages: its parameters in forward order, if anything is offloaded.
@@ -95,6 +97,7 @@ class Segment:
     span: spans.Span | None = None
     kept_bytes: float = 0.0
     upcast_bytes: float = 0.0
+    row_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

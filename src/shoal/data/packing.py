@@ -214,6 +214,13 @@ class Packed:
             return self._rows(rows, max(lengths))
         return self._rows([[part for row in rows for part in row]], max(sum(lengths), min(least, width)))
 
+    def dearest_row(self, width: int) -> tuple[Tensor, ...]:
+        """A batch that takes at least the memory of any row of `width` positions: all are targets, and they form one
+        long sample and one of a single token, which requires a mask."""
+        ids = np.resize(self._marked(0) % self._vocab, (1, width))
+        positions = np.arange(width)[None] % (width - 1)
+        return torch.from_numpy(ids), torch.from_numpy(ids.copy()), torch.from_numpy(positions)
+
     def lengths(self, samples: Sequence[int]) -> list[int]:
         """The positions of each window, without its padding."""
         return [int(self._sizes[self._parts_of(sample)].sum()) for sample in samples]

@@ -17,7 +17,7 @@ from shoal.core.graph.modules.factors import linear_maps
 from shoal.core.graph.opgraph import LinearMap
 from shoal.core.loading import LoadedJob
 from shoal.core.streaming import refusal
-from shoal.data.packing import fill_of
+from shoal.data.packing import dynamically_packed, fill_of
 from shoal.data.text import TextCorpus
 from shoal.job import AUTO, Job
 from shoal.models.decoding import cache_elements
@@ -167,16 +167,30 @@ def _forgotten(job: Job, cluster: Cluster, loaded: LoadedJob, kept: float) -> fl
     return max(0.0, kept - _profiled(job, cluster, loaded, recompute=True).pass_bytes)
 
 
+def row_profile(job: Job, cluster: Cluster, loaded: LoadedJob, tokens: int) -> costs.Profile:
+    """The profile of a pass over one row of the job's dynamically packed records."""
+    train = dynamically_packed(loaded.corpus.train)
+    assert train is not None
+    return _profile_of(job, cluster, loaded, train.dearest_row(tokens), 1, recompute=job.plan.recompute)
+
+
 def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> costs.Profile:
     dtype, corpus = loading.DTYPES[job.run.precision], loaded.corpus.train
     free = fake_tensors.has_fake_parameters(loaded.model)  # then use a full micro-batch: memory is not linear in it
     samples = [k % len(corpus) for k in range(micro_size(job, cluster) if free else 2)]
+    batch = tuple(t.to(dtype) if t.is_floating_point() else t for t in corpus.batch(samples))
+    return _profile_of(job, cluster, loaded, batch, micro_size(job, cluster), **how)
+
+
+def _profile_of(
+    job: Job, cluster: Cluster, loaded: LoadedJob, batch: tuple[torch.Tensor, ...], micro: int, **how: bool
+) -> costs.Profile:
     with _kernels_of(cluster):
         return costs.profile(
             loaded.model,
             loaded.loss,
-            tuple(t.to(dtype) if t.is_floating_point() else t for t in corpus.batch(samples)),
-            micro=micro_size(job, cluster),
+            batch,
+            micro=micro,
             precision=autocast(torch.device("cpu"), job.run.precision),
             most_flops=loaded.most_flops,
             largest=_largest_id(loaded),

@@ -16,7 +16,7 @@ LEAST_WORDS_PER_ROW = 8
 def with_tied_head(plan: Plan, loaded: LoadedJob, micro: int) -> Plan:
     """`plan`, with `BlockSpec.head` set if the model has a large tied embedding in a bucket of its own."""
     embedding = tied_embedding(loaded.model)
-    rows = micro * loaded.corpus.tokens_per_sample
+    rows = max([micro * loaded.corpus.tokens_per_sample, *plan.planned_rows])
     if embedding is None or plan.experts is not None or embedding.num_embeddings < LEAST_WORDS_PER_ROW * rows:
         return plan
     name = next(name for name, parameter in loaded.model.named_parameters() if parameter is embedding.weight)

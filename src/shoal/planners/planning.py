@@ -2,7 +2,7 @@
 
 If a job leaves the settings open, smaller micro-batches are tried first, since they cost no additional computation;
 then checkpointing, again with the largest micro-batches first. Planning takes seconds, so settings that cannot fit are
-ruled out beforehand.
+ruled out beforehand. A GPU's remaining memory then goes to longer rows of packed records.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from shoal.planners._memory import Memory
 from shoal.planners._moves import shifts
 from shoal.planners._problem import has_flag, micro_size, pose, pose_cut, pose_whole, problem_of, with_memory
 from shoal.planners._protocol import Draft, Problem, Score, Stage
+from shoal.planners._rows import with_long_rows
 from shoal.planners._search import Search
 from shoal.planners._squeeze import MANY, squeezed
 from shoal.planners._state import Pipe, State, alone
@@ -93,6 +94,7 @@ def fit(
     judge: Judge | None = None,
     progress: Callable[[str], None] = lambda doing: None,
     selective: bool = False,
+    row_limit: int = 0,
 ) -> Fitted:
     """As `plan`, but ``batch.micro`` and ``plan.recompute`` are chosen to fit into memory if `job` does not set them.
     Offloading is the last resort.
@@ -100,9 +102,10 @@ def fit(
     Args:
         progress: called with the name of each phase.
         selective: the caller gives unused memory to activations, so the cuts are chosen for less recomputation.
+        row_limit: a GPU's rows may have this many positions, even if ``batch.micro`` samples have fewer.
     """
     progress("planning: measuring the model's layers")
-    attempts = _Attempts(job, cluster, None, judge, selective=selective)
+    attempts = _Attempts(job, cluster, None, judge, selective=selective, row_limit=row_limit)
     sizes = _smaller_micro_batches(
         job, attempts.loaded.model, micro_size(job, cluster) if attempts.whole else job.batch.micro
     )
@@ -117,7 +120,7 @@ def fit(
             *sync.optimizer_notes(job),
             *sync.count_notes(fitting_job, fitting_plan),
             *fusion_notes(fitting_job, fitting_plan),
-            *_choice_notes(job, fitting_job),
+            *_choice_notes(job, fitting_job, fitting_plan),
             *_faster_alone(attempts.posed(fitting_job), fitting_plan),
         ),
         attempts.solved,
@@ -148,7 +151,14 @@ class _Attempts:
     """Plans of one job with different memory settings; the model is built once."""
 
     def __init__(
-        self, job: Job, cluster: Cluster, loaded: LoadedJob | None, judge: Judge | None, *, selective: bool = False
+        self,
+        job: Job,
+        cluster: Cluster,
+        loaded: LoadedJob | None,
+        judge: Judge | None,
+        *,
+        selective: bool = False,
+        row_limit: int = 0,
     ) -> None:
         self.whole = has_flag(job, "whole")
         self.spreads = has_flag(job, "spreads")
@@ -160,6 +170,7 @@ class _Attempts:
         self._job = job
         self._cluster = cluster
         self._selective = selective
+        self._row_limit = row_limit
         self._judge = None if self.whole else judge
         self._pose = pose_whole if self.whole else pose_cut
         pose_it = partial(self._pose, job, cluster)
@@ -200,6 +211,8 @@ class _Attempts:
             else:
                 self.solved = problem
                 if self.whole:
+                    micro = micro_size(self._job, self._cluster)
+                    best = with_long_rows(job, problem, self.loaded, best, micro=micro, limit=self._row_limit)
                     best = with_tied_head(best, self.loaded, job.batch.micro)
                 return job, for_mean_sample(best, self.loaded.corpus)
         assert refused is not None
@@ -378,13 +391,15 @@ def _checkpointed(job: Job) -> list[Job]:
     return [job.with_values({"plan.recompute": True})]
 
 
-def _choice_notes(original: Job, job: Job) -> list[str]:
+def _choice_notes(original: Job, job: Job, plan: Plan) -> list[str]:
     """A note that lists the settings in which `job` differs from `original`, if any."""
     settings: list[str] = []
     if job.batch.micro != original.batch.micro:
         settings.append(f"batch.micro = {job.batch.micro}")
     if job.plan.recompute != original.plan.recompute:
         settings.append("plan.recompute = true (activation checkpointing)")
+    if settings and plan.planned_rows:
+        settings.append(f"rows of up to {max(plan.planned_rows):,} tokens")
     return [f"chosen to fit into memory: {', '.join(settings)}"] if settings else []
 
 

@@ -61,15 +61,16 @@ def _reduced(cluster: Cluster, planned: Mapping[str, float], share: float) -> Cl
 def _replanned(prepared: Prepared, cluster: Cluster) -> Prepared | None:
     """The members of a pool plan for themselves. Other members keep the job that they share."""
     job = prepared.job
+    row = max(prepared.plan.planned_rows, default=0)
     smaller = replace(prepared, cluster=cluster, resume=True)
     if prepared.open and is_pooled(job):
         return smaller
     try:
         with warnings.catch_warnings(action="ignore", category=Notice):  # the first plan has shown them
             if prepared.open:
-                plan = fitted(job, prepared.plan, cluster)
+                plan = fitted(job, prepared.plan, cluster, longest_row=row)
                 return None if plan == prepared.plan else replace(smaller, plan=plan)
-            fit = fit_checked(reopened(job), cluster)
+            fit = fit_checked(reopened(job), cluster, row_limit=row)
     except UserError:
         return None
     return replace(smaller, job=fit.job, plan=fit.plan)

@@ -8,13 +8,11 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from shoal.core.loading import LoadedJob
+from shoal.core.rows import configured, longest_row, row_of_samples
 from shoal.data.packing import Packed, dynamically_packed
 
-LONGEST_ROW = 2048
-"""The most positions that several samples are joined to. Longer rows are no faster, and their masks are large."""
 MEAN_OF = 256
 """Samples from which the mean cost is estimated."""
 SEARCHED = 10
@@ -31,20 +29,22 @@ class SampleCosts:
         planned: the number of full-length samples for which a micro-batch has memory.
         fills_rows: attention stores no scores, and passes are dear. A row then takes as many samples as fit into the
             planned tokens.
+        row_tokens: as in `Segment`. If set, rows are filled to these, whatever `planned` is.
     """
 
-    def __init__(self, loaded: LoadedJob, train: Packed, planned: int, *, fills_rows: bool = False) -> None:
-        self._fills_rows = fills_rows
+    def __init__(
+        self, loaded: LoadedJob, train: Packed, planned: int, *, fills_rows: bool = False, row_tokens: int = 0
+    ) -> None:
+        self._fills_rows = fills_rows or bool(row_tokens)
         self._datasets = {True: train, False: dynamically_packed(loaded.corpus.held_out)}
-        config = _text_config(loaded.model)
+        model = loaded.model
         sequence = loaded.corpus.tokens_per_sample
-        width = _integer(config, "hidden_size")
-        layers = _integer(config, "num_hidden_layers")
+        width = configured(model, "hidden_size")
+        layers = configured(model, "num_hidden_layers")
         self._per_pair = 1 / (4 * width) if width else 0.0
-        self._per_target = _integer(config, "vocab_size") / (12 * width * layers) if width and layers else 0.0
-        same_scores = math.isqrt(planned * sequence**2)  # a row whose attention takes no more memory than planned
-        room = planned * sequence if fills_rows else same_scores
-        self.row = max(sequence, min(LONGEST_ROW, room, _integer(config, "max_position_embeddings")))
+        self._per_target = configured(model, "vocab_size") / (12 * width * layers) if width and layers else 0.0
+        room = row_tokens or row_of_samples(planned, sequence, fused=fills_rows)
+        self.row = max(sequence, min(room, longest_row(model, sequence)))
         """The most positions that a row may have."""
         spaced = range(0, len(train), -(-len(train) // MEAN_OF))
         self._mean = math.fsum(self._units(train, spaced)) / len(spaced)
@@ -78,16 +78,6 @@ class SampleCosts:
     def _units(self, dataset: Packed, samples: Sequence[int]) -> list[float]:
         sizes = zip(dataset.lengths(samples), dataset.target_counts(samples), strict=True)
         return [length + self._per_pair * length * length + self._per_target * targets for length, targets in sizes]
-
-
-def _text_config(model: Any) -> Any:
-    config = getattr(model, "config", None)
-    return config.get_text_config() if config is not None and hasattr(config, "get_text_config") else config
-
-
-def _integer(config: Any, name: str) -> int:
-    value = getattr(config, name, 0)
-    return value if isinstance(value, int) and value > 0 else 0
 
 
 def _groups(lengths: Sequence[int], count: int, *, most: int, room: int) -> list[list[int]] | None:

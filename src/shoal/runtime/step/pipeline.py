@@ -154,7 +154,9 @@ class Pipeline:
         device = self.world.device
         is_free = len({*self.devices}) == 1 and self.job.batch.drop_after is None  # stages must agree on their rows
         fills_rows = is_free and is_gpu(device) and not stores_attention_scores(device.type) and not are_plain()
-        return SampleCosts(loaded, train, min(self.micro, largest_share), fills_rows=fills_rows)
+        is_as_planned = stores_attention_scores(device.type) or not are_plain()  # else attention takes more memory
+        row_tokens = self.route.segments[0].row_tokens if is_as_planned else 0
+        return SampleCosts(loaded, train, min(self.micro, largest_share), fills_rows=fills_rows, row_tokens=row_tokens)
 
     @property
     def generates(self) -> bool:

@@ -11,6 +11,7 @@ from functools import partial
 from shoal.cluster import Cluster
 from shoal.core import loading
 from shoal.core.plan import Plan
+from shoal.core.rows import LONGEST_ROW
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.planners import planning
@@ -52,9 +53,12 @@ def check_extras(job: Job) -> None:
         raise UserError(f"this run needs what is not installed here: {', '.join(lacking)}", hint=hint)
 
 
-def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
-    """Adapt the micro-batch size, activation checkpointing and offloading of a data-parallel `plan` to the memory of
-    `cluster`, which is this machine.
+def fitted(job: Job, plan: Plan, cluster: Cluster, *, longest_row: int = LONGEST_ROW) -> Plan:
+    """Adapt the micro-batch size, rows, activation checkpointing and offloading of a data-parallel `plan` to the memory
+    of `cluster`, which is this machine.
+
+    Args:
+        longest_row: the limit for this machine's rows, if those of `plan` were chosen by memory.
 
     Raises:
         TooSmall: none fit.
@@ -70,10 +74,11 @@ def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
     memory = min(device.memory_bytes for device in cluster.devices)
     segment = plan.routes[-1].segments[0]
     ample = plan.costs.memory_bytes and memory >= AMPLE[0] * plan.costs.memory_bytes + AMPLE[1]
-    if ample and segment.memory == "resident":
+    if ample and segment.memory == "resident" and not plan.planned_rows:
         return plan
+    row_limit = longest_row if plan.planned_rows and not plan.micro else 0  # else the user may have set batch.micro
     try:
-        fit = fit_here(reopened(job), cluster, partial(planning.fit, cluster=cluster))
+        fit = fit_here(reopened(job), cluster, partial(planning.fit, cluster=cluster, row_limit=row_limit))
     except (UserError, MemoryError) as error:
         if isinstance(error, DoesNotFit):
             need = f"{size(error.shortage.lacking)} more memory"
@@ -84,7 +89,7 @@ def fitted(job: Job, plan: Plan, cluster: Cluster) -> Plan:
         hint = "make more available and repeat `shoal join`, or ask the host to split the model with plan.name"
         hint = "make more available and repeat `shoal join`" if job.data.private else hint
         raise TooSmall(f"this run needs {need} than the {size(memory)} of a worker here", hint=hint) from error
-    own = fit.plan.routes[-1].segments[0]
+    own = fit.plan.with_shortest_rows().routes[-1].segments[0]
     micro = fit.job.batch.micro
     chosen: list[str] = []
     if micro != job.batch.micro:

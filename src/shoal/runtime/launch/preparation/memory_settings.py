@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from pathlib import Path
 from typing import TypeVar
 
 from pydantic import BaseModel
 
+from shoal.core.plan import Plan
 from shoal.job import Job
 from shoal.planners.planning import DoesNotFit, Fitted
 
 T = TypeVar("T", bound=BaseModel)
-KEYS = (("batch", "micro"), ("plan", "recompute"))
+MICRO = ("batch", "micro")
+KEYS = (MICRO, ("plan", "recompute"))
 
 
 def reopened(job: Job, keys: Collection[tuple[str, str]] = KEYS) -> Job:
@@ -31,6 +34,17 @@ def fit_resumed(job: Job, stored: Job | None, fit: Callable[[Job], Fitted]) -> F
         if all(segment.memory == "resident" for route in fitted.plan.routes for segment in route.segments):
             return fitted
     return fit(reopened(job, inherited))
+
+
+def inherited_row(job: Job, stored: Job | None, plan_file: Path) -> int:
+    """The longest planned row of the `stored` run, if `job` has inherited its micro-batch size; else 0."""
+    if stored is None or job.source.flags.get(MICRO, job.source.file) != stored.source.file:
+        return 0
+    try:
+        plan = Plan.from_json(plan_file.read_text(encoding="utf-8"))
+    except (OSError, TypeError, ValueError):  # the run is planned anew in any case
+        return 0
+    return max(plan.planned_rows, default=0)
 
 
 def _unset(table: T, key: str) -> T:

@@ -38,7 +38,7 @@ from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.preparation import private_data, relocation, resuming
 from shoal.runtime.launch.preparation.defaults import ample_pool, open_defaults, whole_or_pooled
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
-from shoal.runtime.launch.preparation.memory_settings import fit_resumed
+from shoal.runtime.launch.preparation.memory_settings import fit_resumed, inherited_row
 from shoal.runtime.launch.preparation.precision import check_precision, fit_here, with_members_precision, with_precision
 from shoal.runtime.launch.preparation.resources import Resources, less_launcher, offered, within_limit
 from shoal.runtime.launch.preparation.resuming import Request, World
@@ -177,7 +177,10 @@ def prepare(
         job = open_defaults(job) if elastic else job
         settled_job = settle(with_members_precision(job) if world == "open" else job, cluster)
         stored = requested.stored if memory_varies else None
-        return fit_checked(settled_job, cluster, hosted=world == "open", stored=stored, judge=judge, progress=progress)
+        row = 0 if requested.folder is None else inherited_row(job, requested.stored, requested.folder.plan)
+        return fit_checked(
+            settled_job, cluster, hosted=world == "open", stored=stored, row_limit=row, judge=judge, progress=progress
+        )
 
     fitted = whole_or_pooled(job, fit, stored=requested.stored) if world == "open" else fit(job)
     for note in fitted.notes:
@@ -249,6 +252,7 @@ def fit_checked(
     *,
     hosted: bool = False,
     stored: Job | None = None,
+    row_limit: int = 0,
     judge: planning.Judge | None = None,
     progress: Callable[[str], None] = lambda phase: None,
 ) -> planning.Fitted:
@@ -256,6 +260,7 @@ def fit_checked(
 
     Args:
         stored: as for `fit_resumed`.
+        row_limit: as for `planning.fit`.
     """
     if job.run.on_failure == "continue" or hosted:
         _check_survivable(job, hosted=hosted)
@@ -265,12 +270,13 @@ def fit_checked(
         cluster = ample_pool(job)
     elif hosted:
         cluster = less_launcher(cluster)
-    fit = partial(
-        fit_resumed, stored=stored, fit=partial(planning.fit, cluster=cluster, judge=judge, progress=progress)
-    )
+    fit_once = partial(planning.fit, cluster=cluster, judge=judge, progress=progress, row_limit=row_limit)
+    fit = partial(fit_resumed, stored=stored, fit=fit_once)
     on_gpus = all(device.kind != "cpu" for device in cluster.devices)
     own_precision = (hosted or on_gpus) and not is_pooled(job)
     fitted = located(job, partial(fit_here, job, cluster, fit) if own_precision else partial(fit, job))
+    if hosted:
+        fitted = replace(fitted, plan=fitted.plan.with_shortest_rows())
     if any(segment.recompute for route in fitted.plan.routes for segment in route.segments):
         located(job, partial(check_recomputation, job))
     if not (fitted.plan.pipelined or (is_nominal_pool and job.plan.name != "data-parallel")):
@@ -314,7 +320,7 @@ def _resumed(prepared: Prepared, stored: Job | None) -> Prepared:
         plan = _with_stored_graphs(plan, prepared.cluster, folder)
     if stored is not None and prepared.open and _planned_by(stored) == _planned_by(job):
         with suppress(UserError, ValueError):  # members that merge need the same plan
-            plan = read(folder).plan
+            plan = read(folder).plan.with_shortest_rows(plan)
     return replace(prepared, plan=plan, resume=True, before=stored)
 
 
