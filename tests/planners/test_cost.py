@@ -11,10 +11,10 @@ from planners.graphs import chain, cluster
 from shoal import compress
 from shoal.analysis.report.planning import plan_lines
 from shoal.cluster import Cluster
+from shoal.core.pass_times import computation_s, work_of
 from shoal.core.plan import Costs, Edge, Plan, Route, Segment, Work
 from shoal.planners import Draft, Estimator, Problem, Stage, routes_of
 from shoal.planners._partition import StageCosts
-from shoal.runtime.step.stage import segment_work
 
 BOUND = {"computing": (1e9, 1e18), "memory": (1e18, 1e9)}
 """What a device is short of → its FLOP/s and bytes/s."""
@@ -47,8 +47,32 @@ def test_all_say_the_same_seconds(
     assert (part.forward_s, part.backward_s) == pytest.approx((forward, backward))
     assert StageCosts(estimator.chain).seconds("d00")[0, 1] == pytest.approx(forward + backward)
     (segment, _), device = routes_of(problem, draft)[0].segments, where.device("d00")
-    assert device.seconds(*segment_work(segment, "F", 1)) == pytest.approx(forward)
-    assert device.seconds(*segment_work(segment, "B", 1)) == pytest.approx(backward)
+    assert device.seconds(*segment.work.cost("F", 1, segment.recompute)) == pytest.approx(forward)
+    assert device.seconds(*segment.work.cost("B", 1, segment.recompute)) == pytest.approx(backward)
+
+
+@pytest.mark.parametrize(
+    ("pass_time_s", "nf4_weights", "recompute", "pass_s"),
+    [(0.0, 0, False, 24), (48.0, 0, False, 48), (48.0, 0, True, 64), (0.0, 10**9, False, 24 + 21.2)],
+)
+def test_stages_share_the_fixed_costs_of_a_pass(
+    pass_time_s: float, nf4_weights: int, recompute: bool, pass_s: float
+) -> None:
+    """Two micro-batches of two samples, on stages with a quarter and three quarters of the FLOPs."""
+    where = machines()
+    where = replace(where, devices=tuple(replace(device, pass_time_s=pass_time_s) for device in where.devices))
+    graph = chain([1e9, 3e9])
+    problem = Problem(graph=graph, cluster=where, batch=4, micro=2, recompute=recompute, nf4_weights=nf4_weights)
+    draft = Draft(routes=((4, (Stage("d00", (0,)), Stage("d01", (1,)))),), micro=2)
+    expected = {"d00": pass_s / 4, "d01": 3 * pass_s / 4}
+    assert Estimator(problem)(draft).compute_s == pytest.approx({name: 2 * each for name, each in expected.items()})
+
+    (route,) = routes_of(problem, draft)
+    costs = Costs(forward_flops=4e9, backward_flops=8e9, nf4_weights=nf4_weights)
+    plan = Plan(routes=(route,), blocks=(), sync=(), island={}, costs=costs, model_digest="")
+    for segment in route.segments:
+        simulated = [computation_s(where.device(segment.device), work_of(plan, segment, kind, 2)) for kind in "FB"]
+        assert sum(simulated) == pytest.approx(expected[segment.device])
 
 
 def picture(work: Work, codec: str = "none", *, recompute: bool = False, **value: Any) -> list[str]:

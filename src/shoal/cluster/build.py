@@ -202,6 +202,7 @@ def _device(name: str, host: str, table: DeviceTable) -> Device:
         price_per_hour=table.price_per_hour,
         below_bytes=float(table.below or 0),
         below_bandwidth_bytes_per_s=table.below_bandwidth or 0.0,
+        pass_time_s=table.pass_time,
     )
 
 

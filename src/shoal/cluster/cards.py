@@ -2,7 +2,12 @@
 
 Peak float32 speeds and memory sizes are those of ``packages/tasks/src/hardware-nvidia.ts`` in the repository
 huggingface/huggingface.js at c2024db. That table has the T4's float16 speed, so its float32 speed is from
-``fabric/utilities/throughput.py`` in Lightning 2.6.6.
+``fabric/utilities/throughput.py`` in Lightning 2.6.6. Memory bandwidths are the makers' figures, as
+``Nvidia_GPU_Specification.md`` in CYBIRD-D/How-to-Choose-your-LLM-Model-for-translation at 5237907 lists them for
+GeForce cards.
+
+The bus depends on the mainboard too. Published outputs of NVIDIA's ``bandwidthTest`` show 6.3 to 13 GB/s for a T4, and
+23 GB/s for an RTX 3060 on PCIe 4.0. Every card is assumed to have a GPU's default of 12 GB/s.
 """
 
 from __future__ import annotations
@@ -11,7 +16,8 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from shoal.cluster.cluster import Cluster, Links, Rule
+from shoal.cluster.build import OTHER_MEMORY_BANDWIDTH
+from shoal.cluster.cluster import Cluster, Device, Links, Rule
 from shoal.cluster.local import LOOPBACK, gathered
 from shoal.errors import UserError
 from shoal.utils.devices import GpuInfo
@@ -25,15 +31,21 @@ FREE_SHARE = 0.89
 MAIN_BYTES = 28e9
 """The free main memory that a home computer is assumed to have."""
 LATENCY_S = 0.02
+LAUNCH_S = 20e-6
+"""The assumed time from one kernel's launch to the next, which the host's CPU sets. A profile of an eager 8B model
+(vllm-omni, pull request 6516) shows 5 µs in the call and over 30 µs between calls, which profiling inflates."""
+OPERATORS_PER_LAYER = {"published": 192, "nf4": 220}
+"""In a forward and backward pass of Llama with LoRA, as ``benchmarks/operator_counts.py`` counts them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Card:
-    """A CUDA device. `bfloat16` says whether it has that natively."""
+    """A CUDA device. `bfloat16` says whether it has that natively, and `memory_gbps` is in GB/s."""
 
     name: str
     float32_tflops: float
     memory_gib: float
+    memory_gbps: float = OTHER_MEMORY_BANDWIDTH / 1e9
     bfloat16: bool = True
 
     @property
@@ -41,31 +53,35 @@ class Card:
         """The FLOP/s that training is expected to attain."""
         return ATTAINED * self.float32_tflops * 1e12
 
+    def device(self, device: Device) -> Device:
+        """`device` with the speeds of this card."""
+        return replace(device, flops=self.flops, memory_bandwidth_bytes_per_s=1e9 * self.memory_gbps)
+
 
 CARDS = (
-    Card("T4", 8.1, 16, bfloat16=False),
-    Card("L4", 30.3, 24),
-    Card("A10", 31.2, 24),
-    Card("RTX 3060", 12.7, 12),
-    Card("RTX 3060 Ti", 16.2, 8),
-    Card("RTX 3070", 20.3, 8),
-    Card("RTX 3080", 30.6, 10),
-    Card("RTX 3090", 35.6, 24),
-    Card("RTX 4060", 15.1, 8),
-    Card("RTX 4060 Ti", 22.1, 8),
-    Card("RTX 4060 Ti 16GB", 22.1, 16),
-    Card("RTX 4070", 29.2, 12),
-    Card("RTX 4070 Super", 35.5, 12),
-    Card("RTX 4070 Ti", 40.1, 12),
-    Card("RTX 4080", 48.7, 16),
-    Card("RTX 4090", 82.6, 24),
-    Card("RTX 5060", 19.2, 8),
-    Card("RTX 5060 Ti", 23.7, 8),
-    Card("RTX 5060 Ti 16GB", 23.7, 16),
-    Card("RTX 5070", 30.8, 12),
-    Card("RTX 5070 Ti", 43.9, 16),
-    Card("RTX 5080", 56.3, 16),
-    Card("RTX 5090", 104.8, 32),
+    Card("T4", 8.1, 16, 320, bfloat16=False),
+    Card("L4", 30.3, 24, 300),
+    Card("A10", 31.2, 24, 600),
+    Card("RTX 3060", 12.7, 12, 360),
+    Card("RTX 3060 Ti", 16.2, 8, 448),
+    Card("RTX 3070", 20.3, 8, 448),
+    Card("RTX 3080", 30.6, 10, 760),
+    Card("RTX 3090", 35.6, 24, 936),
+    Card("RTX 4060", 15.1, 8, 272),
+    Card("RTX 4060 Ti", 22.1, 8, 288),
+    Card("RTX 4060 Ti 16GB", 22.1, 16, 288),
+    Card("RTX 4070", 29.2, 12, 504),
+    Card("RTX 4070 Super", 35.5, 12, 504),
+    Card("RTX 4070 Ti", 40.1, 12, 504),
+    Card("RTX 4080", 48.7, 16, 717),
+    Card("RTX 4090", 82.6, 24, 1008),
+    Card("RTX 5060", 19.2, 8, 448),
+    Card("RTX 5060 Ti", 23.7, 8, 448),
+    Card("RTX 5060 Ti 16GB", 23.7, 16, 448),
+    Card("RTX 5070", 30.8, 12, 672),
+    Card("RTX 5070 Ti", 43.9, 16, 896),
+    Card("RTX 5080", 56.3, 16, 960),
+    Card("RTX 5090", 104.8, 32, 1792),
 )
 
 
@@ -94,12 +110,17 @@ def device_names(count: int) -> list[str]:
     return ["host", *(f"friend-{number}" for number in range(1, count))]
 
 
-def homes(cards: Sequence[Card], uplink_bytes_per_s: float) -> Cluster:
+def launching_s(layers: int, frozen: str) -> float:
+    """The time to launch the kernels of a pass through a transformer, whose weights are stored as `frozen`."""
+    return LAUNCH_S * layers * OPERATORS_PER_LAYER.get(frozen, OPERATORS_PER_LAYER["nf4"])
+
+
+def homes(cards: Sequence[Card], uplink_bytes_per_s: float, *, pass_time_s: float = 0.0) -> Cluster:
     """One home computer for each card, with the `device_names` in their order."""
     gpus = [GpuInfo(card.name, FREE_SHARE * card.memory_gib * 2**30) for card in cards]
     cluster = gathered(range(len(cards)), gpus, main_bytes=MAIN_BYTES)
     devices = [
-        replace(device, name=name, flops=card.flops)
+        replace(card.device(device), name=name, pass_time_s=pass_time_s)
         for device, name, card in zip(cluster.devices, device_names(len(cards)), cards, strict=True)
     ]
     limits = {"up_bytes_per_s": uplink_bytes_per_s, "down_bytes_per_s": uplink_bytes_per_s * max(1, len(cards) - 1)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
+from shoal.cluster.pass_cost import PassCost
 from shoal.errors import UserError
 from shoal.utils import schema
 
@@ -14,6 +15,9 @@ OTHER_BELOW = 4.0, 12e9
 for a CPU, and host memory over PCIe 3.0 for a GPU."""
 HOST_BANDWIDTH = 20e9
 """Memory bandwidth of a GPU's host in bytes/s, for offloaded computation: two channels of DDR4."""
+KERNEL_BYTES = 2.5
+PLAIN_BYTES = 10.6
+"""The memory traffic of dequantising one nf4 weight, with bitsandbytes's kernel and with torch's operators."""
 
 
 def roofline_s(flops: float, touched_bytes: float, flops_per_s: float, bytes_per_s: float) -> float:
@@ -28,6 +32,9 @@ class Device:
     `price_per_hour` is in US dollars, on top of the host's price. `below_bytes` is the device's offload storage (host
     memory for a GPU, disk for a CPU), and `below_bandwidth_bytes_per_s` its bandwidth in each direction. For both, 0
     selects the default for the device's kind.
+
+    `pass_time_s` is the least time of one forward and backward pass of the whole model. A CUDA device is assumed to
+    have bitsandbytes, unless it `lacks_bitsandbytes`, which a cluster file cannot say.
     """
 
     name: str
@@ -39,6 +46,8 @@ class Device:
     price_per_hour: float = 0.0
     below_bytes: float = 0.0
     below_bandwidth_bytes_per_s: float = 0.0
+    pass_time_s: float = 0.0
+    lacks_bitsandbytes: bool = False
 
     def __post_init__(self) -> None:
         times, bandwidth = BELOW.get(self.kind, OTHER_BELOW)
@@ -53,6 +62,21 @@ class Device:
     def seconds(self, flops: float, touched_bytes: float) -> float:
         """Seconds of a computation on this device; see `roofline_s`."""
         return roofline_s(flops, touched_bytes, self.flops, self.memory_bandwidth_bytes_per_s)
+
+    def pass_cost(self, flops: float, touched_bytes: float, passes: float, nf4_weights: int) -> PassCost:
+        """The cost of a computation with these FLOPs and bytes for each sample.
+
+        Args:
+            passes: how much of a forward and backward pass of the whole model it is.
+            nf4_weights: those of the whole model. Each is dequantised in both directions.
+        """
+        has_kernel = self.kind == "cuda" and not self.lacks_bitsandbytes
+        moved_bytes = 2 * passes * nf4_weights * (KERNEL_BYTES if has_kernel else PLAIN_BYTES)
+        return PassCost(
+            sample_s=self.seconds(flops, touched_bytes),
+            fixed_s=self.seconds(0.0, moved_bytes),
+            least_s=passes * self.pass_time_s,
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -167,6 +167,13 @@ class DeviceTable(_Table):
         examples=["10 TFLOP/s"],
         description="Sustained throughput on this model, often a third of the peak. `shoal probe` measures a device.",
     )
+    pass_time: Seconds = Field(
+        default=0.0,
+        ge=0,
+        examples=["200 ms"],
+        description="The least time of one forward and backward pass of this model, however few its samples: on a GPU,"
+        " that of launching its kernels. Stages share it by their FLOPs, and recomputation adds to it.",
+    )
     memory: ByteCount = Field(gt=0, examples=["24 GiB"], description="Device memory that a plan may use.")
     memory_bandwidth: MemoryBandwidth | None = Field(
         default=None,

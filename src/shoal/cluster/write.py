@@ -142,6 +142,7 @@ def _device(device: Device) -> dict[str, Any]:
         "host": device.host,
         "kind": device.kind,
         "speed": FLOPS.write(device.flops),
+        **({"pass_time": SECONDS.write(device.pass_time_s)} if device.pass_time_s else {}),
         "memory": BYTES.write(round(device.memory_bytes)),
         "memory_bandwidth": MEMORY_BANDWIDTH.write(device.memory_bandwidth_bytes_per_s),
         "below": BYTES.write(round(device.below_bytes)),

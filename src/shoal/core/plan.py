@@ -157,6 +157,7 @@ class Costs:
     Args:
         memory_bytes: peak memory of a device that holds the whole model, if it was measured.
         smaller: device → peak memory, for devices that need less.
+        nf4_weights: the frozen weights that every pass dequantises.
     """
 
     forward_flops: float
@@ -164,6 +165,7 @@ class Costs:
     update_bytes_per_element: float = 32.0
     memory_bytes: float = 0.0
     smaller: Mapping[str, float] = field(default_factory=dict)
+    nf4_weights: int = 0
 
     def memory_of(self, device: str) -> float:
         return self.smaller.get(device, self.memory_bytes)
@@ -348,12 +350,13 @@ class Plan:
         return replace(self, routes=tuple(routes))
 
     def digest(self) -> str:
-        """A hash that peers compare before their first exchange. It excludes measured memory, which may differ."""
+        """A hash that peers compare before their first exchange. It excludes measured memory, which may differ,
+        and `Costs.nf4_weights`, which earlier plans lack."""
         return self._digest
 
     @cached_property  # a plan grows with its workers, and each simulated worker asks for it
     def _digest(self) -> str:
-        same = replace(self, costs=replace(self.costs, memory_bytes=0.0, smaller={}))
+        same = replace(self, costs=replace(self.costs, memory_bytes=0.0, smaller={}, nf4_weights=0))
         return hashlib.sha256(same.to_json().encode()).hexdigest()[:16]
 
     def to_json(self) -> str:
@@ -370,8 +373,9 @@ class Plan:
         for block in raw["blocks"]:
             if block["head"] is None:
                 del block["head"]
-        if not self.costs.smaller:
-            del raw["costs"]["smaller"]
+        for key in ("smaller", "nf4_weights"):
+            if not raw["costs"][key]:
+                del raw["costs"][key]
         return json.dumps(raw, indent=1, sort_keys=True)
 
     @classmethod

@@ -35,6 +35,11 @@ class Work(Passes):
         flops, touched = Passes.cost(passes, kind, samples, recompute * self.recomputed)
         return flops / efficiency, touched / efficiency
 
+    def passes(self, kind: str, model_flops: float, recompute: float = False) -> float:
+        """An action as a share of both passes of the whole model, which take `model_flops` per sample."""
+        flops, _ = Passes.cost(self, kind, 1, recompute * self.recomputed)
+        return flops / model_flops if model_flops else 0.0
+
     def scaled(self, factor: float) -> Work:
         """The work of samples that take `factor` times as long. Memory is unchanged."""
 

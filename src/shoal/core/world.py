@@ -158,6 +158,7 @@ class Work:
             ``()`` leaves them alone. Must name everything that the draw may depend on (peer, step, micro-batch).
         moves: the offloading transfers that overlap it, for worlds that model them.
         slow: it may take long although its cost is not modelled (loading, saving), so it must not block the event loop.
+        passes, nf4_weights: its fixed costs, as for `Device.pass_cost`.
     """
 
     label: str
@@ -168,6 +169,8 @@ class Work:
     seed: Key = ()
     moves: Sequence[Move] = ()
     slow: bool = False
+    passes: float = 0.0
+    nf4_weights: int = 0
 
 
 @dataclass(frozen=True, slots=True)

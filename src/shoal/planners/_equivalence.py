@@ -53,6 +53,7 @@ def _first_of_kind(problem: Problem) -> dict[str, str]:
             (
                 device.flops,
                 device.memory_bandwidth_bytes_per_s,
+                device.pass_time_s,
                 device.kind,
                 memory.room(device.name),
                 device.memory_bytes,

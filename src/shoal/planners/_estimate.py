@@ -5,6 +5,7 @@ parameters are then synchronised by ring all-reduce (`_exchange`), without the o
 With e the measured efficiency of a device (1 if unmeasured):
 
     pass       max(flops / device's flops, bytes / memory bandwidth) / e; a backward pass touches twice the bytes
+               `Device.pass_cost` adds the fixed costs of each micro-batch
     message    latency + bytes / min(link, sender's uplink, receiver's downlink)
 
 A tensor-parallel group counts as one device (`_tensor_parallel`). Replicas that share devices are replayed pass by
@@ -129,7 +130,8 @@ class Estimator:
         """Score one replica that takes `share` samples per step in micro-batches of `micro`."""
         micro = max(1, min(micro, share))  # servers have no samples
         count = share / micro  # the last micro-batch may be a smaller one
-        parts = [self.part(stage, micro) for stage in stages]
+        filled = count / math.ceil(count) if share else 1.0
+        parts = [self.parts.part(stage, micro, filled=filled) for stage in stages]
         traffic = self.parts.traffic(tuple(stages), micro)
         memory = self._memory(stages, parts, traffic, micro, share, recompute=self.problem.recompute)
         for device, nbytes in self._helping(parts, traffic, micro, share).items():

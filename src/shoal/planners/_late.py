@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from shoal.cluster import Cluster
 from shoal.compress import parse
+from shoal.core.pass_times import computation_s, micro_batch_sizes, work_of
 from shoal.core.plan import BlockSpec, Plan, Sync
 from shoal.job import Job
 from shoal.planners._collectives import DirectAllReduce
@@ -54,17 +55,14 @@ def _share(job: Job, cluster: Cluster, plan: Plan, blocks: Sequence[BlockSpec], 
 
 def _slowest(job: Job, cluster: Cluster, plan: Plan) -> tuple[float, float]:
     """The slowest worker's compute time for a step and for its last micro-batch."""
-
-    def seconds(samples: int) -> float:
-        forward, backward = work.cost("F", samples), work.cost("B", samples)
-        return device.seconds(forward[0] + backward[0], forward[1] + backward[1])
-
     found = []
     for route in plan.routes:
         (segment,) = route.segments
-        work, device = plan.work(segment), cluster.device(segment.device)
-        if route.share:
-            found.append((seconds(route.share), seconds((route.share - 1) % job.batch.micro + 1)))
+        device = cluster.device(segment.device)
+        plain = replace(segment, recompute=False)
+        sizes = micro_batch_sizes(route.share, job.batch.micro)
+        if times := [computation_s(device, work_of(plan, plain, "FB", size)) for size in sizes]:
+            found.append((sum(times), times[-1]))
     return max(found)
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import cache, lru_cache
 from typing import Any
 
+from shoal.cluster import Device
 from shoal.core.plan import Work
 from shoal.core.state.block import UPDATE_BYTES_PER_ELEMENT
 from shoal.core.streaming import parts_of
@@ -49,13 +50,19 @@ class Parts:
     def __init__(self, teams: Teams, alike: Alike, memory: Memory) -> None:
         self.teams, self.alike, self.memory = teams, alike, memory
         self.chain, self.problem = teams.chain, teams.chain.problem
+        devices = self.problem.cluster.devices
+        self._has_fixed_costs = bool(self.problem.nf4_weights) or any(device.pass_time_s for device in devices)
         self._part, self._team = cache(self._make_part), cache(self._make_team)
         self.traffic, self._orders = lru_cache(KNOWN)(self._make_traffic), lru_cache(KNOWN)(_orders)
 
-    def part(self, stage: Stage, micro: int = 1) -> Part:
-        """The cost of `stage`. `micro` matters only for tensor parallelism, which communicates per micro-batch."""
+    def part(self, stage: Stage, micro: int = 1, *, filled: float = 1.0) -> Part:
+        """The cost of `stage` in micro-batches of `micro`, whose samples share its fixed costs and its exchanges.
+
+        Args:
+            filled: the share of `micro` that an average micro-batch has.
+        """
         if not stage.others:
-            return self._part(stage)
+            return self._part(stage, filled * micro if self._has_fixed_costs else 1)
         first = self.alike.team(stage.devices)
         part = self._team(Stage(first[0], stage.layers, first[1:]), micro)
         return part if first == stage.devices else _renamed(part, self.alike.names(stage.devices))
@@ -72,11 +79,17 @@ class Parts:
     def _make_traffic(self, stages: tuple[Stage, ...], micro: int) -> Traffic:
         return traffic_of(self.chain, self.teams.wires, stages, micro, self.problem.codecs)
 
-    def _make_part(self, stage: Stage) -> Part:
+    def _make_part(self, stage: Stage, micro: float) -> Part:
         work, device, recompute = self.work(stage), self.problem.cluster.device(stage.device), self.problem.recompute
-        forward, backward, weight = (device.seconds(*work.cost(kind, 1, recompute)) for kind in "FBW")
-        again = backward - device.seconds(*work.cost("B", 1))
+        forward, backward, weight = (self._seconds(device, work, kind, micro, recompute) / micro for kind in "FBW")
+        again = backward - self._seconds(device, work, "B", micro, False) / micro
         return Part(forward, backward, min(weight, backward), self.chain.kept(stage.layers), again_s=again)
+
+    def _seconds(self, device: Device, work: Work, kind: str, samples: float, recompute: bool) -> float:
+        """The time of one action."""
+        passes = work.passes(kind, self.chain.flops[-1], recompute)
+        cost = device.pass_cost(*work.cost(kind, samples, recompute), float(passes), self.problem.nf4_weights)
+        return cost.seconds(1)
 
     def _make_team(self, stage: Stage, micro: int) -> Part:
         team, take = stage.devices, self.chain.over(stage.layers)
@@ -135,7 +148,7 @@ class Parts:
     def _pieces(self, stage: Stage, micro: int, *, recompute: bool) -> tuple[Piece, ...]:
         """The layers of `stage`, or the pages of the whole model, with their seconds for a micro-batch."""
         device, work = self.problem.cluster.device(stage.device), self.work(stage)
-        forward, backward = (device.seconds(*work.cost(kind, micro, recompute)) for kind in "FB")
+        forward, backward = (self._seconds(device, work, kind, micro, recompute) for kind in "FB")
         if self.problem.pages:
             (layer,), kept = self.problem.graph.layers, 1.0
             if recompute and layer.saved_fixed_bytes:

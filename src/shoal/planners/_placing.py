@@ -138,7 +138,7 @@ class Placing:
         self.places = range(len(self.devices))
         self.pairs = list(permutations(self.places, 2))
         self.x = {(u, d): self.program.variable(most=1.0, whole=True) for u in self.numbers for d in self.places}
-        self.parts = {(u, d): self.estimator.part(Stage(self.devices[d], self.units[u])) for u, d in self.x}
+        self.parts = {(u, d): self.estimator.part(Stage(self.devices[d], self.units[u]), self.micro) for u, d in self.x}
         for u in self.numbers:
             self.program.row([(self.x[u, d], 1.0) for d in self.places], 1.0, 1.0)
         for c, d in combinations(self.places, 2):

@@ -113,10 +113,18 @@ def _of_workers(job: Job, problem: Problem, loaded: LoadedJob, mapped_share: flo
     return replace(
         problem,
         overhead=overhead,
+        nf4_weights=_nf4_weights(job, model),
         sharded=sharded(job, model),
         state_bytes_per_element=problem.state_bytes_per_element + overhead.evaluation_bytes,
         arriving_bytes_per_element=max(problem.arriving_bytes_per_element, overhead.summing_bytes),
     )
+
+
+def _nf4_weights(job: Job, model: torch.nn.Module) -> int:
+    """A byte of codes holds two."""
+    if job.model.adapt.frozen != "nf4":
+        return 0
+    return 2 * sum(parameter.numel() for parameter in model.parameters() if parameter.dtype == torch.int8)
 
 
 def _largest_id(loaded: LoadedJob) -> int:

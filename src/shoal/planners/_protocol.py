@@ -65,6 +65,7 @@ class Problem:
         blocks: the layers that are checkpointed individually; None checkpoints each stage as a whole.
         selective: a stage recomputes only the `blocks` for whose activations its unused memory does not suffice.
         fill: the mean length of a sample, as a share of the length that `graph` is for.
+        nf4_weights: the frozen weights that every pass dequantises.
         memory: the offloading strategy of all segments (see `Segment.memory`), or "auto" for the fastest that fits
             each device.
         refuses: (offloading strategy, device kind) → whether a worker would reject it.
@@ -95,6 +96,7 @@ class Problem:
     blocks: frozenset[str] | None = None
     selective: bool = False
     fill: float = 1.0
+    nf4_weights: int = 0
     memory: Chosen = "resident"
     refuses: Callable[[Chosen, str], bool] = lambda chosen, kind: False
     pages: tuple[Page, ...] = ()

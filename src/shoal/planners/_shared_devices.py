@@ -92,7 +92,7 @@ class _Step:
         """(Kind of action, stage) → seconds per sample."""
         found = {}
         for k, (at, stage) in enumerate(self.own[device].items()):
-            part = self.parts.part(stage)
+            part = self.parts.part(stage, self.micro)
             forward = part.forward_s if stay is None else stay.forward[k] / self.micro
             backward = part.backward_s if stay is None else stay.backward[k] / self.micro
             each = (forward, backward, backward - part.weight_s, part.weight_s)

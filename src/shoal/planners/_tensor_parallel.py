@@ -195,7 +195,10 @@ class Teams:
         flops, touched = Passes(**work).cost(kind, samples, self.chain.problem.recompute)
         device = self.cluster.device(name)
         seconds = np.maximum(flops / device.flops, touched / device.memory_bandwidth_bytes_per_s)
-        return seconds / self.chain.work(take, name).efficiency
+        passes = flops / (samples * self.chain.flops[-1] or 1.0)
+        whole = device.pass_cost(0.0, 0.0, 1.0, self.chain.problem.nf4_weights)
+        seconds = seconds / self.chain.work(take, name).efficiency + passes * whole.fixed_s
+        return np.maximum(seconds, passes * whole.least_s)
 
     def _make_shares(self, team: Team) -> tuple[Mapping[int, float], ...]:
         """For each member: a region's number of units → the member's fraction of it."""

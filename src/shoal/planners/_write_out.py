@@ -68,6 +68,7 @@ def write_out(
             backward_flops=sum(layer.backward_flops for layer in graph.layers),
             memory_bytes=most,
             smaller={device: nbytes for device, nbytes in sorted(memory.items()) if nbytes < most},
+            nf4_weights=problem.nf4_weights,
         ),
         model_digest=digest,
         experts=experts,

@@ -311,7 +311,8 @@ def best_alone(job: Job, cluster: Cluster, plan: Plan) -> Mapping[Objective, tup
     kinds: dict[tuple[float, ...], Peer] = {}
     for peer in plan.peers:
         device = cluster.device(peer)
-        kinds.setdefault((device.flops, device.memory_bandwidth_bytes_per_s, hourly(cluster, [peer])), peer)
+        speeds = device.flops, device.memory_bandwidth_bytes_per_s, device.pass_time_s
+        kinds.setdefault((*speeds, hourly(cluster, [peer])), peer)
     choice, found = Choice(mixing="none", agrees=False), []
     job = job.with_values({"mixing.group": None})
     for peer in kinds.values():

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from shoal.cluster import Cluster, Device
-from shoal.core.plan import Plan, Segment, Work
+from shoal.core.pass_times import micro_batch_seconds, micro_batch_sizes
+from shoal.core.plan import Plan
 from shoal.core.state import Block
-from shoal.core.streaming import Passes, below, offloading_devices
+from shoal.core.streaming import offloading_devices
 from shoal.core.world import Owners, Peer
 from shoal.job import Job
-from shoal.memory import Bus
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,12 +68,10 @@ class Workload:
         """The workload of a data-parallel `plan` on `cluster`."""
         micros, there = {}, offloading_devices(plan)
         for route in plan.routes:
-            (segment,), left = route.segments, route.share
-            peer, work = segment.device, plan.work(segment)
-            if not left:  # a server
-                continue
-            sizes = [min(job.batch.micro, left - done) for done in range(0, left, job.batch.micro)]
-            micros[peer] = tuple(_seconds(cluster.device(peer), work, segment, sizes, job.batch.micro))
+            (segment,) = route.segments
+            peer = segment.device
+            if sizes := micro_batch_sizes(route.share, job.batch.micro):  # a server has none
+                micros[peer] = tuple(micro_batch_seconds(cluster.device(peer), plan, segment, sizes, job.batch.micro))
         owners = Owners(0, plan.peers, island=plan.island)
         cost = plan.costs.update_bytes_per_element
         blocks = [Block.shape_only(spec, owners, update_bytes_per_element=cost) for spec in plan.blocks]
@@ -84,19 +82,6 @@ class Workload:
             island=plan.island,
             parts=tuple(map(Part.of, blocks)),
         )
-
-
-def _seconds(device: Device, work: Work, segment: Segment, sizes: Sequence[int], micro: int) -> Iterator[float]:
-    """The time of each micro-batch, with forward and backward as one computation."""
-    passes, bus, now = Passes([segment], micro), Bus(below(device)), 0.0
-    for size in sizes:
-        forward, backward = work.cost("F", size), work.cost("B", size, segment.recompute)
-        seconds = device.seconds(forward[0] + backward[0], forward[1] + backward[1])
-        moves = passes.moves(segment, "FB", size, 0)
-        if moves:
-            ends, _ = bus.carry(moves, now, seconds)
-            seconds, now = ends - now, ends
-        yield seconds
 
 
 def _touched(device: Device, blocks_below: bool) -> float:

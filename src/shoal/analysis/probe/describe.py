@@ -124,7 +124,7 @@ def _within_host(survey: Survey) -> Rule | None:
 
 
 def device_of(name: str, facts: DeviceFacts, precision: str, old: Device | None = None) -> Device:
-    """The entry for a measured device. The price, and the offload tier if it was not measured, come from `old`."""
+    """The entry for a measured device. What was not measured comes from `old`."""
     speed = facts.flops.get(precision) or next(iter(facts.flops.values()))
     below, way = 0.0, 0.0  # use the defaults
     if facts.below_bandwidth is not None:
@@ -141,6 +141,7 @@ def device_of(name: str, facts: DeviceFacts, precision: str, old: Device | None 
         price_per_hour=0.0 if old is None else old.price_per_hour,
         below_bytes=below,
         below_bandwidth_bytes_per_s=way,
+        pass_time_s=0.0 if old is None else old.pass_time_s,
     )
 
 

@@ -9,6 +9,7 @@ from itertools import groupby
 from typing import Any
 
 from shoal.cluster import Cluster, Device
+from shoal.core.pass_times import computation_s, work_of
 from shoal.core.plan import Plan, Route
 from shoal.core.state.layout import block_bytes
 from shoal.schedule import Action, Stages, Timed, draw, in_turns, replay, shared_orders
@@ -224,8 +225,7 @@ def _picture(plan: Plan, route: Route, cluster: Cluster) -> list[str]:
 
     def seconds(action: Action) -> float:
         segment = route.segments[action.stage]
-        cost = plan.work(segment).cost(action.kind, samples, segment.recompute)
-        return cluster.device(segment.device).seconds(*cost)
+        return computation_s(cluster.device(segment.device), work_of(plan, segment, action.kind, samples))
 
     def transfer(source: int, target: int) -> float:
         ends = devices[source], devices[target]

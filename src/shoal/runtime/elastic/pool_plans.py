@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from shoal.cluster import Cluster
+from shoal.core.pass_times import micro_batch_seconds, micro_batch_sizes
 from shoal.core.plan import Plan, Route, Segment
 from shoal.core.world import Members, Peer
 from shoal.data.packing import DYNAMIC
@@ -85,8 +86,13 @@ def step_s(plan: Plan, cluster: Cluster) -> float:
     """The predicted time of a step; for whole models without a prediction, the slowest member's computing."""
     if plan.prediction is not None:
         return plan.prediction.step_s
-    works = [(cluster.device(r.segments[0].device), plan.work(r.segments[0]), r.share) for r in plan.routes]
-    return max(sum(device.seconds(*work.cost(kind, share)) for kind in "FB") for device, work, share in works)
+    times: list[float] = []
+    for route in plan.routes:
+        segment = route.segments[0]
+        micro = plan.micro or max(1, route.share)
+        sizes = micro_batch_sizes(route.share, micro)
+        times.append(sum(micro_batch_seconds(cluster.device(segment.device), plan, segment, sizes, micro)))
+    return max(times)
 
 
 def _fitted(job: Job, cluster: Cluster, largest_micro: int) -> Plan:

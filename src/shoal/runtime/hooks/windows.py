@@ -128,7 +128,7 @@ class _WindowedStep(Step):
 
 
 def _part(work: Work, share: float) -> Work:
-    return replace(work, flops=work.flops * share, touched_bytes=work.touched_bytes * share)
+    return replace(work, flops=work.flops * share, touched_bytes=work.touched_bytes * share, passes=work.passes * share)
 
 
 class BeforeFirstUse(TorchFunctionMode):

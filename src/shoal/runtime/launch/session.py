@@ -13,6 +13,7 @@ import zlib
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,6 +21,7 @@ import torch
 
 from shoal.cluster import Cluster
 from shoal.compress._fused import load_kernels
+from shoal.core.pass_times import computation_s
 from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer
 from shoal.errors import Notice, UserError
@@ -179,7 +181,7 @@ def run_session(
                 trace=trace,
                 start_deadline=max(START_SECONDS, SECONDS_PER_WORKER * len(plan.peers)),
                 links=_predicted(prepared.cluster, peer),
-                seconds=(lambda work: own_device.seconds(work.flops, work.touched_bytes)) if paced else None,
+                seconds=partial(computation_s, own_device) if paced else None,
             )
         through.doing.trace = trace
         outcome = run_open(

@@ -145,8 +145,7 @@ async def forward(
             if edge.value not in values:
                 message = await world.recv(replace(tag, part=(*tag.part, edge.value)), source=devices[edge.source])
                 values[edge.value] = pipeline.unpacked(message, edge, samples)[0]
-        flops, touched = stage.cost("F", amount or samples)
-        work = Work(label, flops=flops, touched_bytes=touched, slow=True)
+        work = replace(stage.work("F", amount or samples, label), slow=True)
         with pipeline.timed() if amount else nullcontext():
             outputs = await world.run(partial(compute, stage, values), work)
         result = outputs if stage.last else result

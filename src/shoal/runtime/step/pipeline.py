@@ -9,6 +9,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from functools import cache, partial
 
 import torch
@@ -267,7 +268,6 @@ class Pipeline:
 
     def work(self, stage: Stage, kind: str, samples: float, t: int, m: int) -> Work:
         """The label and cost of an action on this `amount` of samples."""
-        flops, touched = stage.cost(kind, samples)
         if stage.fused:
             label = "forward-backward"
             place = ()
@@ -275,9 +275,7 @@ class Pipeline:
             label = LABELS[kind]
             place = (stage.place,)
         moves = self._passes.moves(stage.segment, "FB" if stage.fused else kind, samples, t)
-        return Work(
-            label, flops=flops, touched_bytes=touched, seed=("compute", self.seed_key, t, m, *place), moves=moves
-        )
+        return replace(stage.work(kind, samples, label), seed=("compute", self.seed_key, t, m, *place), moves=moves)
 
 
 def _compresses_within_teams(plan: Plan, route: Route) -> bool:

@@ -23,8 +23,10 @@ from shoal.core.graph.modules.factors import recording
 from shoal.core.graph.modules.recomputing import recomputing
 from shoal.core.graph.opgraph import Passes
 from shoal.core.loading import LoadedJob
-from shoal.core.plan import Edge, Plan, Route, Segment
+from shoal.core.pass_times import work_of
+from shoal.core.plan import Edge, Plan, Route
 from shoal.core.state import Block, Watch
+from shoal.core.world import Work
 from shoal.runtime.step.offloading import OffloadManager
 
 
@@ -76,6 +78,7 @@ class Stage(ABC):
         offload: OffloadManager | None = None,
     ) -> None:
         segment = route.segments[place]
+        self._plan = plan
         self.route = route
         self.place = place
         self.segment = replace(segment, work=plan.work(segment))
@@ -116,13 +119,10 @@ class Stage(ABC):
         total = sum(block.numel for block in blocks) or 1
         return {block.key: n / total for block, n in zip(order, accumulate(b.numel for b in order), strict=True)}
 
-    def cost(self, kind: str, samples: float) -> tuple[float, float]:
-        """(FLOPs, bytes touched) of an action on a micro-batch."""
-        flops, touched = segment_work(self.segment, kind, samples)
-        if not self.fused or kind == "F":
-            return flops, touched
-        forward_flops, forward_touched = segment_work(self.segment, "F", samples)
-        return forward_flops + flops, forward_touched + touched
+    def work(self, kind: str, samples: float, label: str) -> Work:
+        """The cost of an action on a micro-batch."""
+        kinds = f"F{kind}" if self.fused and kind != "F" else kind
+        return work_of(self._plan, self.segment, kinds, samples, label)
 
     def nominal_flops(self, kind: str, samples: float) -> float:
         """The FLOPs of an action, whatever the device's efficiency, and without recomputation."""
@@ -302,8 +302,3 @@ class TimingStage(Stage):
 def _gradient(leaf: Tensor) -> Tensor:
     """Zeros if the activation was unused, because its sender still waits for a gradient."""
     return torch.zeros_like(leaf) if leaf.grad is None else leaf.grad
-
-
-def segment_work(segment: Segment, kind: str, samples: float) -> tuple[float, float]:
-    """(FLOPs, bytes touched) of an action on a micro-batch, scaled by the measured slowdown."""
-    return (0.0, 0.0) if segment.work is None else segment.work.cost(kind, samples, segment.recompute)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shoal.cluster import Device
+from shoal.core.pass_times import computation_s
 from shoal.core.streaming import below
 from shoal.core.world import Work
 from shoal.memory import Bus
@@ -16,7 +17,7 @@ LABELS = {"to_device": "load", "to_host": "store"}
 
 
 class Speed:
-    """A roofline model: FLOPs or bytes touched, whichever takes longer. Offloading transfers overlap the computation.
+    """A roofline model with the fixed costs of a pass; see `Device.pass_cost`. Offloading overlaps the computation.
 
     Args:
         factor: draws each computation's ratio of actual to predicted duration.
@@ -31,7 +32,7 @@ class Speed:
     def __call__(self, work: Work, start: float) -> float:
         if work.lane != "compute":
             return max(work.flops / self._device.flops, work.touched_bytes / self._update) * self._factor()
-        seconds = self._device.seconds(work.flops, work.touched_bytes) * self._factor()
+        seconds = computation_s(self._device, work) * self._factor()
         if not work.moves:
             return seconds
         end, made = self._bus.carry(work.moves, start, seconds)
