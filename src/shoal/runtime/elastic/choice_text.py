@@ -35,7 +35,7 @@ def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
         return f"a step has only {plural(tuner.batch, 'sample')}"
     saved_s = choice.compute_s - tuner.compute_s(tuner.shares_among([*workers, idle]))
     if saved_s <= (MEMBER - 1) * choice.compute_s:
-        one_s = show_seconds(1 / tuner.speed_of(idle))
+        one_s = show_seconds(tuner.seconds(idle, 1))
         return f"{idle} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
     if idle in replace(tuner, steps=math.inf).choose().workers:
         return f"the last {plural(int(tuner.steps), 'step')} would not repay sending it the model"

@@ -14,10 +14,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Generator, Mapping
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, TypeVar, cast
 
+from shoal.cluster.pass_cost import PassCost
 from shoal.core.decisions import all_gather
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, Tag, Task, Work, World
@@ -214,7 +215,7 @@ class Group:
         new = self._executor(self.training_world, self._job, self.plan).assemble(before=parts)
         shares = {route.name: route.share for route in self.plan.routes}
         new.trainer.drawn = Drawn(leases=recovery.leases, since=self.since, shares=((self.since, shares),))
-        new.trainer.speeds = assignment.tuner.estimated_speeds() if self._tunes else {}
+        new.trainer.speeds = assignment.tuner.speeds_with(choice.shares) if self._tunes else {}
         if world.me in assignment.promoted:
             cast(StreamedDeltas, new.mixing).hold_back()
         self.current_step = self.since
@@ -233,11 +234,11 @@ class Group:
         self._monitor.begin_bypassed()
 
     async def _measurements(self, parts: Parts, done: int) -> dict[str, Any]:
-        """Measure this member's speed if it is unknown. Returns the fields of its report that take a computation."""
+        """Measure this member's passes, unless it has. Returns the fields of its report that take a computation."""
         world = self._world
         if len(world.peers) == 1:
             return {}
-        if not self._pace.speed and self._tunes:
+        if self._tunes:
             await self._pace.measure_briefly(parts.trainer)
         if done or not world.numeric or not (self._adaptive or parts.mixing.traits.replicas_equal):
             return {}
@@ -353,6 +354,8 @@ class Group:
             bandwidths += [min(upload, download) for _, upload, download in report.survey.values()]
             if any(bandwidth <= 0 for bandwidth in bandwidths):
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: a link without bandwidth")
+            if report.pass_cost is not None and not (report.pass_cost.is_plausible and report.speed > 0):
+                raise BadMessage(peer, members.since, f"{MEMBER_STATE}: an impossible time of a pass")
             if len(report.met) != len(parts.blocks) or (report.line != NEW) != (report.drawn is not None):
                 raise BadMessage(peer, members.since, f"{MEMBER_STATE}: not of this model")
         return reports
@@ -363,6 +366,7 @@ class Group:
             plan=self._first_plan,
             micro=max(1, min(report.micro for report in reports.values())),
             speeds={peer: report.speed for peer, report in reports.items()},
+            costs={peer: report.pass_cost for peer, report in reports.items() if report.pass_cost is not None},
             links={peer: report.near for peer, report in reports.items()},
             fixed=self._job.mixing.extra if self._adaptive else None,
             everyone=self._job.data.private,
@@ -404,6 +408,8 @@ class Group:
         if self._adaptive:
             self._monitor.begin(tuner, choice, is_catching_up=bool(assignment.catching_up))
         fields = {"mixing": self.plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
+        if costs := {peer: asdict(cost) for peer, cost in tuner.costs.items() if isinstance(cost, PassCost)}:
+            fields["pass_costs"] = costs
         self._world.event("synchronisation", step=self.since, step_s=choice.step_s, standby=self.standby, **fields)
 
     def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
@@ -424,6 +430,7 @@ class Group:
             self.lineage.report(parts, done),
             founder=not self._is_joiner,
             speed=self._pace.speed or parts.trainer.speed,
+            pass_cost=self._pace.pass_cost,
             micro=parts.trainer.pipeline.micro,
             byte_s=self._byte_s,
             machine=min(self._local_workers),

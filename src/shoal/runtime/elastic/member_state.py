@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from shoal.cluster.pass_cost import PassCost
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
 from shoal.runtime.step.state_transfer import Move
@@ -61,7 +62,8 @@ class MemberState:
         met: per bucket, the version of the shared state (see `Block.shared_version`); -1 if nothing is shared.
         drawn: the samples that its group has drawn since the last change.
         first: late joiner → its first step, where known.
-        speed: samples per second; 0.0 if unknown.
+        speed: samples per second in full passes; 0.0 if unknown.
+        pass_cost: as it was when it was measured; None: its time is proportional to its samples.
         micro: micro-batch size.
         byte_s: the computing time that it loses for each byte that it sends or receives.
         machine: the same for all workers of one machine.
@@ -96,6 +98,7 @@ class MemberState:
     drawn: Drawn | None = None
     first: Mapping[Peer, int] = field(default_factory=dict)
     speed: float = 0.0
+    pass_cost: PassCost | None = None
     micro: int = 1
     byte_s: float = 0.0
     machine: str = ""

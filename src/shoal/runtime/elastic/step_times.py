@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
-from typing import Any
+from typing import Any, Protocol
 
 from shoal.compress import parse
 from shoal.core.plan import Plan
@@ -20,12 +20,21 @@ LINK_LOAD = 0.9
 """The share of a link that deltas may fill; the rest is for headers, other messages and errors of measurement."""
 
 
+class ComputeTimes(Protocol):
+    """A member's time for a number of samples while it has this `speed`: a `PassCost`, or the replay of a plan."""
+
+    @property
+    def speed(self) -> float: ...
+    def seconds(self, samples: float, /) -> float: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepTimes:
     """`shares` are each member's samples in a step; a member with none is a spare.
 
     Args:
-        speeds: samples per second of each member, in the order of peers; 0.0: not known.
+        speeds: samples per second of each member in full passes, in the order of peers; 0.0: not known.
+        costs: of the members whose passes have a fixed cost. They are scaled to `speeds`.
         machines: member → its machine, whose uplink it shares; by default each has its own.
         byte_s: member → the computing time that it loses for each byte that it sends or receives.
     """
@@ -34,6 +43,7 @@ class StepTimes:
     micro: int
     speeds: Mapping[Peer, float]
     links: MeasuredLinks
+    costs: Mapping[Peer, ComputeTimes] = field(default_factory=dict[Peer, ComputeTimes])
     machines: Mapping[Peer, str] = field(default_factory=dict[Peer, str])
     byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     _sizes: dict[str, list[int]] = field(default_factory=dict[str, list[int]])
@@ -45,16 +55,25 @@ class StepTimes:
         known = [speed for speed in self.speeds.values() if speed > 0]
         return sum(known) / len(known) if known else 1.0
 
-    def estimated_speeds(self) -> dict[Peer, float]:
-        """The speed of every member, measured or not."""
-        return {peer: self.speed_of(peer) for peer in self.speeds}
+    def seconds(self, peer: Peer, samples: float) -> float:
+        """The time in which `peer` computes these samples of a step."""
+        if samples and peer in self.costs:
+            cost = self.costs[peer]
+            samples = cost.seconds(samples) * cost.speed
+        return samples / self.speed_of(peer)
+
+    def speeds_with(self, shares: Mapping[Peer, int]) -> dict[Peer, float]:
+        """The samples per second that each member attains with its share, measured or not."""
+        slowed = [peer for peer in self.costs if shares.get(peer)]
+        speeds = {peer: self.speed_of(peer) for peer in self.speeds}
+        return speeds | {peer: shares[peer] / self.seconds(peer, shares[peer]) for peer in slowed}
 
     def step_bytes(self, codec: str) -> int:
         """The size of one encoded gradient."""
         return sum(self._block_bytes(codec))
 
     def compute_s(self, shares: Mapping[Peer, int]) -> float:
-        return max(share / self.speed_of(peer) for peer, share in shares.items())
+        return max(self.seconds(peer, share) for peer, share in shares.items())
 
     def streaming_step_s(self, shares: Mapping[Peer, int], period: int) -> float:
         machines = self.by_machine(shares)
@@ -89,7 +108,7 @@ class StepTimes:
             machines = [[peer] for peer in peers]
         heads = [devices[0] for devices in machines]
         all_reduce = replace(DirectAllReduce.measured(self.links, heads), hops=hops)
-        last_pass_s = min(((shares[peer] - 1) % self.micro + 1) / self.speed_of(peer) for peer in peers)
+        last_pass_s = min(self.seconds(peer, (shares[peer] - 1) % self.micro + 1) for peer in peers)
         byte_s = all_reduce.sending_s(1.0)
         sizes = self._block_bytes(options["codec"])
         transfers = sorted(self._transfers(sizes, len(peers), late=late), key=lambda each: each[0])[::-1]

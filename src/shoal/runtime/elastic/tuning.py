@@ -1,6 +1,6 @@
 """Chooses which members of an elastic run train, how they synchronise, and each one's share of the batch.
 
-A pure function of measured speeds and links, so all members reach the same choice. It minimises the predicted time to
+A pure function of measured passes and links, so all members reach the same choice. It minimises the predicted time to
 a given loss: the time of a step, times the steps that an inexact method needs for one exact step, plus the transfers
 that must come first. One machine alone is always among the candidates.
 """
@@ -36,6 +36,8 @@ SPARE = 1.01
 """The most by which keeping spares up to date may slow a run."""
 FREE_S = 2.0
 """Transfers before the first step may take this long without affecting the choice."""
+TIE_S = 1e-6
+"""Added for each sample, so that of two members that would finish together the one with fewer gets the next."""
 SIZES = 16
 """The maximum number of group sizes that are tried."""
 
@@ -174,18 +176,26 @@ class Tuner(StepTimes):
         return max(planned_size, len(self.speeds)) if self.everyone else planned_size
 
     def shares_among(self, peers: Sequence[Peer]) -> dict[Peer, int]:
-        """At least one sample for each of `peers`, and the rest so that the last one finishes soonest."""
-        speeds = {peer: self.speed_of(peer) for peer in peers[: self.batch]}
-        if min(speeds.values()) >= (1 - self.dead_band) * max(speeds.values()):
-            speeds = dict.fromkeys(speeds, 1.0)
-        total = sum(speeds.values())
-        rest = self.batch - len(speeds)
-        shares = {peer: max(1, int(rest * speed / total)) for peer, speed in speeds.items()}
-        queue = sorted(((share + 1) / speeds[peer], peer) for peer, share in shares.items())
-        for _ in range(self.batch - sum(shares.values())):
-            peer = queue[0][1]
+        """At least one sample for each of `peers`, and the rest so that the last one finishes soonest.
+
+        Where the least time of a pass makes a further sample free, the shares stay as equal as possible.
+        """
+        peers = peers[: self.batch]
+        even_s = [self.seconds(peer, max(1, self.batch // len(peers))) for peer in peers]
+        are_alike = min(even_s) >= (1 - self.dead_band) * max(even_s)
+        shares = dict.fromkeys(peers, 1)
+
+        def with_one_more(peer: Peer) -> tuple[float, Peer]:
+            share = shares[peer] + 1
+            if are_alike:
+                return share, peer
+            return self.seconds(peer, share) + (share * TIE_S if peer in self.costs else 0.0), peer
+
+        queue = sorted(map(with_one_more, peers))
+        for _ in range(self.batch - len(peers)):
+            _, peer = queue[0]
             shares[peer] += 1
-            heapq.heapreplace(queue, ((shares[peer] + 1) / speeds[peer], peer))
+            heapq.heapreplace(queue, with_one_more(peer))
         return {peer: shares.get(peer, 0) for peer in self.speeds}
 
     # --------------------------------------------------------------------------------------------------- candidates
@@ -218,6 +228,11 @@ class Tuner(StepTimes):
                     choice = candidate
         return choice
 
+    def _meanwhile_s(self, holders: Sequence[Peer]) -> float:
+        """About the time of a step that only `holders` compute."""
+        total = sum(map(self.speed_of, holders))
+        return min(self.seconds(peer, self.batch * self.speed_of(peer) / total) for peer in holders)
+
     def _priced(self, shares: Mapping[Peer, int], options: Mapping[str, Any]) -> Choice:
         holdings = self.holdings
         workers = [peer for peer in shares if shares[peer]]
@@ -231,7 +246,7 @@ class Tuner(StepTimes):
             step_s = self.streaming_step_s(shares, period)
             setup_s = 0.0 if holdings.streaming else setup_s
             if behind := [peer for peer in lacking if peer not in holdings.caught_up]:
-                meanwhile_s = self.batch / sum(map(self.speed_of, holders))
+                meanwhile_s = self._meanwhile_s(holders)
                 waiting_steps = min(steps, self.sending_s(self.step_bytes(SNAPSHOT_CODEC), behind) / meanwhile_s)
                 waiting_s = waiting_steps * meanwhile_s
             horizon = steps + self.done if holdings.streaming and not lacking else steps - waiting_steps

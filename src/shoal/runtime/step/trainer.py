@@ -294,7 +294,8 @@ class Trainer:
         loaded = self.pipeline.loaded
         buffers = [] if loaded is None else [(b, b.detach().clone()) for b in loaded.model.buffers()]
         if self.world.numeric:
-            self._prepare_step(0)
+            for stage in self.pipeline.stages.values():
+                stage.watch.begin()
         self._computed_samples = self.pipeline.amount(micros[-1])
         micros, batching_s = await self._batches_from_hooks(0, micros)
         step = Step(self.pipeline, 0, micros, lambda key: None, drops=self._drops, on_sent=self._on_sent)
