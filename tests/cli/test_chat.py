@@ -17,7 +17,7 @@ import forks
 from shoal.cli import conversation
 from shoal.data.detokenizer import Detokenizer
 from shoal.data.tokenizer import Bytes
-from shoal.runtime.launch import answering
+from shoal.runtime.launch import answer_weights, answering
 from task_jobs import CASES, QUESTIONS, save_model, write_job, write_records
 
 Shoal = Callable[..., Any]
@@ -152,7 +152,7 @@ def test_a_quantised_pipeline_that_does_not_fit_answers_on_its_workers(
     here, files = answers(shoal, *words), {path: path.read_bytes() for path in Path(RUN).rglob("*") if path.is_file()}
     start = answering.on_new_workers
     monkeypatch.setattr(answering, "on_new_workers", lambda prepared, _: start(prepared, forks.server()))
-    monkeypatch.setattr(answering, "USABLE", 0.0)
+    monkeypatch.setattr(answer_weights, "USABLE", 0.0)
     assert "the model takes" in shoal("chat", *words, "--no-stages").err
     there = answers(shoal, *words)
     assert [(a["tokens"], a["step"]) for a in there] == [(a["tokens"], 3) for a in here]

@@ -12,7 +12,7 @@ from architectures.sweep import save_miniature, simulate, write_job
 from shoal.launcher.internal import opening
 from shoal.models import weight_files
 from shoal.runtime.export import export
-from shoal.runtime.launch.answering import LocalModel
+from shoal.runtime.launch.local_model import LocalModel
 from shoal.runtime.launch.preparation import slots
 from shoal.runtime.launch.preparation.prepare import prepare
 from shoal.utils import devices
@@ -49,7 +49,7 @@ def test_a_model_that_answers_on_a_gpu_is_not_widened(
     step = simulate(shoal, write_job(tmp_path, model__adapt__name="lora"))
     assert step.run is not None
     saved = export.newest(step.run / "checkpoints", None)
-    monkeypatch.setattr(LocalModel, "_place", lambda self, model: model)
+    monkeypatch.setattr(LocalModel, "_load", lambda self, model: model)
     widened_bytes = weight_files.nbytes(LocalModel(step.job, saved).model.parameters())
     monkeypatch.setattr(devices, "gpus", lambda: (devices.GpuInfo("small", widened_bytes),))
     assert LocalModel(step.job, saved).device.type == "cuda"

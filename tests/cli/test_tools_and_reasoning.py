@@ -18,7 +18,7 @@ from chat_styles import save_tokenizer
 from cli.test_chat import RUN, answers, in_own_folder, succeeds
 from cli.test_joining import machines, started
 from cli.test_serve import MODEL, ONE_THREAD, client_of, downloaded
-from shoal.runtime.launch.answering import LocalModel
+from shoal.runtime.launch.local_model import LocalModel
 from shoal.runtime.launch.serving import listening, server
 from task_jobs import write_job, write_records
 

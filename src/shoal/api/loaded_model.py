@@ -19,6 +19,7 @@ from shoal.utils.waiting import waiting
 if TYPE_CHECKING:
     from torch import nn
 
+    from shoal.runtime.launch.answer_weights import Use
     from shoal.runtime.launch.answering import ModelSource
     from shoal.tasks._base import Predictor
 
@@ -39,7 +40,6 @@ class LoadedModel:
         self._quiet = quiet
         self._stack = ExitStack()
         self._source: ModelSource | None = None
-        self._predict: Predictor | None = None
         self._checkpoints: Sequence[int] = ()
         weakref.finalize(self, self._stack.close)
         _all_models.add(self)
@@ -50,26 +50,28 @@ class LoadedModel:
         from shoal.utils.gpu import release_cache
 
         self._source = None
-        self._predict = None
         self._stack.close()
         gc.collect()
         release_cache()
 
     def module(self) -> nn.Module:
+        from shoal.runtime.launch.answer_weights import Use
+
         source = self._current_source()
         with waiting("loading the model", silent=self._quiet):
-            return source.local().model
+            return source.local(Use.MODULE).model
 
-    def answer(self, prompt: Any, *, max_tokens: int | None, system: str | None) -> str:
+    def answer(self, prompt: Any, *, max_tokens: int | None, system: str | None, exact: bool) -> str:
         from shoal.core.tasks import load_task
+        from shoal.runtime.launch.answer_weights import Use
 
         source = self._current_source()
-        task = load_task(source.prepared.job)
-        if not task.predicts:
-            return self._generate(source, prompt, max_tokens=max_tokens, system=system)
-        if self._predict is None:
-            self._predict = task.predictor(self.module(), source.local().device)
-        return _predicted(self._predict, prompt)
+        use = Use.chat(exact=exact)
+        if not load_task(source.prepared.job).predicts:
+            return self._generate(source, use, prompt, max_tokens=max_tokens, system=system)
+        with waiting("loading the model", silent=self._quiet):
+            predict = source.local(use).predictor()
+        return _predicted(predict, prompt)
 
     def evaluate(self, paths: Sequence[str], *, limit: int | None, max_tokens: int | None) -> dict[str, Any]:
         from shoal.analysis.evaluation.runs import evaluate_run
@@ -91,11 +93,11 @@ class LoadedModel:
             self.close()
             self._checkpoints = checkpoints
         if self._source is None:
-            opened = model_source(self._folder, step=None, peer=None, stages=None, silent=True)
+            opened = model_source(self._folder, step=None, peer=None, stages=None, silent=True, is_command=False)
             self._source = self._stack.enter_context(opened)
         return self._source
 
-    def _generate(self, source: ModelSource, text: Any, *, max_tokens: int | None, system: str | None) -> str:
+    def _generate(self, source: ModelSource, use: Use, text: Any, *, max_tokens: int | None, system: str | None) -> str:
         from shoal.data.turns import USER, Turn
         from shoal.runtime.launch.answering import limited
 
@@ -106,7 +108,7 @@ class LoadedModel:
             raise UserError("the model continues text, without a chat template", key="system", hint="leave it out")
         prompting = source.prompting
         with waiting("loading the model", silent=self._quiet):
-            answerer = source.answerer()
+            answerer = source.answerer(use)
         prompting = limited(prompting, source.prepared.job, answerer)
         try:
             ids = prompting.ids(prompting.with_system([Turn(role=USER, content=text)], system))

@@ -181,21 +181,24 @@ class Run:
 
     # ------------------------------------------------------------------------------------------------------ the model
 
-    def answer(self, prompt: Any, *, max_tokens: int | None = None, system: str | None = None) -> str:
+    def answer(
+        self, prompt: Any, *, max_tokens: int | None = None, system: str | None = None, exact: bool = False
+    ) -> str:
         """The trained model's most likely answer to `prompt`, or a classifier's label. The model stays loaded.
 
         Args:
             prompt: a text; for a classifier of images, a path or a PIL image.
             max_tokens: the longest reply (default: as for ``shoal chat``). Its reasoning counts, but is not returned.
             system: the system prompt, or "" for none (default: as in training).
+            exact: if the weights do not fit on the GPU, stream them instead of quantising them.
 
         Raises:
             UserError: the run has no checkpoint, or its model does not take this prompt.
         """
-        return self._loaded().answer(prompt, max_tokens=max_tokens, system=system)
+        return self._loaded().answer(prompt, max_tokens=max_tokens, system=system, exact=exact)
 
     def load(self) -> nn.Module:
-        """The trained model in this process, on a GPU if one has room. It is the object that `answer` uses.
+        """The trained model in this process, on a GPU if one has room. `answer` then uses the same object.
 
         Raises:
             UserError: the run has no checkpoint, or the model does not fit on this machine.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from shoal.cli.options import AskedPeer, CheckpointStep, RunOrRuns, Stages
+from shoal.cli.options import AskedPeer, CheckpointStep, Exact, RunOrRuns, Stages
 from shoal.errors import ShoalError, UserError
 from shoal.launcher.model_source import model_source
 from shoal.utils.waiting import waiting
@@ -61,6 +61,7 @@ def chat(
     base: Annotated[bool, typer.Option("--base", help="Ask the model as it was before training.")] = False,
     compare: Annotated[bool, typer.Option("--compare", help="Ask both the base model and the trained one.")] = False,
     raw: Annotated[bool, typer.Option("--raw", help="Continue the text, without the chat template.")] = False,
+    exact: Exact = False,
     stages: Stages = None,
     step: CheckpointStep = None,
     peer: AskedPeer = None,
@@ -92,6 +93,7 @@ def chat(
             seed=seed,
             models=models,
             raw=raw,
+            exact=exact,
             tools=schemas,
             as_json=as_json,
         )

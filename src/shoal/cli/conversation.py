@@ -21,7 +21,9 @@ from shoal.data.chat.tool_calls import Tools
 from shoal.data.turns import TOOL, USER, Turn
 from shoal.errors import UserError
 from shoal.models.decoding import Prompt
-from shoal.runtime.launch.answering import Answerer, LocalModel, ModelSource, limited
+from shoal.runtime.launch.answer_weights import Use
+from shoal.runtime.launch.answering import Answerer, ModelSource, limited
+from shoal.runtime.launch.local_model import LocalModel
 from shoal.runtime.loop.chat_session import Reply
 from shoal.tasks import Task
 from shoal.utils.imports import explained
@@ -45,6 +47,7 @@ class Settings:
     seed: int
     models: Sequence[str]
     raw: bool
+    exact: bool
     as_json: bool
     tools: Tools | None = None
 
@@ -74,13 +77,14 @@ def partner(source: ModelSource, settings: Settings) -> Partner:
         raise UserError(problem, key="--compare" if "trained" in settings.models else "--base", hint="leave it out")
     if settings.tools and (task.predicts or settings.raw or not source.prompting.takes_tools):
         raise UserError("it needs a chat template whose tool calls Shoal can read", key="--tools", hint="leave it out")
+    use = Use.chat(exact=settings.exact)
     if task.predicts:
-        return _Predicting(task, source.local(), settings)
+        return _Predicting(task, source.local(use), settings)
     prompting = source.prompting
     prompting = replace(prompting, template=None, system=None) if settings.raw else prompting
     if settings.system and prompting.continues:
         raise UserError("the model continues text, without a chat template", key="--system", hint="leave it out")
-    answerer = source.answerer()
+    answerer = source.answerer(use)
     return _Writer(limited(prompting, job, answerer), answerer, settings)
 
 
@@ -236,7 +240,7 @@ class _Predicting(Partner):
         self._task_name = task.name
         self._step = local.step
         self._as_json = settings.as_json
-        self._predict = task.predictor(local.model, local.device)
+        self._predict = local.predictor()
 
     def respond(self, text: str) -> bool:
         try:

@@ -49,6 +49,10 @@ CheckpointStep = Annotated[
 ]
 AskedPeer = Annotated[str | None, typer.Option("--peer", help="Ask this worker's copy (default: the mean).")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
+Exact = Annotated[
+    bool,
+    typer.Option("--exact", help="If the weights do not fit on the GPU, stream them instead of quantising them."),
+]
 Stages = Annotated[
     bool | None,
     typer.Option(

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from shoal.cli.options import AskedPeer, CheckpointStep, RunOrRuns, Stages
+from shoal.cli.options import AskedPeer, CheckpointStep, Exact, RunOrRuns, Stages
 from shoal.errors import UserError
 from shoal.launcher.model_source import model_source
 from shoal.utils.installation import install_command
@@ -48,6 +48,7 @@ def serve(
             "--allow-origin", metavar="URL", help="Let web pages from this origin use the server. Repeatable."
         ),
     ] = None,
+    exact: Exact = False,
     stages: Stages = None,
     step: CheckpointStep = None,
     peer: AskedPeer = None,
@@ -68,6 +69,7 @@ def serve(
 
         from shoal.cli.conversation import harmless
         from shoal.core.tasks import load_task
+        from shoal.runtime.launch.answer_weights import Use
         from shoal.runtime.launch.answering import limited, prompting_of
         from shoal.runtime.launch.serving.scheduler import Scheduler
         from shoal.runtime.launch.serving.server import Server
@@ -79,7 +81,7 @@ def serve(
         prompting = prompting_of(job)
         listener = source.stack.enter_context(listening.listen(address, port, key))
         with waiting("loading the model", silent=as_json):
-            answerer = source.answerer()
+            answerer = source.answerer(Use.chat(exact=exact))
         url = listening.url_of(listener)
 
         def on_ready() -> None:

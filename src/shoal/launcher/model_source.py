@@ -17,9 +17,12 @@ if TYPE_CHECKING:
 
 @contextmanager
 def model_source(
-    run: Path, *, step: int | None, peer: str | None, stages: bool | None, silent: bool
+    run: Path, *, step: int | None, peer: str | None, stages: bool | None, silent: bool, is_command: bool = True
 ) -> Iterator[ModelSource]:
     """Open `run`. Any workers that are started for it end with this context.
+
+    Args:
+        is_command: as for `ModelSource`.
 
     Raises:
         UserError: it is no run, its base model is missing, or the options conflict.
@@ -37,4 +40,6 @@ def model_source(
 
         prepared = read(run_folder(run))
         check_base_model(prepared.job, prepared.folder)
-        yield ModelSource(prepared=prepared, stack=stack, step=step, peer=peer, stages=stages, server=server)
+        yield ModelSource(
+            prepared=prepared, stack=stack, step=step, peer=peer, stages=stages, server=server, is_command=is_command
+        )

@@ -55,12 +55,16 @@ class Batching:
 
     Args:
         most_tokens: in all caches, with their padding. A single answer may have more.
+        most_answers: that are written at a time.
     """
 
-    def __init__(self, model: nn.Module, most_tokens: int, *, in_float64: bool = False) -> None:
+    def __init__(
+        self, model: nn.Module, most_tokens: int, *, in_float64: bool = False, most_answers: int = BATCH
+    ) -> None:
         self._interface = ModelInterface(model)
         self._takes_batches = self._interface.takes_batches(in_float64=in_float64)
         self._most_tokens = most_tokens
+        self._most_answers = most_answers
         self._numbers = itertools.count()
         self._waiting = list[Draft]()
         self._running = list[Draft]()
@@ -76,13 +80,23 @@ class Batching:
             if draft in drafts:
                 drafts.remove(draft)
 
+    def restart(self, most_tokens: int, most_answers: int) -> None:
+        """Drop all caches, and go on within other limits."""
+        self._most_tokens = most_tokens
+        self._most_answers = most_answers
+        while self._running:
+            self._postpone_newest()
+
+    def _postpone_newest(self) -> None:
+        newest = max(self._running, key=lambda draft: draft.number)
+        self.remove(newest)
+        newest.is_cached = False
+        self._waiting.insert(0, newest)
+
     def next_pass(self) -> list[Draft]:
         """The answers to which the caller adds a token, or which it removes. Empty if none is left."""
         while not self._fit(self._running, 0):
-            newest = max(self._running, key=lambda draft: draft.number)
-            self.remove(newest)
-            newest.is_cached = False
-            self._waiting.insert(0, newest)
+            self._postpone_newest()
         cohort = next(self._numbers)
         while self._waiting and self._fit([*self._running, self._waiting[0]], HEADROOM):
             self._running.append(self._waiting.pop(0))
@@ -108,7 +122,7 @@ class Batching:
             min(draft.length + growth, len(draft.prompt.ids) + draft.prompt.max_tokens, draft.prompt.context)
             for draft in drafts
         )
-        return len(drafts) <= 1 or (len(drafts) <= BATCH and _padded(lengths) <= self._most_tokens)
+        return len(drafts) <= 1 or (len(drafts) <= self._most_answers and _padded(lengths) <= self._most_tokens)
 
 
 def _padded(lengths: Iterable[int]) -> int:

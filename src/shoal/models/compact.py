@@ -163,11 +163,12 @@ def half_matrices(modules: Iterable[nn.Module]) -> list[Tensor]:
     return [matrix.weight for matrix in matrices if matrix.weight.dtype in HALVES]
 
 
-def store_in_float16(model: nn.Module) -> None:
-    """Convert the bfloat16 matrices whose values float16 can hold, so that its products need no conversion."""
-    for weight in half_matrices([model]):
-        if weight.dtype == torch.bfloat16 and 2**-10 < float(weight.abs().max()) < torch.finfo(torch.float16).max:
-            _convert(weight, torch.float16)
+def in_float16(weight: Tensor) -> Tensor:
+    """A bfloat16 `weight` in float16 if that can hold its values, so that its products need no conversion."""
+    if weight.dtype != torch.bfloat16:
+        return weight
+    largest = max(abs(float(end)) for end in weight.aminmax())
+    return weight.to(torch.float16) if 2**-10 < largest < torch.finfo(torch.float16).max else weight
 
 
 class _Traced(torch.autograd.Function):

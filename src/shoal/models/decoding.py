@@ -55,6 +55,11 @@ class ModelInterface:
         self.rescaled_at: int | None = getattr(self.config, "original_max_position_embeddings", None)
         """Beyond this length, LongRoPE rotates all keys differently."""
 
+    def size(self, name: str) -> int:
+        """A size in the model's configuration, such as "hidden_size"; 0 if it has none."""
+        value = None if self.config is None else getattr(self.config.get_text_config(), name, None)
+        return value if isinstance(value, int) else 0
+
     def takes_batches(self, *, in_float64: bool) -> bool:
         if self.cache_name is None or self.kind in _UNBATCHED:
             return False
@@ -68,13 +73,7 @@ class ModelInterface:
 
 def cache_elements(model: nn.Module) -> int:
     """The keys and values that one token adds to the cache; 0 if the model's configuration does not tell."""
-    config = ModelInterface(model).config
-    text = None if config is None else config.get_text_config()
-
-    def size(name: str) -> int:
-        value = getattr(text, name, 0)
-        return value if isinstance(value, int) else 0
-
+    size = ModelInterface(model).size
     heads = size("num_attention_heads")
     width = size("head_dim") or size("hidden_size") // max(1, heads)
     return 2 * size("num_hidden_layers") * (size("num_key_value_heads") or heads) * width
@@ -122,6 +121,8 @@ class Decoder:
             then follows it, so the model must be one that takes prefix trees.
         on_overflow: for a whole model under float16 autocast. If its logits overflow, this is called, and the pass is
             repeated in float32.
+        pass_tokens: bounds the memory of a whole model that takes batches. Prompts are computed in passes of at most
+            this many tokens, and under autocast the cache is in 16 bits.
     """
 
     def __init__(
@@ -133,6 +134,7 @@ class Decoder:
         *,
         shares_prefixes: bool = False,
         on_overflow: Callable[[], None] | None = None,
+        pass_tokens: int | None = None,
     ) -> None:
         self._on_overflow = on_overflow
         self._model = model
@@ -141,6 +143,8 @@ class Decoder:
         self._interface = interface = ModelInterface(model)
         uncached = _UNCACHED + _UNCACHED_IN_STAGES * bool(layers)
         self._caches = interface.cache_name is not None and interface.kind not in uncached
+        is_bounded = pass_tokens is not None and not interface.translates and interface.takes_batches(in_float64=False)
+        self._pass_tokens = pass_tokens if is_bounded else None
         self._context = min(prompt.context for prompt in prompts.values())
         self._options: dict[str, Any] = {"logits_to_keep": 1} if "logits_to_keep" in interface.arguments else {}
         start = (_decoder_start(interface.settings, interface.config),) if interface.translates else None
@@ -236,6 +240,8 @@ class Decoder:
             columns = torch.arange(length)
             mask = ((columns < shared) | (columns >= shared + torch.tensor(padding)[:, None])).long().to(self._device)
             options |= {"attention_mask": mask, "position_ids": (mask.cumsum(1) - 1)[:, self._cached :].relu()}
+        if self._pass_tokens is not None and length <= (interface.rescaled_at or length):
+            inputs, options = self._prefill(new, options, max(1, self._pass_tokens // len(rows)))
         cache: Any = self._cache
         self._cached = len(windows[0])  # now, since the pass of any stage but the last ends with an exception
         with cache.passing(self._model, self._layers, new.shape[1]) if keeps and self._layers else nullcontext():
@@ -245,6 +251,18 @@ class Decoder:
             if interface.translates:
                 self._encoded = output.encoder_last_hidden_state
         return logits_of(output)[:, -1]
+
+    def _prefill(self, ids: Tensor, options: dict[str, Any], columns: int) -> tuple[Tensor, dict[str, Any]]:
+        """Add `ids` to the cache, `columns` at a time. Returns the inputs of the last pass, which is still to come."""
+        while ids.shape[1] > columns:
+            first = dict(options)
+            if "attention_mask" in options:
+                first["attention_mask"] = options["attention_mask"][:, : columns - ids.shape[1]]
+                first["position_ids"] = options["position_ids"][:, :columns]
+                options = options | {"position_ids": options["position_ids"][:, columns:]}
+            self._model(ids[:, :columns], **first)
+            ids = ids[:, columns:]
+        return ids, options
 
     def _encoder_inputs(self, rows: Sequence[TokenSampler]) -> tuple[Tensor, dict[str, Any]]:
         """The prompts, padded on the right, and the options that go with them."""
@@ -265,7 +283,11 @@ class Decoder:
         return cache
 
     def _empty_cache(self) -> Any:
-        """None for a whole model, which makes the kind that it needs, and for a stage that cannot have one."""
+        """None for a whole model that makes the kind that it needs, and for a stage that cannot have one."""
+        if self._pass_tokens is not None:
+            from shoal.models.stage_cache import AutocastCache  # it imports transformers
+
+            return AutocastCache(config=self._interface.config)
         if self._layers is None or not self._caches or self._interface.translates:
             return None
         from shoal.models.stage_cache import stage_cache  # it imports transformers

@@ -1,4 +1,4 @@
-"""The part of a key-value cache that belongs to one pipeline stage.
+"""Key-value caches: joined from the rows of others, kept in 16 bits, or limited to one pipeline stage.
 
 A stage runs the whole model's code, which asks the cache of the first layer for positions and masks. The layers of
 other stages therefore keep one number per token, and report the same lengths as if they held keys and values.
@@ -16,6 +16,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 
+from shoal.models.stored import compute_dtype
+
 
 def stage_cache(config: Any) -> StageCache | None:
     """An empty cache. None if layers have a recurrent state or read the keys of other layers."""
@@ -26,7 +28,8 @@ def stage_cache(config: Any) -> StageCache | None:
 
 def _is_plain(cache: Any) -> bool:
     kinds = (DynamicLayer, DynamicSlidingWindowLayer)
-    return type(cache) in (DynamicCache, StageCache) and all(type(layer) in kinds for layer in cache.layers)
+    is_dynamic = type(cache) in (DynamicCache, AutocastCache, StageCache)
+    return is_dynamic and all(type(layer) in kinds for layer in cache.layers)
 
 
 def joined_cache(rows: Sequence[tuple[Any, int]], length: int) -> Any:
@@ -48,6 +51,17 @@ def joined_cache(rows: Sequence[tuple[Any, int]], length: int) -> Any:
             states = [getattr(source, name)[row] for source, row in sources]  # [heads, tokens, width]
             setattr(layer, name, torch.stack([F.pad(state, (0, 0, kept - state.shape[-2], 0)) for state in states]))
     return joined
+
+
+class AutocastCache(DynamicCache):
+    """Keeps keys and values in the dtype to which autocast would convert them in every pass. A rotary embedding in
+    float32 would otherwise double the cache."""
+
+    def update(
+        self, key_states: Tensor, value_states: Tensor, layer_idx: int, *args: Any, **kwargs: Any
+    ) -> tuple[Tensor, Tensor]:
+        keys, values = (states.to(compute_dtype(states)) for states in (key_states, value_states))
+        return super().update(keys, values, layer_idx, *args, **kwargs)
 
 
 class StageCache(DynamicCache):

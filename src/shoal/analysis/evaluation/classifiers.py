@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 import torch
-from torch import nn
 
 from shoal.analysis.evaluation.metrics import class_scores, confusion
 from shoal.analysis.evaluation.overlap import count_overlap, overlap_notes
@@ -18,7 +17,9 @@ from shoal.data.tasks.store import Sequences
 from shoal.errors import UserError
 from shoal.job import published
 from shoal.models.losses import class_logits
-from shoal.runtime.launch.answering import LocalModel, ModelSource
+from shoal.runtime.launch.answer_weights import Use
+from shoal.runtime.launch.answering import ModelSource
+from shoal.runtime.launch.local_model import LocalModel
 
 LIMIT = 2000
 BATCH = 16
@@ -41,17 +42,19 @@ def evaluate(
         raise UserError("the data's classes have changed since training", key="DATA", hint="name the data to evaluate")
     indices = sorted(shuffled(len(samples.dataset))[: limit or LIMIT])
     tell(0, 0, "loading the model")
-    local = source.local()
-    models = {BASE: local.initial} if job.model.pretrained or job.model.weights else {}
-    models[TRAINED] = local.model
+    local = source.local(Use.EVALUATION)
+    models = [BASE, TRAINED] if job.model.pretrained or job.model.weights else [TRAINED]
+    layout = local.placement.layout
+    size = BATCH if layout is None else min(BATCH, layout.samples(job.data.sequence))
     labels = list[int]()
-    guesses = {name: list[int]() for name in models}
-    for start in range(0, len(indices), BATCH):
-        tell(start, len(indices), "samples classified")
-        batch = getattr(samples.dataset, "tight_batch", samples.dataset.batch)(indices[start : start + BATCH])
-        labels += batch[-1].tolist()
-        for name, model in models.items():
-            guesses[name] += _classified(local, model, batch, loading.DTYPES[job.run.precision])
+    guesses = {model: list[int]() for model in models}
+    for model in reversed(models):  # the trained model is loaded, and the base model may have to replace it
+        labels.clear()
+        for start in range(0, len(indices), size):
+            tell(start, len(indices), f"samples classified by the {model} model")
+            batch = getattr(samples.dataset, "tight_batch", samples.dataset.batch)(indices[start : start + size])
+            labels += batch[-1].tolist()
+            guesses[model] += _classified(local, model, batch, loading.DTYPES[job.run.precision])
 
     def named(numbers: Sequence[int]) -> list[str]:
         return [classes[number] if classes else str(number) for number in numbers]
@@ -81,9 +84,10 @@ def evaluate(
     return evaluation, predictions
 
 
-def _classified(local: LocalModel, model: nn.Module, batch: Sequence[torch.Tensor], dtype: torch.dtype) -> list[int]:
+def _classified(local: LocalModel, name: str, batch: Sequence[torch.Tensor], dtype: torch.dtype) -> list[int]:
     inputs = [tensor.to(local.device, dtype if tensor.is_floating_point() else tensor.dtype) for tensor in batch[:-1]]
-    with torch.no_grad(), local.computing():
+    model = local.initial if name == BASE else local.model
+    with local.computing(model):
         return class_logits(model, inputs).argmax(-1).tolist()
 
 

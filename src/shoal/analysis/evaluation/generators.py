@@ -21,8 +21,10 @@ from shoal.data.chat.replies import ParsedReply
 from shoal.data.tasks.store import Rows
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models.decoding import BATCH, Prompt
-from shoal.runtime.launch.answering import Answerer, LocalModel, ModelSource, limited, prompting_of
+from shoal.models.decoding import Prompt
+from shoal.runtime.launch.answer_weights import Use
+from shoal.runtime.launch.answering import Answerer, ModelSource, limited, prompting_of
+from shoal.runtime.launch.local_model import LocalModel
 from shoal.runtime.loop.chat_session import missing_base
 from shoal.runtime.rollouts.scoring import call_for, trainer_state
 from shoal.tasks._base import Question
@@ -60,7 +62,7 @@ def evaluate(
     questions, available = _questions(job, samples, limit or LIMIT)
     prompting = prompting_of(job)
     tell(0, 0, "loading the model")
-    answerer = source.answerer(prefers_active_run=False)
+    answerer = source.answerer(Use.EVALUATION)
     prompting = limited(prompting, job, answerer)
     notes = list[str]()
     questions = _fitting(questions, prompting.context, notes)
@@ -69,10 +71,12 @@ def evaluate(
     notes += overlap_notes(overlap, len(questions))
     prompts = [ids for ids, _ in questions.values()]
     limits = [max_tokens] if max_tokens else _default_limits(job, prompting, questions)
-    answers = dict[str, list[_Answer]]()
+    models = _models(job, answerer, notes)
+    order = reversed(models)  # the trained model is loaded, and the base model may have to replace it
+    answers = {model: _answers_within(limits, answerer, prompting, prompts, model, tell) for model in order}
+    answers = {model: answers[model] for model in models}
     replies = dict[str, list[ParsedReply]]()
-    for model in _models(job, answerer, notes):
-        answers[model] = _answers_within(limits, answerer, prompting, prompts, model, tell)
+    for model in models:
         replies[model] = [prompting.reply(ids, each.tokens) for ids, each in zip(prompts, answers[model], strict=True)]
         notes += _cut_off(model, answers[model])
     scores = _answer_scores(job, replies, references, tell)
@@ -180,8 +184,8 @@ def _answers(answerer: Answerer, prompts: Sequence[Prompt], model: str, tell: Te
     activity = f"answers of the {model} model"
     done = 0
     tell(done, len(prompts), activity)
-    for start in range(0, len(order), BATCH):
-        batch = order[start : start + BATCH]
+    for start in range(0, len(order), answerer.most_answers):
+        batch = order[start : start + answerer.most_answers]
         with closing(answerer([replace(prompts[index], base=model == BASE) for index in batch])) as replies:
             for reply in replies:
                 answer = answers[batch[reply.index]]

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Generator, Sequence
 from contextlib import closing
 
-from shoal.models.decoding import Prompt
+from shoal.models.decoding import BATCH, Prompt
 from shoal.runtime.loop.chat_session import Reply
 
 Replies = Generator[Reply | None, None, None]
@@ -14,7 +14,13 @@ Replies = Generator[Reply | None, None, None]
 
 
 class Answerer(ABC):
-    """Answers any number of requests at once, for one thread."""
+    """Answers any number of requests at once, for one thread.
+
+    Attributes:
+        most_answers: that it writes at a time. Further ones wait.
+    """
+
+    most_answers: int = BATCH
 
     @abstractmethod
     def submit(self, prompts: Sequence[Prompt]) -> Replies:

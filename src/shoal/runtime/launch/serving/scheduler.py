@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from shoal.errors import LACKS_MEMBERS, ShoalError
-from shoal.models.decoding import BATCH, Prompt
+from shoal.models.decoding import Prompt
 from shoal.runtime.launch.answerer import Answerer, Replies
 from shoal.runtime.launch.serving.parameters import Refusal
 from shoal.runtime.loop.chat_session import Reply
@@ -104,7 +104,7 @@ class Scheduler:
         """Wait for work, and fill `active` up. False once the scheduler is closed."""
         with self._change:
             self._change.wait_for(lambda: active or self._waiting or self._is_closed)
-            while self._waiting and len(active) < BATCH:
+            while self._waiting and len(active) < self._answerer.most_answers:
                 place = self._waiting.pop(0)
                 active[place] = self._answerer.submit([place.prompt])
             return not self._is_closed
