@@ -11,9 +11,8 @@ JAVA := $(if $(or $(JAVA_HOME),$(shell command -v java)),,$(if $(shell command -
 ifneq ($(JAVA),)
 test-system test-all: export JAVA_HOME := $(abspath $(VENV)/java/lib/jvm)
 endif
-# The trackers' libraries and bitsandbytes are kept apart, because other libraries import them if they can.
+# The trackers' libraries are kept apart, because other libraries import them if they can.
 TRACKERS := $(VENV)/trackers/.ready
-BITSANDBYTES := $(VENV)/bitsandbytes/.ready
 WINDOWS := $(VENV)/windows/.ready
 
 # pip is the default, because uv does not read the mirrors in pip's configuration.
@@ -64,11 +63,6 @@ $(TRACKERS): | $(firstword $(INSTALL))
 	@$(INSTALL) $(IGNORE_CONFLICTS) --upgrade --target $(@D) wandb trackio mlflow
 	@touch $@
 
-$(BITSANDBYTES): | $(firstword $(INSTALL))
-	@echo "Installing bitsandbytes into $(@D)"
-	@$(INSTALL) --no-deps --upgrade --target $(@D) bitsandbytes
-	@touch $@
-
 $(WINDOWS): $(READY) tests/windows/install.py
 	@echo "Installing Wine, and Python with its libraries for Windows into $(@D) (1 GB)"
 	@$(BIN)/python tests/windows/install.py $(@D)
@@ -81,7 +75,7 @@ $(VENV)/java/lib/jvm/bin/java: | $(BIN)/python
 setup: $(READY) ## create the virtual environment
 
 # What the system tests need outside the environment's own packages. It can be installed beside `setup`.
-setup-apart: $(TRACKERS) $(BITSANDBYTES) $(LLAMA) $(JAVA)
+setup-apart: $(TRACKERS) $(LLAMA) $(JAVA)
 
 train: $(READY) ## train a small GPT on four local workers that gossip
 	@$(BIN)/shoal train examples/first-light/job.toml $(ARGS)

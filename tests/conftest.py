@@ -32,6 +32,7 @@ os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as the command does, be
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, usual)
+sys.modules["bitsandbytes"] = None  # the oracles would import it, and it would try to download a kernel
 sys.path.insert(0, str(Path(__file__).parent))
 
 import cpu_time  # noqa: E402 - it is in tests/

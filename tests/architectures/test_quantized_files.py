@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,6 @@ from shoal.utils import placeholders
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("architectures")]
 
 Tensors = dict[str, Tensor]
-BITSANDBYTES = Path(sys.prefix) / "bitsandbytes"
 
 
 def rewrite(folder: Path, settings: dict[str, Any], change: Callable[[str, Tensor], Tensors]) -> None:
@@ -142,10 +142,12 @@ def test_other_formats_are_refused(tmp_path: Path, settings: dict[str, Any], sai
 
 
 def with_bitsandbytes(program: str, folder: Path) -> None:
-    """Other libraries import it if they can, so it is installed apart, and needs a new interpreter."""
-    if not BITSANDBYTES.is_dir():
-        unavailable("needs bitsandbytes, which make test-system installs")
-    paths = os.pathsep.join(map(str, (BITSANDBYTES, Path(__file__).parents[1])))
+    """It is hidden from this process, so it needs a new interpreter."""
+    try:
+        metadata.version("bitsandbytes")
+    except metadata.PackageNotFoundError:
+        unavailable("bitsandbytes has no wheel for this platform")
+    paths = os.pathsep.join([str(Path(__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])])
     environment = os.environ | {"PYTHONPATH": paths, "HF_HUB_OFFLINE": "1"}
     ran = subprocess.run(
         [sys.executable, "-c", program], cwd=folder, env=environment, capture_output=True, text=True, check=False
@@ -153,6 +155,14 @@ def with_bitsandbytes(program: str, folder: Path) -> None:
     assert ran.returncode == 0, ran.stderr
 
 
+UNUSED = """
+import sys, peft
+from miniatures import miniature
+from shoal.models import lora
+
+lora.adapt(miniature("llama"), rank=4, alpha=8.0, dropout=0.0, targets=None, freeze_a=False)
+assert "bitsandbytes" not in sys.modules and peft.import_utils.is_bnb_available()
+"""
 FOLDERS = """
 import bitsandbytes.functional as library, torch
 from pathlib import Path
@@ -199,4 +209,4 @@ def test_folders_of_bitsandbytes_are_read_as_it_reads_them_and_its_kernel_gives_
     tmp_path: Path,
 ) -> None:
     save_miniature("llama", tmp_path / "plain")
-    with_bitsandbytes(FOLDERS + KERNEL, tmp_path)
+    with_bitsandbytes(UNUSED + FOLDERS + KERNEL, tmp_path)

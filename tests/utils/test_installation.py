@@ -25,7 +25,8 @@ def test_a_hint_names_the_requirements_of_its_extra(monkeypatch):
     for extra, requirements in extras.items():
         words = shlex.split(install_command(extra))
         assert words[:4] == [sys.executable, "-m", "pip", "install"]
-        assert {*map(Requirement, words[4:])} == {*map(Requirement, requirements)}
+        for_all_platforms = {each for each in map(Requirement, requirements) if each.marker is None}
+        assert {*map(Requirement, words[4:])} == for_all_platforms
 
 
 def test_an_activated_environment_needs_no_path(monkeypatch):

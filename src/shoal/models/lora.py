@@ -65,7 +65,6 @@ def adapt(
     Raises:
         UserError: `peft` is not installed, or no module matches.
     """
-    kernels.import_bitsandbytes()  # before peft does
     try:
         import peft
     except ImportError as error:
@@ -87,7 +86,7 @@ def adapt(
     _train_rows(model, config, tokens)
     spared = [] if initial else [*spared, *([] if routers or targets else _router_paths(model))]
     try:
-        with warnings.catch_warnings():
+        with warnings.catch_warnings(), kernels.peft_without_bitsandbytes():
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft handles GPT-2's transposed weights itself
             warnings.filterwarnings("ignore", "Found an incompatible version of torchao")  # Colab has one; it is unused
             adapted: Any = peft.get_peft_model(model, config)  # type: ignore[arg-type]

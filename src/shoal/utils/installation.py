@@ -26,7 +26,7 @@ def pip_command(action: str, *requirements: str) -> str:
 
 
 def install_command(extra: str) -> str:
-    """The command that installs the libraries of one of Shoal's extras."""
+    """The command that installs the libraries of one of Shoal's extras, except those for some platforms only."""
     from importlib import metadata
 
     try:

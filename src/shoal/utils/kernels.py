@@ -132,6 +132,24 @@ def import_bitsandbytes() -> bool:
     return hasattr(torch.ops.bitsandbytes, "dequantize_4bit")
 
 
+@contextmanager
+def peft_without_bitsandbytes() -> Iterator[None]:
+    """Hide bitsandbytes while peft adds adapters, unless it is in use. peft would import it, which takes memory and
+    time, may try a download, and serves only that library's own layers."""
+    if "bitsandbytes" in sys.modules:
+        yield
+        return
+    from peft import import_utils
+
+    sys.modules["bitsandbytes"] = None  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        del sys.modules["bitsandbytes"]
+        for check in (import_utils.is_bnb_available, import_utils.is_bnb_4bit_available):
+            getattr(check, "cache_clear", lambda: None)()  # the user's own code may need it later
+
+
 def dequantize_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
     """The values of blocks with a row of `codes` and a scale each. A byte's high four bits come first."""
     blocks, width = len(codes), 2 * codes.shape[1]

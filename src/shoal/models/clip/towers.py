@@ -13,6 +13,7 @@ from torch.func import functional_call
 
 from shoal.errors import UserError
 from shoal.utils.installation import install_command
+from shoal.utils.kernels import peft_without_bitsandbytes
 
 MINIATURE = Path(__file__).parent
 """The folder with the miniature's image processor."""
@@ -112,7 +113,8 @@ def classifier(
         last = range(max(0, count - adapted_layers), count)
         names = "|".join(LINEAR_LAYERS)
         targets = rf".*\.layers\.({'|'.join(map(str, last))})\..*\.({names})"
-        peft.inject_adapter_in_model(peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules=targets), tower)
+        with peft_without_bitsandbytes():
+            peft.inject_adapter_in_model(peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules=targets), tower)
     return model
 
 
