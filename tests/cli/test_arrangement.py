@@ -10,6 +10,7 @@ from shoal import job as jobs
 from shoal.analysis.predict import worth
 from shoal.cluster import cards
 from shoal.cluster.cards import Card
+from shoal.errors import UserError
 from shoal.runtime.elastic.tuning import Tuner
 from shoal.runtime.launch.members.hosting import begin
 from shoal.runtime.launch.preparation import finetuning, holding, job_writing
@@ -98,6 +99,15 @@ def test_the_kernel_is_suggested_only_if_it_is_missing(machine, monkeypatch, ins
     machine(5)
     monkeypatch.setattr(holding, "find_spec", lambda name: object() if installed else None)
     assert ("bitsandbytes" in decided()[2]) != installed
+
+
+def test_a_model_that_does_not_fit_is_refused_before_its_weights_are_read(machine):
+    machine(0.5, main_bytes=2e6)
+    save_model(Path("outline"), "llama", num_hidden_layers=2, hidden_size=128, intermediate_size=1900)
+    Path("outline/model.safetensors").unlink()
+    with pytest.raises(UserError, match=r"cannot be trained in 500 kB of GPU memory and .* at most 250k parameters"):
+        finetuning.choose("outline", ["fish.jsonl"], SMALL)
+    assert "only a pool" in decided(starts=False)[2]
 
 
 def test_hosting_changes_no_setting_of_a_model_that_is_quantised(machine):

@@ -36,6 +36,7 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
             resumed_in=spec.runs if spec.resume else None,
             class_names=source.class_names,
             options=spec.finetune_words(),
+            starts=not source.dry_run,
         )
         job = finetuning.chosen_job(settings)
         preview = Preview.of(job)

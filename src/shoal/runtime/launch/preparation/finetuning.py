@@ -12,6 +12,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+from shoal.cluster import Cluster
 from shoal.core import loading, prompts, resolution
 from shoal.core.checks import with_checked_model
 from shoal.core.inputs import has_prompts
@@ -34,11 +35,14 @@ from shoal.models import dequantized, hugging_face
 from shoal.models.untrained_tokens import untrained
 from shoal.runtime.launch.preparation import data_names, model_kinds, resuming
 from shoal.runtime.launch.preparation.arrangement import Arranger
+from shoal.runtime.launch.preparation.defaults import lacks_memory
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.preparation.holding import FROZEN, Holder, kernel_hints, this_machine
 from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
 from shoal.runtime.launch.preparation.job_writing import Setting, job_text
-from shoal.runtime.launch.preparation.slots import Slot
+from shoal.runtime.launch.preparation.precision import with_precision
+from shoal.runtime.launch.preparation.prepare import fit_checked
+from shoal.runtime.launch.preparation.slots import Slot, on_this_machine
 from shoal.runtime.worker import RunFolder
 from shoal.tasks import Task
 from shoal.utils import added_tokens, toml
@@ -118,6 +122,7 @@ def choose(
     class_names: Mapping[str, Sequence[str]] = MappingProxyType({}),
     options: Sequence[str] = (),
     trains: bool = True,
+    starts: bool = True,
 ) -> list[Setting]:
     """The settings of a job that fine-tunes `model` on `data`. Paths are relative to the working folder.
 
@@ -135,6 +140,7 @@ def choose(
         class_names: by field, the names of the classes that the data has as numbers.
         options: the command's other words, which an error repeats when it lists commands.
         trains: the job will run here. Otherwise no weights are read, and this machine's memory does not matter.
+        starts: the job will start at once, so a model that this machine cannot hold is refused.
 
     Raises:
         UserError: the model, the data or an override cannot be used.
@@ -186,12 +192,12 @@ def choose(
     _choose_evaluations(draft, corpus, stored)
     if task.defaults.sample_tokens:
         draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
-    if resumed is None and trains:
-        _choose_trained_tokens(draft, corpus)
     if stored is not None:
         _keep_arrangement(draft, stored)
     elif trains:
-        _choose_arrangement(draft, 1 if private else workers, memory_bytes)
+        _choose_arrangement(draft, 1 if private else workers, memory_bytes, must_fit=starts and not pooled)
+    if resumed is None and trains:
+        _choose_trained_tokens(draft, corpus)  # it may download the weights
     draft.job()  # checks the chosen values against the given ones
     return draft.settings()
 
@@ -402,7 +408,7 @@ def _keep_arrangement(draft: _Draft, resumed: Job) -> None:
             draft.default(key, value_of(resumed, key), "as in the run that is resumed")
 
 
-def _choose_arrangement(draft: _Draft, workers: int | None, memory_bytes: float | None) -> None:
+def _choose_arrangement(draft: _Draft, workers: int | None, memory_bytes: float | None, *, must_fit: bool) -> None:
     """A job with a cluster file or with a planner that cuts the model is not meant for this machine alone."""
     job = draft.job()
     if job.cluster is not None or job.plan.name != "data-parallel":
@@ -412,16 +418,27 @@ def _choose_arrangement(draft: _Draft, workers: int | None, memory_bytes: float 
         job = with_steps(with_checked_model(job))
         machine = this_machine(job, workers, memory_bytes)
         try:
-            decision = Holder(Arranger(job)).decide(
-                machine, may_quantise=may_quantise, may_split=not draft.has("plan.name")
-            )
+            holder = Holder(Arranger(job))
+            decision = holder.decide(machine, may_quantise=may_quantise, may_split=not draft.has("plan.name"))
         except UserError:
             return  # the run reports it, unless it only lacked the weights
+        if must_fit and not decision.fits and (job.data.private or not _fits_unhosted(job, machine)):
+            raise holder.refusal(machine, private=job.data.private)
     settings = decision.settings or ({FROZEN: "published"} if may_quantise else {})
     reason = decision.text
     for key, value in settings.items():
         draft.default(key, value, reason)
         reason = "as above"
+
+
+def _fits_unhosted(job: Job, machine: Cluster) -> bool:
+    """A run that nobody can join needs a little less memory than the decision allows for."""
+    slots = on_this_machine(len(machine.devices))
+    try:
+        fit_checked(with_precision(job, machine, slots), machine)
+    except UserError as error:
+        return not lacks_memory(error)  # the run reports other errors
+    return True
 
 
 def _choose_learning_rate(draft: _Draft, task: Task, model: Any) -> None:

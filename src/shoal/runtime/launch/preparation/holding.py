@@ -24,13 +24,15 @@ from shoal.runtime.launch.preparation.slots import Slot, cluster_for, on_this_ma
 from shoal.utils import registry
 from shoal.utils.devices import shares_host_memory
 from shoal.utils.installation import install_command
-from shoal.utils.text import size
+from shoal.utils.text import count, size
 
 FROZEN = "model.adapt.frozen"
 EXACT = f"`--set {FROZEN}=published`"
 QUANTISED = f"`--set {FROZEN}=nf4`"
 CLEARLY_FASTER = 1.5
 """nf4 raises the loss, so at an equal `_risk` it replaces published weights only if it is this many times as fast."""
+BYTES_PER_PARAMETER = 2.0
+"""A generous figure for LoRA on nf4: with embeddings in 16 bits, activations and the runtime."""
 AMPLE = 4.0
 """With this multiple of the training state's memory, quantising or splitting would free too little to matter."""
 
@@ -54,19 +56,13 @@ class Decision:
 
 def this_machine(job: Job, workers: int | None, memory_bytes: float | None) -> Cluster:
     """This machine's workers with their free memory, and with their published speeds if those are known."""
-    here = Slot.here()
-    slots = on_this_machine(workers or len(here.gpus) or 1)
+    slots = on_this_machine(workers or len(Slot.here().gpus) or 1)
     cluster = offered(job, within_free_memory(cluster_for(slots)), Resources(memory_bytes=memory_bytes))
     devices = [*cluster.devices]
     for index, slot in enumerate(slots):
         if slot.gpu is not None and (card := find_card(slot.gpu.model)) is not None:
             devices[index] = replace(devices[index], flops=card.flops)
-    hosts = cluster.hosts
-    if here.gpus and here.memory_bytes and not shares_host_memory(here.gpus[0].kind):
-        hosts = {
-            name: replace(host, memory_bytes=here.memory_bytes, memory_assumed=False) for name, host in hosts.items()
-        }
-    return replace(cluster, devices=tuple(devices), hosts=hosts)
+    return replace(cluster, devices=tuple(devices))
 
 
 class Holder:
@@ -130,6 +126,23 @@ class Holder:
         elif on_gpu and not shares_host_memory(machine.devices[0].kind):
             parts.append(self._exact_hint(memory, machine.peers[0]))
         return self._decision(quantised, "; ".join([*parts, *kernel_hints(machine.devices[0].kind)]))
+
+    def refusal(self, machine: Cluster, *, private: bool) -> UserError:
+        """The error for a model that `machine` cannot train by itself."""
+        capacity = min(device.memory_bytes for device in machine.devices)
+        problem = f"its {size(self._weight_bytes)} of weights cannot be trained in {size(capacity)}"
+        if main_bytes := sum(device.below_bytes for device in machine.devices if device.kind != "cpu"):
+            problem += f" of GPU memory and {size(main_bytes)} of main memory"
+        fixes = []
+        if self._job.model.adapt.name != "lora":
+            fixes.append("train adapters with `--set model.adapt.name=lora`")
+        elif self._job.source.value(tuple(FROZEN.split("."))) not in (None, "nf4"):
+            fixes.append(f"quantise it with {QUANTISED}")
+        if not private:
+            fixes.append("pool memory with friends (--host)")
+        smaller = f"take a model of at most {count(capacity / BYTES_PER_PARAMETER)} parameters"
+        hint = f"{', '.join(fixes)}, or {smaller}" if fixes else smaller
+        return UserError(problem, key="MODEL", value=self._job.model.pretrained, hint=hint)
 
     def _exact_hint(self, memory: Memory, peer: str) -> str:
         """How a GPU that cannot hold the published weights could train them."""

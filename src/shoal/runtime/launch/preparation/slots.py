@@ -106,13 +106,22 @@ def cluster_for(slots: Sequence[Slot]) -> Cluster:
 
 
 def within_free_memory(cluster: Cluster) -> Cluster:
-    """A result of `cluster_for` this machine, without the least memory that simulated CPU workers are given."""
+    """A result of `cluster_for` this machine, without the least memory that simulated CPU workers are given. The
+    workers of GPUs and what they offload must fit into the main memory together."""
     share = cgroups.free_memory_bytes() // len(cluster.devices)
     devices = [*cluster.devices]
     for index, device in enumerate(devices):
         if device.kind == "cpu":
             devices[index] = replace(device, memory_bytes=min(device.memory_bytes, share))
-    return replace(cluster, devices=tuple(devices))
+    cluster = replace(cluster, devices=tuple(devices))
+    main_bytes = sum(device.below_bytes for device in devices if device.kind != "cpu")
+    return with_main_memory(cluster, main_bytes) if main_bytes else cluster
+
+
+def with_main_memory(cluster: Cluster, nbytes: float) -> Cluster:
+    """`cluster` with this much main memory in each host."""
+    hosts = {name: replace(host, memory_bytes=nbytes, memory_assumed=False) for name, host in cluster.hosts.items()}
+    return replace(cluster, hosts=hosts)
 
 
 def sharers(slots: Sequence[Slot]) -> Counter[tuple[str, str]]:
