@@ -90,7 +90,7 @@ def invite(
 
     A revocation reaches all members in about a second. Machines that have already joined with the invitation stay.
     """
-    from shoal.launcher.invitation_texts import access_text, invitation_json, invitation_text
+    from shoal.launcher.invitation_texts import conditions_text, invitation_json, invitation_text
     from shoal.runtime.launch.credentials import NetworkFolder, find
     from shoal.runtime.launch.members.reachability import access_of
 
@@ -109,8 +109,8 @@ def invite(
         span = parse_option("--for", lasting, seconds)
         made = network.invite(time.time() + span)
         access = access_of(made, network)
-        text = f"{invitation_text(made, span)}\n{access_text(access)}"
-        typer.echo(json.dumps(invitation_json(made, access)) if as_json else text)
+        text = f"{invitation_text(made, span)}\n{conditions_text(access, network.needs)}"
+        typer.echo(json.dumps(invitation_json(made, access, network.needs)) if as_json else text)
 
 
 def expel(

@@ -23,14 +23,20 @@ _ACCESS = {
 }
 
 
-def invitation_json(invitation: Invitation, access: Access) -> dict[str, Any]:
+def invitation_json(invitation: Invitation, access: Access, needs: str) -> dict[str, Any]:
     admits = invitation.admits
-    return {"invitation": str(invitation), "name": admits.name, "expires": admits.expires, "access": access.kind}
+    fields = {"invitation": str(invitation), "name": admits.name, "expires": admits.expires, "access": access.kind}
+    return fields | {"needs": needs} if needs else fields
 
 
 def access_text(access: Access) -> str:
     """Whether and how an invitation works from other networks."""
     return _ACCESS[access.kind].format(access.where)
+
+
+def conditions_text(access: Access, needs: str) -> str:
+    """The lines below an invitation: from where it works, and for which machines."""
+    return "\n".join(filter(None, [access_text(access), needs]))
 
 
 def reply_text(reply: Invitation, seconds: float) -> str:

@@ -14,7 +14,7 @@ from shoal.launcher.internal.download_notes import DownloadNotes
 from shoal.launcher.internal.recording import Recorder
 from shoal.launcher.internal.stalls import stall_cause
 from shoal.launcher.invitation_texts import (
-    access_text,
+    conditions_text,
     invitation_json,
     invitation_text,
     more_members_text,
@@ -99,8 +99,8 @@ class MembershipNotifier:
     def _invite(self, seconds: float) -> None:
         with suppress(UserError):  # the worker has already exited and reports why
             invitation = self._network.invite(time.time() + seconds)
-            access = access_text(access_of(invitation, self._network))
-            self._show(invitation, f"{invitation_text(invitation, seconds)}\n{access}")
+            conditions = conditions_text(access_of(invitation, self._network), self._network.needs)
+            self._show(invitation, f"{invitation_text(invitation, seconds)}\n{conditions}")
 
     def _renew_invitation(self, invitation: Invitation) -> None:
         """Emit the invitation again when it lists twice as many members, or gains an address that is reachable from
@@ -119,7 +119,7 @@ class MembershipNotifier:
         self._invitation = invitation
         self._public_addresses |= invitation.ways_in()
         access = access_of(invitation, self._network)
-        self._recorder.note(text, {"kind": "invitation", **invitation_json(invitation, access)})
+        self._recorder.note(text, {"kind": "invitation", **invitation_json(invitation, access, self._network.needs)})
 
     def _report_download(self, view: View) -> None:
         """Report what a joiner has received: the traffic that measures its links, and the training state."""

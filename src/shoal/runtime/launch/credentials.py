@@ -8,6 +8,7 @@
       dial             contacts from newer invitations, which the running workers are to dial
       joined           present if this machine's workers last entered a run in progress, absent if they began alone
       clock            seconds by which the run's clock is ahead of this machine's
+      needs            a line on the memory that a friend needs, if that is much
       revoked          names of invitations revoked by any member
       came-with        name of the invitation that this machine joined with
       expelled         expelled members, with reasons
@@ -177,6 +178,17 @@ class NetworkFolder:
         return time.time() + self.clock_offset
 
     # -------------------------------------------------------------------------------------------------- invitations
+
+    @property
+    def needs(self) -> str:
+        """The line of `shoal.runtime.launch.members.needs`; empty if there is none."""
+        return "".join(self._lines("needs"))
+
+    def note_needs(self, text: str) -> None:
+        if text:
+            write_whole(self.root / "needs", f"{text}\n")
+        else:
+            (self.root / "needs").unlink(missing_ok=True)
 
     def _hosts(self) -> list[Contact]:
         """Contacts that can admit a joining machine: this machine, relays, then other members, nearest first.

@@ -16,8 +16,10 @@ from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.planners._check import DoesNotFit
+from shoal.planners._memory import Shortage
 from shoal.planners._overhead import TORCH_BYTES, is_miniature
 from shoal.runtime.launch import heap
+from shoal.runtime.launch.members.needs import smaller_run
 from shoal.runtime.launch.preparation.memory_settings import reopened
 from shoal.runtime.launch.preparation.precision import fit_here
 from shoal.runtime.launch.preparation.resources import joined_launcher_bytes, less_launcher, within_limit
@@ -79,16 +81,13 @@ def fitted(job: Job, plan: Plan, cluster: Cluster, *, longest_row: int = LONGEST
     row_limit = longest_row if plan.planned_rows and not plan.micro else 0  # else the user may have set batch.micro
     try:
         fit = fit_here(reopened(job), cluster, partial(planning.fit, cluster=cluster, row_limit=row_limit))
+    except DoesNotFit as error:
+        raise _too_small(job, _lack(error.shortage, memory)) from error
     except (UserError, MemoryError) as error:
-        if isinstance(error, DoesNotFit):
-            need = f"{size(error.shortage.lacking)} more memory"
-        elif isinstance(error, MemoryError) or "allocate memory" in str(error):  # a small model is measured for real
-            need = f"up to {size(plan.costs.memory_bytes)} of memory, more"
-        else:
+        if not (isinstance(error, MemoryError) or "allocate memory" in str(error)):
             raise
-        hint = "make more available and repeat `shoal join`, or ask the host to split the model with plan.name"
-        hint = "make more available and repeat `shoal join`" if job.data.private else hint
-        raise TooSmall(f"this run needs {need} than the {size(memory)} of a worker here", hint=hint) from error
+        need = f"up to {size(plan.costs.memory_bytes)} of memory"  # a small model is measured for real
+        raise _too_small(job, f"{need}, more than the {size(memory)} of a worker here") from error
     own = fit.plan.with_shortest_rows().routes[-1].segments[0]
     micro = fit.job.batch.micro
     chosen: list[str] = []
@@ -102,6 +101,20 @@ def fitted(job: Job, plan: Plan, cluster: Cluster, *, longest_row: int = LONGEST
         warnings.warn(f"to fit into {size(memory)}, this machine uses {' and '.join(chosen)}", Notice, stacklevel=2)
     costs = replace(plan.costs, memory_bytes=fit.plan.costs.memory_bytes, smaller={})
     return replace(plan.with_memory_settings(0 if micro == job.batch.micro else micro, own), costs=costs)
+
+
+def _lack(shortage: Shortage, device_bytes: float) -> str:
+    if shortage.what == "device":
+        return f"{size(shortage.lacking)} more memory than the {size(device_bytes)} of a worker here"
+    what = "main memory" if shortage.what == "host" else "room to offload to"
+    return f"{size(shortage.lacking)} more {what} than the {size(shortage.has)} that are free here"
+
+
+def _too_small(job: Job, need: str) -> TooSmall:
+    hint = "make more available and repeat `shoal join`"
+    if remedy := smaller_run(job):
+        hint = f"{hint}, or ask the host to {remedy}"
+    return TooSmall(f"this run needs {need}", hint=hint)
 
 
 def _is_installed(module: str) -> bool:

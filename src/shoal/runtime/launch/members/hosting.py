@@ -20,6 +20,7 @@ from shoal.runtime.launch.members.joining import (
     with_earlier_memory,
 )
 from shoal.runtime.launch.members.manifest import pack
+from shoal.runtime.launch.members.needs import needs_text
 from shoal.runtime.launch.members.reachability import Reach
 from shoal.runtime.launch.members.visit import register, relays_of
 from shoal.runtime.launch.preparation import resuming
@@ -80,6 +81,7 @@ def begin(
     try:
         network = NetworkFolder(prepared.folder.root).make(charter)
         pack(prepared, network.root)
+        network.note_needs(needs_text(prepared.job, prepared.plan))
         network.know(contacts)
         network.start(joined=False)
         replace(reach, relays=reach.relays or relays_of(network.contacts())).note(network.reach)
