@@ -7,14 +7,18 @@ from pathlib import Path
 import pytest
 
 from shoal import job as jobs
+from shoal import memory
 from shoal.analysis.predict import worth
-from shoal.cluster import cards
+from shoal.cluster import cards, cluster
 from shoal.cluster.cards import Card
+from shoal.core import streaming
 from shoal.errors import UserError
 from shoal.runtime.elastic.tuning import Tuner
 from shoal.runtime.launch.members.hosting import begin
 from shoal.runtime.launch.preparation import finetuning, holding, job_writing
+from shoal.runtime.launch.preparation.arrangement import Arranger
 from shoal.runtime.launch.preparation.slots import Slot
+from shoal.utils import kernels
 from shoal.utils.devices import GpuInfo
 from task_jobs import QUESTIONS, save_model, write_records
 
@@ -141,9 +145,12 @@ def test_a_host_that_streams_its_weights_needs_no_pool(machine):
     assert route.segments[0].memory["name"] == "window"
 
 
+def as_flags(settings):
+    return [word for setting in settings for word in ("--set", setting)]
+
+
 def predicted(shoal, *words):
-    settings = [word for setting in SMALL for word in ("--set", setting)]
-    ran = shoal("plan", "--worth", "model", "fish.jsonl", *settings, *words, "--json")
+    ran = shoal("plan", "--worth", "model", "fish.jsonl", *as_flags(SMALL), *words, "--json")
     assert ran.status == 0, ran.err
     return json.loads(ran.out)
 
@@ -161,7 +168,64 @@ def test_the_worth_is_the_tuners_and_falls_with_the_uplink(shoal, monkeypatch):
     fast = predicted(shoal, "--card", "roomy", "--uplink", "1 Gbps")
     assert fast["worth"] == pytest.approx(dict(costs)[1] / dict(costs)[2])
     assert 1.8 < fast["worth"] <= 2
+    assert fast["in_nf4"] is None
     assert predicted(shoal, "--card", "roomy", "--uplink", "1 kbps")["worth"] < fast["worth"] - 0.3
+
+
+def replayed_s(plan, device, samples):
+    """One pass of a plan that streams its weights, on the bus of `device`."""
+    (segment,) = plan.routes[0].segments
+    forward = plan.costs.forward_flops
+    flops = forward + plan.costs.backward_flops + segment.recompute * forward
+    parts = streaming.parts_of(segment.pages, samples, recompute=segment.recompute)
+    moves = memory.make(segment.memory).streams(parts).both(1 / (3 + segment.recompute), 1.0)
+    end, _ = memory.Bus(streaming.below(device)).carry(moves, 0.0, samples * flops / device.flops)
+    return end
+
+
+@pytest.mark.parametrize("count", [2, 8])
+def test_the_worth_of_streaming_cards_is_at_most_the_ratio_of_their_passes(monkeypatch, count):
+    monkeypatch.setattr(cluster, "OTHER_BELOW", (4.0, 2e6))
+    one_pass = ("batch.size=8", "batch.micro=8", "data.pack=false")
+    job = finetuning.chosen_job(choose(*one_pass, f"{FROZEN}=published", "memory.name=window", "run.steps=500"))
+    card = Card("streaming", 1.6e-4, 1)
+    homes = cards.homes([card], 1e9)
+    alone = Arranger(job).whole(job, homes, "float32")
+    times = [replayed_s(alone.plan, homes.devices[0], samples) for samples in (8, 8 // count)]
+    prediction = worth.predict_worth(alone.job, [card] * count, 1e9, may_quantise=False)
+    assert 1.2 < times[0] / times[1] < 0.8 * count
+    assert 0.9 * times[0] / times[1] < prediction.worth <= times[0] / times[1]
+
+
+def test_launches_limit_the_worth_of_fast_cards(shoal):
+    prediction = predicted(shoal, "--card", "4090", "--uplink", "1 Gbps", "--set", "batch.micro=4")
+    launches_s = 2 * cards.OPERATORS_PER_LAYER * cards.LAUNCH_S
+    assert prediction["members"][0]["single_s"] == pytest.approx(launches_s)
+    assert prediction["worth"] == 1.0
+
+
+def test_the_dequantising_kernel_is_priced_only_if_it_can_be_imported(monkeypatch):
+    job = finetuning.chosen_job(choose(f"{FROZEN}=nf4"))
+    homes = cards.homes([Card("narrow", 1e3, 1, memory_gbps=1.0)], 1e9)
+
+    def step_s(*, importable, elsewhere=False):
+        monkeypatch.setattr(kernels, "import_bitsandbytes", lambda: importable)
+        return Arranger(job, elsewhere=elsewhere).whole(job, homes, "float32").step_s
+
+    with_kernel = step_s(importable=True)
+    assert step_s(importable=False) == pytest.approx(with_kernel * 10.6 / 2.5, rel=1e-3)
+    assert step_s(importable=False, elsewhere=True) == with_kernel
+
+
+def test_both_formats_are_compared_if_a_friend_would_stream_the_hosts(shoal):
+    words = ("--card", "roomy", "--card", "slow", "--uplink", "1 Gbps")
+    exact = predicted(shoal, *words)
+    quantised = exact["in_nf4"]
+    assert (exact["frozen"], quantised["frozen"]) == ("published", "nf4")
+    assert [each["members"][1]["offloads"] for each in (exact, quantised)] == [True, False]
+    assert quantised["together_s"] < 0.6 * exact["alone_s"]
+    ran = shoal("plan", "--worth", "model", "fish.jsonl", *as_flags(SMALL), *words)
+    assert f"in nf4      with `--set {FROZEN}=nf4`, the model fits 1 of 1 friend" in ran.out
 
 
 def test_a_friend_who_cannot_hold_the_model_is_worth_nothing(shoal):

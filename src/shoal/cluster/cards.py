@@ -34,8 +34,8 @@ LATENCY_S = 0.02
 LAUNCH_S = 20e-6
 """The assumed time from one kernel's launch to the next, which the host's CPU sets. A profile of an eager 8B model
 (vllm-omni, pull request 6516) shows 5 µs in the call and over 30 µs between calls, which profiling inflates."""
-OPERATORS_PER_LAYER = {"published": 192, "nf4": 220}
-"""In a forward and backward pass of Llama with LoRA, as ``benchmarks/operator_counts.py`` counts them."""
+OPERATORS_PER_LAYER = 205
+"""In a forward and backward pass of Llama with LoRA. ``benchmarks/operator_counts.py`` counts 192, and 220 in nf4."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,13 +110,13 @@ def device_names(count: int) -> list[str]:
     return ["host", *(f"friend-{number}" for number in range(1, count))]
 
 
-def launching_s(layers: int, frozen: str) -> float:
-    """The time to launch the kernels of a pass through a transformer, whose weights are stored as `frozen`."""
-    return LAUNCH_S * layers * OPERATORS_PER_LAYER.get(frozen, OPERATORS_PER_LAYER["nf4"])
+def homes(cards: Sequence[Card], uplink_bytes_per_s: float, *, layers: int = 0) -> Cluster:
+    """One home computer for each card, with the `device_names` in their order.
 
-
-def homes(cards: Sequence[Card], uplink_bytes_per_s: float, *, pass_time_s: float = 0.0) -> Cluster:
-    """One home computer for each card, with the `device_names` in their order."""
+    Args:
+        layers: of the model, whose launches set the least time of a pass.
+    """
+    pass_time_s = layers * OPERATORS_PER_LAYER * LAUNCH_S
     gpus = [GpuInfo(card.name, FREE_SHARE * card.memory_gib * 2**30) for card in cards]
     cluster = gathered(range(len(cards)), gpus, main_bytes=MAIN_BYTES)
     devices = [

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from shoal.analysis.predict.worth import Member, Worth
+from shoal.cluster.cards import LAUNCH_S, MAIN_BYTES
+from shoal.cluster.cluster import OTHER_BELOW
+from shoal.runtime.launch.preparation.holding import QUANTISED
 from shoal.utils.text import clock, plural
 from shoal.utils.units import show_seconds
 
 CAVEAT = "predicted from published card speeds, not measured; without downloads, joins and evaluations"
+ASSUMED = (
+    f"assumed: bitsandbytes, {MAIN_BYTES / 1e9:g} GB of free main memory, a bus of {OTHER_BELOW[1] / 1e9:g} GB/s,"
+    f" and {show_seconds(LAUNCH_S)} to launch a kernel"
+)
 
 
 def worth_lines(prediction: Worth, *, uplink: str, has_data: bool) -> list[str]:
@@ -15,14 +22,29 @@ def worth_lines(prediction: Worth, *, uplink: str, has_data: bool) -> list[str]:
     rows = [("job", steps if has_data else f"{steps}, assumed for lack of DATA"), ("weights", prediction.weights)]
     rows += [(member.name, _member_text(member)) for member in prediction.members]
     rows.append(("together", f"on uplinks of {uplink}: {prediction.method}"))
-    rows += [("worth", _worth_text(prediction)), ("", CAVEAT)]
+    rows.append(("worth", _worth_text(prediction)))
+    if prediction.in_nf4 is not None:
+        rows.append(("in nf4", _nf4_text(prediction, prediction.in_nf4)))
+    rows += [("", CAVEAT), ("", ASSUMED)]
     return [f"{label:<12}{text}" for label, text in rows]
 
 
 def _member_text(member: Member) -> str:
-    if member.step_s is None:
+    if member.step_s is None or member.single_s is None:
         return f"{member.card}: cannot hold the whole model"
-    return f"{member.card}: {show_seconds(member.step_s)} for a step alone"
+    times = f"{show_seconds(member.step_s)} for a step alone, {show_seconds(member.single_s)} for one sample"
+    return f"{member.card}: {times}" + (", with offloading" if member.offloads else "")
+
+
+def _nf4_text(exact: Worth, quantised: Worth) -> str:
+    """Both formats are compared with the host alone, which keeps exact weights."""
+    if quantised.together_s is None or exact.alone_s is None:
+        return f"{QUANTISED} allows no run"
+    able = [member for member in quantised.members[1:] if member.step_s is not None]
+    held = f"the model fits {len(able)} of {plural(len(quantised.members) - 1, 'friend')}"
+    together = clock(quantised.steps * quantised.together_s)
+    speed_up = f"{exact.alone_s / quantised.together_s:.2f} times as fast as the host alone with exact weights"
+    return f"with {QUANTISED}, {held}: {together}, {speed_up}, at a slightly higher loss"
 
 
 def _worth_text(prediction: Worth) -> str:

@@ -8,35 +8,79 @@ from __future__ import annotations
 import math
 import warnings
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cache
 
-from shoal.cluster import Cluster
+from shoal.cluster import Cluster, Device
 from shoal.core import loading
 from shoal.core.checks import without_unreachable_losses
+from shoal.core.pass_times import micro_batch_seconds, micro_batch_sizes
 from shoal.core.plan import Plan, Segment
-from shoal.data.packing import fill_of
+from shoal.core.rows import passes_per_step
+from shoal.core.streaming import offloading_devices
+from shoal.data.packing import DYNAMIC, fill_of
 from shoal.errors import Notice
 from shoal.job import AUTO, Job
 from shoal.planners import planning
-from shoal.planners._estimate import Estimator
-from shoal.planners._protocol import Stage
 from shoal.runtime.elastic import pool_plans
 from shoal.runtime.launch.preparation.defaults import POOLING, open_defaults
 from shoal.runtime.launch.preparation.precision import own_precision, with_members_precision
 from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead
+from shoal.utils import kernels
 
-KERNEL_BYTES = 2.5
-PLAIN_BYTES = 10.6
-"""The memory traffic of dequantising one weight, with bitsandbytes's kernel and with torch's operators."""
+
+class Replica:
+    """Predicts the steps of a device that holds the whole model, by replaying their passes and transfers.
+
+    Args:
+        fill: the length of an average sample, as a share of the planned length.
+    """
+
+    def __init__(self, job: Job, plan: Plan, device: Device, fill: float) -> None:
+        self.device = device
+        self._job = job
+        self._plan = plan
+        self._fill = fill
+        self._micro = plan.micro or job.batch.micro
+        self._replayed_s = cache(self._replay)
+
+    @property
+    def speed(self) -> float:
+        """Samples per second, if it computes the whole batch."""
+        return self._job.batch.size / self.seconds(self._job.batch.size)
+
+    def passes(self, samples: float) -> float:
+        """The mean number of passes for these samples."""
+        return passes_per_step(self._job, self._plan, self.device.name, self.device.kind, samples)
+
+    def seconds(self, samples: float) -> float:
+        """The mean time of a step in which it computes these samples."""
+        if self._job.data.pack != DYNAMIC or not samples:
+            return self._replayed_s(*micro_batch_sizes(math.ceil(samples), self._micro))
+        passes = self.passes(samples)
+        fewer = math.floor(passes)
+        chances = {fewer: fewer + 1 - passes, fewer + 1: passes - fewer}
+        return sum(chance * self._replayed_s(*[samples / count] * count) for count, chance in chances.items() if chance)
+
+    def _replay(self, *sizes: float) -> float:
+        """A step with micro-batches of these sizes. Its update counts if it is offloaded, and thus slow."""
+        plan = self._plan
+        (segment,) = plan.route_of(self.device.name).segments
+        seconds = sum(micro_batch_seconds(self.device, plan, segment, sizes, self._micro, fill=self._fill))
+        if self.device.name in offloading_devices(plan):
+            elements = sum(piece.numel for block in plan.blocks for piece in block.slices)
+            seconds += elements * plan.costs.update_bytes_per_element / self.device.update_bandwidth_bytes_per_s
+        return seconds
 
 
 @dataclass(frozen=True, slots=True)
 class Arrangement:
-    """A job with a plan that fits, and the predicted time of an average step."""
+    """A job with a plan that fits, and the predicted time of an average step. A plan in stages has no `replicas`."""
 
     job: Job
     plan: Plan
     step_s: float
+    replicas: tuple[Replica, ...] = ()
 
     @property
     def segments(self) -> list[Segment]:
@@ -53,14 +97,17 @@ class Arrangement:
 
 
 class Arranger:
-    """Plans one job for given machines in several ways."""
+    """Plans one job for given machines in several ways.
 
-    def __init__(self, job: Job) -> None:
+    Args:
+        elsewhere: the machines are not this one, so they are assumed to have bitsandbytes.
+    """
+
+    def __init__(self, job: Job, *, elsewhere: bool = False) -> None:
         loaded = loading.preview(job)
-        parameters = [*loaded.model.parameters()]
         self.job = job
+        self._elsewhere = elsewhere
         self._fill = fill_of(loaded.corpus)
-        self._frozen_count = sum(parameter.numel() for parameter in parameters if not parameter.requires_grad)
         self.model = loaded.model
         self.tokens_per_step = round(job.batch.size * self._fill * loaded.corpus.tokens_per_sample)
 
@@ -70,9 +117,12 @@ class Arranger:
             hosted = with_members_precision(open_defaults(job))
             if hosted.run.precision == AUTO:
                 hosted = hosted.with_values({"run.precision": precision or own_precision(hosted, machine)})
+            machine = self._as_installed(job, machine)
             fitted = planning.fit(hosted, less_launcher(machine))
-            step_s = self._whole_step_s(fitted)
-            return self._arrangement(fitted.job, fitted.plan, machine, step_s)
+            plan = fitted.plan
+            replicas = tuple(Replica(fitted.job, plan, machine.device(peer), self._fill) for peer in plan.peers)
+            step_s = max(each.seconds(plan.route_of(each.device.name).share) for each in replicas)
+            return Arrangement(fitted.job, plan, step_s, replicas)
         return None
 
     def in_stages(self, job: Job, cluster: Cluster) -> Arrangement | None:
@@ -82,30 +132,14 @@ class Arranger:
             settings["memory.name"] = "resident"
         with warnings.catch_warnings(action="ignore", category=Notice), suppress(planning.DoesNotFit):
             pooled = without_unreachable_losses(with_members_precision(open_defaults(job.with_values(settings))))
+            cluster = self._as_installed(job, cluster)
             plan = pool_plans.planned(pooled, less_overhead(cluster))
-            return self._arrangement(pooled, plan, cluster, float(pool_plans.step_s(plan, cluster)))
+            return Arrangement(pooled, plan, float(pool_plans.step_s(plan, cluster)))
         return None
 
-    def _whole_step_s(self, fitted: planning.Fitted) -> float:
-        """Short records are joined, so a step is like one of fewer samples of full length."""
-        assert fitted.problem is not None
-        estimator = Estimator(fitted.problem)
-        times: list[float] = []
-        for route in fitted.plan.routes:
-            samples = self._fill * route.share
-            rounded = max(1, round(samples))
-            stages = [Stage(route.segments[0].device, (0,))]
-            times.append(estimator.route(rounded, stages, fitted.problem.micro).step_s * samples / rounded)
-        return float(max(times))
-
-    def _arrangement(self, job: Job, plan: Plan, cluster: Cluster, step_s: float) -> Arrangement:
-        """The planner counts only matrix products, so the time to dequantise all weights in each pass is added."""
-        if job.model.adapt.frozen != "nf4":
-            return Arrangement(job, plan, step_s)
-        route = max(plan.routes, key=lambda route: route.share)
-        device = cluster.device(route.segments[0].device)
-        micro_batches = math.ceil(self._fill * route.share / (plan.micro or job.batch.micro))
-        passes = micro_batches * (3 if route.segments[0].recompute else 2)
-        weight_bytes = KERNEL_BYTES if device.kind == "cuda" else PLAIN_BYTES
-        moved_bytes = passes * weight_bytes * self._frozen_count / len(route.segments)
-        return Arrangement(job, plan, step_s + device.seconds(0.0, moved_bytes))
+    def _as_installed(self, job: Job, cluster: Cluster) -> Cluster:
+        """`cluster` without the dequantising kernel if it cannot be imported. That is tried only where it matters."""
+        matters = job.model.adapt.frozen == "nf4" and any(device.kind == "cuda" for device in cluster.devices)
+        if self._elsewhere or not matters or kernels.import_bitsandbytes():
+            return cluster
+        return replace(cluster, devices=tuple(replace(device, lacks_bitsandbytes=True) for device in cluster.devices))

@@ -61,7 +61,7 @@ def this_machine(job: Job, workers: int | None, memory_bytes: float | None) -> C
     devices = [*cluster.devices]
     for index, slot in enumerate(slots):
         if slot.gpu is not None and (card := find_card(slot.gpu.model)) is not None:
-            devices[index] = replace(devices[index], flops=card.flops)
+            devices[index] = card.device(devices[index])
     return replace(cluster, devices=tuple(devices))
 
 
