@@ -204,7 +204,7 @@ def test_an_open_address_needs_a_key_and_a_busy_port_is_named():
 
 def test_the_queue_is_limited_and_a_client_that_disconnects_frees_its_place(monkeypatch):
     monkeypatch.setattr(scheduler, "PLACES", 3)
-    monkeypatch.setattr(scheduler, "BATCH", 1)
+    monkeypatch.setattr(scheduler.Answerer, "most_answers", 1)
     queues = []
     enter = scheduler.Scheduler.__enter__
     monkeypatch.setattr(scheduler.Scheduler, "__enter__", lambda self: queues.append(self) or enter(self))
