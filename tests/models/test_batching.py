@@ -10,7 +10,7 @@ import transformers
 
 from shoal.models.batching import Batching, next_tokens
 from shoal.models.decoding import Decoder, Prompt
-from shoal.models.sampling import TokenSampler
+from shoal.models.sampling import Answer, TokenSampler, draw_tokens
 
 pytestmark = pytest.mark.system
 SMALL = {"vocab_size": 50, "hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 2, "initializer_range": 0.5}
@@ -31,10 +31,10 @@ def model_of(family):
 
 
 @torch.no_grad()
-def answers(model, prompts, most_tokens=1000):
+def answers(model, prompts, most_tokens=1000, pass_tokens=None):
     """One of `prompts` arrives before every second pass."""
     batching = Batching(model, most_tokens)
-    create = partial(Decoder, model, device=torch.device("cpu"))
+    create = partial(Decoder, model, device=torch.device("cpu"), pass_tokens=pass_tokens)
     drafts = []
     for count in range(1000):
         if count % 2 == 0 and len(drafts) < len(prompts):
@@ -60,6 +60,7 @@ def test_joining_leaving_and_eviction_change_no_answer(family, monkeypatch):
     alone = [answers(model, [prompt])[0] for prompt in prompts]
     assert answers(model, prompts) == alone
     assert answers(model, prompts, most_tokens=28) == alone
+    assert answers(model, prompts, most_tokens=28, pass_tokens=5) == alone
 
 
 def test_a_newcomer_is_computed_once_and_then_shares_the_passes():
@@ -68,6 +69,18 @@ def test_a_newcomer_is_computed_once_and_then_shares_the_passes():
     model.register_forward_pre_hook(lambda _, inputs: shapes.append(tuple(inputs[0].shape)))
     answers(model, [Prompt(ids=(3, 4), max_tokens=6, context=64), Prompt(ids=(5,) * 9, max_tokens=3, context=64)])
     assert shapes == [(1, 2), (1, 1), (1, 1), (1, 9), (2, 1), (2, 1), (1, 1)]
+
+
+@torch.no_grad()
+def test_padded_prompts_are_computed_in_bounded_passes():
+    model = model_of("llama")
+    prompts = {n: Prompt(ids=tuple(range(3, 3 + n)), max_tokens=1, context=64) for n in (2, 7)}
+    written = dict.fromkeys(prompts, ())
+    whole = Decoder(model, prompts, torch.device("cpu")).next_tokens(written)
+    shapes = []
+    model.register_forward_pre_hook(lambda _, inputs: shapes.append(tuple(inputs[0].shape)))
+    assert Decoder(model, prompts, torch.device("cpu"), pass_tokens=6).next_tokens(written) == whole
+    assert shapes == [(2, 3), (2, 3), (2, 1)]
 
 
 def test_memory_is_counted_by_actual_lengths():
@@ -96,4 +109,5 @@ def test_sampling_settings_equal_the_processors_of_transformers(setting, process
     ours, theirs = (TokenSampler(prompt, plain.ids, None) for prompt in (replace(plain, **setting), plain))
     ids = [1, 2, 2, 3]
     for logits in torch.randn(100, 8, dtype=torch.float64, generator=torch.Generator().manual_seed(0)):
-        assert ours.draw(ids, logits) == theirs.draw(ids, processor()(torch.tensor([ids]), logits[None])[0])
+        processed = processor()(torch.tensor([ids]), logits[None])
+        assert draw_tokens([Answer(ours, ids, 0)], logits[None]) == draw_tokens([Answer(theirs, ids, 0)], processed)

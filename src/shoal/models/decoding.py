@@ -22,7 +22,7 @@ from torch.nn import functional as F
 from shoal.models.generate import evaluating
 from shoal.models.losses import logits_of
 from shoal.models.prefix_tree import shared_length
-from shoal.models.sampling import Prompt, TokenSampler
+from shoal.models.sampling import Answer, Prompt, TokenSampler, draw_tokens
 from shoal.utils.transformers_private import adapter_off, attention_implementation
 
 BATCH = 16
@@ -191,14 +191,15 @@ class Decoder:
         sequences = {index: [*row.start, *written[index]] for index, row in self.samplers.items()}
         distinct = self._select_distinct(written)
         inputs = [sequences[index] for index in distinct]
-        logits = self._logits(distinct, inputs).cpu()
+        logits = self._logits(distinct, inputs)
         if self._on_overflow is not None and not logits.amax(-1).isfinite().all():
             self._on_overflow()
             self._cache = None
             self._encoded = None
             with torch.autocast(self._device.type, enabled=False):
-                logits = self._logits(distinct, inputs).cpu()
-        return {index: row.draw(sequences[index], logits[self._places[index]]) for index, row in self.samplers.items()}
+                logits = self._logits(distinct, inputs)
+        answers = [Answer(row, sequences[index], self._places[index]) for index, row in self.samplers.items()]
+        return dict(zip(self.samplers, draw_tokens(answers, logits), strict=True))
 
     def _select_distinct(self, written: Mapping[int, Sequence[int]]) -> list[int]:
         """One of each set of answers that are equal so far, with their prompts. The cache gets one row for each."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
-from torch import Generator, nn
+from torch import Generator, Tensor, nn
 
 from shoal.models.losses import logits_of
 
@@ -64,11 +64,24 @@ def evaluating(model: nn.Module) -> Iterator[None]:
                 module.training = training
 
 
-def draw(logits: torch.Tensor, temperature: float, top_k: int | None, generator: Generator) -> int:
+def draw(logits: Tensor, temperature: float, top_k: int | None, generator: Generator) -> int:
     """One token from logits [V] on the CPU; arguments as for `sample`."""
     if temperature == 0:
         return int(logits.argmax())
     if top_k is not None and top_k < len(logits):
         kept, at = logits.topk(top_k)
         logits = torch.full_like(logits, -torch.inf).scatter(0, at, kept)
-    return int(torch.multinomial((logits / temperature).softmax(0), 1, generator=generator))
+    weights = (logits / temperature).softmax(0)
+    if weights[0].isnan():
+        raise FloatingPointError("the model's logits are not finite")
+    return int(inverse_transform(weights, torch.rand((), dtype=torch.float64, generator=generator)))
+
+
+def inverse_transform(weights: Tensor, uniform: Tensor) -> Tensor:
+    """An index [...] drawn in proportion to `weights` [..., V], with one random number of `uniform` [...] for each.
+
+    `torch.multinomial` would draw V of them.
+    """
+    cumulative = weights.cumsum(-1, dtype=torch.float64)
+    points = uniform.to(weights.device)[..., None] * cumulative[..., -1:]
+    return torch.searchsorted(cumulative, points)[..., 0].clamp_(max=weights.shape[-1] - 1)

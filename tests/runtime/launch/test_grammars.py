@@ -13,7 +13,7 @@ from shoal.data.chat.replies import ParsedReply
 from shoal.data.chat.tool_calls import ToolCall
 from shoal.data.tokenizer import load_tokenizer
 from shoal.data.turns import Conversation
-from shoal.models.sampling import TokenSampler
+from shoal.models.sampling import Answer, TokenSampler, draw_tokens
 from shoal.runtime.launch.serving.requests import chat_request
 
 pytestmark = [pytest.mark.system, pytest.mark.parametrize("style", STYLES)]
@@ -56,7 +56,7 @@ def constrained(prompting, intended=None, **fields):
         logits = torch.rand(prompting.tokenizer.vocab + 3, generator=generator)
         logits[[*prompt.stop]] += 1
         logits[favourites[len(tokens) : len(tokens) + 1]] += 3
-        tokens.append(sampler.draw(tokens, logits))
+        tokens += draw_tokens([Answer(sampler, tokens, 0)], logits[None])
         assert not sampler.problem
     return prompting.reply(prompt.ids, tokens, request.tools)
 
