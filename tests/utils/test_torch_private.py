@@ -106,6 +106,20 @@ def test_a_fake_parameter_equals_one_that_is_made_in_its_mode(device: str) -> No
     assert made.requires_grad_().t().grad_fn is not None
 
 
+def test_a_fake_tensor_is_made_beside_another_without_a_dispatch() -> None:
+    with private.FakeTensorMode() as mode:
+        other = torch.empty(4, 6)
+        assert private.is_plain_fake(other)
+        assert not private.is_plain_fake(torch.tensor(1.0))  # its value is known
+        view = private.fake_beside(other, (6, 3), (1, 6), 6, torch.float32, is_view=True)
+        fresh = private.fake_beside(other, (5,), (1,), 0, torch.int8, is_view=False)
+    assert not private.is_plain_fake(torch.empty(4, 6))
+    assert private.maybe_get_fake_mode(view) is mode
+    assert (view.shape, view.stride(), view.storage_offset(), view.device) == ((6, 3), (1, 6), 6, other.device)
+    assert private.storage_id(view.untyped_storage()) == private.storage_id(other.untyped_storage())
+    assert fresh.untyped_storage().nbytes() == 5
+
+
 def test_storages_without_memory_are_told_apart() -> None:
     a, b = torch.empty(4, device="meta"), torch.empty(4, device="meta")
     first, view, other = (private.storage_id(t.untyped_storage()) for t in (a, a[2:], b))

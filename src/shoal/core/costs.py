@@ -199,7 +199,7 @@ class _Meter(FlopCount):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = super().__torch_dispatch__(func, types, args, kwargs)
-        if self._offloading:
+        if self._offloading or func.namespace == "prim":
             return out
         for tensor in tensors_in(out):
             self._live.allocate(tensor)

@@ -21,6 +21,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 from torch._ops import OpOverload as OpOverload
+from torch._subclasses.fake_tensor import FakeTensor
 from torch._subclasses.fake_tensor import FakeTensorMode as FakeTensorMode
 from torch._subclasses.fake_tensor import is_fake as is_fake
 from torch._subclasses.fake_tensor import maybe_get_fake_mode as maybe_get_fake_mode
@@ -28,6 +29,7 @@ from torch._subclasses.fake_tensor import unset_fake_temporarily as unset_fake_t
 from torch.autograd.function import BackwardCFunction
 from torch.nn.modules import module as _nn_module
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
+from torch.utils._mode_utils import no_dispatch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes, _get_current_dispatch_mode
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass as is_traceable_wrapper_subclass
 from torch.utils._pytree import tree_flatten as tree_flatten
@@ -128,6 +130,24 @@ def fake_parameter(mode: FakeTensorMode, shape: Sequence[int], dtype: torch.dtyp
         fake: Any = torch.empty(tuple(shape), dtype=dtype)
     fake._is_param = True
     return fake
+
+
+def is_plain_fake(value: Any) -> bool:
+    """Whether it is a fake tensor on the CPU of which nothing is known but its dtype and its static, dense layout."""
+    if type(value) is not FakeTensor or value.constant is not None or value.fake_mode.shape_env is not None:
+        return False
+    return value.fake_device.type == "cpu" and value.layout == torch.strided and not value.dtype.is_complex
+
+
+def fake_beside(
+    other: Any, shape: Sequence[int], strides: Sequence[int], offset: int, dtype: torch.dtype, *, is_view: bool
+) -> Tensor:
+    """A fake tensor of the mode and device of `other`, made without a dispatch. A view has the storage of `other`."""
+    with no_dispatch():
+        meta = torch.empty_strided(shape, strides, dtype=dtype, device="meta")
+        if is_view:
+            meta.set_(other.untyped_storage(), offset, shape, strides)
+    return FakeTensor(other.fake_mode, meta, other.fake_device)
 
 
 def storage_id(storage: torch.UntypedStorage) -> int:

@@ -6,12 +6,16 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
 
+from shoal.core.graph import fake_results
 from shoal.core.graph.fake_tensors import TooLarge
 from shoal.utils.placeholders import multiplicity
-from shoal.utils.torch_private import CPU_ATTENTION, CPU_ATTENTION_BACKWARD, UNSAFE_VIEW, DispatchMode, tree_leaves
+from shoal.utils.torch_private import CPU_ATTENTION, CPU_ATTENTION_BACKWARD, UNSAFE_VIEW, DispatchMode, is_plain_fake
+
+DEVICE = torch.ops.prim.device.default
 
 
 class FlopCount(DispatchMode):
@@ -31,9 +35,9 @@ class FlopCount(DispatchMode):
         self.most_bytes = 0.0  # the most that a single operator touched
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        out = func(*args, **(kwargs or {}))
         if func.namespace == "prim":  # fake tensors ask for their device all the time
-            return out
+            return args[0].device if func is DEVICE and is_plain_fake(args[0]) else func(*args, **(kwargs or {}))
+        out = fake_results.call(func, args, kwargs or {})
         packet = func.overloadpacket
         times = multiplicity.get()
         formula = _ATTENTION.get(packet)
@@ -44,7 +48,7 @@ class FlopCount(DispatchMode):
         if self.flops > self._most:
             raise TooLarge
         if not func.is_view and func is not UNSAFE_VIEW:  # a view, though not tagged as one
-            tensors = [t for t in tree_leaves((args, kwargs, out)) if isinstance(t, Tensor)]
+            tensors = tensors_in((args, [*(kwargs or {}).values()], out))
             touched = float(sum(t.numel() * t.element_size() for t in tensors))
             self.touched_bytes += times * touched
             self.most_bytes = max(self.most_bytes, touched)
