@@ -7,6 +7,7 @@ import random
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
+from unittest import mock
 
 import pytest
 
@@ -14,7 +15,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.cluster import Cluster
 from shoal.cluster.cards import homes, named_card
-from shoal.core import loading, rows
+from shoal.core import costs, loading, resolution, rows
 from shoal.core.plan import Plan
 from shoal.data.packing import dynamically_packed
 from shoal.data.tokenizer import save_bytes
@@ -74,19 +75,22 @@ def cards(*memories: float) -> Cluster:
 def test_an_8b_model_takes_at_most_three_passes_on_a_4090(tmp_path: Path) -> None:
     job = jobs.load(write_job(tmp_path, 576))
     cluster = less_launcher(homes([named_card("4090", key="")], 1e6))
-    found = planning.fit(job, cluster)
+    with resolution.resolving():
+        found = planning.fit(job, cluster)
+        with mock.patch.object(costs, "profile", side_effect=AssertionError("a command measures each pass once")):
+            assert planning.fit(job, cluster).plan == found.plan
+        loaded = loading.preview(job)
     (segment,) = found.plan.routes[0].segments
     assert (found.job.batch.micro, segment.recompute, segment.memory) == (1, False, "resident")
     assert 0 <= cluster.devices[0].memory_bytes - found.plan.costs.memory_bytes < 0.15e9
 
-    loaded = loading.preview(job)
     train = dynamically_packed(loaded.corpus.train)
     assert train is not None
     assert 8 * train.mean_length == pytest.approx(1711, rel=0.02)
 
     def passes(row_tokens: int) -> float:
-        costs = SampleCosts(loaded, train, 1, fills_rows=True, row_tokens=row_tokens)
-        return fmean(len(costs.micro_batches(range(k, k + 8), 1)) for k in range(0, len(train) - 8, 8))
+        division = SampleCosts(loaded, train, 1, fills_rows=True, row_tokens=row_tokens)
+        return fmean(len(division.micro_batches(range(k, k + 8), 1)) for k in range(0, len(train) - 8, 8))
 
     assert passes(segment.row_tokens) <= 3 < passes(0)
     for plan in (found.plan, found.plan.with_memory_settings(), found.plan.with_memory_settings(2)):

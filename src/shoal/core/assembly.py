@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -65,8 +65,8 @@ def with_model(job: Job, corpus: data.Corpus, within: AbstractContextManager[obj
     return _assemble(task, corpus, model, loss)
 
 
-def preview(job: Job, corpus: data.Corpus, *, keep: bool) -> LoadedJob:
-    """As `with_model`, in two steps whose results a `resolution` shares."""
+def preview(job: Job, corpus: data.Corpus, *, keep: Callable[[LoadedJob], bool]) -> LoadedJob:
+    """As `with_model`, in two steps whose results a `resolution` shares; `keep` is as for `resolution.shared`."""
     task = load_task(job)
     job = task.job
 
@@ -80,10 +80,17 @@ def preview(job: Job, corpus: data.Corpus, *, keep: bool) -> LoadedJob:
         model, random_state = base(task, corpus, keep=False)
         with torch.random.fork_rng(devices=[]), explained(job.model.factory, key="model.factory"):
             torch.set_rng_state(random_state)
-            model = _begin(job, corpus, labelled, model)
+            with fake_tensors.Uninitialised() if _has_only_shapes(job, model) else nullcontext():
+                model = _begin(job, corpus, labelled, model)
         return _assemble(task, corpus, model, loss)
 
-    return resolution.shared(key, make, keep=lambda _: keep)
+    return resolution.shared(key, make, keep=keep)
+
+
+def _has_only_shapes(job: Job, model: nn.Module) -> bool:
+    """Whether `model` is too large to be run for real in a preview, even in 4 bits."""
+    count = sum(parameter.numel() for parameter in model.parameters())
+    return has_placeholders(job) and count / 2 > fake_tensors.LARGE_BYTES
 
 
 def base(task: Task, corpus: data.Corpus, *, keep: bool) -> tuple[nn.Module, Tensor]:

@@ -89,7 +89,8 @@ def base_skeleton(job: Job) -> nn.Module:
 def preview(job: Job) -> LoadedJob:
     """A `skeleton` whose weights are not downloaded, to be read only. A `resolution` passes it on to `inspect_job`."""
     inputs.restore_model(job)
-    return assembly.preview(published.pinned(job, weights=False), load_corpus(job), keep=assembly.has_placeholders(job))
+    lazy = assembly.has_placeholders(job)
+    return assembly.preview(published.pinned(job, weights=False), load_corpus(job), keep=lambda _: lazy)
 
 
 def unloaded(job: Job, *, weights: bool = True, corpus: data.Corpus | None = None) -> LoadedJob:
@@ -122,14 +123,18 @@ def _inspect(job: Job, find: Callable[[LoadedJob], T]) -> T:
     lazy = assembly.has_placeholders(job)
     seen = None
     nbytes = 0
+
+    def stays_fake(loaded: LoadedJob) -> bool:
+        return lazy and (_bytes_of(loaded.model) > fake_tensors.LARGE_BYTES or not assembly.has_weights(job))
+
     with suppress(fake_tensors.TooLarge):
         with fake_tensors.collecting_later():  # imports, too, make many objects that stay
             first = (
-                assembly.preview(job, corpus, keep=False)
+                assembly.preview(job, corpus, keep=stays_fake)
                 if lazy
                 else assembly.with_model(job, corpus, fake_tensors.only_small())
             )
-        if not lazy or (_bytes_of(first.model) <= fake_tensors.LARGE_BYTES and assembly.has_weights(job)):
+        if not stays_fake(first):
             placeholders.materialize(first.model)
             return find(replace(first, most_flops=fake_tensors.LARGE_FLOPS))
         seen = first

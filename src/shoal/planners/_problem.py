@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 import torch
 
@@ -35,6 +37,8 @@ from shoal.utils.registry import Chosen
 
 if TYPE_CHECKING:
     from shoal.core.graph.choice import Graph
+
+_profiles = WeakKeyDictionary[torch.nn.Module, dict[Hashable, costs.Profile]]()
 
 
 def has_flag(job: Job, what: str) -> bool:
@@ -191,6 +195,22 @@ def _profiled(job: Job, cluster: Cluster, loaded: LoadedJob, **how: bool) -> cos
 
 
 def _profile_of(
+    job: Job, cluster: Cluster, loaded: LoadedJob, batch: tuple[torch.Tensor, ...], micro: int, **how: bool
+) -> costs.Profile:
+    """A pass on fake tensors depends only on shapes, so each is measured once for as long as its model exists."""
+    measure = partial(_measured, job, cluster, loaded, batch, micro, **how)
+    if not fake_tensors.has_fake_parameters(loaded.model):
+        return measure()
+    kinds = frozenset(device.kind for device in cluster.devices)
+    options = frozenset(name for name, wanted in how.items() if wanted)
+    key = job.run.precision, kinds, tuple(tensor.shape for tensor in batch), micro, options
+    known = _profiles.setdefault(loaded.model, {})
+    if key not in known:
+        known[key] = measure()
+    return known[key]
+
+
+def _measured(
     job: Job, cluster: Cluster, loaded: LoadedJob, batch: tuple[torch.Tensor, ...], micro: int, **how: bool
 ) -> costs.Profile:
     with _kernels_of(cluster):

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
+from torch.overrides import TorchFunctionMode
 
 from shoal.utils import placeholders
 from shoal.utils.torch_private import (
@@ -54,6 +55,17 @@ def only_small() -> Iterator[None]:
         yield
     finally:
         hook.remove()
+
+
+class Uninitialised(TorchFunctionMode):
+    """Linear layers that are made in this context keep whatever their memory holds, for a model of which only the
+    shapes will be used."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is nn.init.kaiming_uniform_:
+            return args[0] if args else kwargs["tensor"]
+        return func(*args, **kwargs)
 
 
 @contextmanager
