@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -18,6 +19,7 @@ from shoal.utils.devices import stores_attention_scores
 from shoal.utils.gpu import AUTOCAST, has_streams, is_gpu
 
 SHAPE_STEP = 64
+NO_COMPILER = "TORCHDYNAMO_DISABLE"
 _plain: list[ExitStack] = []
 planning_for_gpu = ContextVar("planning_for_gpu", default="")
 """The kernels, "fused" or "math", of the GPU that a pass on the CPU stands for; see `as_on`."""
@@ -114,7 +116,13 @@ def has_bitsandbytes(device: torch.device) -> bool:
 
 @cache
 def import_bitsandbytes() -> bool:
-    """Import it if that is possible. On some CPUs it would download a kernel then, so the downloader is hidden."""
+    """Import it if that is possible. On some CPUs it would download a kernel then, so the downloader is hidden.
+
+    Its fallbacks for devices without kernels, which Shoal never calls, stay uncompiled: preparing to compile them
+    imports torch's code generator, which takes nearly as long as importing torch.
+    """
+    is_compiler_set = NO_COMPILER in os.environ
+    os.environ.setdefault(NO_COMPILER, "1")
     downloader = sys.modules.get("kernels")
     sys.modules["kernels"] = None  # type: ignore[assignment]
     logger = logging.getLogger("bitsandbytes.backends.cpu.ops")
@@ -126,6 +134,8 @@ def import_bitsandbytes() -> bool:
         return False
     finally:
         logger.setLevel(level)
+        if not is_compiler_set:
+            del os.environ[NO_COMPILER]
         del sys.modules["kernels"]
         if downloader is not None:
             sys.modules["kernels"] = downloader
