@@ -10,7 +10,8 @@ Window-Based Scheduling", arXiv 2010.14109.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+import math
+from collections import defaultdict
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from typing import Generic, TypeVar
 
@@ -34,15 +35,20 @@ class Order(Generic[Piece]):
         self.bytes = self.most = self.fetched = 0
         self._needed: tuple[Piece, ...] = ()
         self._noted: list[Piece] = []
-        self._uses: dict[Piece, list[int]] = {}
+        self._next_use = defaultdict[Piece, float](lambda: math.inf)
+        """Each piece's first place in the expected order from the current one on."""
+        self._use_after: list[float] = []
+        """For each place, the next one of the same piece."""
         self._expected: Sequence[Piece] = ()
 
     def begin(self, expected: Sequence[Piece] = ()) -> None:
         """Start a pass. `expected` is the value of `noted` after an earlier pass of the same kind."""
         self._expected, self._noted, self._needed = expected, [], ()
-        self._uses = {}
-        for place, piece in enumerate(expected):
-            self._uses.setdefault(piece, []).append(place)
+        self._next_use.clear()
+        self._use_after = [math.inf] * len(expected)
+        for place in reversed(range(len(expected))):
+            self._use_after[place] = self._next_use[expected[place]]
+            self._next_use[expected[place]] = place
 
     @property
     def noted(self) -> Sequence[Piece]:
@@ -54,7 +60,7 @@ class Order(Generic[Piece]):
         self._needed, gone, missing = tuple(pieces), list[Piece](), list[Piece]()
         for piece in pieces:
             if not self._noted or self._noted[-1] != piece:
-                self._noted.append(piece)
+                self._note(piece)
             if piece in self.held:
                 self.held[piece] = self.held.pop(piece)
                 continue
@@ -87,10 +93,11 @@ class Order(Generic[Piece]):
         """The current position in the expected order."""
         return len(self._noted)
 
-    def _next_use(self, piece: Piece) -> float:
-        places = self._uses.get(piece, ())
-        k = bisect_left(places, self._place)
-        return places[k] if k < len(places) else float("inf")
+    def _note(self, piece: Piece) -> None:
+        """Pass the current place, where another piece may have been expected."""
+        if (place := self._place) < len(self._expected):
+            self._next_use[self._expected[place]] = self._use_after[place]
+        self._noted.append(piece)
 
     def _make_room(self, size: int, *, before: int | None) -> list[Piece] | None:
         """Evict the pieces needed last; among those never needed again, the least recently used first.
@@ -100,9 +107,10 @@ class Order(Generic[Piece]):
         """
         free, gone = self.room - self.bytes, list[Piece]()
         if free < size:
-            waiting = [piece for piece in self.held if piece not in self._needed]
-            for piece in sorted(waiting, key=self._next_use, reverse=True):  # a stable order
-                if free >= size or (before is not None and self._next_use(piece) <= before):
+            for piece in sorted(self.held, key=self._next_use.__getitem__, reverse=True):  # a stable order
+                if piece in self._needed:
+                    continue
+                if free >= size or (before is not None and self._next_use[piece] <= before):
                     break
                 gone.append(piece)
                 free += self.sizes[piece]

@@ -89,7 +89,7 @@ def cheapest(
     """
     found = []
     for hold in holds:
-        possible = (each for each in _choices(device, room, hold) if not refuses(each, device.kind))
+        possible = (each for each in _choices(room, hold) if not refuses(each, device.kind))
         for each in possible if chosen == AUTO else [chosen]:
             stay = _stay(device, hold, each)
             if stay.memory == "resident" and not stay.recompute and stay.held <= room:
@@ -103,7 +103,7 @@ def cheapest(
     return min(found, key=rank)
 
 
-def _choices(device: Device, room: float, hold: DeviceDemand) -> Iterator[Chosen]:
+def _choices(room: float, hold: DeviceDemand) -> Iterator[Chosen]:
     """Each strategy, configured to use the device's spare memory if there is any."""
     known = registry.names("memory")
     yield "resident"
@@ -114,7 +114,7 @@ def _choices(device: Device, room: float, hold: DeviceDemand) -> Iterator[Chosen
     ):
         if least["name"] not in known:
             continue
-        spare = FILLED * room - _stay(device, hold, least).held
+        spare = FILLED * room - _footprint(hold, least)[0]
         if spare <= 0.0:
             yield least
             continue
@@ -130,19 +130,27 @@ def _with(spare: float, least: Mapping[str, Any], key: str, hold: DeviceDemand) 
     return min(2.0 * max(sizes) + spare, sum(sizes))
 
 
+def _footprint(hold: DeviceDemand, chosen: Chosen) -> tuple[float, float]:
+    """The bytes on the device, and those offloaded."""
+    parts = [part for stage in hold.parts for part in stage]
+    least, all_ = (memory.cost(each, parts, flying=hold.flying) for each in (chosen, "resident"))
+    # `parts` count the activations of all stages at once, which may be more than the schedule ever holds
+    saving = min(all_.device_bytes, hold.held - hold.arriving - hold.pinned) - least.device_bytes
+    held = hold.held - memory.make(chosen).updates_below * hold.arriving - (0.0 if least == all_ else saving)
+    return held, least.below_bytes
+
+
 def _stay(device: Device, hold: DeviceDemand, chosen: Chosen) -> OffloadChoice:
     parts, there = [part for stage in hold.parts for part in stage], below(device)
     made = memory.make(chosen)
-    least, all_ = (memory.cost(each, parts, flying=hold.flying) for each in (chosen, "resident"))
+    held, beneath = _footprint(hold, chosen)
     times = memory.times(made.streams(parts), hold.parts, there)
     slower = 1.0 / there.update - 1.0 / device.memory_bandwidth_bytes_per_s
-    # `parts` count the activations of all stages at once, which may be more than the schedule ever holds
-    saving = min(all_.device_bytes, hold.held - hold.arriving - hold.pinned) - least.device_bytes
     return OffloadChoice(
         memory=chosen if device.kind == "cpu" else _with_reserve(chosen, parts, hold.flying),
         recompute=hold.recompute,
-        held=hold.held - made.updates_below * hold.arriving - (0.0 if least == all_ else saving),
-        beneath=least.below_bytes,
+        held=held,
+        beneath=beneath,
         forward=times.forward,
         backward=times.backward,
         first_s=times.first_s,
