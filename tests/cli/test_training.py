@@ -30,7 +30,7 @@ plan: 2 replicas of the whole model
 step 2/6  loss #  # labelled tokens/s  sent # kB  received # kB
 step 3/6  checkpoint runs/tiny-virtual/1/checkpoints/step-00000003
 step 4/6  loss #  # labelled tokens/s  sent # kB  received # kB  # left
-step 6/6  loss #  # labelled tokens/s  sent # kB  received # kB  # left
+step 6/6  loss #  # labelled tokens/s  sent # kB  received # kB
 step 6/6  checkpoint runs/tiny-virtual/1/checkpoints/step-00000006
 step 6/6  held-out loss #  (unigram #, bigram #)
 done        6 of 6 steps in # of virtual time, 2 workers
@@ -54,7 +54,7 @@ def _lines(text: str) -> list[dict[str, Any]]:
 def _masked(text: str) -> str:
     """`text` without the sample, and # for every number that a machine or a clock decides."""
     text = re.sub(r"^ +\|.*\n", "", text, flags=re.MULTILINE)
-    text = re.sub(r"(?<=in )[\d.]+ s|[\d.]+ s(?= left)", "#", text)
+    text = re.sub(r"(?<=in )[\d.]+ m?s|[\d.]+ s(?= left)", "#", text)
     return re.sub(r"\d+\.\d+k?|\d+,\d+(?= trainable parameters)|\b\d+k?(?= \w+ tokens/s| kB)", "#", text)
 
 

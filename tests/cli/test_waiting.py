@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,14 +19,14 @@ from shoal.analysis.report import Progress
 from shoal.launcher import terminal
 from shoal.utils import progress
 from shoal.utils.progress import Tell
-from shoal.utils.waiting import Heartbeat, Silence, waiting
+from shoal.utils.waiting import Heartbeat, Silence, starting, waiting, with_time
 
 
 def test_a_log_hears_of_what_takes_long_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also while nothing is told; each new line ends the wait for it."""
     said: Queue[str] = Queue()
     monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 0.01)
-    monkeypatch.setattr("shoal.utils.waiting.typer.echo", lambda line, err: said.put(line.rpartition(" (")[0]))
+    monkeypatch.setattr("shoal.utils.waiting.typer.echo", lambda line, err: said.put(line.partition(" (")[0]))
     with waiting("planning", silent=False) as tell:
         assert said.get(timeout=60) == "planning"
         for told, line in (((0, 0, "measuring"), "measuring"), ((1, 3, "gossip"), "1/3  gossip")):
@@ -56,7 +58,7 @@ def test_a_run_names_its_phases_and_reports_its_first_step_at_once(
         Progress, "__call__", lambda self, report: update(self, report) or activities.append(self.activity)
     )
     ran = shoal("train", tiny_job, "--workers", 1)
-    assert ran.status == 0 and re.search(r"\nstep 1/6  the first step took .* s\nstep 2/6  loss", ran.out)
+    assert ran.status == 0 and re.search(r"\nstep 1/6  the first step took .* m?s\nstep 2/6  loss", ran.out)
     phases = ["training: step 1 of 6", "saving a checkpoint after step 3", "evaluating after step 6"]
     phases.append("generating sample text after step 6")
     assert [activity for activity in dict.fromkeys(activities) if activity in phases] == phases
@@ -68,6 +70,25 @@ def test_the_silence_of_an_earlier_phase_counts(monkeypatch: pytest.MonkeyPatch)
     with Heartbeat(lambda: "planning", said.put, Silence(since=time.monotonic() - 3600.0)):
         assert said.get(timeout=60).startswith("planning")
     assert said.empty()
+
+
+def test_a_terminal_has_one_status_line_from_the_imports_on(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    streams = sys.stdout, sys.stderr
+    with starting(silent=False):
+        assert (sys.stdout, sys.stderr) == streams  # imported libraries keep them
+    assert "status" not in {thread.name for thread in threading.enumerate()}  # the fork server is forked next
+    with waiting("planning", silent=False):
+        pass
+    shown = re.sub(r"\x1b\[[\d;?]*\w", "", capsys.readouterr().err)
+    assert {*re.findall(r"[⠀-⣿] ([a-zA-Z ]*[a-z])", shown)} == {"loading PyTorch", "planning"}
+
+
+def test_elapsed_times_are_whole_seconds() -> None:
+    assert [with_time("planning", seconds) for seconds in (0.000684, 3.01)] == ["planning", "planning (3 s)"]
 
 
 def test_what_is_quick_or_silent_leaves_no_line(

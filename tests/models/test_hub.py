@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import logging
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from queue import Queue
 from typing import Any
 
 import pytest
@@ -21,7 +24,7 @@ from shoal.runtime.export.export import export, newest
 from shoal.runtime.launch.members import published_files
 from shoal.runtime.launch.preparation.prepare import prepare, read
 from shoal.simulation.jobs import rehearse
-from shoal.utils import hub
+from shoal.utils import hub, progress
 
 transformers = pytest.importorskip("transformers", reason="needs shoal[hf]")
 library = pytest.importorskip("huggingface_hub", reason="needs shoal[hf]")
@@ -168,19 +171,30 @@ def test_the_cache_serves_without_the_hub(server: Server, monkeypatch: pytest.Mo
 
 
 @pytest.mark.system
-def test_progress_reaches_a_pipe(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("is_followed", [True, False])
+def test_a_download_is_shown_by_shoal_alone(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_followed: bool
+) -> None:
+    """In the progress of the command, or on a line of its own."""
     monkeypatch.setattr(hub, "REPORT_S", 0.02)
-    monkeypatch.setattr(library.utils, "are_progress_bars_disabled", lambda: False)
+    monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 0.02)
+    shown = Queue[str]()
+    if not is_followed:
+        monkeypatch.setattr("shoal.utils.waiting.typer.echo", lambda line, err: shown.put(line))
     transfer = hub.Transfer("downloading")
 
     def download() -> None:
-        with transfer.bar()(total=9e6, disable=None) as bar, transfer.bar()(total=9e6, disable=None) as second:
+        logging.getLogger("huggingface_hub.utils").warning("You are sending unauthenticated requests")
+        with transfer.bar()(total=9e6, disable=False) as bar, transfer.bar()(total=9e6, disable=False) as second:
             bar.update(4e6)
             second.update(4e6)  # as Xet does
-            time.sleep(0.3)
+            while not shown.get(timeout=60).startswith("downloading, 4 MB of 9 MB"):
+                pass
 
-    transfer.run(download, 10.0)
-    assert "downloading, 4 of 9 MB\n" in capsys.readouterr().err
+    monkeypatch.setattr(logging.getLogger("huggingface_hub"), "handlers", [logging.StreamHandler()])
+    with progress.shown_by(shown.put) if is_followed else nullcontext():
+        transfer.run(download, 60.0)
+    assert capsys.readouterr().err == ""
 
 
 @pytest.mark.system

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from shoal.utils.text import Table, baselines, clock, count, json_ready, nats, plural, size, to_json
+from shoal.utils.text import Table, baselines, clock, count, json_ready, nats, plural, size, stopwatch, to_json
 
 
 @pytest.mark.parametrize(
@@ -20,7 +20,10 @@ def test_counts_have_three_digits(number: float, text: str) -> None:
         (0, "0 s"),
         (1e-9, "0 s"),
         (114.2e-6, "114 us"),
-        (0.0123, "0.0123 s"),
+        (0.000684, "684 us"),
+        (0.0009996, "1 ms"),
+        (0.0123, "12.3 ms"),
+        (0.09996, "0.1 s"),
         (12.34, "12.3 s"),
         (59.94, "59.9 s"),
         (59.96, "1:00"),
@@ -30,6 +33,10 @@ def test_counts_have_three_digits(number: float, text: str) -> None:
 )
 def test_clock(seconds: float, text: str) -> None:
     assert clock(seconds) == text
+
+
+def test_a_stopwatch_shows_whole_seconds() -> None:
+    assert [*map(stopwatch, (0.000684, 3.01, 59.4, 59.6, 243))] == ["0 s", "3 s", "59 s", "1:00", "4:03"]
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from typing import Any
 from shoal.api.results import HELD_OUT, Row, read_history
 from shoal.api.sessions import Session
 from shoal.runtime.loop.folder import RunFolder
-from shoal.utils.text import clock
+from shoal.utils.text import stopwatch
 
 REDRAW_S = 1.0
 WIDTH = 520
@@ -79,7 +79,7 @@ def progress_bar(status: Mapping[str, Any], *, has_ended: bool) -> str:
     steps = int(status["steps"])
     parts = [f"step {step:,} of {steps:,}"] if steps else []
     if not has_ended and status["time_left_s"] is not None:
-        parts.append(f"{clock(status['time_left_s'])} left")
+        parts.append(f"{stopwatch(status['time_left_s'])} left")
     if not has_ended and not status["activity"].startswith("training"):
         parts.append(status["activity"])
     bar = f'<progress value="{step}" max="{max(1, steps)}" style="width: 260px"></progress>'

@@ -41,8 +41,11 @@ def path_of(model: Any, tokenizer: Any, runs: Path) -> str:
     name = re.sub(r"[^\w-]+", "-", Path(base.name_or_path).name, flags=re.ASCII).strip("-") or base.config.model_type
 
     def save_base(folder: Path) -> None:
+        from shoal.models.hugging_face import without_progress_bars
+
         state = None if base is model else sys.modules["peft"].get_base_model_state_dict(model)
-        base.save_pretrained(folder, state_dict=state)
+        with without_progress_bars():
+            base.save_pretrained(folder, state_dict=state)
         tokenizer.save_pretrained(folder)
 
     base_folder = _stored(save_base, runs / "models", name)

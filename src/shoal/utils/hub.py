@@ -6,6 +6,8 @@ Only data files are downloaded: the configuration, the tokenizer and one set of 
 from __future__ import annotations
 
 import json
+import logging
+import os
 import re
 import sys
 import threading
@@ -13,7 +15,7 @@ import time
 import warnings
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, wait
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from http import HTTPStatus
@@ -24,6 +26,8 @@ from shoal.errors import Notice, UserError
 from shoal.utils import pieces
 from shoal.utils.installation import install_command
 from shoal.utils.text import printable
+from shoal.utils.transfer_rate import RateMeter
+from shoal.utils.waiting import visible
 
 EMBEDDING_FILES = ("sentence_bert_config.json", "config_sentence_transformers.json")
 """They mark a model of the `sentence-transformers` library."""
@@ -52,8 +56,8 @@ RATE_LIMIT_S = 330.0
 """The longest wait for the end of a rate limit, which the Hub counts in windows of five minutes."""
 RETRY_S = 15.0
 TOKEN_HINT = "run `hf auth login` or set HF_TOKEN"
-REPORT_S = 3.0
-"""Between progress lines where there is no terminal for a bar."""
+REPORT_S = 0.25
+"""Between two looks at the progress of a request."""
 _NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.json)")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 
@@ -289,6 +293,7 @@ class Transfer:
         self._blobs = blobs
         self._done = 0.0
         self._total = 0.0
+        self._meter = RateMeter()
         self._active = time.monotonic()
         self._counted: object = None  # Xet has a second bar for the same bytes
         self._written = 0
@@ -297,7 +302,7 @@ class Transfer:
         self._abandoned = threading.Event()
 
     def bar(self) -> type:
-        """The library's progress bar, which also reports to this."""
+        """The library's progress bar, which reports to this instead of drawing."""
         transfer = self
 
         class Bar(library().utils.tqdm):
@@ -306,7 +311,7 @@ class Transfer:
                     transfer._counted = self
                     transfer._done = kwargs.get("initial") or 0
                     transfer._total = kwargs.get("total") or 0
-                super().__init__(*args, **{**kwargs, "leave": False, "delay": 1.0})
+                super().__init__(*args, **{**kwargs, "disable": True})
 
             def update(self, n: float = 1) -> Any:
                 if transfer._abandoned.is_set():
@@ -359,9 +364,13 @@ class Transfer:
         hooks = library().get_session().event_hooks["response"]
         hooks.append(self._note_response)
         try:
-            threading.Thread(target=work, daemon=True, name="hub").start()
-            while not wait([result], min(REPORT_S, deadline_s)).done:
-                self._check_progress(deadline_s)
+            with _without_log(), nullcontext() if self._is_silent else visible(self._label) as show:
+                threading.Thread(target=work, daemon=True, name="hub").start()
+                while not wait([result], min(REPORT_S, deadline_s)).done:
+                    self._check_progress(deadline_s)
+                    if show is not None and self._total:
+                        status = self._meter.update(int(self._done), int(self._total), time.monotonic())
+                        show(f"{self._label}, {status}")
         except BaseException:
             self._abandoned.set()
             self._delete_partial_files()
@@ -394,12 +403,6 @@ class Transfer:
         self._note_received_bytes()
         if time.monotonic() - self._active >= deadline_s:
             raise TimeoutError(f"no answer for {deadline_s:g} s")
-        if self._is_silent:
-            return
-        if not (self._total and sys.stderr.isatty()) and not library().utils.are_progress_bars_disabled():
-            amount = f", {self._done / 1e6:,.0f} of {self._total / 1e6:,.0f} MB" if self._total else ""
-            sys.stderr.write(f"{self._label}{amount}\n")
-            sys.stderr.flush()
 
     def _delete_partial_files(self) -> None:
         """Those of this process that have a unique name, which the library never resumes."""
@@ -409,6 +412,33 @@ class Transfer:
             for file in (Path(each.path) for each in psutil.Process().open_files()):
                 if self._blobs and file.match("*.*.incomplete") and file.parent.samefile(self._blobs):
                     file.unlink()
+
+
+@contextmanager
+def _without_log() -> Iterator[None]:
+    """Without the library's notes on retries and tokens, unless the user has asked for them. Failures are explained."""
+    logger = logging.getLogger("huggingface_hub")
+    before = logger.level
+    if "HF_HUB_VERBOSITY" not in os.environ:
+        logger.setLevel(max(before, logging.ERROR))
+    try:
+        yield
+    finally:
+        logger.setLevel(before)
+
+
+@contextmanager
+def without_bars() -> Iterator[None]:
+    """For requests that take no progress bar of Shoal's, such as uploads."""
+    hub = library()
+    if hub.utils.are_progress_bars_disabled() or hub.constants.HF_HUB_DISABLE_PROGRESS_BARS is not None:
+        yield
+        return
+    hub.utils.disable_progress_bars()
+    try:
+        yield
+    finally:
+        hub.utils.enable_progress_bars()
 
 
 def _markers(want: Want) -> Sequence[str]:
@@ -458,4 +488,5 @@ def library() -> Any:
         import huggingface_hub.utils
     except ImportError as error:
         raise UserError("names on the Hub need huggingface_hub", hint=install_command("hf")) from error
+    huggingface_hub.constants.HF_HUB_DISABLE_SYMLINKS_WARNING = True  # a paragraph on every Windows; copies work too
     return huggingface_hub

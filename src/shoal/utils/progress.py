@@ -11,7 +11,18 @@ T = TypeVar("T")
 Tell = Callable[[int, int, str], None]
 """The progress callback ``tell(done, total, what)``. A total of 0 shows no counter."""
 EVERY = 500
-_show = ContextVar[Callable[[str], None]]("show", default=lambda text: None)
+
+
+def _ignore(text: str) -> None:
+    pass
+
+
+_show = ContextVar[Callable[[str], None]]("show", default=_ignore)
+
+
+def is_followed() -> bool:
+    """Whether a command has taken charge of showing progress."""
+    return _show.get() is not _ignore
 
 
 @contextmanager
@@ -25,12 +36,12 @@ def shown_by(show: Callable[[str], None]) -> Iterator[None]:
 
 
 @contextmanager
-def activity(text: str) -> Iterator[None]:
-    """Show `text` during work that has nothing to count."""
+def activity(text: str) -> Iterator[Callable[[str], None]]:
+    """Show `text` during work that has nothing to count. Yields a function that replaces it."""
     show = _show.get()
     show(text)
     try:
-        yield
+        yield show
     finally:
         show("")
 

@@ -29,11 +29,20 @@ def size(nbytes: float) -> str:
 
 
 def clock(seconds: float) -> str:
-    """``243`` → ``"4:03"``, ``7384`` → ``"2:03:04"``; below a minute in seconds: ``"12.3 s"``."""
-    if seconds < 59.95:
-        if 5e-8 <= seconds < 0.0005:
-            return f"{seconds * 1e6:.3g} us"
-        return f"{seconds:.3g} s" if seconds >= 0.0005 else "0 s"
+    """A measured or predicted time: ``"21.3 ms"``, ``"0.684 s"``, ``"12.3 s"``, ``"4:03"``, ``"2:03:04"``."""
+    if seconds < 5e-8:
+        return "0 s"
+    if seconds < 0.0009995:
+        return f"{seconds * 1e6:.3g} us"
+    if seconds < 0.09995:
+        return f"{seconds * 1e3:.3g} ms"
+    return f"{seconds:.3g} s" if seconds < 59.95 else stopwatch(seconds)
+
+
+def stopwatch(seconds: float) -> str:
+    """The time that somebody has waited or will wait, in whole seconds: ``"12 s"``, ``"4:03"``, ``"2:03:04"``."""
+    if seconds < 59.5:
+        return f"{max(0, round(seconds))} s"
     minutes, rest = divmod(round(seconds), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"

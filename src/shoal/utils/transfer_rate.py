@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
-from shoal.utils.text import clock, size
+from shoal.utils.text import size, stopwatch
 
 WINDOW_S = 10.0
 """The rate is the mean over about this time."""
@@ -32,7 +32,7 @@ class DownloadStatus:
     def __str__(self) -> str:
         if not self.left_s:
             return self.amount
-        return f"{self.amount}, {size(self.bytes_per_s)}/s, {clock(self.left_s)} left"
+        return f"{self.amount}, {size(self.bytes_per_s)}/s, {stopwatch(self.left_s)} left"
 
     def encode(self) -> list[int]:
         return [self.done, self.total, self.bytes_per_s]

@@ -9,12 +9,16 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from threading import Event, Thread
+from typing import TYPE_CHECKING
 
 import typer
 
 from shoal.utils import progress
 from shoal.utils.progress import Tell
-from shoal.utils.text import clock
+from shoal.utils.text import stopwatch
+
+if TYPE_CHECKING:
+    from rich.console import Console, RenderableType
 
 QUIET_S = 3.0
 """The time without output after which a log is told of a new activity."""
@@ -22,7 +26,23 @@ QUIET_S = 3.0
 REMEMBERED = 4
 """Activities that are not printed again, since some alternate."""
 
+REDRAW_S = 0.125
 LOADING = "loading PyTorch"
+
+
+def with_time(activity: str, elapsed_s: float) -> str:
+    """``"planning (12 s)"``; only the activity in the first second, or if it tells the time that is left."""
+    return activity if elapsed_s < 1 or activity.endswith(" left") else f"{activity} ({stopwatch(elapsed_s)})"
+
+
+def spinner(text: str) -> RenderableType:
+    """The present frame of the line by which a terminal shows any ongoing activity."""
+    from rich.spinner import Spinner
+    from rich.text import Text
+
+    animation = Spinner("dots", Text(text), style="status.spinner")
+    animation.start_time = 0.0
+    return animation
 
 
 @dataclass(slots=True)
@@ -71,12 +91,58 @@ class Heartbeat:
             if (activity := self._activity()) not in self._known:
                 self._known.append(activity)
                 self._silence.since = time.monotonic()
-                self._say(f"{activity} ({clock(time.monotonic() - self._began)})")
+                self._say(with_time(activity, time.monotonic() - self._began))
+
+
+@contextmanager
+def _status_line(activity: Callable[[], str], console: Console, *, redirects: bool) -> Iterator[None]:
+    """Its thread has ended when the context does, so the process can then fork.
+
+    Args:
+        redirects: what is printed meanwhile appears above the line.
+    """
+    from rich.live import Live
+
+    began = time.monotonic()
+    over = Event()
+    live = Live(
+        get_renderable=lambda: spinner(with_time(activity(), time.monotonic() - began)),
+        console=console,
+        auto_refresh=False,
+        transient=True,
+        redirect_stdout=redirects,
+        redirect_stderr=redirects,
+    )
+
+    def redraw() -> None:
+        while not over.wait(REDRAW_S):
+            live.refresh()
+
+    thread = Thread(target=redraw, name="status", daemon=True)
+    with live:
+        live.refresh()
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join()
+
+
+def _indicator(
+    activity: Callable[[], str], silence: Silence | None, *, redirects: bool
+) -> AbstractContextManager[object]:
+    from rich.console import Console
+
+    console = Console(stderr=True)
+    if console.is_terminal:
+        return _status_line(activity, console, redirects=redirects)
+    return Heartbeat(activity, partial(typer.echo, err=True), silence)
 
 
 def starting(*, silent: bool, silence: Silence | None = None) -> AbstractContextManager[object]:
-    """A heartbeat for importing PyTorch, which takes seconds."""
-    return nullcontext() if silent else Heartbeat(lambda: LOADING, partial(typer.echo, err=True), silence)
+    """As `waiting`, for importing PyTorch. Libraries keep the standard streams that they find, so these stay."""
+    return nullcontext() if silent else _indicator(lambda: LOADING, silence, redirects=False)
 
 
 @contextmanager
@@ -85,22 +151,19 @@ def waiting(title: str, *, silent: bool, silence: Silence | None = None) -> Iter
 
     The counts of `shoal.utils.progress` are shown too.
     """
-    from rich.console import Console
-    from rich.text import Text
-
-    console = Console(stderr=True)
-    if silent:
-        yield lambda done, total, what: None
-        return
-    status = console.status(title) if console.is_terminal else None
     shown = title
 
     def show(text: str) -> None:
         nonlocal shown
         shown = text
-        if status is not None:
-            status.update(Text(text))
 
-    indicator = status or Heartbeat(lambda: shown, partial(typer.echo, err=True), silence)
+    indicator = nullcontext() if silent else _indicator(lambda: shown, silence, redirects=True)
     with indicator, progress.followed(title, show) as tell:
         yield tell
+
+
+@contextmanager
+def visible(title: str) -> Iterator[Callable[[str], None]]:
+    """For a library's slow work. Yields a function that shows a text in the command's progress, or else in its own."""
+    with nullcontext() if progress.is_followed() else waiting(title, silent=False), progress.activity(title) as show:
+        yield show

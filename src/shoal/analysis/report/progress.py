@@ -12,10 +12,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any, TextIO
 
-from rich.console import Console, Group
+from rich.console import Console, Group, RenderableType
 from rich.live import Live as RichLive
 from rich.progress_bar import ProgressBar
-from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
@@ -26,8 +25,8 @@ from shoal.analysis.report.task_metrics import example_lines, metrics_in, metric
 from shoal.core.tasks import described_task
 from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
-from shoal.utils.text import baselines, clock, nats, plural, size, to_json
-from shoal.utils.units import show_seconds
+from shoal.utils.text import baselines, clock, nats, plural, size, stopwatch, to_json
+from shoal.utils.waiting import spinner, with_time
 
 UNPRINTED = ("sample", "done", "members", "refused", "privacy")
 """Reports that may print no line."""
@@ -317,7 +316,7 @@ class Live(Plain):
 
     def __init__(self, progress: Progress, console: Console) -> None:
         super().__init__(progress, console)
-        self._spinner = Spinner("dots")
+        self._opened = progress.clock()
         self._live = RichLive(console=console, get_renderable=self._render, refresh_per_second=4, transient=True)
 
     def __enter__(self) -> Live:
@@ -331,15 +330,14 @@ class Live(Plain):
     def _render(self) -> Group:
         p = self.progress
         if p.started is None:
-            self._spinner.update(text=Text(f"{p.activity} …", style="dim"))
-            return Group(self._spinner)
+            return Group(spinner(with_time(p.activity, p.clock() - self._opened)))
         left = p.time_left
         head = Table.grid(padding=(0, 2))
         head.add_row(
             Text(f"step {p.steps_done}/{p.steps}", style="bold"),
             ProgressBar(total=max(1, p.steps), completed=p.steps_done, width=40),
-            Text("" if left is None else f"{clock(left)} left"),
-            Text(f"{clock(p.clock() - p.started)} elapsed", style="dim"),
+            Text(f"{stopwatch(left)} left" if left else ""),
+            Text(f"{stopwatch(p.clock() - p.started)} elapsed", style="dim"),
         )
         figures = Table.grid(padding=(0, 2))
         metrics = Table.grid(padding=(0, 2))
@@ -356,11 +354,11 @@ class Live(Plain):
         figures.add_row("speed", _speed(p), "sent", size(p.sent_bytes), f"received {size(p.received_bytes)}")
         if p.privacy:
             figures.add_row("privacy", epsilon_text(p.privacy))
-        lines = [Text(f"work   {shares_text(p.recent.shares)}")] if p.recent.shares else []
+        lines: list[RenderableType] = [Text(f"work   {shares_text(p.recent.shares)}")] if p.recent.shares else []
         if p.waiting or p.unusual_cause:
             lines.append(Text(p.activity, style="bold"))
         elif p.doing is not None and p.doing.phase != "training":
-            lines.append(Text(f"{p.activity} …", style="dim"))
+            lines.append(spinner(p.activity))
         return Group(head, metrics, figures, *lines)
 
 
@@ -398,7 +396,7 @@ def _speed(p: Progress) -> str:
     """The throughput, or the step time where no tokens are counted (timing mode)."""
     if p.tokens_per_s:
         return rate_text(p.tokens_per_s, p.task, p.sample_name)
-    return f"{show_seconds(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
+    return f"{clock(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
 
 
 def _line(report: Report, p: Progress) -> str:
@@ -415,7 +413,7 @@ def _line(report: Report, p: Progress) -> str:
             parameters = plural(p.parameters, "trainable parameter")
             return f"{plural(len(p.peers), 'worker')}, {parameters}, {steps}{where}{task}"
         case "step":
-            left = f"  {clock(p.time_left)} left" if p.time_left is not None else ""
+            left = f"  {stopwatch(p.time_left)} left" if p.time_left else ""
             moved = f"sent {size(p.sent_bytes)}  received {size(p.received_bytes)}"
             loss = f"loss {nats(p.loss)}{_accuracy(p.accuracy, p.task)}  " if p.loss is not None else ""
             if described_task(p.task).objective:

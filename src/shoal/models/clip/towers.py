@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from shoal.errors import UserError
+from shoal.models.hugging_face import without_progress_bars
 from shoal.utils.installation import install_command
 from shoal.utils.kernels import peft_without_bitsandbytes
 
@@ -146,7 +147,8 @@ def _published(transformers: Any, folder: Path, texts: Sequence[str]) -> tuple[A
             raise ValueError(f"it is a {config.model_type} model")
         if not any((folder / name).is_file() for name in ("tokenizer.json", "vocab.json")):
             raise ValueError("it has no vocabulary")
-        clip = transformers.CLIPModel.from_pretrained(folder, dtype=torch.float32, use_safetensors=True, **local)
+        with without_progress_bars():
+            clip = transformers.CLIPModel.from_pretrained(folder, dtype=torch.float32, use_safetensors=True, **local)
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder, **local)
     except (OSError, ValueError) as error:
         problem = f"not a CLIP model with its tokenizer ({' '.join(str(error).split())[:200]})"

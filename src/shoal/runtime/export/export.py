@@ -351,6 +351,7 @@ def _hugging_face(
         export_files.keep_spelling(job, out)
     else:
         placeholders.materialize(inner)
-        inner.to(dtype=dtype).save_pretrained(out, safe_serialization=True)
+        with hugging_face.without_progress_bars():
+            inner.to(dtype=dtype).save_pretrained(out, safe_serialization=True)
     for name in (ADAPTER, hub.ADAPTER_CONFIG):  # of an export that is overwritten: transformers would apply it again
         (out / name).unlink(missing_ok=True)

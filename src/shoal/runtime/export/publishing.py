@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 from shoal.errors import Notice, UserError
 from shoal.runtime.export import export_files
 from shoal.utils import hub, progress
+from shoal.utils.text import size
 
 KEY = "--push"
 SLOWEST_BYTES_PER_S = 25e3
@@ -123,7 +124,7 @@ def push(repository: Repository, folder: Path, files: Collection[str], *, card: 
 
     nbytes = sum((folder / name).stat().st_size for name in files)
     try:
-        with progress.activity(f"uploading {nbytes / 1e6:,.0f} MB to {repository.name}"):
+        with progress.activity(f"uploading {size(nbytes)} to {repository.name}"), hub.without_bars():
             _request(repository.name, commit, deadline_s=hub.STALL_S + nbytes / SLOWEST_BYTES_PER_S)
     except UserError as error:
         hint = f"the export is in {folder}; {error.hint}, with --force"

@@ -18,7 +18,7 @@ from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
 from shoal.utils.gpu import peak_bytes
 from shoal.utils.system import resident_bytes
-from shoal.utils.text import clock, size
+from shoal.utils.text import size, stopwatch
 from shoal.utils.trace import Event, Trace
 
 MEMORY_EVERY_S = 10.0
@@ -143,5 +143,5 @@ async def report_stopping(
         if spans != len(trace.spans) + trace.dropped:
             spans = len(trace.spans) + trace.dropped
             active_at = time.monotonic()
-        text = f"still stopping ({clock(time.monotonic() - began)}); a second Ctrl-C quits without a checkpoint"
+        text = f"still stopping ({stopwatch(time.monotonic() - began)}); a second Ctrl-C quits without a checkpoint"
         on_report(Report(kind="waiting", fields={"steps": job.run.steps, "text": text}))
