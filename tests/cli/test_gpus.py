@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,11 +12,12 @@ import pytest
 from architectures.sweep import save_miniature, simulate, write_job
 from shoal.launcher.internal import opening
 from shoal.models import weight_files
+from shoal.models.decoding import Prompt
 from shoal.runtime.export import export
 from shoal.runtime.launch.local_model import LocalModel
 from shoal.runtime.launch.preparation import slots
 from shoal.runtime.launch.preparation.prepare import prepare
-from shoal.utils import devices
+from shoal.utils import cgroups, devices
 
 pytestmark = pytest.mark.system
 
@@ -53,3 +55,22 @@ def test_a_model_that_answers_on_a_gpu_is_not_widened(
     widened_bytes = weight_files.nbytes(LocalModel(step.job, saved).model.parameters())
     monkeypatch.setattr(devices, "gpus", lambda: (devices.GpuInfo("small", widened_bytes),))
     assert LocalModel(step.job, saved).device.type == "cuda"
+
+
+@pytest.mark.parametrize("adapter", ["lora", "none"])
+def test_the_base_model_is_no_second_copy_of_weights_that_fit_only_once(
+    shoal: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, adapter: str
+) -> None:
+    save_miniature("llama", tmp_path / "model")
+    step = simulate(shoal, write_job(tmp_path, model__adapt__name=adapter))
+    assert step.run is not None
+    saved = export.newest(step.run / "checkpoints", None)
+    prompts = [Prompt(ids=(5, 6, 7), max_tokens=3, context=16, base=base) for base in (True, False)]
+    roomy = LocalModel(step.job, saved)
+    expected = [[*roomy([prompt])] for prompt in prompts]
+    monkeypatch.setattr(cgroups, "memory_bytes", lambda: 1.5 * weight_files.nbytes(roomy.model.parameters()))
+    local = LocalModel(step.job, saved)
+    trained = weakref.ref(local.model.get_input_embeddings().weight)  # type: ignore[operator]
+    initial = local.initial.get_input_embeddings().weight  # type: ignore[operator]
+    assert trained() is (initial if adapter == "lora" else None)
+    assert [[*local([prompt])] for prompt in prompts] == expected

@@ -151,7 +151,7 @@ class _OnGpu:
         if (layout := resident_layout(self._gpu, demand, sequence)) is not None or use is Use.MODULE:
             return layout
         spare_bytes = min(self._main_bytes, USABLE * cgroups.free_memory_bytes()) if use is Use.EVALUATION else 0.0
-        layout = streaming_layout(self._gpu, demand, sequence, batches_within=USABLE * spare_bytes)
+        layout = streaming_layout(self._gpu, demand, sequence, batches_within=spare_bytes)
         return layout if layout is not None and layout.streamed_bytes <= self._main_bytes else None
 
     def _dtype(self) -> torch.dtype:
