@@ -2,9 +2,10 @@
 
     python benchmarks/worth.py train.jsonl test.jsonl --picture docs/worth.svg    # the picture needs matplotlib
 
-About 35 minutes on two cores. LoRA on distilgpt2 stands in for Llama 8B, with the job that `shoal finetune` chooses for
-512 short records. Uplinks are scaled down by the ratio of the two models' adapters, and the devices take the published
-time of a step on the large model.
+About 35 minutes on two cores, nearly all for the first part, which `--recorded-losses` skips. LoRA on distilgpt2 stands
+in for Llama 8B, with the job that `shoal finetune` chooses for 512 short records. Uplinks are scaled down by the ratio
+of the two models' adapters. A device's passes take as long as `shoal plan --worth` predicts for its card: for the
+default plan, Llama 8B's shapes and records of 250 tokens, with launches, dequantising and streaming.
 
 *Worth* is the speed-up at equal loss. The loss falls with the logarithm of the steps, so a run that ends at a higher
 loss than one machine's would need this many times its steps:
@@ -28,21 +29,30 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice, pairwise, permutations
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from planning_time import CONFIG as LARGE_CONFIG
 
 from shoal import cluster as clusters
+from shoal.analysis.predict.worth import Homes
+from shoal.cluster.cards import named_card
+from shoal.core import loading, resolution
+from shoal.core.world import Work
+from shoal.data.tokenizer import save_bytes
+from shoal.job import Job
 from shoal.runtime.elastic.loss_costs import gradient_steps
+from shoal.runtime.launch.preparation import finetuning
 from shoal.runtime.launch.preparation.defaults import BUCKETS
 from shoal.runtime.launch.preparation.prepare import Prepared, prepare
 from shoal.simulation.jobs.simulate import Rehearsal, rehearse
 from shoal.simulation.virtual.faults import Strain
+from shoal.simulation.virtual.speed import Seconds
 
 MODEL = "distilbert/distilgpt2"
 RECORDS = 512
@@ -73,6 +83,16 @@ METHODS: Mapping[str, tuple[int, Sequence[str]]] = {
     **{name: (2, settings) for name, settings in TRAINED_DILOCO.items()},
 }
 """Name → the members and their settings."""
+RECORDED_LOSSES = {
+    "alone": 1.708,
+    "half": 2.083,
+    "period 1": 1.713,
+    "period 8": 1.750,
+    "period 32": 1.959,
+    "diloco signs": 1.863,
+    "diloco signs, tuned": 1.827,
+}
+"""What an earlier run of the first part printed for GSM8K. Losses depend on no time."""
 CLUSTER = """
 defaults.within_island = {{ latency = "20 ms", bandwidth = "{kbps:.3f} kbps" }}
 [[device]]
@@ -84,9 +104,13 @@ memory_bandwidth = "{gbps:.3f} GB/s"
 """
 ADAPTER_RATIO = 1.18e6 / 41.9e6
 """The parameters of distilgpt2's adapters at rank 16, over those of Llama 8B's."""
-STEP_S = {"CPU": 640.0, "T4": 7.7, "RTX 4090": 0.83}
-"""QLoRA on 8B for 2,000 tokens. The T4's time is from unsloth's Alpaca notebook, and the 4090's from torchtune's 2,413
-tokens/s. The CPU's is calculated, for 100 GFLOP/s."""
+BATCH = 8
+RECORD_TOKENS = 250
+CPU_STEP_S = 640.0
+"""Calculated for the large model, at 100 GFLOP/s."""
+CARDS = ("T4", "RTX 3060", "RTX 4090")
+STREAMING_CARD = "RTX 3060"
+"""It is also timed with exact weights, which are not its default."""
 UPLINKS = (0.2, 0.5, 1, 2, 5, 10, 20, 50, 200, 1000)
 DROPPING_UPLINKS = (5, 10, 20, 50, 200)
 """In Mbit/s."""
@@ -135,15 +159,58 @@ def loss_of(folder: Path, method: str) -> float:
     return json.loads(reports.read_text().splitlines()[-1])["held_out_loss"]
 
 
-def measure_costs(folder: Path) -> dict[str, float]:
+def measure_losses(folder: Path) -> dict[str, float]:
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        losses = dict(zip(METHODS, pool.map(lambda method: loss_of(folder, method), METHODS), strict=True))
+        return dict(zip(METHODS, pool.map(lambda method: loss_of(folder, method), METHODS), strict=True))
+
+
+def costs_of(losses: Mapping[str, float]) -> dict[str, float]:
     costs = {}
     print(f"{'method':24}{'loss':>8}{'cost':>8}")
     for method, loss in losses.items():
         costs[method] = 2 ** max(0.0, (loss - losses["alone"]) / (losses["half"] - losses["alone"]))
         print(f"{method:24}{loss:8.4f}{costs[method]:8.3f}", flush=True)
     return costs
+
+
+@dataclass(frozen=True)
+class Machine:
+    """The `seconds` and the `passes` in which it computes a number of the large model's samples."""
+
+    seconds: Callable[[float], float]
+    passes: Callable[[float], float] = lambda samples: 1.0
+
+
+def large_job(folder: Path) -> Job:
+    """What `shoal finetune` chooses for the large model, of which there is only a configuration."""
+    model = folder / "llama"
+    model.mkdir(exist_ok=True)
+    (model / "config.json").write_text(json.dumps(LARGE_CONFIG))
+    save_bytes(model)
+    records = folder / "large.jsonl"
+    texts = (str(number).ljust(RECORD_TOKENS - 1, ".") for number in range(1000))
+    records.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    settings = finetuning.choose(str(model), [str(records)], (), pooled=True, workers=1, trains=False)
+    return loading.with_steps(finetuning.chosen_job(settings))
+
+
+def plan_machines(folder: Path) -> dict[str, Machine]:
+    machines = {"CPU": Machine(lambda samples: CPU_STEP_S * samples / BATCH)}
+    print(f"\n{'card':24}{'weights':>10}{'passes':>8}{'step, s':>8}{'half':>8}{'sample':>8}")
+    with resolution.resolving():
+        homes = Homes(large_job(folder), HOME_UPLINK * 125e3)
+        assert homes.job.batch.size == BATCH
+        cards = {name: named_card(name, key="CARDS") for name in CARDS}
+        variants = {name: (card, homes.decide(card, may_quantise=True)[0]) for name, card in cards.items()}
+        variants[f"{STREAMING_CARD}, streaming"] = cards[STREAMING_CARD], "published"
+        for name, (card, frozen) in variants.items():
+            arrangement = homes.alone(card, frozen)
+            assert arrangement is not None
+            (replica,) = arrangement.replicas
+            machines[name] = Machine(replica.seconds, replica.passes)
+            times = "".join(f"{replica.seconds(samples):8.2f}" for samples in (BATCH, BATCH // 2, 1))
+            print(f"{name:24}{frozen:>10}{replica.passes(BATCH):8.1f}{times}", flush=True)
+    return machines
 
 
 @dataclass(frozen=True)
@@ -155,8 +222,8 @@ class Timing:
     together: Prepared
     costs: Mapping[str, float]
 
-    def worth(self, step_s: float, uplink: float, *, drop_time: float | None = None) -> float:
-        alone_s = STEPS * step_s
+    def worth(self, machine: Machine, uplink: float, *, drop_time: float | None = None) -> float:
+        alone_s = STEPS * machine.seconds(BATCH)
         speed = self.unit_s / alone_s
         kbps = 1e3 * uplink * ADAPTER_RATIO
         peers = self.together.plan.peers
@@ -164,7 +231,7 @@ class Timing:
         if drop_time is not None:
             links = frozenset(permutations(peers, 2))
             faults.append(Strain(links=links, at=drop_time * alone_s, seconds=1e9, bandwidth=125 * kbps / DROP))
-        run = _simulate(self.together, cluster_text(2, kbps=kbps, speed=speed), *faults)
+        run = _simulate(self.together, cluster_text(2, kbps=kbps, speed=speed), machine, *faults)
         events = run.traces[peers[0]].events
         choices = [event.fields for event in events if event.kind == "synchronisation"]
         lengths = [after - before for before, after in pairwise([*(choice["step"] for choice in choices), STEPS])]
@@ -183,38 +250,56 @@ class Timing:
         return gradient_steps(mixing["codec"], late=mixing["late"])
 
 
-def _simulate(prepared: Prepared, cluster: str, *faults: Strain) -> Rehearsal:
-    return rehearse(
-        prepared.job, clusters.parse(cluster), prepared.plan, timing=True, open=True, faults=faults
-    ).or_raise()
+def _simulate(prepared: Prepared, cluster: str, machine: Machine, *faults: Strain) -> Rehearsal:
+    """A member's share is one computation, which takes the time of `machine`. Gradients complete in its last pass."""
+    plan = prepared.plan
+    sample_flops = plan.costs.forward_flops + plan.costs.backward_flops
+    passes = machine.passes(BATCH // 2)
+    plan = replace(plan, blocks=tuple(replace(each, ready=1 - (1 - each.ready) / passes) for each in plan.blocks))
+
+    def paced(seconds: Seconds) -> Seconds:
+        def duration(work: Work, start: float) -> float:
+            return machine.seconds(round(work.flops / sample_flops)) if work.passes else seconds(work, start)
+
+        return duration
+
+    paces = dict.fromkeys(plan.peers, paced)
+    options: dict[str, Any] = {"timing": True, "open": True, "faults": faults, "paces": paces}
+    return rehearse(prepared.job, clusters.parse(cluster), plan, **options).or_raise()
+
+
+def _unit_s(folder: Path) -> float:
+    alone = _prepared(folder, 1)
+    return rehearse(alone.job, clusters.parse(cluster_text(1)), alone.plan, timing=True, open=True).or_raise().seconds
 
 
 def _prepared(folder: Path, members: int, settings: Sequence[str] = ()) -> Prepared:
     cluster_file = folder / f"timing-{members}.toml"
     cluster_file.write_text(cluster_text(members))
     options: dict[str, Any] = {"runs": folder / "timing", "world": "virtual", "weights": False, "elastic": True}
-    return prepare(folder / "train.toml", overrides=settings, cluster_file=cluster_file, **options)
+    overrides = [*settings, f"batch.micro={BATCH}"]
+    return prepare(folder / "train.toml", overrides=overrides, cluster_file=cluster_file, **options)
 
 
-def measure_worth(timing: Timing, *, drops: bool) -> dict[str, list[float]]:
+def measure_worth(timing: Timing, machines: Mapping[str, Machine], *, drops: bool) -> dict[str, list[float]]:
     """Device → the worth of a friend at each of the `UPLINKS`."""
     uplinks = DROPPING_UPLINKS if drops else UPLINKS
     times = DROP_TIMES if drops else (None,)
     print(f"\n{'Mbit/s, then a fiftieth' if drops else 'Mbit/s':24}" + "".join(f"{uplink:6g}" for uplink in uplinks))
     worth = {}
-    for device in DROPPING_DEVICES if drops else STEP_S:
-        step_s = STEP_S[device]
-        worth[device] = [min(timing.worth(step_s, uplink, drop_time=each) for each in times) for uplink in uplinks]
+    for device in DROPPING_DEVICES if drops else machines:
+        machine = machines[device]
+        worth[device] = [min(timing.worth(machine, uplink, drop_time=each) for each in times) for uplink in uplinks]
         print(f"{device:24}" + "".join(f"{each:6.2f}" for each in worth[device]), flush=True)
     return worth
 
 
-def time_diloco(folder: Path, unit_s: float) -> None:
-    alone_s = STEPS * STEP_S["RTX 4090"]
+def time_diloco(folder: Path, unit_s: float, machine: Machine) -> None:
+    alone_s = STEPS * machine.seconds(BATCH)
     cluster = cluster_text(2, kbps=1e3 * HOME_UPLINK * ADAPTER_RATIO, speed=unit_s / alone_s)
     print(f"\n{'DiLoCo':32}speed-up")
     for name, settings in TIMED_DILOCO.items():
-        run = _simulate(_prepared(folder, 2, settings), cluster)
+        run = _simulate(_prepared(folder, 2, settings), cluster, machine)
         print(f"{name:32}{alone_s / run.seconds:8.2f}", flush=True)
 
 
@@ -223,8 +308,8 @@ def draw(worth: Mapping[str, Sequence[float]], out: Path) -> None:
 
     pyplot.rcParams["svg.fonttype"] = "none"
     figure, axes = pyplot.subplots(figsize=(7, 3.6))
-    for device, values in worth.items():
-        axes.semilogx(UPLINKS, values, marker=".", label=f"two {device}s")
+    for device in ("CPU", *CARDS):
+        axes.semilogx(UPLINKS, worth[device], marker=".", label=f"two {device}s")
     axes.axhline(1, color="0.5", linestyle="--", label="one machine")
     axes.axvline(HOME_UPLINK, color="0.8", zorder=0)
     axes.annotate(" a home uplink", (HOME_UPLINK, 1.1), color="0.4")
@@ -244,17 +329,18 @@ def main() -> None:
     parser.add_argument("test", type=Path)
     parser.add_argument("--picture", type=Path)
     parser.add_argument("--keep", type=Path, help="a folder for the runs; those that it has are not repeated")
+    parser.add_argument("--recorded-losses", action="store_true", help="take those of an earlier run; train nothing")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         folder = (options.keep or Path(scratch)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
         write_job(folder, options.train, options.test)
-        costs = measure_costs(folder)
-        unit_s = _simulate(_prepared(folder, 1), cluster_text(1)).seconds
-        timing = Timing(unit_s, _prepared(folder, 2), costs)
-        worth = measure_worth(timing, drops=False)
-        measure_worth(timing, drops=True)
-        time_diloco(folder, unit_s)
+        costs = costs_of(RECORDED_LOSSES if options.recorded_losses else measure_losses(folder))
+        machines = plan_machines(folder)
+        timing = Timing(_unit_s(folder), _prepared(folder, 2), costs)
+        worth = measure_worth(timing, machines, drops=False)
+        measure_worth(timing, machines, drops=True)
+        time_diloco(folder, timing.unit_s, machines["RTX 4090"])
     if options.picture is not None:
         draw(worth, options.picture)
 

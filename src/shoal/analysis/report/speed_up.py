@@ -26,8 +26,8 @@ class SpeedUp:
 
     Args:
         machine: this machine's workers.
-        simulated_flops_per_s: the speeds of simulated workers. Their passes have no fixed cost, so the work that a
-            pipeline is credited for its further passes would make them seem faster.
+        simulated_flops_per_s: the speeds of simulated workers. Their passes may have no fixed cost, and then the work
+            that a pipeline is credited for its further passes would make them seem faster.
     """
 
     machine: Collection[str] = ()

@@ -21,7 +21,8 @@ OnRows = Callable[[list[list[float]]], None]
 @dataclass(slots=True)
 class Tally:
     """Sums since the last report. `flops` and `computing_s` are those of the passes, without any recomputation's
-    FLOPs. `extra_flops` is the equivalent of the work that a pipeline adds: recomputation and further passes."""
+    FLOPs. `extra_flops` is the equivalent of the work that company adds: a pipeline's recomputation and further
+    passes, or the fixed costs of a replica's smaller ones."""
 
     loss: float = 0.0
     weight: float = 0.0
