@@ -170,6 +170,9 @@ def complete(folder: Path, extents: Sequence[Extent]) -> None:
         return
     try:
         why = copy.from_hub(wanted)
+        while (rest := copy.missing(extents)) and rest != wanted:  # the answer has broken off
+            wanted = rest
+            why = copy.from_hub(wanted)
     except OSError as error:
         why = f"they cannot be stored: {error.strerror}"
     if wanted := copy.missing(extents):

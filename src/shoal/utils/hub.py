@@ -19,6 +19,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from http import HTTPStatus
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -476,6 +477,21 @@ def refusal_status(error: BaseException) -> int | None:
     """The HTTP status with which the Hub refused; None if it failed or did not answer."""
     codes = (getattr(getattr(cause, "response", None), "status_code", None) for cause in _causes(error))
     return next((code for code in codes if code in (401, 403, 404, 429)), None)
+
+
+def is_transient(error: Unavailable, *, was_reached: bool) -> bool:
+    """Whether the same request may succeed a little later.
+
+    Args:
+        was_reached: the Hub has answered before. Otherwise a failed connection means that this machine has no access.
+    """
+    if error.__cause__ is None:
+        return False
+    for cause in _causes(error):
+        if (status := getattr(getattr(cause, "response", None), "status_code", None)) is not None:
+            return status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
+    http_client = import_module(library().errors.HTTPError.__module__)
+    return was_reached or is_caused_by(error, TimeoutError, http_client.TimeoutException)
 
 
 @cache

@@ -10,16 +10,22 @@ from shoal.utils.text import size, stopwatch
 WINDOW_S = 10.0
 """The rate is the mean over about this time."""
 SAMPLE_S = 0.5
+STALLED_S = 15.0
+"""After so long without progress, a download is shown as stalled."""
 MOST_BYTES = 10**15
 
 
 @dataclass(frozen=True, slots=True)
 class DownloadStatus:
-    """`done` of `total` bytes have arrived. `bytes_per_s` is 0 until it is known."""
+    """`done` of `total` bytes have arrived. `bytes_per_s` is 0 until it is known.
+
+    `idle_s` have passed since the last of them. It is not sent to other members.
+    """
 
     done: int
     total: int
     bytes_per_s: int = 0
+    idle_s: float = 0.0
 
     @property
     def left_s(self) -> float | None:
@@ -30,6 +36,8 @@ class DownloadStatus:
         return f"{size(self.done)} of {size(self.total)}"
 
     def __str__(self) -> str:
+        if self.idle_s >= STALLED_S:
+            return f"{self.amount}, stalled for {clock(self.idle_s)}; still trying"
         if not self.left_s:
             return self.amount
         return f"{self.amount}, {size(self.bytes_per_s)}/s, {stopwatch(self.left_s)} left"
@@ -52,6 +60,8 @@ class RateMeter:
 
     def __init__(self) -> None:
         self._total = -1
+        self._done = 0
+        self._advanced_at = 0.0
         self._samples = deque[tuple[float, int]]()
 
     def update(self, done: int, total: int, now: float) -> DownloadStatus:
@@ -59,10 +69,13 @@ class RateMeter:
         if total != self._total or done < samples[-1][1]:
             self._total = total
             samples.clear()
+        if not samples or done != self._done or done == total:
+            self._done = done
+            self._advanced_at = now
         if not samples or now >= samples[-1][0] + SAMPLE_S:
             samples.append((now, done))
         while len(samples) > 1 and now - samples[1][0] >= WINDOW_S:
             samples.popleft()
         began, done_before = samples[0]
         rate = (done - done_before) / (now - began) if len(samples) > 1 else 0.0
-        return DownloadStatus(done, total, round(rate))
+        return DownloadStatus(done, total, round(rate), now - self._advanced_at)

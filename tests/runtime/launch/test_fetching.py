@@ -26,14 +26,14 @@ from shoal.core.checks import verdicts
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import PeerLost, UserError
 from shoal.job import Job, published
-from shoal.models.partial import manifest_in
+from shoal.models.partial import Copy, complete, manifest_in
 from shoal.models.trained import digests
 from shoal.planners import planning
 from shoal.runtime.elastic import elastic_pipeline
 from shoal.runtime.elastic.placement import Placement
 from shoal.runtime.elastic.takeover import could_take_over
 from shoal.runtime.export.export import export, newest
-from shoal.runtime.launch.members import fetching, manifest
+from shoal.runtime.launch.members import fetching, hub_mirror, manifest
 from shoal.runtime.launch.members.fitting import fitted
 from shoal.runtime.launch.preparation import relocation
 from shoal.runtime.launch.preparation.prepare import Prepared, prepare
@@ -301,6 +301,46 @@ def test_members_supply_the_model_if_the_hub_fails(pool: Pool, fault: str) -> No
                     has_failed.set()
         await fetch
         assert joiner.events[0]["hub_bytes"] == (0 if fault == "refuses" else pieces.PIECE_BYTES)
+        assert_same_values(joiner, host, 0, 1, 2, 3)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("fault", ["refuses", "stalls"])
+def test_the_hub_as_the_only_source_is_asked_again(pool: Pool, fault: str) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        joiner = await pool.join("joiner", host.catalogue)
+        pool.kill(host)
+        pool.offline(False)
+        pool.patch.setattr(hub_mirror, "RETRY_S", 0.01)
+        pool.patch.setattr(hub, "ANSWER_S", 0.3)
+        pool.hub.refusals["model.safetensors"] = 2 if fault == "refuses" else 0
+        pool.hub.range_limit = 1000 if fault == "stalls" else None
+        pool.hub.stalls = True
+        pool.hub.requests = 0
+
+        def recover(done: int, of: int) -> None:
+            if pool.hub.requests > 1:
+                pool.hub.range_limit = None
+
+        await joiner.weights.fetch(joiner.names(2), recover)
+        assert pool.hub.requests > 2
+        assert_same_values(joiner, host, 2)
+        await pool.run.close()
+
+    asyncio.run(test())
+
+
+def test_a_copy_is_completed_from_a_hub_whose_answers_break_off(pool: Pool) -> None:
+    async def test() -> None:
+        host = await pool.host()
+        joiner = await pool.join("joiner", host.catalogue)
+        pool.offline(False)
+        pool.hub.range_limit = 3_000_000
+        folder = Path(str(joiner.job.model.pretrained))
+        complete(folder, Copy(folder, manifest_in(folder)).everything)
         assert_same_values(joiner, host, 0, 1, 2, 3)
         await pool.run.close()
 

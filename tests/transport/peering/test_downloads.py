@@ -10,7 +10,6 @@ import pytest
 
 from lobbies import Run
 from shoal.errors import PeerLost, UserError
-from shoal.transport.peering import downloads
 from shoal.transport.peering.downloads import ArtifactStore
 from shoal.transport.peering.piece_requests import LEAST_WINDOW, WINDOW, Download
 from shoal.utils.pieces import PIECE_BYTES, Artifact
@@ -148,24 +147,6 @@ def test_who_sends_something_else_is_asked_no_more(tmp_path: Path) -> None:
         guest.downloader.met(host.me)
         await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         assert (tmp_path / "got").read_bytes() == CONTENT
-        await run.close()
-
-    asyncio.run(test())
-
-
-def test_a_silent_member_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(downloads, "PATIENCE_S", 0.05)
-
-    async def test() -> None:
-        run = Run()
-        host = await run.peer("host")
-        guest = await run.peer("guest", "guest")
-        host.downloader.take = lambda peer, frame: None
-        with pytest.raises(PeerLost, match="sent nothing for"):
-            await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
-        run.cables.cut(host.me, guest.me)
-        with pytest.raises(PeerLost, match=r"^every member has been gone .* is the run still going"):
-            await guest.downloader.fetch(PARCEL, tmp_path / "got", most=1e9)
         await run.close()
 
     asyncio.run(test())

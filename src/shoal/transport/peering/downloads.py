@@ -3,6 +3,9 @@
 An artifact is named by the SHA-256 of its pieces' SHA-256s. Every piece is verified whichever peer sent it, and an
 interrupted download resumes from the pieces on disk. Members keep artifacts in an `ArtifactStore`; `Downloader`
 requests and serves pieces at a lower priority than training traffic.
+
+A source that stalls or is cut off is asked again. A download fails only when no source is left to wait for, or when
+nothing has arrived for `STALL_S`.
 """
 
 from __future__ import annotations
@@ -20,24 +23,29 @@ from typing import Any
 import torch
 
 from shoal.core.world import Payload, Peer, Tag
-from shoal.errors import PeerLost, UserError
+from shoal.errors import PeerLost, ShoalError, UserError
 from shoal.transport import Frame
 from shoal.transport.frame import flat_bytes, view
 from shoal.transport.peering.piece_requests import OVERDUE_S, WINDOW, Download, Mirror, Put
 from shoal.utils import system
 from shoal.utils.pieces import PIECE_BYTES, Artifact, open_range, pieces_of
+from shoal.utils.text import clock
+from shoal.utils.text import size as spoken
 from shoal.utils.transfer_rate import DownloadStatus
 
 PATIENCE_S = 30.0
-"""Time limit for one piece, and for waiting while no member is connected."""
+"""Time limit for one request, and for waiting after every member has left."""
+STALL_S = 360.0
+"""Time limit for a download's next piece, from any source. It outlasts a router's restart and the Hub's rate limit."""
 ASK, GIVE = "lobby/ask", "lobby/piece"
 PRIORITY = -1
 """Priority of all lobby traffic: below that of training."""
 ON_PUBLIC_RELAY = "is connected only through a public relay, which carries no model weights"
+REPEAT_JOIN = "if the run is still going, repeat `shoal join`, which keeps what has arrived"
 
 Give = Callable[[Peer, Frame], Awaitable[None]]
 Progress = Callable[[int, int], None]
-"""``progress(bytes done, total bytes)``."""
+"""``progress(bytes done, total bytes)``. It is also called about every second while nothing arrives."""
 
 
 def _silent(done: int, of: int) -> None:
@@ -102,8 +110,9 @@ class Downloader:
         """The connected members."""
         self.received_bytes = 0
         """Bytes of all received pieces, including duplicates."""
+        self._cut_off: set[Peer] = set()
         self._downloads: dict[str, Download] = {}
-        self._serving: defaultdict[Peer, int] = defaultdict(int)
+        self._serving: defaultdict[Peer, set[tuple[str, int]]] = defaultdict(set)
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
@@ -113,9 +122,16 @@ class Downloader:
 
     def met(self, peer: Peer) -> None:
         self.sources.add(peer)
+        self._cut_off.discard(peer)
+        for download in self._downloads.values():
+            download.stalled.pop(peer, None)
+            download.start_over(peer)
         self._wake()
 
-    def lost(self, peer: Peer) -> None:
+    def lost(self, peer: Peer, *, is_cut_off: bool = False) -> None:
+        """With `is_cut_off`, its connection has failed, so it may return; otherwise it has left."""
+        if is_cut_off and peer in self.sources:
+            self._cut_off.add(peer)
         self.sources.discard(peer)
         for download in self._downloads.values():
             download.drop(peer)
@@ -132,10 +148,13 @@ class Downloader:
                 pass
             case _:
                 raise ValueError(f"{frame.tag.kind} of {frame.tag.part!r}")
+        serving = self._serving[peer]
         if frame.tag.kind == GIVE:
             self._arrived(peer, name, number, frame.body)
-        elif self._serving[peer] < 4 * WINDOW:  # above any honest load, including cancelled downloads
-            self._serving[peer] += 1
+        elif (name, number) in serving:
+            pass  # an expired request is repeated, and a second copy would only hold up the next piece
+        elif len(serving) < 4 * WINDOW:  # above any honest load, including cancelled downloads
+            serving.add((name, number))
             self._begin(self._serve(peer, name, number))
 
     async def fetch(
@@ -148,7 +167,7 @@ class Downloader:
 
         Raises:
             UserError: the artifact exceeds the limit.
-            PeerLost: no member has it, or none is connected any more.
+            PeerLost: no member has it, all have left, or nothing has arrived for `STALL_S`.
         """
         _check_size(artifact.size, most)
         part = path.with_name(f"{path.name}.part")
@@ -162,15 +181,12 @@ class Downloader:
                 system.write_at(file.fileno(), piece, number * PIECE_BYTES)
 
             missing = dict.fromkeys(number for number in range(len(hashes)) if number not in there)
-
-            def count() -> None:
-                progress(min((len(hashes) - len(missing)) * PIECE_BYTES, artifact.size), artifact.size)
-
-            await self._download_all(Download(artifact.name, hashes, put, missing, is_weights=is_weights), count)
+            download = Download(artifact.name, hashes, put, missing, is_weights=is_weights)
+            await self._download_all(download, artifact.size, progress)
             os.fsync(file.fileno())
         _finish(part, path)
 
-    async def fetch_bytes(self, artifact: Artifact, *, most: float) -> bytes:
+    async def fetch_bytes(self, artifact: Artifact, *, most: float, progress: Progress = _silent) -> bytes:
         """Like `fetch`, but return the content."""
         _check_size(artifact.size, most)
         pieces: dict[int, bytes] = {}
@@ -179,7 +195,8 @@ class Downloader:
             pieces[number] = bytes(piece)
 
         hashes = artifact.hashes
-        await self._download_all(Download(artifact.name, hashes, put, dict.fromkeys(range(len(hashes)))), lambda: None)
+        download = Download(artifact.name, hashes, put, dict.fromkeys(range(len(hashes))))
+        await self._download_all(download, artifact.size, progress)
         return b"".join(pieces[number] for number in sorted(pieces))
 
     async def fetch_pieces(
@@ -191,14 +208,17 @@ class Downloader:
         *,
         window: int = WINDOW,
         patient: bool = False,
+        count: Callable[[], None] = lambda: None,
     ) -> None:
         """Call `put` with each of these pieces of weights that `mirror` or a member has; the others are left out.
 
         Args:
             window: outstanding requests per member.
-            patient: when no member is connected, wait `PATIENCE_S` for one.
+            patient: also wait for members that are not connected.
+            count: reports the progress; called about every second, or more often.
 
         Raises:
+            Stalled: nothing has arrived for `STALL_S`.
             OSError: what `put` raised.
         """
         missing = dict.fromkeys(sorted(numbers, reverse=True))
@@ -212,7 +232,7 @@ class Downloader:
 
         supplying = asyncio.create_task(supply(), name="mirror")
         try:
-            await self._download(download, lambda: None, PATIENCE_S if patient else 0.0)
+            await self._download(download, count, patient=patient)
         finally:
             supplying.cancel()
 
@@ -224,37 +244,63 @@ class Downloader:
 
     # ------------------------------------------------------------------------------------------------------ asking
 
-    async def _download_all(self, download: Download, count: Callable[[], None]) -> None:
-        await self._download(download, count, PATIENCE_S)
+    async def _download_all(self, download: Download, size: int, progress: Progress) -> None:
+        def count() -> None:
+            progress(min((len(download.hashes) - len(download.missing)) * PIECE_BYTES, size), size)
+
+        try:
+            await self._download(download, count, patient=True)
+        except Stalled as error:
+            raise NoSource("", 0, f"{error}; {REPEAT_JOIN}") from None
         if download.missing:
             if download.is_weights:
                 download.useless |= dict.fromkeys(self.relayed, ON_PUBLIC_RELAY)
             raise _nobody(download)
 
-    async def _download(self, download: Download, count: Callable[[], None], patience_s: float) -> None:
-        """Returns when all pieces have arrived, no source has the rest, or none was connected for `patience_s`."""
+    async def _download(self, download: Download, count: Callable[[], None], *, patient: bool) -> None:
+        """Returns when all pieces have arrived, or no source is left to wait for. Otherwise as `fetch_pieces`."""
         self._downloads[download.name] = download
         loop = asyncio.get_running_loop()
-        alone_since = loop.time()
+        advanced_at = expected_at = loop.time()
+        missing_before = len(download.missing)
         try:
             while download.missing:
                 count()
                 download.changed.clear()
+                now = loop.time()
                 for peer in sorted(self.sources - download.useless.keys()):
-                    self._ask(download, peer, loop.time())
-                if download.asked or (download.mirror is not None and not download.mirror.problem):
-                    alone_since = loop.time()
-                elif self.sources or loop.time() - alone_since >= patience_s:
+                    self._ask(download, peer, now)
+                if len(download.missing) < missing_before:
+                    missing_before = len(download.missing)
+                    advanced_at = now
+                if awaited := self._awaited(download, patient):
+                    expected_at = now
+                    if now - advanced_at >= STALL_S:
+                        raise Stalled(f"nothing has arrived from {' or '.join(awaited)} for {clock(STALL_S)}")
+                elif self.sources or not patient or now - expected_at >= PATIENCE_S:
                     return
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(OVERDUE_S, PATIENCE_S)):
                         await download.changed.wait()
                 if download.error is not None:
                     raise download.error
-                self._give_up_on_slow(download, loop.time())
+                self._pause_silent(download, loop.time())
             count()
         finally:
             del self._downloads[download.name]
+
+    def _awaited(self, download: Download, patient: bool) -> list[str]:
+        """The sources that may still send a piece."""
+        peers = {peer for by in download.asked.values() for peer in by}
+        peers |= self.sources & download.stalled.keys()
+        if download.is_weights:  # those that have lost their direct path, which iroh keeps looking for
+            peers |= {peer for peer in self.sources - peers if download.arrivals[peer] and self._on_public_relay(peer)}
+        if patient:
+            peers |= self._cut_off
+        awaited = sorted(peers - download.useless.keys())
+        if download.mirror is not None and download.mirror.is_expected:
+            awaited.append("the Hub")
+        return awaited
 
     def _ask(self, download: Download, peer: Peer, now: float) -> None:
         """Fill the request window of `peer`."""
@@ -264,21 +310,25 @@ class Downloader:
             download.asked[number][peer] = now
             self._begin(self._post(peer, Frame(Tag(ASK, 0, (download.name, number)))))
 
-    def _give_up_on_slow(self, download: Download, now: float) -> None:
+    def _pause_silent(self, download: Download, now: float) -> None:
         for peer in {peer for by in download.asked.values() for peer, at in by.items() if now - at > PATIENCE_S}:
-            download.useless[peer] = f"sent nothing for {PATIENCE_S:g} s"
-            download.drop(peer)
+            download.pause(peer, now)
 
     def _arrived(self, peer: Peer, name: str, number: int, body: Payload) -> None:
+        """The answer to an expired request counts too: a slow link may need longer than `PATIENCE_S` for each."""
         self.received_bytes += sum(tensor.nbytes for tensor in body.tensors)
         download = self._downloads.get(name)
-        if download is None or peer not in download.asked.get(number, ()):
-            return  # another source was faster
+        if download is None or peer not in self.sources or peer in download.useless:
+            return
         now = asyncio.get_running_loop().time()
-        download.arrivals[peer].append(now)
+        download.stalled.pop(peer, None)
+        download.changed.set()
         for by in download.asked.values():  # it is alive: only silence counts
             if peer in by:
                 by[peer] = now
+        if number not in download.missing:
+            return  # another source was faster
+        download.arrivals[peer].append(now)
         if not body.tensors:
             download.lacks[peer].add(number)
             download.release(peer, number)
@@ -287,7 +337,6 @@ class Downloader:
             download.drop(peer)
         else:
             download.accept(number, piece)
-        download.changed.set()
 
     def _wake(self) -> None:
         for download in self._downloads.values():
@@ -301,7 +350,7 @@ class Downloader:
             tensors = (torch.frombuffer(bytearray(piece), dtype=torch.uint8),) if piece else ()
             await self._post(peer, Frame(Tag(GIVE, 0, (name, number)), Payload(tensors, len(piece))))
         finally:
-            self._serving[peer] -= 1
+            self._serving[peer].discard((name, number))
 
     async def _post(self, peer: Peer, frame: Frame) -> None:
         with suppress(PeerLost):  # reported through `lost`
@@ -315,10 +364,12 @@ class Downloader:
 
 def _check_size(size: int, most: float) -> None:
     if size > most:
-        from shoal.utils.text import size as spoken
-
         hint = "free some space, or check the size with the host of the run"
         raise UserError(f"the files of this run take {spoken(size)}, and there is room for {spoken(most)}", hint=hint)
+
+
+class Stalled(ShoalError):
+    """No source of a download has sent a piece for `STALL_S`."""
 
 
 class NoSource(PeerLost):

@@ -131,6 +131,11 @@ def reason(connection: Any, failed: BaseException) -> str:
     return _REASONS.get(int(code[1]) if code else -1, f"its connection broke: {text}")
 
 
+def has_hung_up(why: str) -> bool:
+    """Whether a connection that has ended for this `reason` was closed on purpose by the remote end."""
+    return why in _REASONS.values()
+
+
 def path(connection: Any) -> Any | None:
     """The connection's currently selected path, with its remote address and round-trip time."""
     return next((path for path in connection.paths() if path.is_selected), None)

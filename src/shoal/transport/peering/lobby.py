@@ -22,6 +22,7 @@ from shoal.transport.peering.admission import AdmissionControl, Part, expelled_t
 from shoal.transport.peering.delegating import DelegatingLinks
 from shoal.transport.peering.dialing import NO_DIRECT_PATH
 from shoal.transport.peering.downloads import ASK, GIVE, PRIORITY, ArtifactStore, Downloader
+from shoal.transport.peering.engine import has_hung_up
 from shoal.transport.peering.keys import key_part
 
 _REVOKED, _EXPELLED, _DOING = "lobby/revoked", "lobby/expelled", "lobby/doing"
@@ -82,7 +83,7 @@ class Lobby(DelegatingLinks):
     ) -> None:
         """Like `Links.start`; the callbacks concern members only."""
         self._on_frame, self._on_lost, self._on_met = on_frame, on_lost, on_met
-        await self._links.start(on_frame=self._arrived, on_lost=self._lost, on_met=self._met)
+        await self._links.start(on_frame=self._arrived, on_lost=self._disconnected, on_met=self._met)
 
     def seek(self, peer: Peer, address: str) -> None:
         if key_part(peer) in self._door.expelled or key_part(peer) == key_part(self.me):
@@ -198,6 +199,10 @@ class Lobby(DelegatingLinks):
             self._members.add(peer)
             self.downloader.met(peer)
             self._on_met(peer)
+
+    def _disconnected(self, peer: Peer, why: str) -> None:
+        self.downloader.lost(peer, is_cut_off=not has_hung_up(why))
+        self._lost(peer, why)
 
     def _lost(self, peer: Peer, why: str) -> None:
         if self._gone(peer):

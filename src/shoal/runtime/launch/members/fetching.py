@@ -14,7 +14,7 @@ from shoal.models.partial import Copy, Extent, Wanted, restore
 from shoal.runtime.launch.members import cache_space
 from shoal.runtime.launch.members.hub_mirror import HubMirror
 from shoal.runtime.loop.weights import WeightsUnavailable
-from shoal.transport.peering.downloads import ON_PUBLIC_RELAY, Downloader, Progress
+from shoal.transport.peering.downloads import ON_PUBLIC_RELAY, Downloader, Progress, Stalled
 from shoal.transport.peering.piece_requests import WINDOW
 from shoal.utils import pieces
 from shoal.utils.text import size
@@ -84,7 +84,7 @@ class Fetcher:
     async def download(
         self, extents: Sequence[Extent], progress: Progress, *, background: bool = False, patient: bool = False
     ) -> None:
-        """Download `extents`; raises as `fetch`. With `patient`, wait a while if no member is connected."""
+        """Download `extents`; raises as `fetch`. With `patient`, also wait for members that are not connected."""
         async with self._lock:
             self._restore()
             wanted = self._copy.missing(extents)
@@ -125,8 +125,8 @@ class Fetcher:
     async def _download_file(
         self, name: str, numbers: Sequence[int], arrived: Callable[[int], None], background: bool, patient: bool
     ) -> str:
-        """Returns why the Hub has failed, if it has."""
-        mirror = HubMirror(self._copy, name)
+        """Returns why the Hub has failed, if it has. Raises `WeightsUnavailable` after too long a stall."""
+        mirror = HubMirror(self._copy, name, is_reachable=self.hub_bytes > 0)
         artifact = self._copy.files[name]
         writer = await asyncio.to_thread(pieces.Writer, self._copy.folder / name, artifact.size)
 
@@ -143,7 +143,11 @@ class Fetcher:
         committing = asyncio.create_task(commit(), name="commit pieces")
         try:
             window = BACKGROUND_WINDOW if background else WINDOW
-            await self._downloader.fetch_pieces(artifact, numbers, put, mirror, window=window, patient=patient)
+            await self._downloader.fetch_pieces(
+                artifact, numbers, put, mirror, window=window, patient=patient, count=lambda: arrived(0)
+            )
+        except Stalled as error:
+            raise WeightsUnavailable(", and ".join(filter(None, (str(error), mirror.problem)))) from None
         finally:
             self.hub_bytes += mirror.received_bytes
             committing.cancel()

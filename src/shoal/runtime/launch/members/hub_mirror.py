@@ -14,7 +14,7 @@ from shoal.utils import hub
 
 RETRY_S = 10.0
 LONGEST_RETRY_S = 300.0
-"""The pause after a request that has brought nothing. It doubles each time."""
+"""The pause after a request that has brought nothing. It doubles each time, until one brings something."""
 READ_AHEAD = 16
 """Pieces that may wait for the event loop."""
 
@@ -23,16 +23,24 @@ class HubMirror:
     """The `shoal.transport.peering.piece_requests.Mirror` of the file `name`.
 
     It asks for all consecutive pieces at once, because the Hub limits the number of requests.
+
+    Args:
+        is_reachable: the Hub has sent another file, so a failure to reach it is an outage.
+
+    Attributes:
+        problem: why its last request has brought nothing.
     """
 
-    def __init__(self, copy: Copy, name: str) -> None:
+    def __init__(self, copy: Copy, name: str, *, is_reachable: bool = False) -> None:
         self._copy = copy
         self._name = name
+        self._is_reachable = is_reachable
+        self._pause_s = RETRY_S
+        self.is_expected = True
         self.problem = ""
         self.received_bytes = 0
 
     async def supply(self, missing: Collection[int], put: Put) -> None:
-        pause_s = RETRY_S
         while missing:
             received_before = self.received_bytes
             try:
@@ -40,9 +48,9 @@ class HubMirror:
             except hub.Unavailable as error:
                 if self.received_bytes == received_before:
                     self.problem = str(error)
-                    await asyncio.sleep(pause_s)
-                    self.problem = ""
-                    pause_s = min(2 * pause_s, LONGEST_RETRY_S)
+                    self.is_expected = hub.is_transient(error, was_reached=self._is_reachable)
+                    await asyncio.sleep(self._pause_s)
+                    self._pause_s = min(2 * self._pause_s, LONGEST_RETRY_S)
 
     async def _request(self, missing: Collection[int], put: Put) -> None:
         """Read from the first missing piece up to one that a member has sent meanwhile."""
@@ -50,11 +58,18 @@ class HubMirror:
         stop = next(later for later in count(number) if later not in missing)
         async with aclosing(_in_thread(self._copy.read_from_hub(self._name, range(number, stop)))) as stream:
             async for piece in stream:
-                self.received_bytes += len(piece)
+                self._note_arrival(len(piece))
                 if number not in missing:
                     return
                 put(number, memoryview(piece))
                 number += 1
+
+    def _note_arrival(self, nbytes: int) -> None:
+        self.received_bytes += nbytes
+        self._is_reachable = True
+        self._pause_s = RETRY_S
+        self.is_expected = True
+        self.problem = ""
 
 
 async def _in_thread(pieces: Generator[bytes, None, None]) -> AsyncGenerator[bytes, None]:

@@ -48,7 +48,7 @@ from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.loop.weights import LocalWeights, Weights, WeightsUnavailable
 from shoal.runtime.step.handshake import torch_release
 from shoal.runtime.worker import RunFolder
-from shoal.transport.peering.downloads import ArtifactStore, Downloader, NoSource
+from shoal.transport.peering.downloads import REPEAT_JOIN, ArtifactStore, Downloader, NoSource
 from shoal.utils import pieces
 from shoal.utils.cache import use
 from shoal.utils.files import Source, duplicate, write_whole
@@ -294,9 +294,11 @@ async def take(
     Raises:
         UserError: a version mismatch, a missing or disallowed module, unusable `data`, or too little disk or memory.
         BadMessage: `host` sent invalid data.
-        PeerLost: no member is connected any more.
+        PeerLost: every member has left, or the download has stalled for too long.
     """
-    content = await downloader.fetch_bytes(catalogue, most=MOST_BYTES["manifest"])
+    content = await downloader.fetch_bytes(
+        catalogue, most=MOST_BYTES["manifest"], progress=lambda done, of: progress(done, of, "manifest")
+    )
     check_protocol(_validated(host, lambda: Versions.model_validate_json(content)))
     manifest = _validated(host, lambda: RunManifest.model_validate_json(content))
     cache = tokens.cache_folder()
@@ -346,7 +348,7 @@ async def take(
             if fetcher is not None:
                 await fetcher.download(extents, lambda done, of: progress(done, of, "weights"), patient=True)
         except WeightsUnavailable as error:
-            raise NoSource("", 0, f"{error}; if the run is still going, repeat `shoal join`") from error
+            raise NoSource("", 0, f"{error}; {REPEAT_JOIN}") from error
 
     text = (await get("job")).read_text(encoding="utf-8")
     job = _validated(host, lambda: Source.parse(text, file="the run's job").validate(Job))
