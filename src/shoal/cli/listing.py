@@ -80,7 +80,8 @@ def show_version(requested: bool) -> None:
 
 
 def version() -> None:
-    """Print Shoal's version."""
-    from shoal import __version__
+    """Print Shoal's version, commit and protocol."""
+    from shoal import PROTOCOL
+    from shoal.utils.installation import full_version
 
-    typer.echo(f"shoal {__version__}")
+    typer.echo(f"shoal {full_version()} (protocol {PROTOCOL})")

@@ -1,6 +1,6 @@
-"""The commands that change the packages of the environment in which Shoal runs.
+"""Shoal's installed version, and the commands that change the packages of the environment in which it runs.
 
-They never name Shoal itself, which is in no package index. Double quotes suit bash, zsh, PowerShell and ``cmd.exe``.
+These never name Shoal itself, which is in no package index. Double quotes suit bash, zsh, PowerShell and ``cmd.exe``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,20 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-from shoal.utils import system
+import shoal
+from shoal.utils import commit, system
+
+_AT_COMMIT = " at commit "
+
+
+def full_version() -> str:
+    """As in ``0.5.0 at commit 1a2b3c4d``; only the number if the commit is unknown."""
+    return _AT_COMMIT.join(filter(None, (shoal.__version__, commit.own_commit())))
+
+
+def is_same_version(one: str, other: str) -> bool:
+    """Compare two results of `full_version`. Their commits count if both are known."""
+    return all(a == b for a, b in zip(one.split(_AT_COMMIT), other.split(_AT_COMMIT), strict=False))
 
 
 def pip_command(action: str, *requirements: str) -> str:

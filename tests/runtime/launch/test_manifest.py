@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 import torch
 
-import shoal
 from lobbies import Run
 from shoal.core import loading
 from shoal.data.tokenizer import save_bytes
@@ -22,6 +21,8 @@ from shoal.models.gpt import GPT
 from shoal.runtime.launch.members.manifest import DownloadedRun, RunManifest, pack, shelf, take
 from shoal.runtime.launch.members.published_files import name_of
 from shoal.runtime.launch.preparation.prepare import Prepared, prepare
+from shoal.utils import commit
+from shoal.utils.installation import full_version
 from shoal.utils.pieces import Artifact
 from tokenizing import template_of
 
@@ -92,7 +93,7 @@ def test_a_newcomer_has_the_same_job_data_and_plan(
     assert taken.job.model_copy(update=same) == hosted.job.model_copy(update=same)
     assert taken.job.run.threads is None
     assert taken.job.base == tmp_path / "guest"
-    assert [label for label, whole in seen if whole] == ["job", "plan", "tokens"]
+    assert [label for label, whole in seen if whole] == ["manifest", "job", "plan", "tokens"]
     assert "host" not in taken.held["job"].read_text() and b"secret-name" not in taken.manifest
 
 
@@ -201,7 +202,7 @@ def test_cached_tokens_are_not_downloaded(
     (cached,) = (tmp_path / "guest-cache" / "shoal").iterdir()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "host" / "cache"))
     taken = hand_over(hosted, tmp_path, monkeypatch, progress=lambda done, of, label: seen.add(label))
-    assert seen == {"job", "plan"}
+    assert seen == {"manifest", "job", "plan"}
     assert taken.held["tokens"] == cached
 
 
@@ -220,6 +221,14 @@ def test_another_torch_is_accepted_if_it_computes_alike_and_no_operators_are_cap
         hand_over(hosted, tmp_path, monkeypatch, {"torch": "1.13"})
 
 
+def test_a_refused_friend_is_told_both_commits(
+    prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commit, "own_commit", iter(["aaaaaaaa", "bbbbbbbb"]).__next__)
+    with pytest.raises(UserError, match=r"uses shoal \S+ at commit a{8} .* here is \S+ at commit b{8} "):
+        hand_over(prepared(), tmp_path, monkeypatch, {"protocol": 99})
+
+
 def test_another_version_with_the_same_protocol_is_accepted(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -232,7 +241,7 @@ def test_another_version_with_the_same_protocol_is_accepted(
     [
         (
             {"shoal": "9.9", "protocol": 99, "parcels": "in a form that is yet to come"},
-            rf"shoal 9\.9 \(protocol 99\), and here is {shoal.__version__} \(protocol \d+\); install version 9\.9"
+            rf"shoal 9\.9 \(protocol 99\), and here is {full_version()} \(protocol \d+\); install version 9\.9"
             " from the same clone or wheel as the host",
         ),
     ],

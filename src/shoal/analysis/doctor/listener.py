@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import Any
 
-from shoal import __version__
 from shoal.analysis.doctor.dial_back import call_back
 from shoal.analysis.doctor.endpoint import Endpoint
 from shoal.analysis.doctor.protocol import (
@@ -26,6 +25,7 @@ from shoal.analysis.doctor.protocol import (
     tune,
 )
 from shoal.errors import UserError
+from shoal.utils.installation import full_version
 
 IDLE = 10.0
 """Seconds after which a silent tester is disconnected."""
@@ -111,7 +111,7 @@ class _Listener:
         async with self._busy, asyncio.timeout(SESSION):
             self._on_event(f"{peer} connected")
             nonce = text_field(hello, "nonce")
-            await send_line(writer, IDLE, protocol=PROTOCOL, version=__version__, nonce=nonce, you=peer)
+            await send_line(writer, IDLE, protocol=PROTOCOL, version=full_version(), nonce=nonce, you=peer)
             while (asked := await receive_line(reader, IDLE)).get("do") != "bye":
                 await self._handle(asked, reader, writer)
             await send_line(writer, IDLE, ok=True)

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from shoal import __version__
 from shoal.analysis.doctor.dial_back import open_callback_port
 from shoal.analysis.doctor.dialling import Connection, Resolve, dial
 from shoal.analysis.doctor.endpoint import Endpoint
@@ -26,6 +25,7 @@ from shoal.analysis.doctor.protocol import (
 )
 from shoal.errors import UserError
 from shoal.runtime.worlds import process_addresses
+from shoal.utils.installation import full_version, is_same_version
 from shoal.utils.units import show_bandwidth, show_bytes, show_seconds
 
 PINGS = 10
@@ -115,15 +115,15 @@ class _Test:
 
     async def _greet(self) -> AsyncIterator[Finding]:
         nonce = secrets.token_hex(8)
-        hello = await self._ask(protocol=PROTOCOL, version=__version__, nonce=nonce)
+        hello = await self._ask(protocol=PROTOCOL, version=full_version(), nonce=nonce)
         if hello.get("busy") is True:
             raise PathError("is busy with another test", "try again in a minute")
         if hello.get("protocol") != PROTOCOL or hello.get("nonce") != nonce:
             raise PathError(
                 "speaks another protocol", "is it shoal doctor --listen, of the same version, at this port?"
             )
-        if hello.get("version") != __version__:
-            text = f"{__version__} here, {text_field(hello, 'version')} there"
+        if not is_same_version(full_version(), theirs := text_field(hello, "version")):
+            text = f"{full_version()} here, {theirs} there"
             yield warn("version", text, "install the same one on all machines")
         seen = text_field(hello, "you")
         if _plain(seen) != _plain(self._me):

@@ -18,7 +18,6 @@ from pathlib import Path
 
 import torch
 
-import shoal
 from shoal.analysis.doctor.devices import Machine, check_devices
 from shoal.analysis.doctor.finding import Finding, fail, ok, warn
 from shoal.analysis.report.memory import TOLERANCE, peak_memory
@@ -31,6 +30,7 @@ from shoal.runtime.launch.preparation.prepare import read
 from shoal.runtime.worker import RunFolder
 from shoal.utils.devices import CHOICE
 from shoal.utils.imports import module_command
+from shoal.utils.installation import full_version
 from shoal.utils.system import own_group
 from shoal.utils.text import size
 
@@ -96,7 +96,7 @@ def anonymous(text: str) -> str:
 
 
 def _findings() -> Iterator[Finding]:
-    versions = [f"shoal {shoal.__version__}", f"Python {platform.python_version()}"]
+    versions = [f"shoal {full_version()}", f"Python {platform.python_version()}"]
     for library in _LIBRARIES:
         with suppress(metadata.PackageNotFoundError):
             versions.append(f"{library} {metadata.version(library)}")

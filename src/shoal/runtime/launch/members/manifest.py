@@ -52,6 +52,7 @@ from shoal.transport.peering.downloads import REPEAT_JOIN, ArtifactStore, Downlo
 from shoal.utils import pieces
 from shoal.utils.cache import use
 from shoal.utils.files import Source, duplicate, write_whole
+from shoal.utils.installation import full_version
 from shoal.utils.pieces import Artifact
 
 MOST_BYTES = {
@@ -135,7 +136,7 @@ def pack(prepared: Prepared, folder: Path) -> None:
     write_whole(held["plan"], prepared.plan.to_json())
     manifest = RunManifest(
         protocol=shoal.PROTOCOL,
-        shoal=shoal.__version__,
+        shoal=full_version(),
         torch=torch_release(),
         corpus=private.terms_of(job, corpus) if job.data.private else corpus.digest(),
         rows=rows,

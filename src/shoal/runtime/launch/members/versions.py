@@ -10,11 +10,14 @@ from shoal.core.plan import Plan
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.runtime.step.handshake import torch_release
-from shoal.utils.installation import pip_command
+from shoal.utils.installation import full_version, pip_command
 
 
 class Versions(BaseModel):
-    """The part of a run's manifest that has one form in every version, and is read first. `shoal` is for messages."""
+    """The part of a run's manifest that has one form in every version, and is read first.
+
+    `shoal` is a `full_version`, and only for messages.
+    """
 
     model_config = ConfigDict(strict=True, frozen=True)
     protocol: int = 1
@@ -27,7 +30,7 @@ def check_protocol(remote: Versions) -> None:
     if remote.protocol != shoal.PROTOCOL:
         problem = (
             f"this run uses shoal {remote.shoal} (protocol {remote.protocol}),"
-            f" and here is {shoal.__version__} (protocol {shoal.PROTOCOL})"
+            f" and here is {full_version()} (protocol {shoal.PROTOCOL})"
         )
         hint = f"install version {remote.shoal} from the same clone or wheel as the host"
         if remote.protocol < shoal.PROTOCOL:
