@@ -80,7 +80,7 @@ def test_the_summary_compares_with_one_machine_in_full_passes(make_job: MakeJob)
     ("costs", "shares"),
     [
         pytest.param([{}, {"fixed_s": 4.0}], [8, 4], id="a fixed time"),
-        pytest.param([{"least_s": 20.0}, {"least_s": 20.0}, {}], [1, 1, 10], id="those who finish last get one"),
+        pytest.param([{"least_s": 20.0}, {"least_s": 30.0}, {}], [4, 4, 4], id="no shares would be faster"),
         pytest.param([{"least_s": 9.0}, {"least_s": 9.0}, {"sample_s": 9.0}], [6, 5, 1], id="free samples are shared"),
     ],
 )

@@ -36,8 +36,6 @@ SPARE = 1.01
 """The most by which keeping spares up to date may slow a run."""
 FREE_S = 2.0
 """Transfers before the first step may take this long without affecting the choice."""
-TIE_S = 1e-6
-"""Added for each sample, so that of two members that would finish together the one with fewer gets the next."""
 SIZES = 16
 """The maximum number of group sizes that are tried."""
 
@@ -178,22 +176,24 @@ class Tuner(StepTimes):
     def shares_among(self, peers: Sequence[Peer]) -> dict[Peer, int]:
         """At least one sample for each of `peers`, and the rest so that the last one finishes soonest.
 
-        Where the least time of a pass makes a further sample free, the shares stay as equal as possible.
+        Fixed costs make a step take about as long as the slowest single sample, whatever the shares. Within that time,
+        they stay as equal as possible.
         """
         peers = peers[: self.batch]
         even_s = [self.seconds(peer, max(1, self.batch // len(peers))) for peer in peers]
         are_alike = min(even_s) >= (1 - self.dead_band) * max(even_s)
+        least_s = max((self.seconds(peer, 1) for peer in peers if peer in self.costs), default=0.0)
+        free_s = (1 + self.dead_band) * least_s
         shares = dict.fromkeys(peers, 1)
 
-        def with_one_more(peer: Peer) -> tuple[float, Peer]:
+        def with_one_more(peer: Peer) -> tuple[float, int, Peer]:
             share = shares[peer] + 1
-            if are_alike:
-                return share, peer
-            return self.seconds(peer, share) + (share * TIE_S if peer in self.costs else 0.0), peer
+            seconds = self.seconds(peer, share)
+            return (0.0, share, peer) if are_alike or seconds <= free_s else (seconds, 0, peer)
 
         queue = sorted(map(with_one_more, peers))
         for _ in range(self.batch - len(peers)):
-            _, peer = queue[0]
+            *_, peer = queue[0]
             shares[peer] += 1
             heapq.heapreplace(queue, with_one_more(peer))
         return {peer: shares.get(peer, 0) for peer in self.speeds}
