@@ -20,25 +20,22 @@ from unittest import mock
 
 from cli.test_joining import Machine, until
 from forks import Program
-from offline import offline, unavailable
+from offline import CLONE_NEWNET, offline, unavailable
 from released import runs
-from released.projects import FIRST, MORE, PROJECT, tensor_summary
+from released.projects import MORE, PROJECT, tensor_summary
 from released.stored import command, losses
 
 HOMES = runs.HERE / "members"
 ROOT = Path("/tmp/shoal-homes")
 HOST, FRIEND = "anna", "bob"
 PROMPT = "2 + 2?"
-RECORDS = {
-    "pairs.jsonl": [{"prompt": f"{n} + 1?", "chosen": f"It is {n + 1}.", "rejected": "No."} for n in range(20)],
-    "labels.jsonl": [{"text": f"{n} + {n % 3}", "label": ("even", "odd")[n % 2]} for n in range(20)],
-    "prompts.jsonl": [{"prompt": f"{n} + 1?"} for n in range(20)],
-    "anna.jsonl": [{"question": f"{n} + 10?", "answer": f"It is {n + 10}."} for n in range(20)],
-    "bob.jsonl": [{"question": f"{n} * 2?", "answer": f"It is {n * 2}."} for n in range(30)],
-    "other.jsonl": [{"question": f"{n} + 10?", "answer": "QXZ#~^" * 8} for n in range(4)],
-}
+STANDING_INVITATION = "invitation.txt"
+IMAGE_CLASSES = ("T-shirt / top", "Coat")
 SMALL = ("--set=model.adapt.name=lora", "--set=model.adapt.rank=2", "--set=run.threads=1", "--set=run.keep=1")
-OVERFITTING = ("--set=optimizer.lr=0.01", "--set=schedule.name=constant", "--set=run.eval_every=1")
+LEARNING = ("--set=optimizer.lr=0.01", "--set=schedule.name=constant")
+OVERFITTING = (*LEARNING, "--set=run.eval_every=1")
+LOGGED = "--set=run.log_every=1"
+PERIOD = '--set=mixing={name="adaptive", period=2}'
 HOSTED = (f"--name={HOST}", "--set=run.stop_grace=3 min", "--set=run.peer_deadline=30 s", "--set=run.sample=0")
 
 
@@ -90,9 +87,36 @@ RUNS = {
         ("anna.jsonl", "other.jsonl"),
         evaluated=True,
     ),
+    "deltas": Run(
+        "81679313",
+        ("finetune", "llama", "anna.jsonl", "--host", PERIOD, *LEARNING, LOGGED, *SMALL, *HOSTED),
+        ("anna.jsonl",),
+        friend=(),
+    ),
+    "stages": Run(
+        "81679313",
+        ("host", "adapter.toml", "--set=plan.name=even", "--memory=2 GB", *HOSTED),
+        ("adapter.toml", "sums.jsonl"),
+        friend=("--memory=2 GB",),
+    ),
+    "lent": Run(  # it has chosen streamed deltas by itself
+        "81679313",
+        ("finetune", "llama", "anna.jsonl", "--host", *LEARNING, LOGGED, *SMALL, *HOSTED),
+        ("anna.jsonl",),
+        friend=(),
+    ),
+    "dataset": Run(  # it has finished, and its first step was the best
+        "81679313",
+        ("finetune", "llama", "zoo/sums", "--validation=zoo/sums:test", "--host", *OVERFITTING, *SMALL, *HOSTED),
+        (),
+        friend=(),
+    ),
 }
 HOSTED_STEPS = 2000
 """More than the members of a hosted run reach before they are stopped."""
+PACED = f"import pacing; pacing.install(); pacing.ENDLESS_STEPS = {HOSTED_STEPS}; pacing.REPORT_S = 0.1\n"
+"""A prelude with which such a run rests between its steps."""
+ENTER = f"import ctypes, os, sys; assert not ctypes.CDLL(None).setns(os.open(sys.argv[1], 0), {CLONE_NEWNET})\n"
 
 
 class Homes:
@@ -117,26 +141,41 @@ class Homes:
         for file in self._root.rglob("*"):
             if file.is_file() and not file.parent.match("step-*") and bytes(ROOT) in file.read_bytes():
                 file.write_bytes(file.read_bytes().replace(bytes(ROOT), bytes(self._root)))
-        for network in self._root.glob("*/runs/*/1/network"):
-            network.chmod(0o700)  # git keeps neither this mode nor empty folders
+        for folder in (*self._root.glob("*/config/shoal"), *self._root.glob("*/**/network")):
+            folder.chmod(0o700)  # git keeps neither this mode nor empty folders
+        for network in self._root.glob("*/**/network"):
             (network / "peers").mkdir()
-            (network.parent / "spans").mkdir()
+        for member in self.run.members:
+            (self.folder(member) / "spans").mkdir()
 
     def folder(self, member: str) -> Path:
         """The member's only run folder."""
-        (folder,) = (self._root / member).glob("runs/*/[0-9]*")
-        return folder
+        (job,) = (self._root / member).glob("runs/**/[0-9]/job.toml")
+        return job.parent
 
-    def start(self, member: str, *words: object) -> Program:
-        program = self._machines[member].start(*words, "--json")
+    def start(self, member: str, *words: object, prelude: str = "") -> Program:
+        """Start a command after the Python statements in `prelude`, which have no way out either."""
+        program = self._machines[member].start(*words, "--json", prelude=ENTER + PACED + prelude)
         self._programs.callback(program.kill)
         return program
 
+    def lend(self, prelude: str = "") -> Program:
+        """Lend the friend's machine with its stored line."""
+        line = (self._root / FRIEND / STANDING_INVITATION).read_text()
+        prelude += "import lenders; lenders.fork_launchers(2)\n"
+        return self.start(FRIEND, "lend", line, f"--name={FRIEND}", "--threads=1", prelude=prelude)
+
+    @contextmanager
+    def at_home(self, member: str) -> Iterator[None]:
+        """This process has the member's folders."""
+        machine = self._machines[member]
+        with mock.patch.dict(os.environ, machine.environment), chdir(machine.home):
+            yield
+
     def opened(self, member: str) -> dict[str, Any]:
         """The tensors that the member exports, and its model's answer to `PROMPT`."""
-        machine = self._machines[member]
         folder = self.folder(member)
-        with mock.patch.dict(os.environ, machine.environment), chdir(machine.home):
+        with self.at_home(member):
             output = command("export", folder, "--out=export")
             exported = {file.name: tensor_summary(file) for file in Path("export").glob("*.safetensors")}
             assert exported, output
@@ -154,31 +193,6 @@ class Homes:
         _, errors = program.communicate()
         assert program.returncode == 0, errors
         return losses(folder)[before:]
-
-    def store(self) -> None:
-        """Train the run, and copy the homes to `HOMES`."""
-        for file in self.run.files:
-            _write_input(self._root / HOST / file)
-        if self.run.friend is None:
-            self._machines[HOST].run(*self.run.words, f"--steps={FIRST}")
-        else:
-            self._train_together(self.run.friend)
-        if self.run.evaluated:
-            self._machines[HOST].run("evaluate", self.folder(HOST), "--max-tokens=6")
-        kept = HOMES / self._name
-        shutil.rmtree(kept, ignore_errors=True)
-        left_out = shutil.ignore_patterns("llama", "config", "timeline.json", "logs", "spans", "peers", "__pycache__")
-        shutil.copytree(self._root, kept, ignore=left_out)
-
-    def _train_together(self, arguments: tuple[str, ...]) -> None:
-        if "--private" in self.run.words:
-            _write_input(self._root / FRIEND / "bob.jsonl")
-        host = self.start(HOST, *self.run.words, f"--steps={HOSTED_STEPS}")
-        invitation = until(host, "invitation")["invitation"]
-        friend = self.start(FRIEND, "join", invitation, f"--name={FRIEND}", *arguments)
-        for _ in range(2):
-            until(friend, "step")
-        stop(friend, host)
 
 
 @contextmanager
@@ -202,10 +216,3 @@ def stop(*programs: Program) -> list[dict[str, Any]]:
 
 def last_step(folder: Path) -> int:
     return json.loads((folder / "summary.json").read_text())["step"]
-
-
-def _write_input(file: Path) -> None:
-    if file.name in RECORDS:
-        file.write_text("".join(json.dumps(record) + "\n" for record in RECORDS[file.name]))
-    else:
-        shutil.copy(PROJECT / file.name, file)

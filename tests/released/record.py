@@ -7,6 +7,9 @@ it in front::
     PYTHONPATH=../released/src python tests/released/record.py digests    # or plans, stored
     PYTHONPATH=../released/src python tests/released/record.py names bc442e9    # or project bc442e9, homes f373017b
 
+Add a new release to `RELEASED_PROTOCOLS` in ``wire/pin.py``, and its runs to ``homes.py``. What a stopped run holds
+depends on timing: if ``test_homes.py`` finds that it is not what the run stands for, record it again.
+
 Results are recorded anew only where a fault of the release is mended, with the code that mends it. Then only the cases
 that it touches are named, and the commit message names the fault::
 
@@ -20,6 +23,7 @@ The messages between members are pinned with today's code, as long as its protoc
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import sys
 from collections.abc import Mapping, Sequence
@@ -76,8 +80,9 @@ def project(words: Sequence[str]) -> None:
 
 def stored_homes(words: Sequence[str]) -> None:
     """``members/``: a release's runs, or those named after it; its ``results.json``: what came of them."""
-    from released import homes
+    from released import home_recording, homes
 
+    os.environ["SHOAL_CPU_BFLOAT16"] = "0"  # as in the tests
     release, *only = words
     file = homes.HOMES / "results.json"
     known = json.loads(file.read_text()) if file.exists() else {"runs": {}}
@@ -85,13 +90,17 @@ def stored_homes(words: Sequence[str]) -> None:
         homes.ROOT.mkdir()
         try:
             with homes.homes(name, homes.ROOT) as members:
-                members.store()
+                home_recording.store(name, members)
         finally:
             shutil.rmtree(homes.ROOT)
         with TemporaryDirectory() as root, homes.homes(name, Path(root)) as members:
             members.restore()
             results = {"members": {member: members.opened(member) for member in members.run.members}}
-            if name != "private":  # its members resume together, at a step that depends on timing
+            if name not in (
+                "private",
+                "deltas",
+                "lent",
+            ):  # they resume together, at a step that depends on timing
                 results["losses"] = members.resumed_alone()
         known["runs"][name] = results
         write(file, known)

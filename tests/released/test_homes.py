@@ -3,28 +3,39 @@
 from __future__ import annotations
 
 import json
+import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
+from safetensors.torch import load_file
 
 from cli.test_joining import until
 from cli.test_pooling import plan_of
 from released import homes
 from released.homes import FRIEND, HOST, HOSTED_STEPS, Homes
 from released.names import flattened
-from released.stored import losses
+from released.stored import command, losses
 from shoal.analysis.evaluation import results
 from shoal.core.state import checkpoint
+from shoal.data.hub_datasets import copies
+from shoal.data.hub_datasets import names as dataset_names
+from shoal.data.tasks.image_folders import find_images
+from shoal.launcher import relay_consent
+from shoal.launcher.spec import Elastic
 from shoal.runtime.worker import RunFolder
+from shoal.transport.peering.invitation import Invitation
+from shoal.utils import cache, imports
 
 pytestmark = pytest.mark.system
 
 RECORDED = json.loads((homes.HOMES / "results.json").read_text())["runs"]
-FREE = {"folder", "run.steps", "model.pretrained", "data.files", "data.source", "data.tokenizer"}
-"""Keys that a resume may change: the length of the run, and where a member keeps the model and the data."""
+FREE = {"folder", "run.steps", "run.serve", "model.pretrained", "data.files", "data.source", "data.tokenizer"}
+"""Keys that a resume may change: how the run ends, and where a member keeps the model and the data."""
+AGREED = "mixing.adaptive.agreed/"
 
 
 @pytest.fixture
@@ -62,27 +73,35 @@ def test_every_member_exports_and_chats_as_the_release_did(name: str, members: H
         assert {key: result["answer"].get(key) for key in recorded["answer"]} == approximately(recorded["answer"])
 
 
-@pytest.mark.parametrize("name", ["pooled", "dpo", "classifier", "grpo", "best"])
+@pytest.mark.parametrize("name", ["pooled", "dpo", "classifier", "grpo", "best", "stages", "dataset"])
 def test_the_host_resumes_with_the_losses_of_the_release(name: str, members: Homes) -> None:
     before = settings(members.folder(HOST))
     assert members.resumed_alone() == approximately(RECORDED[name]["losses"])
     assert_settings_kept(before, members.folder(HOST))
 
 
-@pytest.mark.parametrize("name", ["pooled", "private"])
+@pytest.mark.parametrize("name", ["pooled", "private", "stages", "deltas", "lent"])
 def test_both_members_resume_together(name: str, members: Homes) -> None:
     folders = [members.folder(member) for member in (HOST, FRIEND)]
     before = [settings(folder) for folder in folders]
     stored_step = homes.last_step(folders[0])
     stored_loss = min(loss for kind, _, loss in losses(folders[0]) if kind == "step")
+    is_pool = name in ("pooled", "stages")
+    if name == "deltas":
+        assert_stopped_while_streaming(folders)
+    if name == "lent":  # the friend went on alone for a moment after the host had stopped
+        assert_stopped_while_streaming(folders[:1])
+    if is_pool:
+        assert len(newest_checkpoint(folders[0]).shards) == 2
+    choices_before = len(choices(folders[0]))
 
     host = members.start(HOST, *members.run.words, "--resume", f"--steps={HOSTED_STEPS}")
     until(host, "invitation")
-    friend = members.start(FRIEND, "join", folders[1])
+    friend = members.lend() if name == "lent" else members.start(FRIEND, "join", folders[1])
     # In a pool, the measured speeds decide whether a member gets layers or is a spare, which reports no steps.
-    together_at = (plan_of(friend, 2) if name == "pooled" else until(friend, "step"))["step"]
+    together_at = (plan_of(friend, 2) if is_pool else until(friend, "step"))["step"]
     trainer = host
-    if name == "pooled" and any(peer.startswith(HOST) for peer in plan_of(host, 2)["spares"]):
+    if is_pool and any(peer.startswith(HOST) for peer in plan_of(host, 2)["spares"]):
         trainer = friend
     while until(trainer, "step")["step"] <= together_at:
         pass
@@ -95,6 +114,34 @@ def test_both_members_resume_together(name: str, members: Homes) -> None:
     assert [members.folder(member) for member in (HOST, FRIEND)] == folders
     for settings_before, folder in zip(before, folders, strict=True):
         assert_settings_kept(settings_before, folder)
+    together = [choice for choice in choices(folders[0])[choices_before:] if len(choice["shares"]) == 2]
+    if name == "deltas":
+        assert any(choice["mixing"].get("period") == 2 for choice in together)
+    if name == "lent":
+        assert together
+
+
+def newest_checkpoint(folder: Path) -> checkpoint.Found:
+    checkpoints = RunFolder(folder).checkpoints
+    return checkpoint.find(checkpoints, max(checkpoint.committed(checkpoints)))
+
+
+def choices(folder: Path) -> list[dict[str, Any]]:
+    """How the host has synchronised in each epoch."""
+    (log,) = folder.glob(f"events/{HOST}-*.jsonl")
+    events = map(json.loads, log.read_text().splitlines())
+    return [event for event in events if event["kind"] == "synchronisation"]
+
+
+def assert_stopped_while_streaming(folders: list[Path]) -> None:
+    """Each member has agreed weights, and progress of its own that it has not sent."""
+    assert any(choice["mixing"].get("period") == 2 and all(choice["shares"].values()) for choice in choices(folders[0]))
+    for folder in folders:
+        (shard,) = newest_checkpoint(folder).path.glob("*.safetensors")
+        tensors = load_file(shard)
+        agreed = {key.removeprefix(AGREED): tensor for key, tensor in tensors.items() if key.startswith(AGREED)}
+        assert agreed
+        assert any(not tensor.equal(tensors[f"model/{name}"]) for name, tensor in agreed.items())
 
 
 @pytest.mark.parametrize("name", ["best"])
@@ -105,3 +152,43 @@ def test_the_best_step_and_its_evaluation_are_read(name: str, members: Homes) ->
     (evaluation,) = results.stored(folder)
     (file,) = folder.evaluations.glob("*/scores.json")
     assert evaluation.model_dump(mode="json", exclude_unset=True) == json.loads(file.read_text())
+
+
+@pytest.mark.parametrize("name", ["lent"])
+def test_a_standing_invitation_is_listed_with_its_machine(name: str, members: Homes) -> None:
+    with members.at_home(HOST):
+        (loan,) = json.loads(command("borrow", "--list", "--json"))["loans"]
+    with members.at_home(FRIEND):
+        assert loan["name"] == Invitation.find(Path(homes.STANDING_INVITATION).read_text()).admits.name
+    assert [peer.partition("-")[0] for peer in loan["machines"]] == [FRIEND]
+
+
+@pytest.mark.parametrize("name", ["dataset"])
+def test_a_best_model_from_another_member_is_read(name: str, members: Homes) -> None:
+    checkpoints = RunFolder(members.folder(FRIEND)).checkpoints
+    assert checkpoint.best_step(checkpoints) == 1
+    assert [checkpoint.find(checkpoints, step).is_resumable for step in (1, 2)] == [False, True]
+
+
+@pytest.mark.parametrize("name", ["dataset"])
+def test_settings_and_copies_of_datasets_are_read(name: str, members: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(relay_consent, "is_behind_router", lambda: True)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    with members.at_home(HOST):
+        assert relay_consent.with_consent(Elastic(), print).relays == ("public",)
+        listed = json.loads(command("cache", "--json"))
+        assert listed["limit_bytes"] == 7e9
+        assert {"hub-datasets/zoo/sums", "hub-datasets/zoo/clothes"} <= {entry["name"] for entry in listed["entries"]}
+        assert cache.last_use("hub-datasets/zoo/sums") is not None
+
+        dataset = dataset_names.parse("zoo/clothes")
+        copy = copies.fetch(dataset, key="DATA", default_splits=["train"], fields=["image", "kind"])
+        images = find_images([str(copy.path)], None, Path(), mock.Mock(), validates=False)
+        assert tuple(image.label for image in images) == homes.IMAGE_CLASSES
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="a pickled function needs the Python that wrote it")
+def test_a_pickled_reward_function_is_called() -> None:
+    (file,) = homes.HOMES.glob(f"dataset/{HOST}/shoal_rewards_*.py")
+    shortest = imports.resolve(f"{file.stem}:shortest", key="--reward", base=file.parent)
+    assert shortest(completions=["four", "4"]) == [-4, -1]

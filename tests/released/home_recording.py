@@ -1,0 +1,135 @@
+"""Plays the runs of `homes` with the release that is in front, and stores what they leave."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+from pathlib import Path
+
+import datasets
+import pytest
+
+import hub_repositories
+from cli.test_hub_datasets import lines, parquet
+from cli.test_joining import until
+from forks import Program
+from released.homes import FRIEND, HOMES, HOST, HOSTED_STEPS, IMAGE_CLASSES, ROOT, STANDING_INVITATION, Homes, stop
+from released.projects import FIRST, PROJECT
+from task_jobs import write_images
+
+RECORDS = {
+    "pairs.jsonl": [{"prompt": f"{n} + 1?", "chosen": f"It is {n + 1}.", "rejected": "No."} for n in range(20)],
+    "labels.jsonl": [{"text": f"{n} + {n % 3}", "label": ("even", "odd")[n % 2]} for n in range(20)],
+    "prompts.jsonl": [{"prompt": f"{n} + 1?"} for n in range(20)],
+    "anna.jsonl": [{"question": f"{n} + 10?", "answer": f"It is {n + 10}."} for n in range(20)],
+    "bob.jsonl": [{"question": f"{n} * 2?", "answer": f"It is {n * 2}."} for n in range(30)],
+    "other.jsonl": [{"question": f"{n} + 10?", "answer": "QXZ#~^" * 8} for n in range(4)],
+}
+LEFT_OUT = ("llama", "key", "timeline.json", "logs", "spans", "peers", "__pycache__", "huggingface")
+STEPS_TOGETHER = 6
+"""Enough for several rounds of deltas."""
+USES_ALL_MEMBERS = """
+from shoal.runtime.elastic import placement
+placement.step_s = lambda plan, cluster: 1 / len(plan.peers)
+"""
+"""A prelude with which a pool of 81679313 gives the friend layers, as it would with a large model."""
+CHOOSES_DELTAS = "tuning.PERIODS = (2,); tuning.LOCAL_MARGIN = 0.001\n"
+"""A prelude with which 81679313 chooses as on a slow link."""
+NAMED_HOST = f"import socket; socket.gethostname = lambda: {HOST!r}\n"
+STORES_THE_REST = """
+import sys
+import cloudpickle
+from unittest import mock
+from shoal.api import rewards
+from shoal.data.hub_datasets import copies, names
+from shoal.launcher import relay_consent
+
+def shortest(completions, **columns):
+    return [-len(completion) for completion in completions]
+
+with mock.patch.object(sys, "path", []):
+    rewards.names_of(shortest)
+with mock.patch.object(relay_consent, "_typed_line", return_value="y"):
+    relay_consent._ask(print)
+copies.fetch(names.parse("zoo/clothes"), key="DATA", default_splits=["train"], fields=["image", "kind"])
+"""
+"""A prelude for the files that take a notebook, a terminal behind a router, and a model of images."""
+
+
+def store(name: str, members: Homes) -> None:
+    """Play the run `name` in `ROOT`, and copy the homes to `HOMES`."""
+    run = members.run
+    for file in run.files:
+        _write_input(ROOT / HOST / file)
+    if name == "lent":
+        _train_with_a_lent_machine(members)
+    elif name == "dataset":
+        _finish_before_the_friend_joins(members)
+    elif run.friend is not None:
+        _train_together(members, run.friend, USES_ALL_MEMBERS if name == "stages" else "")
+    else:
+        _output(members.start(HOST, *run.words, f"--steps={FIRST}"))
+    if run.evaluated:
+        _output(members.start(HOST, "evaluate", members.folder(HOST), "--max-tokens=6"))
+    shutil.rmtree(HOMES / name, ignore_errors=True)
+    shutil.copytree(ROOT, HOMES / name, ignore=shutil.ignore_patterns(*LEFT_OUT))
+
+
+def _train_together(members: Homes, arguments: tuple[str, ...], prelude: str) -> None:
+    if "--private" in members.run.words:
+        _write_input(ROOT / FRIEND / "bob.jsonl")
+    host = members.start(HOST, *members.run.words, f"--steps={HOSTED_STEPS}", prelude=prelude)
+    invitation = until(host, "invitation")["invitation"]
+    friend = members.start(FRIEND, "join", invitation, f"--name={FRIEND}", *arguments, prelude=prelude)
+    for _ in range(STEPS_TOGETHER):
+        until(friend, "step")
+    stop(friend, host)
+
+
+def _train_with_a_lent_machine(members: Homes) -> None:
+    invitation = json.loads(_output(members.start(HOST, "borrow", prelude=NAMED_HOST)))["invitation"]
+    (ROOT / FRIEND / STANDING_INVITATION).write_text(invitation)
+    lender = members.lend(prelude=CHOOSES_DELTAS)
+    host = members.start(HOST, *members.run.words, f"--steps={HOSTED_STEPS}", prelude=CHOOSES_DELTAS)
+    for _ in range(STEPS_TOGETHER):
+        until(lender, "step")
+    stop(host)
+    until(lender, "summary")
+    lender.send_signal(signal.SIGINT)
+    lender.communicate()
+
+
+def _finish_before_the_friend_joins(members: Homes) -> None:
+    """The data is on a Hub. The friend is sent the last model and the best one."""
+    with pytest.MonkeyPatch.context() as patch, hub_repositories.serving(ROOT / "huggingface", patch) as hub:
+        hub.add("zoo/sums", {"train.jsonl": lines(RECORDS["anna.jsonl"]), "test.jsonl": lines(RECORDS["other.jsonl"])})
+        hub.add("zoo/clothes", {"train.parquet": _images(ROOT / "huggingface/images")})
+        variables = {"HF_ENDPOINT": hub.address, "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_XET": "1"}
+        online = f"import os; os.environ.update({variables!r})\n"
+        host = members.start(HOST, *members.run.words, f"--steps={FIRST}", "--serve", prelude=online)
+        invitation = until(host, "invitation")["invitation"]
+        while until(host, "checkpoint")["step"] < FIRST:
+            pass
+        _output(members.start(FRIEND, "join", invitation, f"--name={FRIEND}"))
+        stop(host)
+        _output(members.start(HOST, "cache", "--limit=7 GB", prelude=online + STORES_THE_REST))
+
+
+def _images(folder: Path) -> bytes:
+    images = [{"bytes": path.read_bytes(), "path": path.name} for path in write_images(folder, 1, size=10)]
+    features = datasets.Features(image=datasets.Image(), kind=datasets.ClassLabel(names=[*IMAGE_CLASSES]))
+    return parquet(datasets.Dataset.from_dict({"image": images, "kind": [0, 1]}, features))
+
+
+def _output(program: Program) -> str:
+    output, errors = program.communicate()
+    assert program.returncode == 0, errors
+    return output
+
+
+def _write_input(file: Path) -> None:
+    if file.name in RECORDS:
+        file.write_bytes(lines(RECORDS[file.name]))
+    else:
+        shutil.copy(PROJECT / file.name, file)
