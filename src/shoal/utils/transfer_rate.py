@@ -37,7 +37,7 @@ class DownloadStatus:
 
     def __str__(self) -> str:
         if self.idle_s >= STALLED_S:
-            return f"{self.amount}, stalled for {clock(self.idle_s)}; still trying"
+            return f"{self.amount}, stalled for {stopwatch(self.idle_s)}; still trying"
         if not self.left_s:
             return self.amount
         return f"{self.amount}, {size(self.bytes_per_s)}/s, {stopwatch(self.left_s)} left"

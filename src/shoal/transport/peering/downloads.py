@@ -29,8 +29,8 @@ from shoal.transport.frame import flat_bytes, view
 from shoal.transport.peering.piece_requests import OVERDUE_S, WINDOW, Download, Mirror, Put
 from shoal.utils import system
 from shoal.utils.pieces import PIECE_BYTES, Artifact, open_range, pieces_of
-from shoal.utils.text import clock
 from shoal.utils.text import size as spoken
+from shoal.utils.text import stopwatch
 from shoal.utils.transfer_rate import DownloadStatus
 
 PATIENCE_S = 30.0
@@ -276,7 +276,7 @@ class Downloader:
                 if awaited := self._awaited(download, patient):
                     expected_at = now
                     if now - advanced_at >= STALL_S:
-                        raise Stalled(f"nothing has arrived from {' or '.join(awaited)} for {clock(STALL_S)}")
+                        raise Stalled(f"nothing has arrived from {' or '.join(awaited)} for {stopwatch(STALL_S)}")
                 elif self.sources or not patient or now - expected_at >= PATIENCE_S:
                     return
                 with suppress(TimeoutError):
