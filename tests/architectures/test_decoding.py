@@ -50,12 +50,14 @@ def decoded(model: Any, prompts: Sequence[Prompt], spans: Sequence[Any] = ()) ->
 
 
 def joined(model: Any, prompts: Sequence[Prompt], spans: Sequence[Any] = ()) -> list[list[int]]:
-    """As `decoded`, but the other prompts join the first one after its first token."""
+    """As `decoded`, but the other prompts join the first one after its first token. A whole model computes
+    them in pieces, as on a GPU."""
     batching = Batching(model, 1000)
     drafts = [batching.add(prompts[0])]
     runners = [eager.Runner(span) for span in spans]
     while batch := batching.next_pass():
-        tokens: Any = [] if spans else next_tokens(batch, partial(Decoder, model, device=CPU), lambda _: None)
+        create = partial(Decoder, model, device=CPU, pass_tokens=8)
+        tokens: Any = [] if spans else next_tokens(batch, create, lambda _: None)
         for stage, runner in enumerate(runners):
             create = partial(Decoder, model, device=CPU, layers=spans[stage].own)
             tokens = runner(model, partial(next_tokens, batch, create, lambda _: None, stage), tokens, lambda _: None)
