@@ -40,10 +40,13 @@ class Order(Generic[Piece]):
         self._use_after: list[float] = []
         """For each place, the next one of the same piece."""
         self._expected: Sequence[Piece] = ()
+        self._held_until = 0
+        """All pieces that are expected from the current place up to this one are held."""
 
     def begin(self, expected: Sequence[Piece] = ()) -> None:
         """Start a pass. `expected` is the value of `noted` after an earlier pass of the same kind."""
         self._expected, self._noted, self._needed = expected, [], ()
+        self._held_until = 0
         self._next_use.clear()
         self._use_after = [math.inf] * len(expected)
         for place in reversed(range(len(expected))):
@@ -71,8 +74,9 @@ class Order(Generic[Piece]):
 
     def ahead(self) -> tuple[list[Piece], Piece] | None:
         """The next prefetch, as (pieces to evict, piece to fetch); None if nothing is expected or fits."""
-        for place in range(self._place, len(self._expected)):
+        for place in range(max(self._place, self._held_until), len(self._expected)):
             piece = self._expected[place]
+            self._held_until = place
             if piece not in self.held:
                 gone = self._make_room(self.sizes[piece], before=place)
                 if gone is None:
@@ -127,5 +131,6 @@ class Order(Generic[Piece]):
         self.most = max(self.most, self.bytes)
 
     def _evict(self, piece: Piece) -> None:
+        self._held_until = int(min(self._held_until, self._next_use[piece]))
         del self.held[piece]
         self.bytes -= self.sizes[piece]
