@@ -95,11 +95,14 @@ def test_what_a_person_writes_holds(tmp_path: Path) -> None:
 def test_what_workers_refuse_is_not_planned(tmp_path: Path) -> None:
     """An engine sums on GPUs, so their blocks are there."""
     slow = ', below_bandwidth = "3 GB/s"'
-    plans = [
-        planning.plan(*posed(tmp_path, "15 MB", f'run.collective="{how}"', more=slow)) for how in ("ring", "engine")
-    ]
-    (ring,), (engine,) = (plan.routes[0].segments for plan in plans)
-    assert (ring.memory["name"], engine.memory["name"]) == ("window", "offload")
+
+    def strategy(memory: str, collective: str) -> Any:
+        plan = planning.plan(*posed(tmp_path, memory, f'run.collective="{collective}"', more=slow))
+        return plan.routes[0].segments[0].memory["name"]
+
+    assert (strategy("15 MB", "ring"), strategy("17 MB", "engine")) == ("window", "offload")
+    with pytest.raises(planning.DoesNotFit):
+        strategy("15 MB", "engine")
     with pytest.raises(UserError, match=r'the collective engine reduces on GPUs.*write "ring"'):
         planning.plan(*posed(tmp_path, "1 GB", 'run.collective="engine"', 'memory.name="window"'))
 

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import torch
 from torch import nn
 
 from shoal import mixing
 from shoal.cluster import Cluster
 from shoal.core import loading
-from shoal.job import Job
+from shoal.job import Job, published
 from shoal.utils.tensors import is_base_weight
 
 MINIATURE = 16_000_000
@@ -50,7 +49,8 @@ class Overhead:
         context_bytes, driver_bytes: for a GPU worker, on the GPU and in main memory.
         slack: allocator fragmentation, as a fraction of the activations.
         reading_bytes: main memory to stage the largest tensor for a GPU.
-        loading_bytes: the original size of the largest tensor that is converted or quantised during loading.
+        loading_bytes: on a CPU, for the largest tensor that is converted or quantised during loading. A GPU's are
+            converted in main memory, as a part of `reading_bytes`.
         message_copies: buffers of a trainable tied weight on the device that owns it.
         evaluation_bytes: per trainable element, for the averaged model if replicas differ.
         summing_bytes: per trainable element, for other replicas' gradients, which may all arrive before being added.
@@ -103,25 +103,32 @@ def overhead_of(job: Job, cluster: Cluster, model: nn.Module, mapped_share: floa
     traits = [mixing.traits_of(part.mixing.name, part.options.get("mixing")) for part in job.by_mixing]
     cpu_slack = CPU_SLACK if mapped_share is None else max(GPU_SLACK, WHOLE_CPU_SLACK * (1.0 - mapped_share))
     kernels = KERNEL_BYTES if compresses_gradients(job) else 0.0
+    reading_bytes = max(p.numel() * p.element_size() for p in model.parameters())
+    has_cpus = any(device.kind == "cpu" for device in cluster.devices)
     return Overhead(
         process_bytes=TORCH_BYTES + (TRANSFORMERS_BYTES if job.model.pretrained is not None else 0.0) + kernels,
         context_bytes=CONTEXT_BYTES,
         driver_bytes=DRIVER_BYTES,
-        slack=cpu_slack if any(device.kind == "cpu" for device in cluster.devices) else GPU_SLACK,
-        reading_bytes=max(p.numel() * p.element_size() for p in model.parameters()),
-        loading_bytes=_loading_bytes(job, model),
+        slack=cpu_slack if has_cpus else GPU_SLACK,
+        reading_bytes=reading_bytes if has_cpus else reading_bytes + _original_bytes(job, model, _saved_itemsize(job)),
+        loading_bytes=_original_bytes(job, model, 4) if has_cpus else 0.0,
         message_copies=MESSAGE_COPIES,
         evaluation_bytes=0.0 if all(each.replicas_equal and not each.asynchronous for each in traits) else item,
         summing_bytes=item if any(each.agrees for each in traits) else 0.0,
     )
 
 
-def _loading_bytes(job: Job, model: nn.Module) -> float:
+def _saved_itemsize(job: Job) -> int:
+    """The bytes of one weight in the model's files."""
+    config = {} if job.model.pretrained is None else published.configuration(job)
+    return 2 if (config.get("dtype") or config.get("torch_dtype")) in ("bfloat16", "float16") else 4
+
+
+def _original_bytes(job: Job, model: nn.Module, item: int) -> float:
+    """The size of the largest tensor that is converted during loading, if it has `item` bytes per weight before."""
     kind = job.model.adapt.frozen
     if kind in ("published", "float32"):
         return 0.0
-    saved = getattr(getattr(model, "config", None), "dtype", None)
-    item = saved.itemsize if isinstance(saved, torch.dtype) else 4
     converted = (p for p in model.parameters() if is_base_weight(p) and p.element_size() < item)
     packed = 2 if kind == "nf4" else 1  # weights in a byte of codes
     return max((item * p.numel() * (packed if p.element_size() == 1 else 1) for p in converted), default=0.0)

@@ -150,9 +150,7 @@ class Parts:
         device, work = self.problem.cluster.device(stage.device), self.work(stage)
         forward, backward = (self._seconds(device, work, kind, micro, recompute) for kind in "FB")
         if self.problem.pages:
-            (layer,), kept = self.problem.graph.layers, 1.0
-            if recompute and layer.saved_fixed_bytes:
-                kept -= self.problem.forgotten_bytes / layer.saved_fixed_bytes
+            kept = self.problem.recomputed_share if recompute else 1.0
             return tuple(
                 replace(
                     part,

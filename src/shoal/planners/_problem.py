@@ -242,7 +242,8 @@ def micro_size(job: Job, cluster: Cluster) -> int:
 def with_memory(job: Job, cluster: Cluster, loaded: LoadedJob, problem: Problem, chosen: Chosen) -> Problem:
     """`problem` with the offloading strategy `chosen`.
 
-    An uncut model takes one more pass, to measure its peak memory when all saved activations are offloaded.
+    An uncut model takes further passes, to measure its peak memory when all saved activations are offloaded. A block
+    that is recomputed keeps its activations on the device, so checkpointing leaves little to offload.
     """
     if not problem.graph.whole:
         return replace(problem, memory=chosen)
@@ -250,11 +251,16 @@ def with_memory(job: Job, cluster: Cluster, loaded: LoadedJob, problem: Problem,
     if chosen == AUTO and not problem.recompute:
         forgotten = _forgotten(job, cluster, loaded, layer.saved_fixed_bytes)
     passing = min(_profiled(job, cluster, loaded, saved_below=True).pass_bytes, layer.saved_fixed_bytes)
+    saved_bytes = layer.saved_fixed_bytes - passing
+    recomputed_share = 1.0
+    if saved_bytes and (chosen == AUTO or problem.recompute):
+        recomputing = _profiled(job, cluster, loaded, recompute=True, saved_below=True).pass_bytes
+        recomputed_share = max(0.0, layer.saved_fixed_bytes - forgotten - recomputing) / saved_bytes
     order = [name for op in problem.graph.ops for name in op.parameters]
     groups = sync.groups_of(job, order)
     specs = blocks_of(job, loaded.model, order, groups.get)
-    pages = pages_of(loaded.model, specs, saved_bytes=(layer.saved_fixed_bytes - passing) / micro_size(job, cluster))
-    return replace(problem, memory=chosen, pages=pages, forgotten_bytes=forgotten)
+    pages = pages_of(loaded.model, specs, saved_bytes=saved_bytes / micro_size(job, cluster))
+    return replace(problem, memory=chosen, pages=pages, forgotten_bytes=forgotten, recomputed_share=recomputed_share)
 
 
 def _problem(job: Job, cluster: Cluster, graph: OpGraph, **more: Any) -> Problem:

@@ -71,6 +71,7 @@ class Problem:
         refuses: (offloading strategy, device kind) → whether a worker would reject it.
         pages: the offloading units of an uncut model, if it may be offloaded.
         forgotten_bytes: activation bytes that `recompute` saves for an uncut model.
+        recomputed_share: the share of the `pages`' saved bytes that can still be offloaded with `recompute`.
         queue: micro-batches that may wait for a device which returns no gradients.
         servers: the number of leading devices that are parameter servers and take no samples.
         sharded: the part of `state_bytes_per_element` that replicas shard among themselves.
@@ -101,6 +102,7 @@ class Problem:
     refuses: Callable[[Chosen, str], bool] = lambda chosen, kind: False
     pages: tuple[Page, ...] = ()
     forgotten_bytes: float = 0.0
+    recomputed_share: float = 1.0
     queue: int = 8
     servers: int = 0
     sharded: Sharded = field(default_factory=Sharded)

@@ -6,10 +6,11 @@ pipeline need many short rows to overlap. The length of a row affects neither a 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
 
+from shoal.cluster import Cluster
 from shoal.core import rows
 from shoal.core.loading import LoadedJob
 from shoal.core.plan import Plan, Route
@@ -32,7 +33,7 @@ def with_long_rows(job: Job, problem: Problem, loaded: LoadedJob, plan: Plan, *,
         job: has the micro-batch size and checkpointing of `plan`.
         micro, limit: a row may have the positions of `micro` samples, or `limit` if that is more.
     """
-    if not _may_join_more(job, loaded, plan):
+    if not _fills_rows(job, loaded) or plan.experts is not None:
         return plan
     cluster = problem.cluster
     sequence = loaded.corpus.tokens_per_sample
@@ -72,10 +73,21 @@ def with_long_rows(job: Job, problem: Problem, loaded: LoadedJob, plan: Plan, *,
     return replace(plan, routes=routes, costs=replace(plan.costs, memory_bytes=peak, smaller=smaller))
 
 
-def _may_join_more(job: Job, loaded: LoadedJob, plan: Plan) -> bool:
+def within_longest_row(jobs: Sequence[Job], cluster: Cluster, loaded: LoadedJob) -> Sequence[Job]:
+    """`jobs`, which are ordered by falling micro-batches, from the last one that still fills the longest row. Larger
+    ones would be planned, and offloaded, for tokens that no row has."""
+    is_fused = all(rows.has_fused_attention(device.kind) for device in cluster.devices)
+    if not (is_fused and _fills_rows(jobs[0], loaded)):
+        return jobs
+    sequence = loaded.corpus.tokens_per_sample
+    longest = rows.longest_row(loaded.model, sequence)
+    return jobs[max(0, sum(job.batch.micro * sequence >= longest for job in jobs) - 1) :]
+
+
+def _fills_rows(job: Job, loaded: LoadedJob) -> bool:
     """DropCompute needs micro-batches to drop, and a task that generates makes its own."""
     is_packed = dynamically_packed(loaded.corpus.train) is not None
-    return is_packed and job.batch.drop_after is None and not loaded.task.makes_batches and plan.experts is None
+    return is_packed and job.batch.drop_after is None and not loaded.task.makes_batches
 
 
 def _most_within(spare_bytes: float, added_bytes: Callable[[int], float], least: int, most: int) -> tuple[int, float]:

@@ -32,7 +32,7 @@ from shoal.planners._memory import Memory
 from shoal.planners._moves import shifts
 from shoal.planners._problem import has_flag, micro_size, pose, pose_cut, pose_whole, problem_of, with_memory
 from shoal.planners._protocol import Draft, Problem, Score, Stage
-from shoal.planners._rows import with_long_rows
+from shoal.planners._rows import with_long_rows, within_longest_row
 from shoal.planners._search import Search
 from shoal.planners._squeeze import MANY, squeezed
 from shoal.planners._state import Pipe, State, alone
@@ -110,7 +110,8 @@ def fit(
         job, attempts.loaded.model, micro_size(job, cluster) if attempts.whole else job.batch.micro
     )
     again = [] if attempts.spreads else [each for size in sizes for each in _checkpointed(size)]
-    fitting_job, fitting_plan = attempts.first_to_fit([*sizes, *again], sizes, progress)
+    offloading = within_longest_row(sizes, cluster, attempts.loaded) if attempts.whole else sizes
+    fitting_job, fitting_plan = attempts.first_to_fit([*sizes, *again], offloading, progress)
     policy = [f'mixing.policy = "{job.mixing.policy}": {job.mixing.reason}'] if job.mixing.reason else []
     return Fitted(
         fitting_job,
