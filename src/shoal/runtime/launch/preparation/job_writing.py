@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import itertools
+import tomllib
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.utils import toml
+from shoal.utils import limits, toml
 
 ALIGNED = 60
 """A longer setting, such as a path in the cache, does not move the reasons of the others."""
@@ -39,8 +41,8 @@ def job_text(settings: Sequence[Setting]) -> str:
 
 
 def write_job(settings: Sequence[Setting]) -> Path:
-    """Write the job file into the working folder, named after the job. A different file of that name is kept, and the
-    new one gets a number.
+    """Write the job file into the working folder, named after the job. A file of that name is kept. If it has other
+    values, and not only other comments, the new one gets a number.
 
     Raises:
         UserError: the folder cannot be written.
@@ -54,13 +56,20 @@ def write_job(settings: Sequence[Setting]) -> Path:
                 file.write(text)
             return path
         except FileExistsError:
-            if path.is_file() and path.stat().st_size < 2 * len(text.encode()) and path.read_bytes() == text.encode():
+            if _has_values_of(path, text):
                 return path
         except OSError as error:
             raise UserError(
                 f"cannot write here: {error.strerror}", file=str(path), hint="use another folder"
             ) from error
     raise AssertionError("itertools.count does not end")
+
+
+def _has_values_of(path: Path, text: str) -> bool:
+    with suppress(OSError, ValueError, RecursionError):
+        if path.is_file() and path.stat().st_size <= limits.SETTINGS_BYTES:
+            return tomllib.loads(path.read_text(encoding="utf-8")) == tomllib.loads(text)
+    return False
 
 
 def describe(settings: Sequence[Setting], file: Path) -> list[str]:
