@@ -109,7 +109,7 @@ def test_a_model_that_does_not_fit_is_refused_before_its_weights_are_read(machin
     machine(0.5, main_bytes=2e6)
     save_model(Path("outline"), "llama", num_hidden_layers=2, hidden_size=128, intermediate_size=1900)
     Path("outline/model.safetensors").unlink()
-    with pytest.raises(UserError, match=r"cannot be trained in 500 kB of GPU memory and .* at most 250k parameters"):
+    with pytest.raises(UserError, match=r"more GPU memory than is free here.* at most 286k parameters"):
         finetuning.choose("outline", ["fish.jsonl"], SMALL)
     assert "only a pool" in decided(starts=False)[2]
 

@@ -13,6 +13,7 @@ from shoal.job import AUTO, Job
 from shoal.planners import planning
 from shoal.planners._memory import Shortage
 from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.launch.preparation.defaults import POOLING
 from shoal.runtime.launch.preparation.holding import QUANTISED
 from shoal.runtime.launch.preparation.memory_settings import reopened
 from shoal.runtime.launch.preparation.slots import with_main_memory
@@ -35,7 +36,8 @@ def needs_text(job: Job, plan: Plan) -> str:
     job = reopened(job)
     if job.run.precision == AUTO:
         job = job.with_values({"run.precision": "bfloat16"})
-    whole = _shortage(job.with_values({"memory": {"name": "resident"}}), gpu_bytes=1.0, main_bytes=1e15)
+    resident = job.with_values({"memory": type(job.memory)(name="resident")})  # without the options of another strategy
+    whole = _shortage(resident, gpu_bytes=1.0, main_bytes=1e15)
     if whole is None:
         return ""
     text = f"a friend needs a GPU with {size(MARGIN * whole.held)} free"
@@ -50,9 +52,13 @@ def needs_text(job: Job, plan: Plan) -> str:
 
 def smaller_run(job: Job) -> str:
     """How a host lets each member hold less; empty if it cannot."""
-    if job.model.adapt.name == "lora" and job.model.adapt.frozen != "nf4":
+    has_adapter = job.model.adapt.name == "lora"
+    if has_adapter and job.model.adapt.frozen != "nf4":
         return f"start a new run with {QUANTISED}"
-    return "" if job.data.private else "start a new run that splits the model, with `--set plan.name=op-fence`"
+    if job.data.private:
+        return ""
+    options = f"`--set plan.name={POOLING}`" + (f" and {QUANTISED}" if has_adapter else "")
+    return f"start a new run that splits the model, with {options}"
 
 
 def _shortage(job: Job, *, gpu_bytes: float, main_bytes: float) -> Shortage | None:

@@ -56,7 +56,7 @@ def _fit_private(job: Job, fit: Callable[[Job], Fitted]) -> Fitted:
     try:
         return fit(job)
     except UserError as error:
-        if not lacks_memory(error):
+        if not _lacks_memory(error):
             raise
         problem = f"{error.problem}; splitting the model would send activations of private data to other members"
         hint = 'use a smaller model, a shorter data.sequence, or LoRA with model.adapt.frozen = "nf4"'
@@ -68,12 +68,12 @@ def _fit_whole(job: Job, fit: Callable[[Job], Fitted]) -> Fitted | None:
     try:
         return fit(job)
     except UserError as error:
-        if lacks_memory(error):
+        if _lacks_memory(error):
             return None
         raise
 
 
-def lacks_memory(error: UserError) -> bool:
+def _lacks_memory(error: UserError) -> bool:
     return isinstance(error, DoesNotFit) or isinstance(error.__cause__, DoesNotFit)
 
 

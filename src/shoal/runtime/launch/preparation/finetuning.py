@@ -12,7 +12,6 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
-from shoal.cluster import Cluster
 from shoal.core import loading, prompts, resolution
 from shoal.core.checks import with_checked_model
 from shoal.core.inputs import has_prompts
@@ -35,14 +34,11 @@ from shoal.models import dequantized, hugging_face
 from shoal.models.untrained_tokens import untrained
 from shoal.runtime.launch.preparation import data_names, model_kinds, resuming
 from shoal.runtime.launch.preparation.arrangement import Arranger
-from shoal.runtime.launch.preparation.defaults import lacks_memory
 from shoal.runtime.launch.preparation.devices import warn_of_unusable_gpus
 from shoal.runtime.launch.preparation.holding import FROZEN, Holder, kernel_hints, this_machine
 from shoal.runtime.launch.preparation.interpretation import Invocation, interpret
 from shoal.runtime.launch.preparation.job_writing import Setting, job_text
-from shoal.runtime.launch.preparation.precision import with_precision
-from shoal.runtime.launch.preparation.prepare import fit_checked
-from shoal.runtime.launch.preparation.slots import Slot, on_this_machine
+from shoal.runtime.launch.preparation.slots import Slot
 from shoal.runtime.worker import RunFolder
 from shoal.tasks import Task
 from shoal.utils import added_tokens, toml
@@ -404,7 +400,8 @@ def _keep_arrangement(draft: _Draft, resumed: Job) -> None:
     job = draft.job()
     keys = ["plan.name", FROZEN] if job.model.adapt.name == "lora" else ["plan.name"]
     for key in keys:
-        if value_of(resumed, key) != value_of(job, key):
+        was_decided = key == FROZEN and resumed.cluster is None and resumed.plan.name == "data-parallel"
+        if was_decided or value_of(resumed, key) != value_of(job, key):
             draft.default(key, value_of(resumed, key), "as in the run that is resumed")
 
 
@@ -422,23 +419,13 @@ def _choose_arrangement(draft: _Draft, workers: int | None, memory_bytes: float 
             decision = holder.decide(machine, may_quantise=may_quantise, may_split=not draft.has("plan.name"))
         except UserError:
             return  # the run reports it, unless it only lacked the weights
-        if must_fit and not decision.fits and (job.data.private or not _fits_unhosted(job, machine)):
-            raise holder.refusal(machine, private=job.data.private)
+        if must_fit and not decision.fits:
+            decision = holder.last_resort(machine, may_quantise=may_quantise)
     settings = decision.settings or ({FROZEN: "published"} if may_quantise else {})
     reason = decision.text
     for key, value in settings.items():
         draft.default(key, value, reason)
         reason = "as above"
-
-
-def _fits_unhosted(job: Job, machine: Cluster) -> bool:
-    """A run that nobody can join needs a little less memory than the decision allows for."""
-    slots = on_this_machine(len(machine.devices))
-    try:
-        fit_checked(with_precision(job, machine, slots), machine)
-    except UserError as error:
-        return not lacks_memory(error)  # the run reports other errors
-    return True
 
 
 def _choose_learning_rate(draft: _Draft, task: Task, model: Any) -> None:

@@ -15,10 +15,13 @@ from shoal.cluster import Cluster
 from shoal.cluster.cards import find_card
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.planners._memory import Memory
+from shoal.planners._memory import Memory, Shortage
 from shoal.planners._overhead import overhead_of
+from shoal.planners.planning import DoesNotFit
 from shoal.runtime.launch.preparation.arrangement import Arrangement, Arranger
 from shoal.runtime.launch.preparation.defaults import POOLING
+from shoal.runtime.launch.preparation.precision import with_precision
+from shoal.runtime.launch.preparation.prepare import fit_checked
 from shoal.runtime.launch.preparation.resources import Resources, less_launcher, offered
 from shoal.runtime.launch.preparation.slots import Slot, cluster_for, on_this_machine, within_free_memory
 from shoal.utils import registry
@@ -31,7 +34,7 @@ EXACT = f"`--set {FROZEN}=published`"
 QUANTISED = f"`--set {FROZEN}=nf4`"
 CLEARLY_FASTER = 1.5
 """nf4 raises the loss, so at an equal `_risk` it replaces published weights only if it is this many times as fast."""
-BYTES_PER_PARAMETER = 2.0
+BYTES_PER_PARAMETER = 1.75
 """A generous figure for LoRA on nf4: with embeddings in 16 bits, activations and the runtime."""
 AMPLE = 4.0
 """With this multiple of the training state's memory, quantising or splitting would free too little to matter."""
@@ -90,7 +93,7 @@ class Holder:
         capacities = [memory.capacity(peer) for peer in machine.peers]
         if AMPLE * self._state_bytes <= min(capacities):
             return Decision(text=f"{weights} fit {_place(machine)}")
-        may_split = may_split and len(machine.devices) > 1
+        may_split = may_split and len(machine.peers) > 1
         on_gpu = machine.devices[0].kind != "cpu"
 
         def best(job: Job) -> Arrangement | None:
@@ -127,22 +130,41 @@ class Holder:
             parts.append(self._exact_hint(memory, machine.peers[0]))
         return self._decision(quantised, "; ".join([*parts, *kernel_hints(machine.devices[0].kind)]))
 
-    def refusal(self, machine: Cluster, *, private: bool) -> UserError:
-        """The error for a model that `machine` cannot train by itself."""
-        capacity = min(device.memory_bytes for device in machine.devices)
-        problem = f"its {size(self._weight_bytes)} of weights cannot be trained in {size(capacity)}"
-        if main_bytes := sum(device.below_bytes for device in machine.devices if device.kind != "cpu"):
-            problem += f" of GPU memory and {size(main_bytes)} of main memory"
-        fixes = []
-        if self._job.model.adapt.name != "lora":
+    def last_resort(self, machine: Cluster, *, may_quantise: bool) -> Decision:
+        """For a model that `decide` leaves to a pool, if nobody will join. Such a run needs a little less memory.
+
+        Raises:
+            UserError: that is still too much.
+        """
+        settings = {FROZEN: "nf4"} if may_quantise else {}
+        job = self._job.with_values(settings)
+        try:
+            fit_checked(with_precision(job, machine, on_this_machine(len(machine.devices))), machine)
+        except UserError as error:
+            cause = error if isinstance(error, DoesNotFit) else error.__cause__
+            if isinstance(cause, DoesNotFit):
+                raise self._refusal(job, machine, cause.shortage) from error
+            raise
+        text = f"{size(self._weight_bytes)} of weights only just fit this machine, in nf4, and not with --host"
+        return Decision(text=text, settings=settings)
+
+    def _refusal(self, job: Job, machine: Cluster, shortage: Shortage) -> UserError:
+        on_gpu = machine.devices[0].kind != "cpu"
+        what = {"device": "GPU memory" if on_gpu else "memory", "host": "main memory"}.get(
+            shortage.what, "room to offload"
+        )
+        problem = f"training it needs {size(shortage.lacking)} more {what} than is free here"
+        fixes = ["close other programs"]
+        if job.model.adapt.name != "lora":
             fixes.append("train adapters with `--set model.adapt.name=lora`")
-        elif self._job.source.value(tuple(FROZEN.split("."))) not in (None, "nf4"):
+        elif job.model.adapt.frozen != "nf4":
             fixes.append(f"quantise it with {QUANTISED}")
-        if not private:
+        if not job.data.private:
             fixes.append("pool memory with friends (--host)")
-        smaller = f"take a model of at most {count(capacity / BYTES_PER_PARAMETER)} parameters"
-        hint = f"{', '.join(fixes)}, or {smaller}" if fixes else smaller
-        return UserError(problem, key="MODEL", value=self._job.model.pretrained, hint=hint)
+        parameters = min(device.memory_bytes for device in machine.devices) / BYTES_PER_PARAMETER
+        most = f"{parameters / 1e9:.1f} billion" if parameters >= 1e9 else count(parameters)
+        hint = f"{', '.join(fixes)}, or take a model of at most {most} parameters"
+        return UserError(problem, key="MODEL", value=job.model.pretrained, hint=hint)
 
     def _exact_hint(self, memory: Memory, peer: str) -> str:
         """How a GPU that cannot hold the published weights could train them."""
