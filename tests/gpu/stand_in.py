@@ -23,7 +23,6 @@ import os
 import sys
 import threading
 import time
-import weakref
 from collections import Counter
 from collections.abc import Callable
 from functools import cache, partial
@@ -34,6 +33,7 @@ import torch
 from torch import Tensor, UntypedStorage
 from torch.utils import backend_registration
 
+from gpu.ledger import Ledger
 from shoal.utils import gpu
 
 KIND = "standin"
@@ -48,6 +48,8 @@ TRANSFERS = {"copy_", "empty", "empty_strided"}
 
 calls = Counter[str]()
 """Operator → how often it ran. "read" counts the transfers to the host, each of which waits for a real GPU."""
+memory = Ledger("the stand-in", torch.OutOfMemoryError)
+"""Its tensors, if ``STAND_IN_USABLE`` is set."""
 
 _C: Any = torch._C
 _aten = torch.ops.aten
@@ -56,7 +58,6 @@ _DLPACK_DEVICE_OFFSET, _DLPACK_EXTENSION = 8, 12
 _CAPSULE_POINTER = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
     ("PyCapsule_GetPointer", ctypes.pythonapi)
 )
-_held: dict[int, int] = {}  # the bytes of each live allocation
 _libraries: list[torch.library.Library] = []  # their kernels last as long as they do
 
 
@@ -120,12 +121,9 @@ def _storage_over(host: UntypedStorage) -> UntypedStorage:
 
 def _allocate(host: UntypedStorage) -> None:
     """Count the memory of a new tensor."""
-    if "STAND_IN_USABLE" not in os.environ or id(host) in _held:
-        return
-    if sum([*_held.values()]) + host.nbytes() > float(os.environ["STAND_IN_USABLE"]):
-        raise torch.OutOfMemoryError(f"the stand-in cannot allocate {host.nbytes()} bytes")
-    _held[id(host)] = host.nbytes()
-    weakref.finalize(host, _held.pop, id(host), None)
+    if "STAND_IN_USABLE" in os.environ:
+        memory.limit_bytes = float(os.environ["STAND_IN_USABLE"])
+        memory.add(host)
 
 
 def _point(tensor: Tensor, at: Tensor) -> Tensor:
@@ -242,9 +240,9 @@ def _replace_what_needs_an_allocator() -> None:
     def resized(storage: Any, nbytes: int) -> Any:
         if storage.device.type != KIND:
             return resize(storage, nbytes)
+        if "STAND_IN_USABLE" in os.environ:
+            memory.resize(storage.host, nbytes)
         storage.evicted = not nbytes
-        if id(storage.host) in _held:
-            _held[id(storage.host)] = nbytes
         return storage
 
     def cloned(storage: Any) -> Any:

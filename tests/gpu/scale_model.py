@@ -1,0 +1,199 @@
+"""A machine of `gpu.typical` in miniature: the stand-in device, and main and pinned memory, with enforced limits.
+
+The model is `NARROWER` times as narrow as an 8B model, and so are its rank and the lengths of its records. It has
+1 / `SHALLOWER` of the layers. Weights, adapters, saved activations and caches then all shrink by `SCALE`, and so do the
+machine's memory and Shoal's constants for sizes. One layer's working memory is `SHALLOWER` times too large.
+
+Each process counts its own tensors. It writes a line to `LOG` after each step, and one for each refused allocation.
+"""
+
+import json
+import os
+import sys
+import threading
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+from torch import Tensor, nn
+
+from gpu import stand_in, typical
+from gpu.ledger import Ledger
+from shoal.core import costs, rows
+from shoal.core.graph import fake_tensors
+from shoal.memory import _place, _saved
+from shoal.models import batching, quantize, stored, weight_files
+from shoal.models.lean import head
+from shoal.planners import _overhead
+from shoal.runtime.launch import answer_memory
+from shoal.runtime.loop.epoch_loop import Training
+from shoal.utils import cgroups, devices, gpu, kernels
+from shoal.utils.torch_private import DispatchMode
+
+NARROWER = 16
+SHALLOWER = 6
+SCALE = NARROWER**2 * SHALLOWER
+SHAPES = typical.QWEN3_8B | {
+    "hidden_size": 4096 // NARROWER,
+    "intermediate_size": 12288 // NARROWER,
+    "num_hidden_layers": 36 // SHALLOWER,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 2,
+    "head_dim": 32,
+    "vocab_size": 151936 * NARROWER // SCALE,
+    "max_position_embeddings": 40960 // NARROWER,
+}
+RANK = f"model.adapt.rank={16 // NARROWER}"
+LOG = "memory.jsonl"
+
+_SIZES = {
+    _overhead: ["MINIATURE", "TORCH_BYTES", "TRANSFORMERS_BYTES", "KERNEL_BYTES", "CONTEXT_BYTES", "DRIVER_BYTES"],
+    costs: ["MAPPED_BYTES"],
+    devices: ["WSL_PINNED_BYTES"],
+    fake_tensors: ["LARGE_BYTES"],
+}
+"""Constants that shrink like the weights, by their module."""
+_MATRICES = {stored: ["GPU_TILE"], weight_files: ["SLICE"]}
+"""Those that shrink like one matrix."""
+_LENGTHS = {
+    _place: ["LARGE"],
+    _saved: ["SMALL"],
+    answer_memory: ["USUAL_CONTEXT"],
+    batching: ["MOST_PADDING", "HEADROOM"],
+    head: ["_LEAST_WORDS"],
+    quantize: ["_SLICE"],
+    rows: ["LONGEST_ROW"],
+}
+"""Those that shrink like the tokens, or like a vector."""
+_aten = torch.ops.aten
+_NF4_LEVELS = quantize.nf4_levels()
+_libraries = []
+
+
+def install(name):
+    """Make this process, and those forked from it, the machine of this name."""
+    machine = typical.MACHINES[name]
+    log = Path(LOG).resolve()
+    _shrink_constants()
+    card_free_bytes = typical.CARD_FREE * machine.card_bytes / SCALE
+    main_free_bytes = 1e9 * machine.free_gb / SCALE
+    runtime_bytes = _overhead.TORCH_BYTES + _overhead.TRANSFORMERS_BYTES + _overhead.DRIVER_BYTES
+    os.environ["STAND_IN_MEMORY"] = str(machine.card_bytes / SCALE)
+    os.environ["STAND_IN_FREE"] = str(card_free_bytes)
+    os.environ["STAND_IN_USABLE"] = str(card_free_bytes - _overhead.CONTEXT_BYTES)
+    os.environ["STAND_IN_BFLOAT16"] = str(int(machine.card.bfloat16))
+    stand_in.install()
+    stand_in.memory.error = partial(_refusal, log, torch.OutOfMemoryError)
+    main = Ledger("main memory", partial(_refusal, log, MemoryError), main_free_bytes - runtime_bytes)
+    pinned = Ledger("pinned memory", partial(_refusal, log, RuntimeError), machine.pinned_bytes / SCALE)
+
+    cgroups.memory_bytes = lambda: 1e9 * machine.main_gb / SCALE
+    cgroups.free_memory_bytes = lambda: main_free_bytes
+    devices.system = SimpleNamespace(IS_WINDOWS=machine.system == "Windows", is_wsl=lambda: machine.system == "WSL")
+    _compute_like_cuda()
+    _count_pinned(pinned)
+    quantize._by_leading_bits()  # a table of a fixed size
+    _count_host_tensors(main)
+    _log_steps(log, {"card": stand_in.memory, "main": main, "pinned": pinned})
+
+
+def _shrink_constants():
+    for constants, divisor in ((_SIZES, SCALE), (_MATRICES, NARROWER**2), (_LENGTHS, NARROWER)):
+        for module, names in constants.items():
+            for name in names:
+                _replace(module, name, int(getattr(module, name) / divisor))
+
+
+def _replace(module, name, value):
+    """Also in the modules that have imported it by name. Those that do so later get the new value."""
+    original = getattr(module, name)
+    for other_name, other in [*sys.modules.items()]:
+        if other_name.startswith("shoal.") and vars(other).get(name) is original:
+            setattr(other, name, value)
+
+
+def _compute_like_cuda():
+    """Attention stores no scores, rows are not padded, and one kernel dequantises."""
+    _replace(devices, "stores_attention_scores", lambda kind: False)
+    _replace(kernels, "rounded_rows", lambda device, count: count)
+    _libraries.append(library := torch.library.Library("aten", "IMPL"))
+    for key in ("PrivateUse1", "AutogradPrivateUse1"):
+        library.impl("scaled_dot_product_attention", _fused_attention, key)
+    _libraries.append(library := torch.library.Library("scale_model", "DEF"))
+    library.define("dequantize(Tensor codes, Tensor scales, ScalarType dtype) -> Tensor")
+    library.impl("dequantize", _dequantize, "CPU")
+    library.impl("dequantize", partial(stand_in._kernel, torch.ops.scale_model.dequantize.default), "PrivateUse1")
+    _replace(kernels, "dequantize_nf4", torch.ops.scale_model.dequantize)
+    _replace(kernels, "has_bitsandbytes", gpu.is_gpu)
+
+
+def _dequantize(codes, scales, dtype):
+    return quantize.dequantize(codes, scales, _NF4_LEVELS, dtype)
+
+
+def _fused_attention(query, key, value, mask=None, dropout=0.0, is_causal=False, *, scale=None, enable_gqa=False):
+    if mask is not None and mask.dtype == torch.bool:
+        mask = torch.zeros_like(mask, dtype=query.dtype).masked_fill(~mask, float("-inf"))
+    kernel = _aten._scaled_dot_product_flash_attention_for_cpu
+    return kernel(query, key, value, dropout, is_causal, attn_mask=mask, scale=scale)[0]
+
+
+def _count_pinned(ledger):
+    def unlock(self, tensors):
+        for tensor in tensors:
+            ledger.resize(tensor.untyped_storage(), 0)
+        tensors.clear()
+
+    gpu.SerialGpu.lock = lambda self, tensor: ledger.resize(tensor.untyped_storage(), tensor.nbytes)
+    gpu.SerialGpu.unlock = unlock
+
+
+class _HostTensors(DispatchMode):
+    supports_higher_order_operators = True
+
+    def __init__(self, ledger):
+        super().__init__()
+        self._ledger = ledger
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        result = func(*args, **(kwargs or {}))
+        for tensor in result if isinstance(result, list | tuple) else [result]:
+            if type(tensor) in (Tensor, nn.Parameter) and tensor.is_cpu and tensor.layout == torch.strided:
+                self._ledger.add(tensor.untyped_storage())
+        return result
+
+
+def _count_host_tensors(ledger):
+    """A dispatch mode belongs to a thread, so every thread gets one."""
+    bootstrap = threading.Thread._bootstrap_inner
+
+    def counted(thread):
+        with _HostTensors(ledger):
+            bootstrap(thread)
+
+    threading.Thread._bootstrap_inner = counted
+    _HostTensors(ledger).__enter__()
+
+
+def _log_steps(log, ledgers):
+    advance = Training.advance
+
+    async def logged(training):
+        await advance(training)
+        if training.world.numeric:
+            sizes = {name: [each.held_bytes, each.peak_bytes, each.limit_bytes] for name, each in ledgers.items()}
+            _append(log, {"step": training.history.done, **sizes})
+
+    Training.advance = logged
+
+
+def _refusal(log, kind, text):
+    """Shoal recovers from some of these, so each is also logged."""
+    _append(log, {"refused": text})
+    return kind(text)
+
+
+def _append(log, entry):
+    with log.open("a") as file:
+        file.write(json.dumps(entry) + "\n")

@@ -1,0 +1,144 @@
+"""The plans of an 8B model's real shapes on typical machines, and who can join whom. No weights exist."""
+
+import os
+import re
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+
+from gpu import typical
+from shoal.core import resolution
+from shoal.core.loading import with_steps
+from shoal.core.plan import Plan
+from shoal.core.rows import passes_per_step
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.runtime.launch.members.fitting import TooSmall, fitted
+from shoal.runtime.launch.members.needs import needs_text
+from shoal.runtime.launch.preparation import finetuning, holding, slots
+from shoal.runtime.launch.preparation.defaults import open_defaults
+from shoal.runtime.launch.preparation.precision import with_members_precision, with_precision
+from shoal.runtime.launch.preparation.prepare import fit_checked
+from shoal.utils import devices, registry
+from shoal.utils.devices import GpuInfo
+
+pytestmark = [pytest.mark.system, pytest.mark.xdist_group("typical plans")]
+
+GUIDE = Path(__file__).parents[2] / "docs/fine-tuning.md"
+CASES = [*((name, False) for name in typical.MACHINES), ("3060-32", True)]
+
+
+@contextmanager
+def on(machine):
+    """This process sees the memory and the card of `machine`."""
+    card = GpuInfo("card", machine.card_bytes, bfloat16=machine.card.bfloat16, model=machine.card_name)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(devices, "_free_bytes", lambda gpu: typical.CARD_FREE * gpu.memory_bytes)
+        slot = replace(slots.Slot.here(), gpus=(devices.with_free_memory(card),), memory_bytes=1e9 * machine.free_gb)
+        patch.setattr(slots.Slot, "here", lambda: slot)
+        yield slots.here(["worker"])
+
+
+@dataclass
+class Run:
+    job: Job
+    plan: Plan
+    reason: str
+
+
+def planned(machine, *overrides, hosted=False, model="model"):
+    """What `shoal finetune` would run."""
+    with on(machine) as cluster:
+        settings = finetuning.choose(model, ["records.jsonl"], overrides, pooled=hosted)
+        job = with_steps(finetuning.chosen_job(settings))
+        if hosted:
+            job = with_members_precision(open_defaults(job))
+        else:
+            job = with_precision(job, cluster, [slots.Slot.here()])
+        fit = fit_checked(job, cluster, hosted=hosted)
+    (reason,) = [setting.reason for setting in settings if setting.key == holding.FROZEN]
+    return Run(fit.job, fit.plan, reason)
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("typical")
+    typical.write_outline(folder / "model", typical.QWEN3_8B)
+    typical.write_records(folder / "records.jsonl", 200)
+    with pytest.MonkeyPatch.context() as patch, resolution.resolving():
+        patch.chdir(folder)
+        yield {(name, exact): planned(typical.MACHINES[name], *[typical.EXACT] * exact) for name, exact in CASES}
+
+
+def table_row(name, exact, run):
+    (segment,) = run.plan.routes[0].segments
+    strategy, options = registry.split(segment.memory)
+    weights = {"published": "16 bits", "nf4": "`nf4`"}[run.job.model.adapt.frozen]
+    place = "streamed" if strategy == "window" else "on the card"
+    activations = ["checkpointed"] * segment.recompute + ["offloaded"] * ("reserve" in options)
+    cells = [
+        typical.MACHINES[name].title + ", exact weights" * exact,
+        f"{weights}, {place}",
+        ", ".join(activations) or "kept",
+        f"{passes_per_step(run.job, run.plan, 'worker', 'cuda'):.1f}",
+        f"{run.plan.costs.memory_bytes / 1e9:.1f}",
+    ]
+    return f"| {' | '.join(cells)} |\n"
+
+
+def test_the_guide_has_the_plans(runs):
+    head = "| card and main memory | weights | activations | passes per step | GB on the card |\n"
+    head += "|---|---|---|---:|---:|\n"
+    table = head + "".join(table_row(*case, run) for case, run in runs.items())
+    guide = GUIDE.read_text(encoding="utf-8")
+    current = re.sub(rf"{re.escape(head)}(\|.*\n)*", table, guide)
+    if os.environ.get("SHOAL_WRITE_DOCS"):
+        GUIDE.write_text(guide := current, encoding="utf-8")
+    assert table in guide, "run `make docs`"
+
+
+def test_weights_stay_on_every_card_of_12_gb_or_more(runs):
+    for name, machine in typical.MACHINES.items():
+        run = runs[name, False]
+        assert (run.plan.routes[0].segments[0].memory == "resident") == (machine.card.memory_gib >= 12)
+        assert run.job.model.adapt.frozen == ("published" if name == "4090" else "nf4")
+        assert f"--set {holding.FROZEN}=" in run.reason
+        assert ("streams them exactly" in run.reason) == (name in typical.STREAMING)
+
+
+def refusal_of(run, machine):
+    with on(machine) as cluster:
+        try:
+            fitted(run.job, run.plan, cluster)
+        except TooSmall as error:
+            return str(error)
+    return ""
+
+
+@pytest.mark.filterwarnings("ignore:to fit into")
+def test_a_friend_can_join_unless_the_invitation_says_otherwise(runs):
+    """A member plans for itself, so only the format of the weights matters, and not who chose it."""
+    for host in ("3060-16", "4090"):
+        run = planned(typical.MACHINES[host], hosted=True)
+        needs = needs_text(run.job, run.plan)
+        card_gb, main_gb = map(float, re.findall(r"([\d.]+) GB (?:of )?free", needs))
+        for name, friend in typical.MACHINES.items():
+            is_admitted = typical.CARD_FREE * friend.card_bytes >= 1e9 * card_gb or friend.free_gb >= main_gb
+            refusal = refusal_of(run, friend)
+            assert bool(refusal) != is_admitted, (host, name, needs, refusal)
+            if refusal:
+                assert host == "4090"
+                assert "more main memory" in refusal
+                assert holding.QUANTISED in refusal
+                assert holding.QUANTISED in needs
+
+
+@pytest.mark.slow
+def test_a_laptop_with_less_free_memory_is_told_of_a_model_that_fits(runs):
+    laptop = replace(typical.MACHINES["laptop"], free_gb=6)
+    with pytest.raises(UserError, match=r"more main memory than is free here.* at most 4\.\d billion parameters"):
+        planned(laptop)
+    typical.write_outline(Path("4B"), typical.QWEN3_8B | {"hidden_size": 2560, "intermediate_size": 9728})
+    assert planned(laptop, model="4B").plan.routes[0].segments[0].memory == "resident"
