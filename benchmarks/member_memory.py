@@ -1,6 +1,6 @@
 """Whether everything that a member of an elastic run starts stays within its ``--memory``.
 
-    python benchmarks/member_memory.py          the README's pool; about two minutes on two cores; needs Linux and root
+    python benchmarks/member_memory.py          the guide's pool; about two minutes on two cores; needs Linux and root
 
 A host and a friend with separate homes train for three steps, in a network that has only loopback. The friend's model
 cache is empty. A member's memory is the sum over its processes of their proportional set size, so pages that forked

@@ -1,4 +1,4 @@
-"""Cut the README's picture out of the screenshot of a report: ``python docs/crop_report.py``.
+"""Cut the picture of a pool's failure out of the screenshot of a report: ``python docs/crop_report.py``.
 
 ``report-light.png`` shows the page that ``shoal report`` wrote for a simulated pool that loses a member. To replace it,
 run ``shoal simulate JOB --open --faults SCRIPT`` with a pipeline planner and a ``kill`` event, take a screenshot of the

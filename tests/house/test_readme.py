@@ -142,9 +142,7 @@ data = { source = "files", files = ["text.txt"], sequence = 16 }
 batch = { size = 8, micro = 2 }
 run = { eval_batches = 1 }
 """
-"""Replaces the job of ``shoal init`` in the guides, to save time. The README trains the job as it is written."""
-README_STEPS = ("--steps", "2")
-"""Overrides the steps of that training. A guide runs the same command unchanged."""
+"""Replaces the job of ``shoal init`` in the guides, to save time. One test trains the job as it is written."""
 
 
 def commands(text: str) -> list[str]:
@@ -224,36 +222,40 @@ def test_the_readme_shows_the_right_answer_to_a_record_of_its_example() -> None:
 
 
 @pytest.fixture(scope="module")
-def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[bool, Path]:
-    """Scratch folders for the guides (True) and the README (False), with the examples and the files that pages show."""
-    checkouts = {in_guide: tmp_path_factory.mktemp("checkout") for in_guide in (True, False)}
-    for folder in checkouts.values():
-        shutil.copytree(ROOT / "examples", folder / "examples")
-        for text in PAGES.values():
-            for name, content in re.findall(r"^```toml\n# (\S+\.toml)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE):
-                (folder / name).write_text(content, encoding="utf-8")
-    return checkouts
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A scratch folder with the examples and the files that pages show."""
+    checkout = tmp_path_factory.mktemp("checkout")
+    shutil.copytree(ROOT / "examples", checkout / "examples")
+    for text in PAGES.values():
+        for name, content in re.findall(r"^```toml\n# (\S+\.toml)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE):
+            (checkout / name).write_text(content, encoding="utf-8")
+    return checkout
+
+
+def output_of(command: str, folder: Path) -> str:
+    environment = {key: value for key, value in os.environ.items() if key not in {"RANK", "WORLD_SIZE"}}
+    done = forks.run([sys.executable, "-m", *shlex.split(command)], cwd=folder, environment=environment, timeout=240)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 @pytest.mark.xdist_group("readme")  # in order and in one process: they need each other's files
 @pytest.mark.parametrize(("page", "command"), HERE)
 @pytest.mark.system
-def test_command(folders: dict[bool, Path], page: str, command: str) -> None:
-    in_guide = page != "README.md"
-    environment = {key: value for key, value in os.environ.items() if key not in {"RANK", "WORLD_SIZE"}}
-    program = [sys.executable, "-m", *shlex.split(command)]
-    if is_first_training := not in_guide and " train " in command:
-        program += README_STEPS
-    done = forks.run(program, cwd=folders[in_guide], environment=environment, timeout=240)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.strip()
-    if in_guide and command == "shoal init my-job":
-        (folders[in_guide] / "my-job" / "job.toml").write_text(SMALL_JOB, encoding="utf-8")
-        (folders[in_guide] / "my-job" / "text.txt").write_text(PAGES[page], encoding="utf-8")
-    if is_first_training:  # the summary has the lines that the README shows
-        (shown,) = re.findall(r"^```\n(done .*?)^```$", PAGES[page], re.MULTILINE | re.DOTALL)
-        labels = [line.split()[0] for line in shown.splitlines() if line[:1].strip()]
-        assert labels and [label for label in labels if not re.search(rf"^{label} ", done.stdout, re.MULTILINE)] == []
+def test_command(folder: Path, page: str, command: str) -> None:
+    assert output_of(command, folder).strip()
+    if command == "shoal init my-job":
+        (folder / "my-job" / "job.toml").write_text(SMALL_JOB, encoding="utf-8")
+        (folder / "my-job" / "text.txt").write_text(PAGES[page], encoding="utf-8")
+
+
+@pytest.mark.system
+def test_the_job_of_init_trains_and_its_summary_has_the_lines_that_the_guide_shows(tmp_path: Path) -> None:
+    output_of("shoal init my-job", tmp_path)
+    output = output_of("shoal train my-job/job.toml --steps 2", tmp_path)
+    (shown,) = re.findall(r"^```\n(done .*?)^```$", PAGES["docs/fine-tuning.md"], re.MULTILINE | re.DOTALL)
+    labels = [line.split()[0] for line in shown.splitlines() if line[:1].strip()]
+    assert labels and [label for label in labels if not re.search(rf"^{label} ", output, re.MULTILINE)] == []
 
 
 def test_make_train_and_ci_run_what_the_readme_says() -> None:
