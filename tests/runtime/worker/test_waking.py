@@ -13,8 +13,10 @@ from runtime.worker.test_elastic_run import MIXINGS, RUN, train
 from runtime.worker.test_member_state import SIZES, at, halves
 from shoal.data import Leases
 from shoal.job import Job
+from shoal.runtime.elastic import lineage
 from shoal.runtime.elastic.member_state import MemberState, plan_recovery
 from shoal.simulation.virtual.faults import Fault, Freeze, Partition
+from soak import some
 
 pytestmark = pytest.mark.system
 
@@ -42,6 +44,28 @@ def test_a_woken_member_does_not_change_the_result(
     assert [len(change["peers"]) for change in changes] == [1, 3]
     assert len({outcome.digest for outcome in outcomes.values()}) == 1
     assert outcomes[SLEEPER].eval_loss == pytest.approx(undisturbed_loss, abs=1e-9)
+
+
+def lapses(peer: str, start: float, count: int) -> list[Fault]:
+    """`peer` is away just long enough to be dropped, and each time begins two epochs."""
+    return [Freeze(peer, start + 0.45 * number, 0.25) for number in range(count)]
+
+
+@pytest.mark.parametrize("recent", some([4, lineage.RECENT], 1))
+@pytest.mark.parametrize("redial_s", [0.0, 0.4])
+def test_a_woken_member_does_not_change_the_result_after_many_epochs(
+    make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch, recent: int, redial_s: float
+) -> None:
+    """While it sleeps, there are more of them than a report lists."""
+    monkeypatch.setattr(lineage, "RECENT", recent)
+    count = 2 * recent // 3 + 1
+    seconds = 0.45 * count + 0.5
+    job = make_job(*LONG_RUN, MIXINGS["all-reduce"], f"run.steps={24 + 7 * count}")
+    outcomes, reports = train(job, 3, *lapses("p0002", 0.6, count), *suspension(SLEEPER, 0.3, seconds, redial_s))
+    changes = [report.fields["peers"] for peer, report in reports if peer == "p0000" and report.kind == "members"]
+    assert len(changes) > recent
+    assert len(changes[-1]) == 3
+    assert outcomes[SLEEPER].eval_loss == pytest.approx(train(job, 1)[0]["p0000"].eval_loss, abs=1e-9)
 
 
 def test_a_long_partition_is_still_averaged(make_job: Callable[..., Job], undisturbed_loss: float) -> None:

@@ -32,7 +32,7 @@ from shoal.runtime.elastic.assignment import Assignment, assign
 from shoal.runtime.elastic.catch_up import CatchUp
 from shoal.runtime.elastic.choice_text import describe, describe_bypass
 from shoal.runtime.elastic.late_joiners import first_step
-from shoal.runtime.elastic.lineage import Lineage
+from shoal.runtime.elastic.lineage import Lineage, abridged, ancestry_senders, completed
 from shoal.runtime.elastic.link_monitor import LinkMonitor
 from shoal.runtime.elastic.links import LinkMeter, Survey, survey
 from shoal.runtime.elastic.member_state import NEW, Addendum, MemberState, RecoveryPlan, owed, sides_of
@@ -319,27 +319,32 @@ class Group:
             self._tell(Report(kind="waiting", fields=fields))
 
     async def _gather_states(self, parts: Parts, done: int, fields: Mapping[str, Any]) -> dict[Peer, MemberState]:
-        """Gather all members' states. A second round follows if links had to be measured or partitions merge."""
+        """Gather all members' states. A second round follows if links had to be measured, or histories differ."""
         self.lineage.update_durations()
         unmeasured = tuple(self._links.unmeasured()) if self._adaptive else ()
         requests = {"unmeasured": unmeasured, "survey": self._survey, "remeasures": self._monitor.is_outdated}
         if self._world.members.bypassed:
             requests = {}
-        own = replace(self._own_state(parts, done), starts={}, **requests, **fields)
-        reports = self._checked(parts, await self._exchange(own, 0))
+        own = replace(self._own_state(parts, done), **requests, **fields)
+        reports = self._checked(parts, await self._exchange(abridged(own), 0))
         self._survey = {}
         wanted = {peer: report.unmeasured for peer, report in reports.items() if report.unmeasured}
         again = any(report.remeasures for report in reports.values())
         merges = len(sides_of(reports)) > 1
-        if not wanted and not again and not merges:
+        senders = ancestry_senders(reports)
+        measures = wanted or again or merges
+        if not measures and not senders:
             return reports
         surveys = {peer: report.survey for peer, report in reports.items()}
         wanted = self._links.adopt(wanted, surveys, {peer: report.machine for peer, report in reports.items()})
         await self._links.measure(dict.fromkeys(reports, tuple(reports)) if again else wanted, again=again)
-        starts = self.lineage.state.starts if merges else {}
-        addenda = await self._exchange(Addendum(near=self._near(), starts=starts), 1)
-        self._monitor.measured(self._world.now() - self.lineage.clocked_at)
-        return self._checked(parts, {peer: addenda[peer].added_to(report) for peer, report in reports.items()})
+        addendum = Addendum(near=self._near(), starts=self.lineage.state.starts if merges else {})
+        if self._world.me in senders:
+            addendum = replace(addendum, lines=own.lines, durations=own.durations)
+        addenda = await self._exchange(addendum, 1)
+        if measures:
+            self._monitor.measured(self._world.now() - self.lineage.clocked_at)
+        return self._checked(parts, completed(reports, addenda))
 
     async def _exchange(self, own: T, turn: int) -> dict[Peer, T]:
         members = self._world.members

@@ -19,7 +19,7 @@ from shoal.job import Job
 from shoal.mixing import mixing_of
 from shoal.mixing._protocol import Lagging
 from shoal.runtime.elastic.agreed_weights import undoable_rounds
-from shoal.runtime.elastic.member_state import NEW, MemberState, RecoveryPlan
+from shoal.runtime.elastic.member_state import NEW, Addendum, MemberState, RecoveryPlan, sides_of
 from shoal.runtime.step.handshake import brief
 from shoal.runtime.step.setup import Parts, hello
 
@@ -27,9 +27,41 @@ KEY = "standing"
 """Of the member's report in the metadata of its shard."""
 RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
-MAX_ANCESTORS = 64
-"""The number of ancestor lineages that a state records."""
+RECENT = 64
+"""The lineages that a report lists at first. A state records all its ancestors, but they are sent only if needed."""
 _MEMBER_STATES = TypeAdapter(MemberState)
+
+
+def abridged(report: MemberState) -> MemberState:
+    """`report` without the parts of its history that an `Addendum` can supply."""
+    lines = dict([*report.lines.items()][-RECENT:])
+    durations = {line: seconds for line, seconds in report.durations.items() if line in lines}
+    return replace(report, lines=lines, durations=durations, starts={})
+
+
+def ancestry_senders(reports: Mapping[Peer, MemberState]) -> list[Peer]:
+    """The members whose whole ancestry is needed after these `abridged` reports: one of each long lineage, unless all
+    members are on one sequence of lineages and therefore know it."""
+    if len(sides_of(reports)) < 2 and len({report.trunk for report in reports.values()}) < 2:
+        return []
+    senders: dict[str, Peer] = {}
+    for peer, report in sorted(reports.items()):
+        if len(report.lines) >= RECENT:
+            senders.setdefault(report.line, peer)
+    return [*senders.values()]
+
+
+def completed(reports: Mapping[Peer, MemberState], addenda: Mapping[Peer, Addendum]) -> dict[Peer, MemberState]:
+    """`reports` with their addenda. An ancestry holds for all members of its sender's lineage."""
+    ancestries = {reports[peer].line: addenda[peer] for peer in ancestry_senders(reports)}
+    whole: dict[Peer, MemberState] = {}
+    for peer, report in reports.items():
+        own = addenda[peer]
+        ancestry = ancestries.get(report.line, own)
+        lines = {**ancestry.lines, **report.lines}
+        durations = {**ancestry.durations, **report.durations}
+        whole[peer] = replace(report, near=own.near, starts=own.starts, lines=lines, durations=durations)
+    return whole
 
 
 class Lineage:
@@ -67,13 +99,15 @@ class Lineage:
         name = f"{since}.{members.epoch}.{members.leader}"
         while name in recovery.lines:  # a resumed run restarts its epoch count
             name += "'"
-        lines = dict([*recovery.lines.items(), (name, recovery.leases.seen)][-MAX_ANCESTORS:])
-        earlier_starts = {line: start for line, start in self.state.starts.items() if line in lines}
+        ancestor = self.state if self.state.line in recovery.lines else MemberState()
+        lines = {**ancestor.lines, **recovery.lines, name: recovery.leases.seen}
+        durations = {**ancestor.durations, **recovery.durations}
+        earlier_starts = [(line, start) for line, start in self.state.starts.items() if line in lines]
         self.state = MemberState(
             line=name,
             lines=lines,
-            durations={line: seconds for line, seconds in recovery.durations.items() if line in lines},
-            starts=earlier_starts | {name: recovery.leases},
+            durations={line: seconds for line, seconds in durations.items() if line in lines},
+            starts=dict([*earlier_starts, (name, recovery.leases)][-RECENT:]),
             trunk=recovery.trunk or name,
             local=local,
             rounded_at=self.state.rounded_at,

@@ -44,7 +44,8 @@ class MemberState:
 
     Args:
         line: its lineage, or `NEW`.
-        lines: that lineage and its ancestors → the number of samples seen when each began.
+        lines: that lineage and its ancestors → the number of samples seen when each began. Old ones are sent only
+            if needed.
         durations: those lineages → the seconds for which each has run, where known.
         starts: lineage → the samples done when it began, where known. Sent only when partitions merge.
         trunk: the lineage that began with the last merge, or the first lineage.
@@ -121,9 +122,8 @@ class Addendum:
 
     near: Mapping[Peer, tuple[float, float]]
     starts: Mapping[str, Leases] = field(default_factory=dict)
-
-    def added_to(self, report: MemberState) -> MemberState:
-        return replace(report, near=self.near, starts=self.starts)
+    lines: Mapping[str, int] = field(default_factory=dict)
+    durations: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
