@@ -127,7 +127,7 @@ class Holder:
         if published is not None:
             parts.append(f"{EXACT} keeps them exact")
         elif on_gpu and not shares_host_memory(machine.devices[0].kind):
-            parts.append(self._exact_hint(memory, machine.peers[0]))
+            parts.append(self._exact_hint(memory, machine.devices[0].name))
         return self._decision(quantised, "; ".join([*parts, *kernel_hints(machine.devices[0].kind)]))
 
     def last_resort(self, machine: Cluster, *, may_quantise: bool) -> Decision:
