@@ -1,6 +1,7 @@
 """`shoal finetune` decides how this machine holds the model, and `shoal plan --worth` what friends would add."""
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,8 +14,12 @@ from shoal.cluster import cards, cluster
 from shoal.cluster.cards import Card
 from shoal.core import streaming
 from shoal.errors import UserError
+from shoal.launcher.invitation_texts import conditions_text
 from shoal.runtime.elastic.tuning import Tuner
+from shoal.runtime.launch.credentials import NetworkFolder
+from shoal.runtime.launch.members import needs
 from shoal.runtime.launch.members.hosting import begin
+from shoal.runtime.launch.members.reachability import Access
 from shoal.runtime.launch.preparation import finetuning, holding, job_writing
 from shoal.runtime.launch.preparation.arrangement import Arranger
 from shoal.runtime.launch.preparation.slots import Slot
@@ -147,6 +152,16 @@ def test_a_host_that_streams_its_weights_needs_no_pool(machine):
 
 def as_flags(settings):
     return [word for setting in settings for word in ("--set", setting)]
+
+
+def test_an_invitation_says_what_a_friend_needs_if_that_is_much(machine, monkeypatch):
+    machine(9)
+    job = job_writing.write_job(choose(pooled=True))
+    assert NetworkFolder(begin(job, label="host").folder.root).needs == ""
+    monkeypatch.setattr(needs, "MODEST_BYTES", 1e6)
+    monkeypatch.setattr(needs, "SMALL_GPU_BYTES", 5e6)
+    text = conditions_text(Access("ipv6"), NetworkFolder(begin(job, label="host").folder.root).needs)
+    assert re.search(r"\na friend needs a GPU with [78]\.\d+ MB free, .* free main memory; .*frozen=nf4`$", text)
 
 
 def predicted(shoal, *words):

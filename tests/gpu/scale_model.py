@@ -27,6 +27,7 @@ from shoal.models import batching, quantize, stored, weight_files
 from shoal.models.lean import head
 from shoal.planners import _overhead
 from shoal.runtime.launch import answer_memory
+from shoal.runtime.launch.members import needs
 from shoal.runtime.loop.epoch_loop import Training
 from shoal.utils import cgroups, devices, gpu, kernels
 from shoal.utils.torch_private import DispatchMode
@@ -52,6 +53,7 @@ _SIZES = {
     costs: ["MAPPED_BYTES"],
     devices: ["WSL_PINNED_BYTES"],
     fake_tensors: ["LARGE_BYTES"],
+    needs: ["MODEST_BYTES", "SMALL_GPU_BYTES"],
 }
 """Constants that shrink like the weights, by their module."""
 _MATRICES = {stored: ["GPU_TILE"], weight_files: ["SLICE"]}

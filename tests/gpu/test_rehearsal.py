@@ -12,10 +12,13 @@ import torch
 import transformers
 
 import forks
+from cli.test_joining import machines, started, until
 from gpu import scale_model, typical
 from shoal.job import load
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(900)]
+
+__all__ = ["machines", "started"]
 
 STEPS = 100
 STOPPED_AT = 50
@@ -161,3 +164,45 @@ def test_a_typical_machine_trains_resumes_answers_and_exports(home, machine, set
     merged = transformers.AutoModelForCausalLM.from_pretrained(home.folder / "merged")
     base = transformers.AutoModelForCausalLM.from_pretrained(home.folder / "model")
     assert not torch.equal(*(model.model.layers[0].mlp.up_proj.weight for model in (merged, base)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("host", "friend", "refused"), [("4090", "3060-windows", "3060-16"), ("colab", "3060-16", None)]
+)
+def test_unequal_machines_train_together(inputs, machines, started, monkeypatch, host, friend, refused):
+    """The first friend streams the host's exact weights, and the second has shorter rows than its host."""
+    monkeypatch.delenv("SHOAL_DEVICE", raising=False)
+    homes = {name: machines(name) for name in filter(None, (host, friend, refused))}
+
+    def start(name, *words):
+        prelude = f"from gpu import scale_model; scale_model.install({name!r})\n"
+        started.append(homes[name].start(*words, "--name", f"pc-{name}", "--json", prelude=prelude))
+        return started[-1]
+
+    settings = (
+        scale_model.RANK,
+        "run.threads=1",
+        "mixing.name=adaptive",
+        "mixing.period=4",
+        'run.peer_deadline="30 s"',
+    )
+    words = [inputs / "model", inputs / "records.jsonl", "--steps", 100_000, *(f"--set={each}" for each in settings)]
+    hosting = start(host, "finetune", *words, "--host")
+    invitation = until(hosting, "invitation")
+    assert invitation["needs"].startswith("a friend needs a GPU with")
+    if refused:
+        _, err = start(refused, "join", invitation["invitation"]).communicate()
+        assert "more main memory" in err
+        assert "model.adapt.frozen=nf4" in err
+    joining = start(friend, "join", invitation["invitation"])
+    first = until(joining, "step")
+    last = [until(joining, "step") for _ in range(3)][-1]
+    assert last["loss"] < first["loss"]
+    for name, program in ((friend, joining), (host, hosting)):
+        program.send_signal(signal.SIGINT)
+        _, err = program.communicate()
+        assert program.returncode == 130, err
+        entries = Home(homes[name].home, name).entries()
+        assert len(entries) > 2 * SETTLED_AT
+        assert [entry for entry in entries if "refused" in entry] == []
