@@ -48,11 +48,14 @@ SHAPES = typical.QWEN3_8B | {
 RANK = f"model.adapt.rank={16 // NARROWER}"
 LOG = "memory.jsonl"
 
+local = sys.modules["shoal.cluster.local"]  # the package has a function of this name
+
 _SIZES = {
     _overhead: ["MINIATURE", "TORCH_BYTES", "TRANSFORMERS_BYTES", "KERNEL_BYTES", "CONTEXT_BYTES", "DRIVER_BYTES"],
     costs: ["MAPPED_BYTES"],
     devices: ["WSL_PINNED_BYTES"],
     fake_tensors: ["LARGE_BYTES"],
+    local: ["MAIN_STEP_BYTES"],
     needs: ["MODEST_BYTES", "SMALL_GPU_BYTES"],
 }
 """Constants that shrink like the weights, by their module."""

@@ -17,6 +17,8 @@ LOOPBACK = Rule(latency_s=1e-4, bandwidth_bytes_per_s=1e9)
 NETWORK = Rule(latency_s=5e-4, bandwidth_bytes_per_s=125e6)
 """Assumptions, not measurements: one modest CPU core, its share of the memory, a mid-range GPU, messages through
 loopback, and a local network of 1 Gbps."""
+MAIN_STEP_BYTES = 2**20
+"""Main memory is rounded down to this, so that it reads well in a cluster file."""
 
 
 def local(count: int, *, islands: int = 1) -> Cluster:
@@ -61,7 +63,7 @@ def _cluster(
     island = {host: islands[min(n, len(islands) - 1)] for n, host in enumerate(hosts)}
     width = len(str(len(machines) - 1))
     devices = [
-        _worker(f"worker-{n:0{width}d}", hosts[machine], gpu, float(int(main_bytes) >> 20 << 20))
+        _worker(f"worker-{n:0{width}d}", hosts[machine], gpu, float(main_bytes // MAIN_STEP_BYTES * MAIN_STEP_BYTES))
         for n, (machine, gpu) in enumerate(zip(machines, gpus, strict=True))
     ]
     network = NETWORK if len(hosts) > len(islands) else LOOPBACK
