@@ -113,6 +113,30 @@ def test_a_job_has_the_loss_of_cpus(home: Path, kind: str) -> None:
     assert train(home, JOBS[kind]) == pytest.approx(on_cpus(home, JOBS[kind]), abs=tolerance)
 
 
+REFUSING = f"""{INSTALL}
+from shoal.utils.gpu import SerialGpu
+sizes = []
+
+def lock(self, tensor):
+    sizes.append(tensor.nbytes)
+    if sum(sizes) > 150_000:
+        open("refused", "a").write("once ")
+        raise RuntimeError("out of memory (2)")
+
+SerialGpu.lock = lock
+from shoal.cli.main import main; main()
+"""
+
+
+def test_a_refusal_to_pin_memory_leaves_the_loss_unchanged(home: Path) -> None:
+    settings = ('memory={name="window", activations="0 B"}', SHALLOW, SHORT)
+    words = ["train", "job.toml", "--json", *(f"--set={setting}" for setting in settings)]
+    ran = forks.run([sys.executable, "-c", REFUSING, *words], cwd=home)
+    assert ran.returncode == 0, ran.stderr
+    assert (home / "refused").read_text() == "once "
+    assert json.loads(ran.stdout.splitlines()[-1])["held_out_loss"] == pytest.approx(on_cpus(home, settings), abs=1e-4)
+
+
 def test_lora_on_nf4_resumes_in_float16_which_a_gpu_without_bfloat16_gets(home: Path) -> None:
     save_llama(home, layers=1)
     settings = (LLAMA, 'schedule={name="constant", warmup=0}')

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from gpu import typical
+from shoal.cluster import cards
 from shoal.core import resolution
 from shoal.core.loading import with_steps
 from shoal.core.plan import Plan
@@ -133,6 +134,13 @@ def test_a_friend_can_join_unless_the_invitation_says_otherwise(runs):
                 assert "more main memory" in refusal
                 assert holding.QUANTISED in refusal
                 assert holding.QUANTISED in needs
+
+
+def test_a_described_home_with_12_gb_is_told_of_main_memory_and_nf4(runs, monkeypatch):
+    monkeypatch.setattr(cards, "MAIN_BYTES", 12e9)
+    run = runs["4090", False]
+    with pytest.raises(TooSmall, match=r"more main memory than the 12 GB .*frozen=nf4"):
+        fitted(run.job, run.plan, cards.homes([cards.find_card("3060")], 2.5e6))
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """The memory for offloaded activations does not grow with the number of row lengths."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from shoal.memory import _place
 from shoal.memory._place import Disk, Host
 from shoal.memory._saved import Offloading
 from shoal.utils import devices
+from shoal.utils.gpu import Gpu
 
 WIDTH = 64
 LAYERS = 6
@@ -126,3 +128,23 @@ def test_what_exceeds_the_budget_is_neither_pinned_nor_copied(monkeypatch):
     weights = [torch.zeros(250) for _ in range(4)]
     assert [place.keep_for_transfers(weight) is weight for weight in weights] == [False, False, True, True]
     assert gpu.nbytes == 2000
+
+
+def test_a_refusal_of_cuda_does_not_fail_the_next_launch(monkeypatch):
+    """The runtime keeps its last error, which torch raises after the next launch."""
+    errors = []
+
+    def register(address, nbytes, flags):
+        errors.append(2)
+        return 2
+
+    def check(status):
+        raise RuntimeError(f"out of memory ({status})")
+
+    monkeypatch.setattr(torch.cuda, "cudart", lambda: SimpleNamespace(cudaHostRegister=register))
+    monkeypatch.setattr(torch.cuda, "check_error", check)
+    monkeypatch.setattr(torch, "ones", lambda *_, device: check(errors.pop()))
+    card = SimpleNamespace(device=torch.device("cuda", 0), select=lambda: None)
+    with pytest.raises(RuntimeError, match="out of memory"):
+        Gpu.lock(card, torch.zeros(8))
+    assert errors == []
