@@ -128,6 +128,20 @@ def test_a_member_that_joins_after_the_best_step_gets_only_its_weights_at_the_en
         assert all(torch.equal(received[key], own[key]) for key in own if key.startswith("model/"))
 
 
+@pytest.mark.parametrize(("is_replaced", "expected"), [(False, BEST_STEP), (True, 8)])
+def test_losses_on_replaced_private_data_of_the_same_size_are_not_compared(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_replaced: bool, expected: int
+) -> None:
+    overfit(monkeypatch)
+    members = members_of("private", make_job, tmp_path, *SETTINGS, "run.keep_best=true")
+    members.with_job(members.job.with_values({"run.steps": 6})).run((A, B))
+    text = (members.job.base / members.job.data.files[0]).read_text()
+    (tmp_path / "revised.txt").write_text(text.swapcase() if is_replaced else text)
+    members.with_job(members.job.with_values({"data.files": [str(tmp_path / "revised.txt")]})).run((A, B))
+    with pytest.warns(Notice, match=f"using step {expected}, which did best"):
+        chosen(tmp_path / A / "checkpoints", None)
+
+
 @pytest.mark.parametrize("trouble", ["full disk", "failed sender", "another model of that step"])
 def test_trouble_with_the_best_model_does_not_fail_the_run(
     make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: str

@@ -95,6 +95,7 @@ class Training:
             epoch,
             history,
             self.meter,
+            folder=run_options.folder,
             tell=self.tell,
             show_activity=self._show_activity,
             global_model=next((hook.global_model for hook in self._hooks if hook.global_model is not None), None),

@@ -16,18 +16,21 @@ from torch import Tensor, nn
 from shoal.core.decisions import decide_at_leader
 from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.state import Block, best
-from shoal.core.world import Tag
+from shoal.core.world import Tag, Work
 from shoal.job import Job
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.loop.epoch import Epoch
+from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.history import Evaluated, History
 from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.reporting import Activity, Report
+from shoal.runtime.loop.revisions import revision_of
 from shoal.runtime.step.evaluate import OnBatch, batch_count, batches, compressed_loss
 from shoal.runtime.step.meter import Meter
 from shoal.runtime.step.trainer import Trainer
 
 BEST = "best"
+REVISION = "revision"
 
 
 class Evaluator:
@@ -44,6 +47,7 @@ class Evaluator:
         history: History,
         meter: Meter,
         *,
+        folder: RunFolder | None,
         tell: Callable[[Report], None],
         show_activity: Callable[[Activity], None],
         global_model: Callable[[Block], Tensor] | None,
@@ -53,6 +57,7 @@ class Evaluator:
         self._world = epoch.world
         self._history = history
         self._meter = meter
+        self._folder = folder
         self._tell = tell
         self._show_activity = show_activity
         self._global_model = global_model
@@ -133,11 +138,24 @@ class Evaluator:
         history = self._history
         await self._meter.flush()
 
-        def decide(_: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-            return best.as_meta(best.updated(history.best, done, self._losses))
+        def decide(revisions: Sequence[Mapping[str, int]]) -> dict[str, Any]:
+            pairs = zip(world.peers, revisions, strict=True)
+            names = {peer: f"{peer}/{said[REVISION]}" for peer, said in pairs if REVISION in said}
+            losses = {names.get(name, name): sums for name, sums in self._losses.items()}
+            return best.as_meta(best.updated(history.best, done, losses))
 
-        decision = await decide_at_leader(world, world.peers, Tag(BEST, done), {}, decide, patient=True, counted=False)
+        own = await self._revision()
+        decision = await decide_at_leader(world, world.peers, Tag(BEST, done), own, decide, patient=True, counted=False)
         history.record_best(best.in_meta(decision))
+
+    async def _revision(self) -> dict[str, int]:
+        """Empty unless this member has replaced its private held-out data."""
+        loaded = self.parts.loaded
+        if not self._job.data.private or self._folder is None or loaded is None:
+            return {}
+        find = partial(revision_of, loaded.corpus.held_out, self._folder.held_out_digests(self._world.me))
+        revision = await self._world.run(find, Work("digest", slow=True))
+        return {REVISION: revision} if revision else {}
 
     async def _held_out(self, done: int, mean: nn.Module, *, own: bool) -> Evaluated:
         """This worker's part of an evaluation. That of the initial model may be cut short."""

@@ -10,6 +10,7 @@ runs/NAME/1/
   timeline.json  summary.json
   evaluations/NAME/                     the results of ``shoal evaluate``
   privacy/PEER.json                     differential privacy: the budget that each peer has spent
+  held-out/PEER                         private data: digests of the held-out data that each peer has had
   epochs/0001/                          pooled runs: each epoch's plan and cluster
   replicas/PEER/                        pooled runs: replicated checkpoints
 """
@@ -50,6 +51,9 @@ class RunFolder:
 
     def ledger(self, peer: str) -> Path:
         return self.root / "privacy" / f"{peer}.json"
+
+    def held_out_digests(self, peer: str) -> Path:
+        return self.root / "held-out" / peer
 
     def events(self, peer: str) -> Path:
         return self.root / "events" / f"{peer}.jsonl"
