@@ -43,44 +43,46 @@ def running(lab: Lab, host: str) -> Iterator[str]:
         yield f"http://{lab.addresses[host][0]}:{PORT}/"
 
 
-def shoal_command(url: str) -> list[str]:
-    """Replaces ``python -m shoal``, with the relay at `url` as the only public relay.
+def shoal_command(*urls: str) -> list[str]:
+    """Replaces ``python -m shoal``, with the relays at `urls` as the only public relays.
 
     Start it with `forks.Program`: workers that are not forked would take the relay for the user's own.
     """
-    return [sys.executable, "-m", "iroh_relay", url]
+    return [sys.executable, "-m", "iroh_relay", ",".join(urls)]
 
 
-def make_public(url: str) -> None:
-    """Let the relay at `url` stand for the public ones, in this process and its forks."""
+def make_public(*urls: str) -> None:
+    """Let the relays at `urls` stand for the public ones, in this process and its forks."""
     from shoal.transport.peering import engine
 
     plain_bind = engine.bind
 
     async def bind(secret: bytes, listen: str, relays: Sequence[str]) -> Any:
-        if url not in relays:
+        stand_ins = [url for url in urls if url in relays]
+        if not stand_ins:
             return await plain_bind(secret, listen, relays)
-        port, observed = _discover(url, int(listen.rpartition(":")[2]))
+        port, observed = _discover(stand_ins, int(listen.rpartition(":")[2]))
         endpoint = await plain_bind(secret, f"0.0.0.0:{port}", relays)
         await endpoint.add_external_addr(observed)
         return endpoint
 
     engine.bind = bind
-    engine.public_relays = lambda: (url,)
+    engine.public_relays = lambda: urls
 
 
-def _discover(url: str, port: int) -> tuple[int, str]:
-    """A local port, any for 0, and the endpoint from which its packets reach the relay."""
+def _discover(urls: Sequence[str], port: int) -> tuple[int, str]:
+    """A local port, any for 0, and the endpoint from which its packets reach a relay."""
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         probe.bind(("", port))
         probe.settimeout(1.0)
         for _ in range(DISCOVERY_ATTEMPTS):
-            probe.sendto(b"?", (urlsplit(url).hostname, PORT))
+            for url in urls:
+                probe.sendto(b"?", (urlsplit(url).hostname, PORT))
             with suppress(TimeoutError):
                 answer, source = probe.recvfrom(100)
                 if source[1] == PORT:
                     return probe.getsockname()[1], answer.decode()
-    raise TimeoutError(f"{url} does not answer")
+    raise TimeoutError(f"none of {urls} answers")
 
 
 class _Reflector(asyncio.DatagramProtocol):
@@ -129,7 +131,7 @@ if __name__ == "__main__":
     if sys.argv[1:]:
         from shoal.cli.main import main
 
-        make_public(sys.argv.pop(1))
+        make_public(*sys.argv.pop(1).split(","))
         main()
     else:
         asyncio.run(_serve())

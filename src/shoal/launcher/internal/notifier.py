@@ -23,6 +23,7 @@ from shoal.launcher.invitation_texts import (
 from shoal.runtime.launch.credentials import NetworkFolder, View
 from shoal.runtime.launch.machines import machines_of
 from shoal.runtime.launch.members.reachability import access_of
+from shoal.transport.peering.engine import is_public_relay
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import size
 
@@ -108,7 +109,7 @@ class MembershipNotifier:
         with suppress(UserError):
             renewed = self._network.renewed(invitation)
             has_doubled = len(renewed.contacts) >= 2 * len(invitation.contacts)
-            new_addresses = renewed.ways_in() - self._public_addresses
+            new_addresses = {way for way in renewed.ways_in() - self._public_addresses if not is_public_relay(way)}
             if access_of(renewed, self._network).kind != "address":
                 new_addresses.clear()
             if (has_doubled or new_addresses) and invitation.admits.name not in self._network.revoked():

@@ -24,6 +24,7 @@ from shoal.transport.peering.engine import (
     said,
     seen,
     target,
+    with_fallbacks,
 )
 from shoal.transport.peering.forwarding import ADDED_DELAY_SECONDS, Forwarding
 from shoal.transport.peering.handshake import CROSSED, REFUSED, Agreed, Calls, NoPeer, PeerStatus
@@ -34,6 +35,8 @@ CALL_SECONDS = 10.0
 """Time limit for one connection attempt."""
 ALONE_SECONDS = 0.5
 """How long only the direct path is tried before other peers are asked to forward."""
+NAMED_RELAY_SECONDS = 2.0
+"""How long a peer is sought only at the public relay in its address, before the others are tried too."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 10.0
 """Back-off between attempts, in seconds."""
 STEADY_SECONDS = 10.0
@@ -186,7 +189,7 @@ class Dialer:
         numeric = await resolved(address)
         if is_public_relay(address.relay) and (tunnel := await self._forwarding.find(address.key, self._others())):
             return await self._endpoint.connect(target(replace(numeric, relay=None), tunnel.place), PROTOCOL)
-        direct = loop.create_task(self._endpoint.connect(target(numeric), PROTOCOL))
+        direct = loop.create_task(self._connect(numeric))
         tasks = [direct]
         try:
             await asyncio.wait([direct], timeout=ALONE_SECONDS)
@@ -207,6 +210,30 @@ class Dialer:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+
+    async def _connect(self, address: Address) -> Any:
+        """Open a QUIC connection without a tunnel. The peer may have moved to another public relay."""
+
+        def attempt(relay: str | None) -> asyncio.Task[Any]:
+            return asyncio.create_task(self._endpoint.connect(target(replace(address, relay=relay)), PROTOCOL))
+
+        fallbacks = with_fallbacks([address.relay])[1:] if address.relay else ()
+        attempts = [attempt(address.relay)]
+        winner = None
+        try:
+            await asyncio.wait(attempts, timeout=NAMED_RELAY_SECONDS)
+            if not _succeeded(attempts[0]):
+                attempts += map(attempt, fallbacks)
+            while (winner := next(filter(_succeeded, attempts), None)) is None:
+                if not (pending := [task for task in attempts if not task.done()]):
+                    return attempts[0].result()  # raises its error
+                await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            return winner.result()
+        finally:
+            for task in attempts:
+                task.cancel()
+                if task is not winner and _succeeded(task):
+                    hang_up(task.result(), BYE)
 
 
 async def _leave_public_relay(engine: Any) -> None:

@@ -39,7 +39,7 @@ class Endpoint:
     Args:
         secret: 32 bytes from which the key pair is derived.
         listen: IPv4 ``IP:PORT``; port 0 picks a free one.
-        relays: URLs of iroh relays. No other relay is contacted.
+        relays: URLs of iroh relays. A public one stands for all public ones. No other relay is contacted.
         outside: ``HOST:PORT`` of port forwardings to `listen` that cannot be discovered.
         note: logs a line about each refused client.
         limits: bounds on the allocation for one received frame.
@@ -83,7 +83,7 @@ class Endpoint:
             UserError: iroh is not installed, or the port is taken.
         """
         self._on_frame, self._on_lost, self._on_met = on_frame, on_lost, on_met
-        self._engine = await engine.bind(self._secret, self._listen, self._relays)
+        self._engine = await engine.bind(self._secret, self._listen, engine.with_fallbacks(self._relays))
         self._key: bytes = self._engine.id().to_bytes()
         for place in self._outside:
             if not is_name(place):

@@ -85,6 +85,13 @@ def is_public_relay(url: str | None) -> bool:
     return url is not None and url.rstrip("./").lower() in [each.rstrip("./") for each in public_relays()]
 
 
+def with_fallbacks(relays: Sequence[str]) -> tuple[str, ...]:
+    """`relays`, followed by the other public relays if one of them is public: any of those may be down."""
+    if not any(map(is_public_relay, relays)):
+        return tuple(relays)
+    return tuple(dict.fromkeys((*relays, *public_relays())))
+
+
 async def nearest_relay(relays: Sequence[str], within_s: float) -> str | None:
     """The one of `relays` with the lowest latency; None if none answers in time."""
     endpoint = await bind(secrets.token_bytes(32), "0.0.0.0:0", relays)

@@ -62,7 +62,7 @@ def begin(
     charter = RunCredentials.new() if stored is None else stored.charter
     refuse_twice(charter.run)
     names = names_here(charter, label, workers_of(job, workers), before)
-    reach = reach.settled(stored.reach if stored else None)
+    reach = reach.settled(stored.reach if stored else None, probe=True)
     contacts: list[Contact] = []
     if relay:
         contacts.append(register(relay, charter, label_of(names[0]), stored.now if stored else time.time))

@@ -6,13 +6,14 @@ import gc
 import json
 import socket
 import time
+import warnings
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from shoal.errors import UserError
+from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.members.local_network import PUBLIC_RELAY, has_public_interface
@@ -56,21 +57,27 @@ class Reach:
         """Store the options for the workers, completed as by `settled`."""
         write_whole(path, json.dumps(asdict(self.settled(path))))
 
-    def settled(self, path: Path | None = None) -> Reach:
+    def settled(self, path: Path | None = None, *, probe: bool = False) -> Reach:
         """These options with a free default port, and with a URL for `PUBLIC_RELAY`.
 
         Invitations name what the run has stored in `path`. So its relays are kept unless others are chosen, and its
         port and address unless another port is.
 
+        Args:
+            probe: also replace a public relay's URL with that of the nearest one that answers.
+
         Raises:
-            UserError: the address cannot be resolved, or no public relay answers.
+            UserError: the address cannot be resolved, or no public relay has ever answered.
         """
         if self.address is not None and self.port is not None:
             _places(self.address, self.port)
         before = Reach() if path is None else _read(path)
-        relays = [_public_relay(before.relays) if relay == PUBLIC_RELAY else relay for relay in self.relays]
+        relays = self.relays or before.relays
+        if PUBLIC_RELAY in relays or (probe and any(map(engine.is_public_relay, relays))):
+            nearest = _public_relay((*relays, *before.relays))
+            relays = [nearest if relay == PUBLIC_RELAY or engine.is_public_relay(relay) else relay for relay in relays]
         usual = before.usual or self.usual or _free_port()
-        chosen = replace(self, relays=tuple(dict.fromkeys(relays)) or before.relays, usual=usual)
+        chosen = replace(self, relays=tuple(dict.fromkeys(relays)), usual=usual)
         if self.port in (None, before.port):
             return replace(chosen, port=before.port, address=self.address or before.address)
         return chosen
@@ -148,14 +155,17 @@ def links(path: Path, number: int) -> dict[str, Any]:
 
 
 def _public_relay(earlier: Sequence[str]) -> str:
-    """All members of a run use one public relay, the nearest to its host when it began."""
+    """The nearest public relay that answers. A run that has used one before also continues if none does."""
+    with system.runner() as runner:
+        url = runner.run(engine.nearest_relay(engine.public_relays(), RELAY_S))
+    if url is not None:
+        return url
+    problem = f"no public relay has answered within {RELAY_S:g} s"
     url = next(filter(engine.is_public_relay, earlier), None)
     if url is None:
-        with system.runner() as runner:
-            url = runner.run(engine.nearest_relay(engine.public_relays(), RELAY_S))
-    if url is None:
         hint = "check the internet connection, or give this machine's own --port and --address instead"
-        raise UserError(f"no public relay has answered within {RELAY_S:g} s", key="--relay", hint=hint)
+        raise UserError(problem, key="--relay", hint=hint)
+    warnings.warn(f"{problem}: until one does, other networks may not reach this machine", Notice, stacklevel=2)
     return url
 
 

@@ -104,8 +104,8 @@ class GuestConnection:
             peer_name(label, key), key, part="guest", charter=charter, invitation=invitation, now=now
         )
         relays = relays_of(self._sought)
-        if charter is None and (public := next(filter(is_public_relay, relays), None)):
-            text = f"this run uses the public relay {public}, which sees this machine's IP address but no content"
+        if charter is None and any(map(is_public_relay, relays)):
+            text = "this run uses the public relays of iroh's makers, which see your IP address but no content"
             warnings.warn(text, Notice, stacklevel=2)
         listening = reach.listening() if reach is not None and reach.is_reachable else {}
         self._reply = reply if listening and not relays else None
@@ -267,7 +267,8 @@ class GuestConnection:
         elif relays := [peer for peer in sorted(connected) if self._lobby.part(peer) == "relay"]:
             hint = f"the relay {relays[0]} answers, but none of them is connected to it: ask whether the run is over"
         elif urls := relays_of(self._sought):
-            hint = f"they do not answer at the relay {urls[0]} either: check that you are online, and the run is going"
+            where = "the public relays" if is_public_relay(urls[0]) else f"the relay {urls[0]}"
+            hint = f"they do not answer at {where} either: check that you are online, and the run is going"
         else:
             hint = (
                 "if they are still in the run, a firewall or router drops these packets: they can host with"
