@@ -119,7 +119,7 @@ def test_a_lent_machine_serves_three_runs_of_its_host_and_no_other_key(homes: Ho
 
     gate = Gate(tmp_path)
     gate.hold(2)
-    first = homes.host("--steps", "12")
+    first = homes.start("host", "host", "job.toml", *ALL_REDUCE, "--steps", "12")  # with the loan's relay
     reaches(lender, "joining")
     until(lender, "start")
     gate.open()

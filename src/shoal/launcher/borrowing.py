@@ -47,7 +47,7 @@ def invite(placement: Elastic, emit: Emit) -> tuple[Invitation, str]:
     except OSError as error:
         raise UserError(f"cannot be written: {error.strerror}", file=str(loans.root)) from None
     if relays or relays_of(contacts):
-        return invitation, "host your runs with the same --relay"
+        return invitation, "the runs that you host use the same relay"
     if invitation.ways_in():
         return invitation, f"it works while this machine is reachable at {min(invitation.ways_in())}, on the same port"
     return invitation, "it works only within this network; for a friend elsewhere, type: shoal borrow --relay public"

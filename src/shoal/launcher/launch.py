@@ -14,6 +14,7 @@ from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, JoinSource, 
 from shoal.launcher.startup import fork_server, restrict_devices
 from shoal.runtime.launch import preloading
 from shoal.runtime.launch.external.ranks import place
+from shoal.runtime.launch.lending.folder import loans_folder
 from shoal.utils.files import job_file_of
 from shoal.utils.waiting import LOADING
 
@@ -32,8 +33,9 @@ def launch(spec: LaunchSpec, emit: Emit) -> int:
         managers.check_available(rank)
         if rank is None:
             return managers.launch_on(spec, emit)
-    if isinstance(spec.placement, Elastic) and _begins_run(spec):
-        spec = replace(spec, placement=with_consent(spec.placement, emit, resumes=spec.resume))
+    has_borrowed = os.path.isdir(loans_folder())  # reading the loans needs torch, which the fork server loads
+    if not has_borrowed:
+        spec = _with_relay_consent(spec, emit, has_borrowed=False)
     with ExitStack() as stack:
         server = None
         if rank is None and not isinstance(spec.placement, Simulation):
@@ -44,6 +46,8 @@ def launch(spec: LaunchSpec, emit: Emit) -> int:
             from shoal.launcher.internal import fixed, resources
 
         resources.check_device(spec.resources)
+        if has_borrowed:
+            spec = _with_relay_consent(spec, emit, has_borrowed=True)
         if isinstance(source := spec.source, FinetuneSource):
             from shoal.launcher.internal import finetuning
 
@@ -59,6 +63,17 @@ def launch(spec: LaunchSpec, emit: Emit) -> int:
         if rank is not None:
             return fixed.train_as_rank(spec, emit, rank)
         return fixed.train(spec, emit, server)
+
+
+def _with_relay_consent(spec: LaunchSpec, emit: Emit, *, has_borrowed: bool) -> LaunchSpec:
+    if not isinstance(spec.placement, Elastic) or not _begins_run(spec):
+        return spec
+    asks = True
+    if has_borrowed:
+        from shoal.runtime.launch.lending.loans import Loans
+
+        asks = Loans().relays_in_use() is None
+    return replace(spec, placement=with_consent(spec.placement, emit, resumes=spec.resume, asks=asks))
 
 
 def _begins_run(spec: LaunchSpec) -> bool:

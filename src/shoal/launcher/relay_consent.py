@@ -31,18 +31,19 @@ how much they send, but no content. They are rate-limited, and meant for develop
 Use them for the runs that you host? [y/n]"""
 
 
-def with_consent(placement: Elastic, emit: Emit, *, resumes: bool = False) -> Elastic:
+def with_consent(placement: Elastic, emit: Emit, *, resumes: bool = False, asks: bool = True) -> Elastic:
     """A host's `placement`, with the public relays if it may need them and its user has agreed.
 
     Args:
         resumes: the run may have stored options of its own, which stay as they are.
+        asks: False if the host's loans provide a relay. Then only a stored answer counts.
     """
     if resumes or placement.relays or placement.address or not is_behind_router():
         return placement
     consent = _stored_answer()
-    if consent is None and _is_interactive():
+    if asks and consent is None and _is_interactive():
         consent = _ask(emit)
-    elif not consent:
+    elif asks and not consent:
         emit(Advice(f"{_BEHIND_ROUTER}; `--relay {PUBLIC_RELAY}` connects two homes without a server of your own"))
     return replace(placement, relays=(PUBLIC_RELAY,)) if consent else placement
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from typer.testing import CliRunner
@@ -11,10 +12,15 @@ from shoal.cli.main import app
 from shoal.data.tokenizer import save_bytes
 from shoal.errors import Notice, UserError
 from shoal.runtime.launch.credentials import NetworkFolder
+from shoal.runtime.launch.lending.loans import Loans
+from shoal.runtime.launch.lending.protocol import STANDING
+from shoal.runtime.launch.members import hosting
 from shoal.runtime.launch.members.hosting import begin
+from shoal.runtime.launch.members.reachability import Reach, Relays
 from shoal.runtime.launch.preparation.prepare import read
 from shoal.runtime.launch.preparation.resources import Resources
 from shoal.runtime.worker import RunFolder
+from shoal.transport.peering.invitation import RunCredentials
 
 JOB = """
 name = "tiny"
@@ -94,6 +100,36 @@ def test_position_embeddings_are_not_mistaken_for_token_embeddings(job: Path) ->
         'data = { source = "records", files = ["records.jsonl"], sequence = 16, pack = true }\n'
     )
     assert len(begin(job, label="host", runs=job.parent / "runs").workers) == 1
+
+
+@pytest.mark.system
+def test_a_run_uses_the_relay_of_a_standing_loan_unless_it_has_its_own_way_in(job: Path) -> None:
+    def relays(**options) -> tuple[str, ...]:
+        prepared = begin(job, label="host", runs=job.parent / "runs", loan_relays=loans.relays_in_use(), **options)
+        return Reach.stored(NetworkFolder(prepared.folder.root).reach).relays
+
+    loans = Loans()
+    loans.make()
+    Reach(relays=("https://loan.example/",)).note(loans.network.reach)
+    assert relays() == ()
+    standing = loans.network.charter.invite(expires=STANDING, contacts=())
+    loans.add(standing.admits)
+    with pytest.warns(Notice, match="shoal borrow"):
+        assert relays(resume=True) == ("https://loan.example/",)
+    assert relays(reach=Reach(relays=("https://own.example/",))) == ("https://own.example/",)
+    assert relays(reach=Reach(port=4433, address="192.0.2.7")) == ()
+    assert relays(overrides=["data.private=true"]) == ()
+    loans.network.revoke([standing.admits.name])
+    assert loans.relays_in_use() is None
+
+
+def test_a_run_starts_although_the_relay_of_a_loan_is_down(job: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hosting, "register", mock.Mock(side_effect=UserError("the relay could not be reached")))
+    line = RunCredentials.new().invite(expires=1, contacts=())
+    with pytest.warns(Notice) as notices:
+        prepared = begin(job, label="host", runs=job.parent / "runs", loan_relays=Relays(line=line))
+    assert "continuing without it: the relay could not be reached" in [str(notice.message) for notice in notices]
+    assert not NetworkFolder(prepared.folder.root).contacts()
 
 
 def test_a_cluster_file_is_ignored_with_a_notice(job: Path) -> None:

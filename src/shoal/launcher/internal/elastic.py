@@ -23,6 +23,7 @@ from shoal.runtime.elastic.elastic_pipeline import is_pooled
 from shoal.runtime.launch.credentials import NetworkFolder, noted
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.lending.dispatcher import Dispatcher
+from shoal.runtime.launch.lending.loans import Loans
 from shoal.runtime.launch.lending.protocol import is_standing
 from shoal.runtime.launch.members import hosting, joining, known_runs
 from shoal.runtime.launch.members.member import may_train_alone
@@ -53,6 +54,7 @@ def host(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
             runs=spec.runs,
             resume=spec.resume,
             relay=relay,
+            loan_relays=Loans().relays_in_use(),
             reach=reach,
             resources=limits_of(spec.resources),
         )

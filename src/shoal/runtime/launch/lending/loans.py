@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
 from pydantic import BaseModel
 
 from shoal.errors import UserError
-from shoal.runtime.launch.credentials import NetworkFolder, state_folder
+from shoal.runtime.launch.credentials import NetworkFolder
+from shoal.runtime.launch.lending.folder import loans_folder
+from shoal.runtime.launch.members.reachability import Reach, Relays
 from shoal.transport.peering.invitation import Invitation, Pass, RunCredentials
 from shoal.transport.peering.keys import machine_secret, peer_name, public_key, worker_secret
 from shoal.utils import system
@@ -69,7 +71,7 @@ class Loans:
     """Reads and writes this user's record."""
 
     def __init__(self) -> None:
-        self.root = state_folder() / "borrowing"
+        self.root = loans_folder()
         self.network = NetworkFolder(self.root)
         self._record = self.network.root / "loans.json"
         self._view = self.network.root / "dispatcher.json"
@@ -92,6 +94,14 @@ class Loans:
     def relay(self) -> Invitation | None:
         line = self.record().relay
         return Invitation.find(line) if line else None
+
+    def relays_in_use(self) -> Relays | None:
+        """Those through which the lent machines reach this one. None without a relay or a standing invitation."""
+        with suppress(UserError, OSError, ValueError):  # the dispatcher reports a damaged record
+            if self.standing():
+                relays = Relays(urls=Reach.stored(self.network.reach).relays, line=self.relay)
+                return relays if relays.urls or relays.line else None
+        return None
 
     def record(self) -> LoanRecord:
         return _read(self._record, LoanRecord)

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from shoal.errors import Notice
+from shoal.errors import Notice, UserError
 from shoal.job.paths import absolute
 from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
 from shoal.runtime.launch.members import known_runs
@@ -21,13 +21,16 @@ from shoal.runtime.launch.members.joining import (
 )
 from shoal.runtime.launch.members.manifest import pack
 from shoal.runtime.launch.members.needs import needs_text
-from shoal.runtime.launch.members.reachability import Reach
+from shoal.runtime.launch.members.reachability import Reach, Relays
 from shoal.runtime.launch.members.visit import register, relays_of
 from shoal.runtime.launch.preparation import resuming
 from shoal.runtime.launch.preparation.prepare import Prepared, cannot_write, prepare, read, request
 from shoal.runtime.launch.preparation.private_data import workers_of
 from shoal.runtime.launch.preparation.resources import Resources
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
+
+LOAN_RELAY_S = 15.0
+"""How long a run waits for a `shoal relay` that its host has not named."""
 
 
 def begin(
@@ -39,6 +42,7 @@ def begin(
     runs: Path = Path("runs"),
     resume: bool = False,
     relay: Invitation | None = None,
+    loan_relays: Relays | None = None,
     reach: Reach = Reach(),  # noqa: B008 - it is frozen
     resources: Resources = Resources(),  # noqa: B008 - it is frozen
 ) -> Prepared:
@@ -49,6 +53,7 @@ def begin(
         resume: continue the run that `resuming` finds, if there is one. Its invitations stay
             valid. If other members are training, this machine joins them and adopts their settings.
         relay: the line printed by `shoal relay` on another machine, which receives the run's secret and serves it.
+        loan_relays: those of the host's loans. A run that invites lent machines uses them if it has no other way in.
 
     Raises:
         UserError: the input is invalid, or the job cannot run with changing membership.
@@ -64,8 +69,18 @@ def begin(
     names = names_here(charter, label, workers_of(job, workers), before)
     reach = reach.settled(stored.reach if stored else None, probe=True)
     contacts: list[Contact] = []
+    now = stored.now if stored else time.time
+    borrows = not job.data.private and not (stored and stored.came_with)
     if relay:
-        contacts.append(register(relay, charter, label_of(names[0]), stored.now if stored else time.time))
+        contacts.append(register(relay, charter, label_of(names[0]), now))
+    elif loan_relays is not None and borrows and not reach.relays and reach.address is None:
+        warnings.warn("this run uses the relay that was given to `shoal borrow`", Notice, stacklevel=2)
+        reach = replace(reach, relays=loan_relays.urls)
+        if loan_relays.line is not None:
+            try:
+                contacts.append(register(loan_relays.line, charter, label_of(names[0]), now, LOAN_RELAY_S))
+            except UserError as error:
+                warnings.warn(f"continuing without it: {error.problem}", Notice, stacklevel=2)
     if before is not None and stored is not None:
         stored.know(contacts)
         if rejoined := _join_members(wanted, label=label, workers=workers, reach=reach, resources=resources):

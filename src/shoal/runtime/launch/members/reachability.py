@@ -53,6 +53,15 @@ class Reach:
             problem = "which of its ports is forwarded to this machine?"
             raise UserError(problem, key="--address", value=self.address, hint="add --port N")
 
+    @classmethod
+    def stored(cls, path: Path) -> Reach:
+        """What `note` has written to `path`; the defaults without that file."""
+        fields: dict[str, Any] = {}
+        with suppress(FileNotFoundError):
+            fields = json.loads(path.read_bytes())
+        relays = tuple(fields.get("relays", ()))
+        return cls(port=fields.get("port"), address=fields.get("address"), relays=relays, usual=fields.get("usual"))
+
     def note(self, path: Path) -> None:
         """Store the options for the workers, completed as by `settled`."""
         write_whole(path, json.dumps(asdict(self.settled(path))))
@@ -71,7 +80,7 @@ class Reach:
         """
         if self.address is not None and self.port is not None:
             _places(self.address, self.port)
-        before = Reach() if path is None else _read(path)
+        before = Reach() if path is None else Reach.stored(path)
         relays = self.relays or before.relays
         if PUBLIC_RELAY in relays or (probe and any(map(engine.is_public_relay, relays))):
             nearest = _public_relay((*relays, *before.relays))
@@ -105,6 +114,14 @@ class Reach:
             time.sleep(0.05)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Relays:
+    """The URLs of iroh relays, and the line of a `shoal relay`."""
+
+    urls: tuple[str, ...] = ()
+    line: Invitation | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Access:
     """How other networks reach a run with an invitation. `where` is an endpoint, a relay or a member."""
@@ -116,7 +133,7 @@ class Access:
 def access_of(invitation: Invitation, network: NetworkFolder) -> Access:
     """The best way in for an invitation of this machine. Nobody outside is asked, so a firewall goes unnoticed."""
     own = Address.read(invitation.contacts[0].address)
-    reach = _read(network.reach)
+    reach = Reach.stored(network.reach)
     if reach.address and reach.port:
         return Access("address", joined(reach.address, reach.port))
     if own.relay:
@@ -150,7 +167,7 @@ def links(path: Path, number: int) -> dict[str, Any]:
     Raises:
         UserError: the address cannot be resolved.
     """
-    reach = _read(path)
+    reach = Reach.stored(path)
     return {**reach.listening(number), "relays": reach.relays}
 
 
@@ -178,14 +195,6 @@ def _places(address: str, port: int) -> tuple[str, ...]:
         problem = f"it cannot be resolved ({error.strerror if isinstance(error, OSError) else 'not a host name'})"
         raise UserError(problem, key="--address", value=address, hint="write the IP address") from None
     return (place, *numeric) if is_name(place) else tuple(numeric)
-
-
-def _read(path: Path) -> Reach:
-    stored: dict[str, Any] = {}
-    with suppress(FileNotFoundError):
-        stored = json.loads(path.read_bytes())
-    relays = tuple(stored.get("relays", ()))
-    return Reach(port=stored.get("port"), address=stored.get("address"), relays=relays, usual=stored.get("usual"))
 
 
 def _free_port(port: int = 0) -> int:

@@ -305,15 +305,25 @@ def fetch_credentials(invitation: Invitation, label: str) -> tuple[RunCredential
         return runner.run(go())
 
 
-def register(line: Invitation, charter: RunCredentials, label: str, now: Callable[[], float] = time.time) -> Contact:
+def register(
+    line: Invitation,
+    charter: RunCredentials,
+    label: str,
+    now: Callable[[], float] = time.time,
+    patience: float | None = None,
+) -> Contact:
     """Ask the relay that printed `line` to serve the run of `charter`, and return the relay's contact.
+
+    Further arguments as for `GuestConnection`.
 
     Raises:
         UserError: it cannot be reached, or refuses.
     """
 
     async def go() -> None:
-        async with GuestConnection(line, label, charter=charter, contacts=line.contacts[:1], now=now):
+        async with GuestConnection(
+            line, label, charter=charter, contacts=line.contacts[:1], now=now, patience=patience
+        ):
             pass
 
     if not line.contacts:
