@@ -2,7 +2,7 @@
 
 It prints its address first, then ``met b``, ``lost b: …`` and ``got b 1000`` (how many elements) when that happens.
 
-    seek b ADDRESS   ·   way b   ·   heard b   ·   send b 1000   ·   close
+    seek b ADDRESS   ·   forget b   ·   way b   ·   heard b   ·   send b 1000   ·   close
 """
 
 from __future__ import annotations
@@ -39,6 +39,9 @@ async def main(me: str, *names: str) -> None:
                 say(links.address)
             case "seek":
                 links.seek(*rest)
+            case "forget":
+                links.forget(*rest)
+                say("forgot", *rest)
             case "way":
                 say("way", links.way(*rest).through)
             case "heard":

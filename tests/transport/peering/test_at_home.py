@@ -105,6 +105,26 @@ def test_two_homes_meet_through_a_third(lab: Lab) -> None:
         assert peer.program.returncode == 0
 
 
+def test_the_direct_path_returns_after_an_address_change(lab: Lab) -> None:
+    """The connection to the third peer survives the change, so no handshake tells the new address."""
+    middle, one, other = (Peer(lab, f"h-{n}", name) for n, name in enumerate(NAMES[:3]))
+    for peer in (one, other):
+        assert peer.ask(f"seek open {middle.address}") == "met open"
+    assert one.ask(f"seek other {other.address}") == "met other"
+    assert other.read() == "met one"
+    assert one.way("other", "way None") == "way None"
+
+    new_address = lab.readdress("h-1")
+    assert one.ask("forget other") == "forgot other"  # as members do whose heartbeats have stopped
+    assert other.ask("forget one") == "forgot one"
+    assert one.ask(f"seek other {other.address}") == "met other"
+    assert other.read() == "met one"
+    assert (one.way("other", "way None"), other.way("one", "way None")) == ("way None", "way None")
+    assert new_address in one.ask("address")
+    for peer in (middle, one, other):
+        peer.program.communicate()
+
+
 def test_a_forwarders_own_transfer_does_not_silence_those_that_it_forwards_for(own_labs: None) -> None:
     """Their heartbeats share its uplink with its own checkpoints, which take longer than the deadline."""
     routers = (("h-1", "home"), ("h-2", "symmetric"))

@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Any
 
 from shoal.core.world import Peer
-from shoal.transport.peering import handshake
+from shoal.transport.peering import echo, handshake
 from shoal.transport.peering._protocol import Admitted, Door, Refused
 from shoal.transport.peering.connection import Connection
-from shoal.transport.peering.engine import SIDE_PROTOCOL, STRANGER, hang_up, iroh, path, seen
+from shoal.transport.peering.engine import ECHO_PROTOCOL, SIDE_PROTOCOL, STRANGER, hang_up, iroh, path, seen
 from shoal.transport.peering.handshake import (
     ADMITTED,
     CROSSED,
@@ -111,6 +111,10 @@ class Acceptor:
                     main = self._holder(engine.remote_id().to_bytes())
                     if main is not None and await main.sides.accept(engine):
                         engine = None
+                    return
+                if engine.alpn() == ECHO_PROTOCOL:
+                    if self._holder(engine.remote_id().to_bytes()) is not None:
+                        await echo.answer(engine)
                     return
                 agreed = await self._greet(engine)
             if agreed is not None:

@@ -18,7 +18,7 @@ from typing import Any
 from shoal.core.world import Peer
 from shoal.errors import PeerLost
 from shoal.transport import LIMITS, Frame, Limits, OnFrame, OnLost
-from shoal.transport.peering import engine
+from shoal.transport.peering import echo, engine
 from shoal.transport.peering._protocol import Door, OnMet, Way
 from shoal.transport.peering.accepting import Acceptor
 from shoal.transport.peering.address import MOST_PLACES, Address, can_be_reached, is_name, is_public, split
@@ -72,6 +72,7 @@ class Endpoint:
         self._heard = Counter[Peer]()
         self._why: dict[Peer, str] = {}  # why the last connection to each peer ended
         self._seen: list[str] = []
+        self._asking = set[bytes]()  # the forwarders whose echo is awaited
         self._closing = False
         self._answering: asyncio.Task[None] | None = None
         self._tasks = set[asyncio.Task[None]]()
@@ -231,6 +232,8 @@ class Endpoint:
             dial_side=partial(self._dial_side, it.key),
         )
         self._serving[it.peer] = self._keep(self._forwarding.serve(connection), f"forward for {it.peer}")
+        if (through := self.way(it.peer).through) is not None:
+            self._check_own_address(through)
         self._on_met(it.peer)
         for sought, _ in self._sought.values():
             sought.news.set()  # the new peer may be able to forward
@@ -251,6 +254,19 @@ class Endpoint:
         self._keep(connection.ended(), "end a connection")
         if connection.peer in self._sought:
             self._sought[connection.peer][0].news.set()
+
+    def _check_own_address(self, through: Peer) -> None:
+        """Ask a forwarder: the direct path may have failed because this peer's public address has changed."""
+        forwarder = self._connections.get(through)
+        if forwarder is not None and forwarder.key not in self._asking and (place := engine.seen(forwarder.engine)):
+            self._asking.add(forwarder.key)
+            self._keep(self._ask_for_echo(forwarder.key, place), "ask for the public endpoint")
+
+    async def _ask_for_echo(self, key: bytes, place: str) -> None:
+        try:
+            self._learn(await echo.ask(self._engine, key, place))
+        finally:
+            self._asking.discard(key)
 
     def _tunnel_gone(self, tunnel: Tunnel) -> None:
         for connection in list(self._connections.values()):
@@ -290,6 +306,8 @@ class Endpoint:
             return
         if useful and place not in (*self._seen, *self._engine.addr().direct_addresses()):
             self._seen.append(place)
+            for tunnel in self._forwarding.tunnels.values():
+                tunnel.favour_direct_path()
             self._keep(self._tell_engine(place), "add an external address")
 
     async def _tell_engine(self, place: str) -> None:

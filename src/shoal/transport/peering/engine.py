@@ -26,6 +26,8 @@ PROTOCOL = b"shoal/peers/1"
 """The ALPN identifier; iroh refuses clients that ask for another."""
 SIDE_PROTOCOL = b"shoal/side/1"
 """For the further connections of an admitted peer: see `shoal.transport.peering.widening`."""
+ECHO_PROTOCOL = b"shoal/echo/1"
+"""For an admitted peer that asks for its public endpoint: see `shoal.transport.peering.echo`."""
 CLOSING_SECONDS = 0.5
 """Time limit for closing; iroh would wait for seconds on pending connection attempts."""
 _TRIAL = bytes(range(256)) * 3
@@ -60,7 +62,7 @@ async def bind(secret: bytes, listen: str, relays: Sequence[str]) -> Any:
     engine = iroh()
     builder = engine.EndpointBuilder()
     builder.apply_minimal()
-    builder.alpns([PROTOCOL, SIDE_PROTOCOL])
+    builder.alpns([PROTOCOL, SIDE_PROTOCOL, ECHO_PROTOCOL])
     builder.secret_key(secret)
     try:
         mode = engine.RelayMode.custom_from_urls(list(relays)) if relays else engine.RelayMode.disabled()

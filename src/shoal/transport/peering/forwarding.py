@@ -65,7 +65,8 @@ class Tunnel:
         self._into, self._from, self._gone = stream.send(), stream.recv(), gone
         self._waiting, self._packet = bytearray(), asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._used = self._opened = self._loop.time()
+        self._used = self._loop.time()
+        self.favour_direct_path()
         host, port = split(engine_at)
         host = "127.0.0.1" if host == "0.0.0.0" else host
         self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -77,6 +78,10 @@ class Tunnel:
         self.place = "{}:{}".format(*self._socket.getsockname())
         """The local endpoint that stands in for the remote peer."""
         self._task = self._loop.create_task(self._run(), name=f"tunnel through {through}")
+
+    def favour_direct_path(self) -> None:
+        """Delay the packets while iroh looks for a direct path."""
+        self._delays_until = self._loop.time() + SEARCH_SECONDS
 
     def close(self) -> None:
         self._task.cancel()
@@ -131,7 +136,7 @@ class Tunnel:
                 break
             packets.append(data[at + 2 : at + 2 + length])
             at += 2 + length
-        if self._loop.time() < self._opened + SEARCH_SECONDS:
+        if self._loop.time() < self._delays_until:
             self._loop.call_later(ADDED_DELAY_SECONDS, self._send, packets)
         else:
             self._send(packets)
