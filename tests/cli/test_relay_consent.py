@@ -13,7 +13,7 @@ from shoal.cli.members import peer_lines
 from shoal.errors import UserError
 from shoal.launcher import relay_consent
 from shoal.launcher.events import Advice, Prompt
-from shoal.launcher.internal.connecting import reach_of
+from shoal.launcher.internal.connecting import RELAYED_S, RelayWatch, reach_of
 from shoal.launcher.invitation_texts import access_text
 from shoal.launcher.spec import Elastic
 from shoal.runtime.launch.credentials import MemberView, NetworkFolder, View
@@ -55,6 +55,11 @@ def test_without_a_terminal_the_option_is_printed() -> None:
     assert isinstance(advice, Advice) and "--relay public" in advice.text
 
 
+def test_a_host_whose_loan_has_a_relay_is_neither_asked_nor_advised(monkeypatch) -> None:
+    monkeypatch.setattr(relay_consent, "_is_interactive", lambda: True)
+    assert relay_consent.with_consent(Elastic(), pytest.fail, asks=False) == Elastic()
+
+
 def test_a_reachable_host_uses_no_relay_despite_its_consent(tmp_path, monkeypatch) -> None:
     (tmp_path / "shoal").mkdir()
     (tmp_path / "shoal" / "public-relay").write_text("yes\n")
@@ -93,3 +98,14 @@ def test_peers_shows_a_relay_and_packet_loss() -> None:
     friend = MemberView(peer="b-1", part="member", round_trip_s=0.04, relay="https://r", public_relay=True, loss=0.012)
     lines = peer_lines([View(me="a-1", address="", at=0, doing={}, others=(friend,))])
     assert "40 ms through a public relay, 1.2% packet loss" in lines[-1]
+
+
+def test_traffic_that_stays_forwarded_is_announced_once() -> None:
+    def texts(at: float, through: str | None) -> list[str]:
+        friend = MemberView(peer="b-1", part="member", through=through)
+        return [note.text for note in watch.notes(View(me="a-1", address="", at=at, doing={}, others=(friend,)))]
+
+    watch = RelayWatch()
+    assert texts(0.0, "hub-1") == texts(1.0, None) == texts(100.0, "hub-1") == []
+    assert texts(100.0 + RELAYED_S, "hub-1") == ["no direct path to b-1: traffic is forwarded by hub-1"]
+    assert texts(200.0, "hub-1") == []

@@ -29,7 +29,7 @@ from shoal.runtime.worlds.membership.peer_view import EMPTY_NOTE, NoteChannel
 from shoal.transport import Frame, greeting
 from shoal.transport._protocol import Hello
 from shoal.transport.frame import pack
-from shoal.transport.peering import engine, handshake
+from shoal.transport.peering import admission, engine, handshake
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.invitation import Contact, Invitation
@@ -84,6 +84,7 @@ async def _handshakes() -> dict[str, bytes]:
     greeting.answer(socket, HOST, "a reason")
     return found | {
         "ALPN": engine.PROTOCOL + b" " + engine.SIDE_PROTOCOL,
+        "ALPN of an echo": engine.ECHO_PROTOCOL,
         "TCP handshake": greeting._packed(asdict(Hello(run="run", peer=FRIEND, digest="plan", version=0))),
         "TCP answer": socket.send.call_args.args[0],
         "frame": _bytes(Frame(Tag("kind", 3, (1, ("a", 2))), Payload((VALUES[:2],), 8, "none"), mark=5)),
@@ -98,10 +99,11 @@ def _admission() -> Iterator[tuple[str, bytes]]:
     host.known = lambda: {HOST: ADDRESS}
     host.revoke(["revoked"])
     host.expel({"expelled": "a reason"})
-    guest = AdmissionControl(FRIEND, FRIEND_KEY, part="guest", invitation=invitation)
+    with mock.patch("shoal.PROTOCOL", 1), mock.patch.object(admission, "full_version", return_value="a version"):
+        guest_greeting = AdmissionControl(FRIEND, FRIEND_KEY, part="guest", invitation=invitation).greeting(HOST_KEY)
     yield "invitation", str(invitation).encode()
-    yield "guest's greeting", guest.greeting(HOST_KEY)
-    host.admit(FRIEND_KEY, guest.greeting(HOST_KEY))
+    yield "guest's greeting", guest_greeting
+    host.admit(FRIEND_KEY, guest_greeting)
     yield "member's greeting to a guest", host.greeting(FRIEND_KEY)
 
 

@@ -6,9 +6,17 @@ from typing import Any
 
 import pytest
 
+import shoal
 from shoal.transport.peering import Admitted, Refused
 from shoal.transport.peering._protocol import GREETING_BYTES
-from shoal.transport.peering.admission import MOST_CONTACTS, MOST_EXPELLED, MOST_REVOKED, AdmissionControl
+from shoal.transport.peering.admission import (
+    MOST_CONTACTS,
+    MOST_EXPELLED,
+    MOST_MISMATCHES,
+    MOST_REVOKED,
+    VERSION_LETTERS,
+    AdmissionControl,
+)
 from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
 from shoal.transport.peering.keys import key_part, peer_name, public_key
 from shoal.utils.pieces import PIECE_BYTES, Artifact
@@ -171,6 +179,25 @@ def test_another_version_is_told_apart() -> None:
     assert there[1].admit(member[0], json.dumps(said | {"speaks": 2}).encode()) == Refused(
         "speaks version 2 of the greeting, not 1"
     )
+
+
+def test_only_invited_guests_with_another_protocol_are_remembered_and_within_limits() -> None:
+    def call(label: str, expires: float = NOW + DAY, **fields: object) -> None:
+        key, guest = door(label, invitation=invitation(member, expires=expires), part="guest")
+        member.admit(key, json.dumps(json.loads(guest.greeting(member_key)) | fields).encode())
+
+    member_key, member = host()
+    newer = shoal.PROTOCOL + 1
+    call("same")
+    call("late", expires=NOW - 1, protocol=newer)
+    assert not member.mismatches
+    for _ in range(2):
+        call("newer", protocol=newer, version="\x1b[2J\n" + "9" * 1000)
+    (mismatch,) = member.mismatches.values()
+    assert mismatch.protocol == newer and mismatch.version.isprintable() and len(mismatch.version) == VERSION_LETTERS
+    for number in range(2 * MOST_MISMATCHES):
+        call(f"guest{number}", protocol=newer)
+    assert len(member.mismatches) == MOST_MISMATCHES
 
 
 def test_the_longest_greeting_fits() -> None:

@@ -1,19 +1,23 @@
-"""The launcher's part in connecting members: its options, new addresses for running workers, and notes on relays."""
+"""The launcher's part in connecting members: its options, new addresses for running workers, and notes on peers."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict
 from pathlib import Path
 
+import shoal
 from shoal.errors import UserError
 from shoal.launcher.events import Emit, Note, phase
 from shoal.launcher.spec import Elastic
 from shoal.runtime.launch.credentials import NetworkFolder, View, active_run
 from shoal.runtime.launch.members.reachability import RELAY_REMEDY, Reach
 from shoal.runtime.launch.members.visit import relays_of
+from shoal.transport.peering.admission import Mismatch
 from shoal.transport.peering.invitation import Contact, Invitation
 from shoal.transport.peering.keys import key_part
+from shoal.utils.installation import full_version
 
 DIAL_S = 30.0
 """How long a command waits for the running workers to reach the addresses that it has given them."""
@@ -77,22 +81,44 @@ def _no_answer(folder: Path, contacts: Sequence[Contact]) -> UserError:
 
 
 class RelayWatch:
-    """Notices the peers whose traffic stays on an iroh relay, once for each."""
+    """Notices the peers whose traffic stays on an iroh relay or is forwarded by another peer, once for each."""
 
     def __init__(self) -> None:
         self._since: dict[str, float] = {}
         self._noted = set[str]()
 
     def notes(self, view: View) -> Iterator[Note]:
-        relayed = [other for other in view.others if other.relay]
+        relayed = [other for other in view.others if other.relay or other.through]
         self._since = {other.peer: self._since.get(other.peer, view.at) for other in relayed}
         for other in relayed:
             if other.peer in self._noted or view.at < self._since[other.peer] + RELAYED_S:
                 continue
             self._noted.add(other.peer)
-            text = f"no direct path to {other.peer}: traffic stays on the relay {other.relay}"
+            way = f"is forwarded by {other.through}" if other.through else f"stays on the relay {other.relay}"
+            text = f"no direct path to {other.peer}: traffic {way}"
             if other.public_relay:
                 text += f", which is rate-limited and carries no model weights; {RELAY_REMEDY}"
-            yield Note(
-                text, {"kind": "relayed", "peer": other.peer, "relay": other.relay, "public": other.public_relay}
-            )
+            report = {"peer": other.peer, "relay": other.relay or other.through, "public": other.public_relay}
+            yield Note(text, {"kind": "relayed", **report})
+
+
+class VersionWatch:
+    """Notices the machines that have tried to join with another protocol, once for each."""
+
+    def __init__(self) -> None:
+        self._noted = set[str]()
+
+    def notes(self, views: Sequence[View]) -> Iterator[Note]:
+        for mismatch in [Mismatch(**fields) for view in views for fields in view.mismatches]:
+            if key_part(mismatch.peer) not in self._noted:
+                self._noted.add(key_part(mismatch.peer))
+                yield Note(_mismatch_text(mismatch), {"kind": "mismatch", **asdict(mismatch)})
+
+
+def _mismatch_text(mismatch: Mismatch) -> str:
+    theirs = f"shoal {mismatch.version} (protocol {mismatch.protocol})" if mismatch.protocol else "an older Shoal"
+    remedy = "that machine needs an update"
+    if mismatch.protocol > shoal.PROTOCOL:
+        remedy = "the run's machines need an update, and can then resume"
+    ours = f"{full_version()} (protocol {shoal.PROTOCOL})"
+    return f"{mismatch.peer} cannot train here: it has {theirs}, and this run uses {ours}; {remedy}"

@@ -9,7 +9,7 @@ from contextlib import suppress
 from types import TracebackType
 
 from shoal.errors import UserError
-from shoal.launcher.internal.connecting import RelayWatch
+from shoal.launcher.internal.connecting import RelayWatch, VersionWatch
 from shoal.launcher.internal.download_notes import DownloadNotes
 from shoal.launcher.internal.recording import Recorder
 from shoal.launcher.internal.stalls import stall_cause
@@ -52,6 +52,7 @@ class MembershipNotifier:
         self._invitation: Invitation | None = None
         self._public_addresses = set[str]()
         self._relays = RelayWatch()
+        self._versions = VersionWatch()
         self._contact_polls = CONTACT_POLLS if network.contacts() else 0
         self._members: set[str] | None = None
         self._names: dict[str, str] = {}
@@ -82,7 +83,7 @@ class MembershipNotifier:
             self._downloads.update(views, time.monotonic())
             self._report_download(views[0])
             self._report_stall(views[0])
-            for note in self._relays.notes(views[0]):
+            for note in (*self._relays.notes(views[0]), *self._versions.notes(views)):
                 self._recorder.note(note.text, note.data)
             others = [other for view in views for other in view.others if other.part == "member"]
             others = [other for other in others if not other.doing.get("newcomer")]

@@ -71,7 +71,12 @@ class MemberView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """A local worker's status and that of its peers at Unix time `at`. `observed` is `Endpoint.observed`."""
+    """A local worker's status and that of its peers at Unix time `at`.
+
+    Args:
+        observed: as `Endpoint.observed`.
+        mismatches: the fields of each of `AdmissionControl.mismatches`.
+    """
 
     me: str
     address: str
@@ -79,6 +84,7 @@ class View:
     doing: Mapping[str, Any]
     others: tuple[MemberView, ...] = ()
     observed: list[str] = field(default_factory=list)
+    mismatches: list[dict[str, Any]] = field(default_factory=list)
 
 
 STALE_S = 20.0

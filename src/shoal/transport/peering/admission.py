@@ -10,16 +10,19 @@ from __future__ import annotations
 import hmac
 import time
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+import shoal
 from shoal.core.world import Peer
 from shoal.transport.peering._protocol import Admitted, Refused
 from shoal.transport.peering.invitation import Invitation, Pass, RunCredentials
 from shoal.transport.peering.keys import fits, key_part
+from shoal.utils.installation import full_version
 from shoal.utils.pieces import Artifact
-from shoal.utils.text import clock
+from shoal.utils.text import clock, printable
 
 SPEAKS = 1
 """Version of the greeting; raised on incompatible changes."""
@@ -28,6 +31,8 @@ MOST_REVOKED = 500
 MOST_EXPELLED, WHY_BYTES = 20, 60
 """Limits on expelled peers and on the length of each reason, which must also fit."""
 MOST_CONTACTS, ADDRESS_LETTERS = 16, 400
+MOST_MISMATCHES, VERSION_LETTERS = 32, 40
+"""Limits on the remembered guests with another protocol, and on the length of the version that each has named."""
 
 Part = Literal["member", "guest", "relay"]
 """A peer's role. A member trains, a guest downloads what it needs to join, and a relay introduces and forwards."""
@@ -65,6 +70,17 @@ class Greeting(BaseModel):
     )
     address: str = Field(default="", max_length=ADDRESS_LETTERS)
     now: float | None = Field(default=None, ge=0, lt=2**32)
+    protocol: int = Field(default=0, ge=0, lt=2**16)
+    version: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mismatch:
+    """A guest that cannot train with this peer. Before 0.5.0 guests named no version, and `protocol` is 0."""
+
+    peer: Peer
+    protocol: int
+    version: str
 
 
 def read_greeting(said: bytes) -> Greeting | Refused:
@@ -119,7 +135,10 @@ class AdmissionControl:
         """The address that each peer gave in its greeting."""
         self.clock_offset: float | None = None
         """For a guest: seconds by which the run's clock is ahead of the local one."""
+        self.mismatches: dict[bytes, Mismatch] = {}
+        """The admitted guests with another protocol, by their keys. They refuse the run on reading its manifest."""
         self._key, self._invitation, self._now = key, invitation, now
+        self._version = full_version() if part == "guest" else ""
         self._keys: dict[Peer, bytes] = {me: key}
         self._guests: dict[bytes, bool] = {}  # just admitted as a guest → whether it still needs the credentials
 
@@ -139,6 +158,9 @@ class AdmissionControl:
 
     def greeting(self, to: bytes) -> bytes:
         told = Greeting(speaks=SPEAKS, name=self.me, part=self.part)
+        if self.part == "guest":
+            told.protocol = shoal.PROTOCOL
+            told.version = self._version
         if self.charter is not None:
             told.ticket, told.revoked = self.charter.ticket(self._key).hex(), list(self.revoked)
             told.expelled, told.came_with = self.expelled, self.came_with[self.me]
@@ -173,6 +195,9 @@ class AdmissionControl:
         self._keys[it.name], self.parts[it.name], self.came_with[it.name] = key, it.part, it.came_with
         if it.part == "guest":
             self._guests[key] = not it.ticket
+            if it.protocol != shoal.PROTOCOL and len(self.mismatches) < MOST_MISMATCHES:
+                version = printable(it.version)[:VERSION_LETTERS]
+                self.mismatches.setdefault(key, Mismatch(peer=it.name, protocol=it.protocol, version=version))
         if self.part == "guest":
             self.catalogue = self.catalogue or it.catalogue
             if self.clock_offset is None and it.now is not None and it.part != "guest":

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import takewhile
 from typing import Any, Protocol
 
@@ -224,7 +224,13 @@ class StatusLobby(Lobby):
                 self._others |= breakdowns
                 self._network.note_spent(self.me, self._others)
             view = View(
-                me=self.me, address=self.address, at=time.time(), doing=doing, others=others, observed=self.observed()
+                me=self.me,
+                address=self.address,
+                at=time.time(),
+                doing=doing,
+                others=others,
+                observed=self.observed(),
+                mismatches=[asdict(mismatch) for mismatch in self._door.mismatches.values()],
             )
             self._network.show(view)
 
