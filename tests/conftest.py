@@ -27,6 +27,7 @@ ask_again_soon()
 logging.getLogger().addHandler(logging.NullHandler())  # libraries do not log into a command's captured errors
 atexit.register(gc.unfreeze)  # Triton would report the frozen objects as leaks
 os.environ["SHOAL_CPU_BFLOAT16"] = "0"  # pretrained models get the same default precision on every CPU
+os.environ["SHOAL_KEEP_AWAKE"] = "0"  # tests leave the power management of this machine alone
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # in new processes; a spinning thread takes another test's core
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # as the command does, before forked ones import torch
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):

@@ -15,6 +15,7 @@ from shoal.launcher.startup import fork_server, restrict_devices
 from shoal.runtime.launch import preloading
 from shoal.runtime.launch.external.ranks import place
 from shoal.runtime.launch.lending.folder import loans_folder
+from shoal.utils import system
 from shoal.utils.files import job_file_of
 from shoal.utils.waiting import LOADING
 
@@ -55,6 +56,8 @@ def launch(spec: LaunchSpec, emit: Emit) -> int:
             spec = finetuning.with_chosen_job(spec, emit)
             if source.dry_run:
                 return 0
+        if not isinstance(spec.placement, Simulation):
+            stack.enter_context(system.awake("training a model"))
         if isinstance(spec.placement, Elastic):
             from shoal.launcher.internal import elastic
 

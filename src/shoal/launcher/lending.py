@@ -69,7 +69,8 @@ def lend(spec: LaunchSpec, disk_bytes: int, on_report: OnReport, *, as_json: boo
     with system.locked(lock) as acquired, StopSignals() as signals, system.runner() as runner:
         if not acquired:
             raise UserError(f"this machine is lent to {host} already", hint="stop the other `shoal lend` first")
-        runner.run(lender.serve(listener, signals))
+        with system.awake("this machine is lent"):
+            runner.run(lender.serve(listener, signals))
     return 0 if signals.first is None else 128 + signals.first
 
 

@@ -1,4 +1,4 @@
-"""The calls that differ between POSIX systems and Windows: folders, files, locks, processes, signals and sockets.
+"""The calls that differ between POSIX systems and Windows: files, locks, processes, sleep, signals and sockets.
 
 Other modules use only what all systems have, except for those that are optional on Linux, such as the fork server.
 Libraries are imported on first use, because every command imports this module.
@@ -19,9 +19,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, cast
 
 if sys.platform != "win32":
     import fcntl
@@ -36,6 +36,10 @@ KILLED = 128 + signal.SIGINT if sys.platform == "win32" else -signal.SIGKILL
 REPLACE_S = 5.0
 LOCK_S = 600.0
 """How long Windows waits for a file's readers to close it, and for a lock."""
+KEEP_AWAKE = "SHOAL_KEEP_AWAKE"
+_ES_CONTINUOUS = 0x8000_0000
+_ES_SYSTEM_REQUIRED = 0x1
+_RELEASE_S = 1.0
 _BELOW_HOME = {"cache": ".cache", "config": ".config", "state": ".local/state"}
 _SEEKING = threading.Lock()
 
@@ -272,6 +276,57 @@ def limit(name: Literal["DATA", "NOFILE"]) -> float:
         return math.inf
     soft = resource.getrlimit(getattr(resource, f"RLIMIT_{name}"))[0]
     return math.inf if soft == resource.RLIM_INFINITY else soft
+
+
+# ------------------------------------------------------------------------------------------------------------- sleep
+
+
+@contextmanager
+def awake(reason: str) -> Iterator[None]:
+    """Inhibit idle sleep until the block or this process ends, if the system can and `KEEP_AWAKE` is not ``0``."""
+    with ExitStack() as stack:
+        if os.environ.get(KEEP_AWAKE) != "0":
+            with suppress(OSError):  # the system's program is missing
+                stack.enter_context(_awake_on_windows() if IS_WINDOWS else _awake_by_program(reason))
+        yield
+
+
+@contextmanager
+def _awake_on_windows() -> Iterator[None]:
+    set_state = cast(Any, ctypes).windll.kernel32.SetThreadExecutionState
+    set_state(ctypes.c_uint32(_ES_CONTINUOUS | _ES_SYSTEM_REQUIRED))
+    try:
+        yield
+    finally:
+        set_state(ctypes.c_uint32(_ES_CONTINUOUS))
+
+
+@contextmanager
+def _awake_by_program(reason: str) -> Iterator[None]:
+    """The inhibitor lasts while its ``cat`` does, which ends with its input, and so with this process."""
+    if (inhibitor := _sleep_inhibitor(reason)) is None:
+        yield
+        return
+    silence = subprocess.DEVNULL
+    process = subprocess.Popen(
+        [*inhibitor, "cat"], stdin=subprocess.PIPE, stdout=silence, stderr=silence, **own_group()
+    )
+    try:
+        yield
+    finally:
+        kill_group(process.pid)
+        with suppress(subprocess.TimeoutExpired):
+            process.communicate(timeout=_RELEASE_S)
+
+
+def _sleep_inhibitor(reason: str) -> list[str] | None:
+    """A command that runs its further arguments. None on Linux without a desktop."""
+    if sys.platform == "darwin":
+        return ["caffeinate", "-i"]
+    desktop = os.environ.get("XDG_CURRENT_DESKTOP", "")
+    if "GNOME" in desktop.upper():  # it has an idle timer of its own
+        return ["gnome-session-inhibit", "--app-id", "Shoal", "--reason", reason, "--inhibit", "suspend"]
+    return ["systemd-inhibit", "--what=idle", "--who=Shoal", f"--why={reason}"] if desktop else None
 
 
 # ----------------------------------------------------------------------------------------------- signals and sockets
