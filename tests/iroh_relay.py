@@ -40,7 +40,11 @@ def running(lab: Lab, host: str) -> Iterator[str]:
     from simulation.lab.hosts import serving
 
     with serving(lab, host, "", module=Path(__file__)):
-        yield f"http://{lab.addresses[host][0]}:{PORT}/"
+        yield url_of(lab, host)
+
+
+def url_of(lab: Lab, host: str) -> str:
+    return f"http://{lab.addresses[host][0]}:{PORT}/"
 
 
 def shoal_command(*urls: str) -> list[str]:

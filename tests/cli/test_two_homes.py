@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -110,18 +110,15 @@ def test_a_public_relay_introduces_two_homes_again_after_an_address_change(tmp_p
 
 
 def test_an_invitation_outlives_the_public_relay_that_it_names(tmp_path: Path) -> None:
-    with two_homes(tmp_path, ("h-1", "home"), ("h-2", "home")) as homes, ExitStack() as stack:
-        relays: dict[str, ExitStack] = {}
-        for server in ("h-0", "h-3"):
-            lifetime = stack.enter_context(ExitStack())
-            relays[lifetime.enter_context(iroh_relay.running(homes.lab, server))] = lifetime
-        homes.shoal = iroh_relay.shoal_command(*relays)
-        host = homes.start("host", "host", "job.toml", "--relay", "public", "--threads", "1", *ALL_REDUCE)
-        invitation = until(host, "invitation")["invitation"]
-        named = Address.read(Invitation.find(invitation).contacts[0].address).relay
-        assert named is not None
-        relays[named].close()
-        train_together(homes.start("friend", "join", invitation, "--threads", "1"), host)
+    """The second relay starts late, so that the host has chosen the first."""
+    with two_homes(tmp_path, ("h-1", "home"), ("h-2", "home")) as homes:
+        with iroh_relay.running(homes.lab, "h-0") as first:
+            homes.shoal = iroh_relay.shoal_command(first, iroh_relay.url_of(homes.lab, "h-3"))
+            host = homes.start("host", "host", "job.toml", "--relay", "public", "--threads", "1", *ALL_REDUCE)
+            invitation = until(host, "invitation")["invitation"]
+            assert Address.read(Invitation.find(invitation).contacts[0].address).relay == first
+        with iroh_relay.running(homes.lab, "h-3"):
+            train_together(homes.start("friend", "join", invitation, "--threads", "1"), host)
 
 
 def test_all_weights_are_not_trained_through_a_public_relay(tmp_path: Path) -> None:

@@ -7,11 +7,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
+from urllib.parse import urlsplit
 
 from shoal.core.world import Peer
 from shoal.transport.peering import handshake
 from shoal.transport.peering._protocol import Door, Refused
-from shoal.transport.peering.address import Address
+from shoal.transport.peering.address import Address, joined, split
 from shoal.transport.peering.connection import Connection
 from shoal.transport.peering.engine import (
     BYE,
@@ -37,6 +38,8 @@ ALONE_SECONDS = 0.5
 """How long only the direct path is tried before other peers are asked to forward."""
 NAMED_RELAY_SECONDS = 2.0
 """How long a peer is sought only at the public relay in its address, before the others are tried too."""
+REFUSAL_SECONDS = 1.0
+"""A public relay that has neither accepted nor refused a connection by then is dialled anyway."""
 FIRST_PAUSE, LONGEST_PAUSE = 0.5, 10.0
 """Back-off between attempts, in seconds."""
 STEADY_SECONDS = 10.0
@@ -214,8 +217,13 @@ class Dialer:
     async def _connect(self, address: Address) -> Any:
         """Open a QUIC connection without a tunnel. The peer may have moved to another public relay."""
 
+        async def through(relay: str | None) -> Any:
+            if relay is not None and is_public_relay(relay) and await _is_down(relay):
+                relay = None
+            return await self._endpoint.connect(target(replace(address, relay=relay)), PROTOCOL)
+
         def attempt(relay: str | None) -> asyncio.Task[Any]:
-            return asyncio.create_task(self._endpoint.connect(target(replace(address, relay=relay)), PROTOCOL))
+            return asyncio.create_task(through(relay))
 
         fallbacks = with_fallbacks([address.relay])[1:] if address.relay else ()
         attempts = [attempt(address.relay)]
@@ -234,6 +242,21 @@ class Dialer:
                 task.cancel()
                 if task is not winner and _succeeded(task):
                     hang_up(task.result(), BYE)
+
+
+async def _is_down(relay: str) -> bool:
+    """Whether connections to `relay` fail at once. Packets for such a relay hold up iroh's packets for all others."""
+    url = urlsplit(relay)
+    place = joined(url.hostname or "", url.port or (443 if url.scheme == "https" else 80))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(REFUSAL_SECONDS):
+            for numeric in (await resolved(Address(b"", (place,)))).places:
+                with suppress(OSError):
+                    _, writer = await asyncio.open_connection(*split(numeric))
+                    writer.close()
+                    return False
+            return True
+    return False
 
 
 async def _leave_public_relay(engine: Any) -> None:

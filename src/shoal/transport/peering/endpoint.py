@@ -84,7 +84,10 @@ class Endpoint:
             UserError: iroh is not installed, or the port is taken.
         """
         self._on_frame, self._on_lost, self._on_met = on_frame, on_lost, on_met
-        self._engine = await engine.bind(self._secret, self._listen, engine.with_fallbacks(self._relays))
+        relays = engine.with_fallbacks(self._relays)
+        self._engine = await engine.bind(self._secret, self._listen, relays)
+        if len(relays) > 1:
+            self._keep(engine.keep_relay(self._engine, relays), "keep a relay")
         self._key: bytes = self._engine.id().to_bytes()
         for place in self._outside:
             if not is_name(place):

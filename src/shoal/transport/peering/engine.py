@@ -30,6 +30,8 @@ ECHO_PROTOCOL = b"shoal/echo/1"
 """For an admitted peer that asks for its public endpoint: see `shoal.transport.peering.echo`."""
 CLOSING_SECONDS = 0.5
 """Time limit for closing; iroh would wait for seconds on pending connection attempts."""
+RELAY_CHECK_SECONDS, RELAY_PATIENCE_SECONDS = 2.0, 5.0
+"""How often the connection to the relay is checked, and how long it may be down before all relays are probed."""
 _TRIAL = bytes(range(256)) * 3
 
 
@@ -104,6 +106,21 @@ async def nearest_relay(relays: Sequence[str], within_s: float) -> str | None:
         return None
     finally:
         await close(endpoint)
+
+
+async def keep_relay(endpoint: Any, relays: Sequence[str]) -> None:
+    """Have `endpoint` choose among its `relays` again whenever it loses its own, until cancelled.
+
+    By itself iroh takes about a minute for that, but it probes at once when a relay is inserted.
+    """
+    config = iroh().RelayMode.custom_from_urls([relays[0]]).relay_map().get(relays[0])
+    with suppress(iroh().IrohError):  # the endpoint has closed
+        while True:
+            await asyncio.sleep(RELAY_CHECK_SECONDS)
+            try:
+                await asyncio.wait_for(endpoint.online(), RELAY_PATIENCE_SECONDS)
+            except TimeoutError:
+                await endpoint.insert_relay(config)
 
 
 async def close(endpoint: Any) -> None:
