@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -76,6 +77,17 @@ def train_together(*programs: Program) -> None:
         until(program, "step")
 
 
+def await_direct_link(homes: Homes, member: str) -> None:
+    """`shoal peers` shows a state that is up to a second old, and may precede the hole punching."""
+    deadline = time.monotonic() + 20.0
+    while True:
+        ((link,),) = [worker["others"] for worker in homes.run(member, "peers")["workers"]]
+        if link["relay"] is None:
+            return
+        assert time.monotonic() < deadline, link
+        time.sleep(0.2)
+
+
 def stop(program: Program) -> dict:
     program.send_signal(signal.SIGINT)
     summary = until(program, "summary")
@@ -96,8 +108,7 @@ def test_a_public_relay_introduces_two_homes_again_after_an_address_change(tmp_p
         join = ("join", invited["invitation"], "--threads", "1")
         friend = homes.start("friend", *join)
         train_together(friend, host)
-        ((link,),) = [worker["others"] for worker in homes.run("friend", "peers")["workers"]]
-        assert link["relay"] is None
+        await_direct_link(homes, "friend")
         stop(friend)
         saved_step = int(stop(host)["checkpoint"].rpartition("-")[2])
 
