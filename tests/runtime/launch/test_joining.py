@@ -122,7 +122,7 @@ def test_a_joiner_downloads_the_run_and_prepares_its_folder(
             allowed=(),
             progress=lambda done, of, label: seen.add(label),
         )
-    assert seen == {"job", "plan", "tokens"} and notes == []
+    assert seen == {"manifest", "job", "plan", "tokens"} and notes == []
     prepared = prepare_joined(brought, label="guest", workers=2, runs=tmp_path / "guest" / "runs", reach=Reach())
     assert prepared.folder.root == tmp_path / "guest" / "runs" / "tiny-open" / "1"
     assert len(prepared.workers) == 2 and prepared.workers == prepared.cluster.peers
