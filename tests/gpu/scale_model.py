@@ -98,6 +98,7 @@ def install(name):
     devices.system = SimpleNamespace(IS_WINDOWS=machine.system == "Windows", is_wsl=lambda: machine.system == "WSL")
     _compute_like_cuda()
     _count_pinned(pinned)
+    torch.set_num_threads(1)  # OpenMP's threads would not survive the forks that follow
     quantize._by_leading_bits()  # a table of a fixed size
     _count_host_tensors(main)
     _log_steps(log, {"card": stand_in.memory, "main": main, "pinned": pinned})
