@@ -224,7 +224,8 @@ def test_another_torch_is_accepted_if_it_computes_alike_and_no_operators_are_cap
 def test_a_refused_friend_is_told_both_commits(
     prepared: Callable[..., Prepared], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(commit, "own_commit", iter(["aaaaaaaa", "bbbbbbbb"]).__next__)
+    hosts_commit = iter(["aaaaaaaa"])  # the manifest is written first
+    monkeypatch.setattr(commit, "own_commit", lambda: next(hosts_commit, "bbbbbbbb"))
     with pytest.raises(UserError, match=r"uses shoal \S+ at commit a{8} .* here is \S+ at commit b{8} "):
         hand_over(prepared(), tmp_path, monkeypatch, {"protocol": 99})
 
