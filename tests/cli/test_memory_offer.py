@@ -34,7 +34,7 @@ def test_the_fork_server_starts_before_torch_is_imported(words: tuple[str, ...],
 
 
 @pytest.mark.timeout(1000)
-def test_the_members_of_the_readme_s_pool_stay_within_their_offers() -> None:
+def test_the_members_of_the_guide_s_pool_stay_within_their_offers() -> None:
     from huggingface_hub import snapshot_download
 
     snapshot_download("HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*.json", "*.txt", "model.safetensors"])
