@@ -12,7 +12,7 @@ loss than one machine's would need this many times its steps:
 
     cost = 2 ** ((loss - loss alone) / (loss after half of the steps - loss alone)), and at least 1
 
-1. Each method trains the model once, which gives its cost. `shoal.runtime.elastic.loss_costs` follows these figures.
+1. Each method trains the model once, which gives its cost. `elastic.replicas.loss_costs` follows these figures.
 2. For each device and uplink, a timing simulation lets the run choose its methods. Its worth is its speed-up, divided
    by their cost. That of a period is interpolated between those that were trained. That of inexact gradients is the
    tuner's, from other benchmarks. Timing simulations have no evaluations, which members share without traffic.
@@ -46,7 +46,7 @@ from shoal.core import loading, resolution
 from shoal.core.world import Work
 from shoal.data.tokenizer import save_bytes
 from shoal.job import Job
-from shoal.runtime.elastic.loss_costs import gradient_steps
+from shoal.runtime.elastic.replicas.loss_costs import gradient_steps
 from shoal.runtime.launch.preparation import finetuning
 from shoal.runtime.launch.preparation.defaults import BUCKETS
 from shoal.runtime.launch.preparation.prepare import Prepared, prepare

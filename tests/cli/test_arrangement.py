@@ -15,7 +15,7 @@ from shoal.cluster.cards import Card
 from shoal.core import streaming
 from shoal.errors import UserError
 from shoal.launcher.invitation_texts import conditions_text
-from shoal.runtime.elastic.tuning import Tuner
+from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.members import needs
 from shoal.runtime.launch.members.hosting import begin

@@ -10,7 +10,7 @@ import pytest
 import shoal
 from released import runs
 from released.wire import pin, records, samples
-from shoal.runtime.elastic import replicas
+from shoal.runtime.elastic.replicas import layout as replicas
 
 RELEASED = max(pin.RELEASED_PROTOCOLS.values())
 

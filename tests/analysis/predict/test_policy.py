@@ -20,7 +20,7 @@ from shoal.errors import Notice, UserError
 from shoal.job import dump, load
 from shoal.job.stored import load_stored
 from shoal.planners import planning
-from shoal.runtime.elastic.tuning import is_adaptive
+from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.launch.preparation.defaults import open_defaults
 
 pytestmark = pytest.mark.system

@@ -19,8 +19,8 @@ from shoal.core import decisions
 from shoal.core import encoded as payloads
 from shoal.core.world import Members, Payload, Tag
 from shoal.mixing._delta_messages import Delta, Piece, send_delta
-from shoal.runtime.elastic.catch_up import SNAPSHOT_CODEC
-from shoal.runtime.elastic.member_state import MemberState
+from shoal.runtime.elastic.replicas.catch_up import SNAPSHOT_CODEC
+from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.launch.lending import protocol as lending
 from shoal.runtime.launch.lending.listener import HostDoor
 from shoal.runtime.launch.time_breakdown import Spent

@@ -21,7 +21,7 @@ from runtime.worlds.clusters import flat
 from shoal.core.world import Message
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.elastic import placement
+from shoal.runtime.elastic.stages import placement
 from shoal.runtime.worlds.peer import ROSTER
 from shoal.simulation.virtual import world
 from shoal.simulation.virtual.faults import Arrive

@@ -29,9 +29,9 @@ from shoal.job import Job, published
 from shoal.models.partial import Copy, complete, manifest_in
 from shoal.models.trained import digests
 from shoal.planners import planning
-from shoal.runtime.elastic import elastic_pipeline
-from shoal.runtime.elastic.placement import Placement
-from shoal.runtime.elastic.takeover import could_take_over
+from shoal.runtime.elastic.stages import layout as elastic_pipeline
+from shoal.runtime.elastic.stages.placement import Placement
+from shoal.runtime.elastic.stages.takeover import could_take_over
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.launch.members import fetching, hub_mirror, manifest
 from shoal.runtime.launch.members.fitting import fitted

@@ -19,7 +19,7 @@ from shoal.core.state import checkpoint
 from shoal.core.world import Peer, World
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.export.export import FILE, export, newest
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Fault

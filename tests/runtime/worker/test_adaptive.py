@@ -24,8 +24,8 @@ from shoal.core.world import Peer, World
 from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.group import Group
-from shoal.runtime.elastic.tuning import Choice, Tuner
+from shoal.runtime.elastic.replicas.group import Group
+from shoal.runtime.elastic.replicas.tuning import Choice, Tuner
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part, Partition
@@ -351,7 +351,7 @@ def four_take_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         return choose(replace(tuner, fixed={"period": 2 if len(tuner.speeds) > 3 else 0}))
 
     monkeypatch.setattr(Tuner, "choose", choose_by_count)
-    monkeypatch.setattr("shoal.runtime.elastic.tuning.steps_per_exact_step", lambda options, **settings: 1.0)
+    monkeypatch.setattr("shoal.runtime.elastic.replicas.tuning.steps_per_exact_step", lambda options, **settings: 1.0)
 
 
 @pytest.mark.usefixtures("four_take_local_steps")

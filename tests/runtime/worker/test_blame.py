@@ -15,8 +15,8 @@ from shoal.core.decisions import decide_at_leader, to_payload
 from shoal.core.world import Payload, Tag, World
 from shoal.errors import Late, PeerError
 from shoal.job import Job
-from shoal.runtime.elastic import pool_planner
-from shoal.runtime.elastic.group import Group
+from shoal.runtime.elastic.replicas.group import Group
+from shoal.runtime.elastic.stages import pool_planner
 from shoal.runtime.loop.run import Run
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.simulation import Simulation

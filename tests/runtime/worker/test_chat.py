@@ -20,7 +20,7 @@ from shoal.core.world import Peer, World
 from shoal.errors import ShoalError
 from shoal.job import Job
 from shoal.models.decoding import Decoder, Prompt
-from shoal.runtime.elastic import placement
+from shoal.runtime.elastic.stages import placement
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.loop import chat_session
 from shoal.runtime.loop.chat_session import Reply

@@ -24,7 +24,7 @@ from shoal.core.plan import Plan
 from shoal.core.state import checkpoint, merge
 from shoal.core.world import World
 from shoal.job import Job, load
-from shoal.runtime.elastic import placement, pool_compaction, resharding
+from shoal.runtime.elastic.stages import placement, pool_compaction, resharding
 from shoal.runtime.hooks import codec_check
 from shoal.runtime.launch.preparation.defaults import open_defaults
 from shoal.runtime.worker import RunFolder, work

@@ -25,8 +25,8 @@ from shoal.core.world import Peer, World
 from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.member_state import BucketMove
-from shoal.runtime.elastic.replica_transfer import ReplicaTransfer
+from shoal.runtime.elastic.replicas.member_state import BucketMove
+from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter, Part, Partition

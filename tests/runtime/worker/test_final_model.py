@@ -17,8 +17,8 @@ from shoal.analysis.report import Progress
 from shoal.errors import LACKS_MEMBERS, UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic import placement
-from shoal.runtime.elastic.elastic_pipeline import Pool
+from shoal.runtime.elastic.stages import placement
+from shoal.runtime.elastic.stages.layout import Pool
 from shoal.simulation.virtual.faults import Arrive, Crash, Partition
 
 pytestmark = pytest.mark.system

@@ -8,7 +8,7 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from shoal.data import Drawn, Leases
-from shoal.runtime.elastic.member_state import NEW, BucketMove, MemberState, RecoveryPlan, owed, plan_recovery
+from shoal.runtime.elastic.replicas.member_state import NEW, BucketMove, MemberState, RecoveryPlan, owed, plan_recovery
 from shoal.utils.deserialize import rebuilt
 
 SIZES = [100, 100, 100]

@@ -14,7 +14,7 @@ from shoal.analysis.report.speed_up import SpeedUp
 from shoal.cluster import Cluster
 from shoal.cluster.pass_cost import PassCost
 from shoal.job import Job
-from shoal.runtime.elastic.tuning import Tuner
+from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.simulation.virtual.faults import Arrive
 
 pytestmark = pytest.mark.system

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from shoal.runtime.elastic.pool_compaction import deflated, inflated, rounded
+from shoal.runtime.elastic.stages.pool_compaction import deflated, inflated, rounded
 
 FACTOR = "layers.0.v_proj.lora_A.default.weight"
 

@@ -11,9 +11,9 @@ from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE
 from shoal.core.world import Link
 from shoal.job import load
-from shoal.runtime.elastic.placement import Chooser, Machine, Placement, assumed, cluster_of
-from shoal.runtime.elastic.pool_plans import planned
-from shoal.runtime.elastic.stage_speeds import StageSpeeds
+from shoal.runtime.elastic.stages.placement import Chooser, Machine, Placement, assumed, cluster_of
+from shoal.runtime.elastic.stages.pool_plans import planned
+from shoal.runtime.elastic.stages.stage_speeds import StageSpeeds
 
 pytestmark = pytest.mark.system
 

@@ -20,7 +20,8 @@ from shoal.core.state import checkpoint
 from shoal.core.world import Peer, World
 from shoal.errors import ShoalError, UserError
 from shoal.job import Job
-from shoal.runtime.elastic import elastic_pipeline, placement, replication
+from shoal.runtime.elastic.stages import layout as elastic_pipeline
+from shoal.runtime.elastic.stages import placement, replication
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition
 from shoal.simulation.virtual.simulation import Simulation
@@ -172,7 +173,7 @@ def test_every_sample_counts_once_under_random_faults(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Every member gets all shards here, as of an adapter: with one copy, two failures may lose a stage for good."""
-    monkeypatch.setattr("shoal.runtime.elastic.replication.to_all", lambda job, step, best: True)
+    monkeypatch.setattr("shoal.runtime.elastic.stages.replication.to_all", lambda job, step, best: True)
     faults, leaves = storm(seed, undisturbed.seconds)
     check(train(job, tmp_path, *faults, leaves=leaves, seed=seed), loss)
 

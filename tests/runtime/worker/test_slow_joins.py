@@ -23,9 +23,10 @@ from shoal.core.world import Peer, Tag, World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic import elastic_pipeline, replication
 from shoal.runtime.elastic.links import LinkMeter
-from shoal.runtime.elastic.replicas import Replicas
+from shoal.runtime.elastic.replicas.layout import Replicas
+from shoal.runtime.elastic.stages import layout as elastic_pipeline
+from shoal.runtime.elastic.stages import replication
 from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partition, Strain

@@ -30,10 +30,12 @@ from shoal.core.world import Link, Peer, World
 from shoal.job import Job
 from shoal.models.stored import Stored
 from shoal.planners import _estimate, planning
-from shoal.runtime.elastic import group, pace, placement, pool_plans, stage_speeds
-from shoal.runtime.elastic.placement import Chooser, Machine, Placement
-from shoal.runtime.elastic.pool_plans import planned
-from shoal.runtime.elastic.replica_transfer import ReplicaTransfer
+from shoal.runtime.elastic import pace
+from shoal.runtime.elastic.replicas import group
+from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
+from shoal.runtime.elastic.stages import placement, pool_plans, stage_speeds
+from shoal.runtime.elastic.stages.placement import Chooser, Machine, Placement
+from shoal.runtime.elastic.stages.pool_plans import planned
 from shoal.runtime.loop import samples
 from shoal.runtime.step import pipeline, tapering
 from shoal.runtime.worker import Outcome, Report, work

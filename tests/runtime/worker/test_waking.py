@@ -13,8 +13,8 @@ from runtime.worker.test_elastic_run import MIXINGS, RUN, train
 from runtime.worker.test_member_state import SIZES, at, halves
 from shoal.data import Leases
 from shoal.job import Job
-from shoal.runtime.elastic import lineage
-from shoal.runtime.elastic.member_state import MemberState, plan_recovery
+from shoal.runtime.elastic.replicas import lineage
+from shoal.runtime.elastic.replicas.member_state import MemberState, plan_recovery
 from shoal.simulation.virtual.faults import Fault, Freeze, Partition
 from soak import some
 

@@ -20,9 +20,9 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.job.stored import load_stored
 from shoal.planners import planning
-from shoal.runtime.elastic import placement
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
-from shoal.runtime.elastic.tuning import is_adaptive
+from shoal.runtime.elastic.layout import is_pooled
+from shoal.runtime.elastic.replicas.tuning import is_adaptive
+from shoal.runtime.elastic.stages import placement
 from shoal.runtime.launch.preparation import relocation
 from shoal.runtime.worker import RunFolder
 from shoal.utils import registry, toml

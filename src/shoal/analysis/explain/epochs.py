@@ -20,8 +20,8 @@ from shoal.cluster.local import NETWORK
 from shoal.core.plan import Plan
 from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
-from shoal.runtime.elastic.placement import Machine, Placement, cluster_of, layers_of
-from shoal.runtime.elastic.tuning import is_adaptive
+from shoal.runtime.elastic.replicas.tuning import is_adaptive
+from shoal.runtime.elastic.stages.placement import Machine, Placement, cluster_of, layers_of
 from shoal.runtime.launch.log_reader import Logs
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.loop.replanning import remaining

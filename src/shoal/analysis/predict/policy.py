@@ -1,7 +1,7 @@
 """Resolve ``mixing.policy``: choose the algorithm, codec and bucket size of each group of tensors.
 
 Candidates are simulated in timing mode, and ranked by the time that they need for the progress of one exact step. That
-is their step time, times the steps that a codec or a late sum costs (`shoal.runtime.elastic.tuning`). A group pays for
+is their step time, times the steps that a codec or a late sum costs (`elastic.replicas.tuning`). A group pays for
 its codec in proportion to its elements. The search has three rounds:
 
 1. one method for all tensors;
@@ -34,8 +34,8 @@ from shoal.planners import planning, sync
 from shoal.planners._bytes import state_bytes_per_element
 from shoal.planners._collectives import DirectAllReduce, per_byte_s
 from shoal.planners._links import LinkCosts
-from shoal.runtime.elastic.loss_costs import CODECS, gradient_steps
-from shoal.runtime.elastic.tuning import ADAPTIVE, LOSSY_MARGIN
+from shoal.runtime.elastic.replicas.loss_costs import CODECS, gradient_steps
+from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, LOSSY_MARGIN
 from shoal.simulation.jobs.evaluator import rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
 from shoal.utils.units import show_seconds

@@ -15,9 +15,9 @@ from shoal.cluster.cards import LATENCY_S, Card, device_names, homes
 from shoal.core.graph.layers import repeated
 from shoal.errors import Notice
 from shoal.job import Job
-from shoal.runtime.elastic.choice_text import describe
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
-from shoal.runtime.elastic.tuning import Tuner, is_adaptive
+from shoal.runtime.elastic.layout import is_pooled
+from shoal.runtime.elastic.replicas.choice_text import describe
+from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
 from shoal.runtime.launch.preparation.arrangement import Arrangement, Arranger
 from shoal.runtime.launch.preparation.defaults import open_defaults
 from shoal.runtime.launch.preparation.holding import FROZEN, Holder

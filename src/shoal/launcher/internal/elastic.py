@@ -19,7 +19,7 @@ from shoal.launcher.internal.resources import limits_of
 from shoal.launcher.invitation_texts import reply_text
 from shoal.launcher.job_settings import PLANNING, all_overrides, function_name
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.launch.credentials import NetworkFolder, noted
 from shoal.runtime.launch.forkserver import ForkServer
 from shoal.runtime.launch.lending.dispatcher import Dispatcher

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shoal.analysis.report.placement import plan_log_lines
 from shoal.analysis.report.planning import codec_lines
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.launch.preparation.precision import own_precision
 from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.launch.preparation.private_data import protection

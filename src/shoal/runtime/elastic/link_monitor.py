@@ -18,9 +18,9 @@ from contextlib import contextmanager, suppress
 
 from shoal.core.world import Peer, Task, World
 from shoal.errors import Late, PeerLost
-from shoal.runtime.elastic.member_state import UNMEASURED_LINK
 from shoal.runtime.elastic.pings import CONTROL_BYTES, PING, Pings
-from shoal.runtime.elastic.tuning import Choice, Tuner
+from shoal.runtime.elastic.replicas.member_state import UNMEASURED_LINK
+from shoal.runtime.elastic.replicas.tuning import Choice, Tuner
 from shoal.runtime.step.trainer import StepHook
 
 OVERDUE_SHARE = 0.25

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from shoal.cluster.pass_cost import PassCost, Timing
 from shoal.core.world import World
 from shoal.mixing._spares import window_of
-from shoal.runtime.elastic.tuning import Choice, Tuner
+from shoal.runtime.elastic.replicas.tuning import Choice, Tuner
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.trainer import StepHook, Trainer

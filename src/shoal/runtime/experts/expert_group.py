@@ -18,8 +18,8 @@ from shoal.core.state.packing import Packed, pack
 from shoal.core.state.transfer import State
 from shoal.core.world import Peer, Tag, Task, Work
 from shoal.errors import UserError
-from shoal.runtime.elastic.group import Group
-from shoal.runtime.elastic.member_state import RecoveryPlan
+from shoal.runtime.elastic.replicas.group import Group
+from shoal.runtime.elastic.replicas.member_state import RecoveryPlan
 from shoal.runtime.experts.expert_trainer import expert_trainer
 from shoal.runtime.experts.local_experts import ExpertMove, LocalExperts
 from shoal.runtime.experts.placement import ExpertPlacement, Inventory, Name, homes

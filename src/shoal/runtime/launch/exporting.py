@@ -12,7 +12,7 @@ import torch
 from shoal.core.tasks import load_task
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.export import export, export_files, publishing
 from shoal.runtime.launch.logs import objects
 from shoal.runtime.launch.preparation.prepare import read

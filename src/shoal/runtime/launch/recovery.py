@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from shoal.cluster import Cluster
 from shoal.errors import Notice, UserError
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.members.fitting import fitted
 from shoal.runtime.launch.messages import OUT_OF_MEMORY

@@ -27,7 +27,7 @@ from shoal.core.world import Link, Peer
 from shoal.errors import Notice, UserError
 from shoal.job import AUTO
 from shoal.planners._overhead import compresses_gradients
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.launch import heap
 from shoal.runtime.launch.log_reader import OF_A_STEP, REPLAYED
 from shoal.runtime.launch.logs import EventLog, event_line, last_session, read_events, span_file, write_spans

@@ -18,13 +18,14 @@ from shoal.job import Job
 from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated
 from shoal.planners.sync import has_common_count
-from shoal.runtime.elastic.elastic_pipeline import Pool, is_pooled
-from shoal.runtime.elastic.group import Group
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.link_monitor import LinkMonitor
 from shoal.runtime.elastic.pace import SpeedMonitor
 from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
-from shoal.runtime.elastic.replicas import Replicas
-from shoal.runtime.elastic.tuning import is_adaptive
+from shoal.runtime.elastic.replicas.group import Group
+from shoal.runtime.elastic.replicas.layout import Replicas
+from shoal.runtime.elastic.replicas.tuning import is_adaptive
+from shoal.runtime.elastic.stages.layout import Pool
 from shoal.runtime.experts.expert_group import ExpertGroup
 from shoal.runtime.experts.expert_trainer import ExpertExecutor
 from shoal.runtime.flows.flow_trainer import FlowExecutor

@@ -23,7 +23,7 @@ from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
 from shoal.job.paths import DATA_KEYS, MODEL_KEYS, absolute, paths_of, value_of
 from shoal.models.partial import Copy, complete, if_partial
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.launch.credentials import NetworkFolder, refuse_twice
 from shoal.runtime.launch.members import known_runs, manifest
 from shoal.runtime.launch.members.fitting import fitted

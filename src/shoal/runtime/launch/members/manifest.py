@@ -38,7 +38,7 @@ from shoal.errors import BadMessage, ShoalError, UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
 from shoal.models.partial import MANIFEST, Copy, Extent, manifest_in, restore
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.launch.members import cache_space, published_files
 from shoal.runtime.launch.members.fetching import Fetcher
 from shoal.runtime.launch.members.fitting import TooSmall, check_extras

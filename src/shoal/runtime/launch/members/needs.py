@@ -12,7 +12,7 @@ from shoal.errors import Notice, UserError
 from shoal.job import AUTO, Job
 from shoal.planners import planning
 from shoal.planners._memory import Shortage
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.launch.preparation.defaults import POOLING
 from shoal.runtime.launch.preparation.holding import QUANTISED
 from shoal.runtime.launch.preparation.memory_settings import reopened

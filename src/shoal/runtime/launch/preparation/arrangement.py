@@ -22,7 +22,7 @@ from shoal.data.packing import DYNAMIC, fill_of
 from shoal.errors import Notice
 from shoal.job import AUTO, Job
 from shoal.planners import planning
-from shoal.runtime.elastic import pool_plans
+from shoal.runtime.elastic.stages import pool_plans
 from shoal.runtime.launch.preparation.defaults import POOLING, open_defaults
 from shoal.runtime.launch.preparation.precision import own_precision, with_members_precision
 from shoal.runtime.launch.preparation.resources import less_launcher, less_overhead

@@ -12,8 +12,8 @@ from shoal.errors import Notice, UserError
 from shoal.job import AUTO, Job
 from shoal.planners.planning import DoesNotFit, Fitted
 from shoal.planners.sync import traits_of
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
-from shoal.runtime.elastic.tuning import ADAPTIVE, is_adaptive
+from shoal.runtime.elastic.layout import is_pooled
+from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, is_adaptive
 
 MIXINGS = {"data-parallel": ADAPTIVE, "experts": "decoupled-diloco"}
 """Planner → synchronisation algorithm. Pipeline replicas sum exact gradients, as in a fixed-membership run."""

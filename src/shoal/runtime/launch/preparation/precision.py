@@ -10,7 +10,7 @@ from shoal.cluster import Cluster
 from shoal.errors import Notice
 from shoal.job import AUTO, Job, published
 from shoal.planners.planning import Fitted
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.launch.preparation.slots import Slot, on_this_machine
 
 WITHOUT_LOSS_SCALING = ("experts", "pools")

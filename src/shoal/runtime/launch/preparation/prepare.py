@@ -32,7 +32,7 @@ from shoal.job.paths import without_local_keys
 from shoal.job.stored import load_stored
 from shoal.planners import planning, sync
 from shoal.planners.sync import traits_of
-from shoal.runtime.elastic.elastic_pipeline import is_pooled
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.launch import heap
 from shoal.runtime.launch.credentials import NetworkFolder
 from shoal.runtime.launch.preparation import private_data, relocation, resuming

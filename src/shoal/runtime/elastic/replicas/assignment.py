@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from shoal.core.world import Peer
-from shoal.runtime.elastic.member_state import NEW, MemberState, RecoveryPlan, heads_of, plan_recovery
-from shoal.runtime.elastic.tuning import ADAPTIVE, FREE_S, Choice, Holdings, Tuner
+from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, RecoveryPlan, heads_of, plan_recovery
+from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, FREE_S, Choice, Holdings, Tuner
 
 Reports = Mapping[Peer, MemberState]
 MERGE_STEPS = 3

@@ -11,7 +11,7 @@ import torch
 
 from shoal.core.decisions import read, to_payload
 from shoal.core.world import Message, Payload, Peer, Tag, Task, World
-from shoal.runtime.elastic.member_state import RecoveryPlan
+from shoal.runtime.elastic.replicas.member_state import RecoveryPlan
 
 WHERE = "where"
 BEGINS = "begins"

@@ -3,8 +3,8 @@
 At each change the members
 
 1. tell each other their devices, links and which shards of the training state they have;
-2. find the latest whole state, live or in a checkpoint (`shoal.runtime.elastic.resharding`);
-3. get a plan from a member that knows the last one (`shoal.runtime.elastic.pool_planner`), or wait for more members;
+2. find the latest whole state, live or in a checkpoint (`stages.resharding`);
+3. get a plan from a member that knows the last one (`stages.pool_planner`), or wait for more members;
 4. download and load their stages, and fetch their parameters' state from its holders.
 
 A failure at any point starts this over. Samples and random numbers are functions of the step, so steps that were rolled
@@ -35,11 +35,12 @@ from shoal.core.world import Members, Peer, Tag, World
 from shoal.errors import FINISHED, LACKS_MEMBERS, NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
-from shoal.runtime.elastic import replication, resharding
 from shoal.runtime.elastic.best_model import share_best, step_to_share
 from shoal.runtime.elastic.links import LinkMeter
-from shoal.runtime.elastic.local_state import Holdings
-from shoal.runtime.elastic.placement import (
+from shoal.runtime.elastic.spares import Notices, among
+from shoal.runtime.elastic.stages import replication, resharding
+from shoal.runtime.elastic.stages.local_state import Holdings
+from shoal.runtime.elastic.stages.placement import (
     ANY,
     Machine,
     Placement,
@@ -48,14 +49,13 @@ from shoal.runtime.elastic.placement import (
     layers_of,
     parameters_of,
 )
-from shoal.runtime.elastic.pool_compaction import ROUNDED_SHARE, exact_copy_s, is_slow_to_copy
-from shoal.runtime.elastic.pool_messages import Loaded, Order, Status, Unmeasured, interrupted
-from shoal.runtime.elastic.pool_planner import PoolPlanner
-from shoal.runtime.elastic.pool_plans import free_link_share, waits_for_links
-from shoal.runtime.elastic.replication import Replicator
-from shoal.runtime.elastic.resharding import Shard, State, Version
-from shoal.runtime.elastic.spares import Notices, among
-from shoal.runtime.elastic.takeover import could_take_over
+from shoal.runtime.elastic.stages.pool_compaction import ROUNDED_SHARE, exact_copy_s, is_slow_to_copy
+from shoal.runtime.elastic.stages.pool_messages import Loaded, Order, Status, Unmeasured, interrupted
+from shoal.runtime.elastic.stages.pool_planner import PoolPlanner
+from shoal.runtime.elastic.stages.pool_plans import free_link_share, waits_for_links
+from shoal.runtime.elastic.stages.replication import Replicator
+from shoal.runtime.elastic.stages.resharding import Shard, State, Version
+from shoal.runtime.elastic.stages.takeover import could_take_over
 from shoal.runtime.flows.flow_trainer import continue_step, unfinished_paths
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import Saver
@@ -71,7 +71,6 @@ from shoal.runtime.loop.weights import LocalWeights, download
 from shoal.runtime.step.handshake import agree, brief, refuse_mismatch
 from shoal.runtime.step.setup import Executor, ModelPart, Parts, hello
 from shoal.runtime.step.state_transfer import ProgressText
-from shoal.utils import registry
 from shoal.utils.text import size
 from shoal.utils.transfer_rate import DownloadStatus
 
@@ -89,13 +88,6 @@ REPLICATION_SHARE = 0.1
 """The largest share of the time for which a checkpoint is being written or copied."""
 SHARED_KEYS = {"steps", "seed", "log_every", "eval_every", "keep_best", "patience", "checkpoint_every", "sample"}
 """The keys of ``[run]`` on which all members must agree."""
-
-
-def is_pooled(job: Job) -> bool:
-    """Whether an elastic run of `job` replans at each change. It does unless every member holds the whole model and
-    the survivors of a failure can keep synchronising without rolling back."""
-    whole = getattr(registry.load("planners", job.plan.name), "whole", False)
-    return not whole or not all(traits_of(part).reforms for part in job.by_mixing)
 
 
 class Pool(Membership):

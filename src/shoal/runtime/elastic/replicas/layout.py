@@ -1,6 +1,6 @@
 """The membership of an elastic run in which every member holds the whole model.
 
-`shoal.runtime.elastic.group` makes the members' models agree after a change. This module decides what they do then:
+`replicas.group` makes the members' models agree after a change. This module decides what they do then:
 train, stand by, wait until a private run has enough sites, or give the final model to members that lack it.
 """
 
@@ -20,9 +20,9 @@ from shoal.core.world import Members, Peer, Tag, World
 from shoal.errors import Late, PeerError, PeerLost, UserError
 from shoal.job import Job
 from shoal.runtime.elastic.best_model import share_best, step_to_share
-from shoal.runtime.elastic.group import Group
+from shoal.runtime.elastic.replicas.group import Group
+from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.elastic.spares import Notices, without_bypassed
-from shoal.runtime.elastic.tuning import is_adaptive
 from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance

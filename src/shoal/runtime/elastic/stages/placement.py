@@ -19,7 +19,7 @@ from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.runtime.elastic.pool_plans import planned, recut, step_s
+from shoal.runtime.elastic.stages.pool_plans import planned, recut, step_s
 from shoal.runtime.flows.stage_replicas import pools, reformed
 from shoal.utils.files import write_whole
 from shoal.utils.text import size

@@ -1,9 +1,9 @@
 """The replica group of an elastic run: joining it, and recovering from a failure.
 
 After a membership change all members report their `Lineage`, and the reports determine the transfers
-(`shoal.runtime.elastic.member_state`). If the next step needs every member, all wait for the transfers. With local
+(`replicas.member_state`). If the next step needs every member, all wait for the transfers. With local
 steps the others train on until their next exchange, so a joiner starts at the step that they have reached. Members
-on standby (`shoal.runtime.elastic.assignment`) are hidden from those that train.
+on standby (`replicas.assignment`) are hidden from those that train.
 
 **Failure during a step.** No bucket is updated before the `Gate` has checked the gradients of all buckets. After that
 check the step needs no more communication: the remaining buckets are updated, and the step counts. Before it nothing
@@ -27,20 +27,20 @@ from shoal.errors import BadMessage, NotAdmitted, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, mixing_of, traits_of, unfit
 from shoal.mixing._deltas import StreamedDeltas
-from shoal.runtime.elastic.agreed_weights import begin_agreed_weights, return_to_common_round
-from shoal.runtime.elastic.assignment import Assignment, assign
-from shoal.runtime.elastic.catch_up import CatchUp
-from shoal.runtime.elastic.choice_text import describe, describe_bypass
-from shoal.runtime.elastic.late_joiners import first_step
-from shoal.runtime.elastic.lineage import Lineage, abridged, ancestry_senders, completed
 from shoal.runtime.elastic.link_monitor import LinkMonitor
 from shoal.runtime.elastic.links import LinkMeter, Survey, survey
-from shoal.runtime.elastic.member_state import NEW, Addendum, MemberState, RecoveryPlan, owed, sides_of
 from shoal.runtime.elastic.pace import SpeedMonitor
-from shoal.runtime.elastic.pending_transfers import PendingTransfers
-from shoal.runtime.elastic.replica_transfer import ReplicaTransfer, state_digest
+from shoal.runtime.elastic.replicas.agreed_weights import begin_agreed_weights, return_to_common_round
+from shoal.runtime.elastic.replicas.assignment import Assignment, assign
+from shoal.runtime.elastic.replicas.catch_up import CatchUp
+from shoal.runtime.elastic.replicas.choice_text import describe, describe_bypass
+from shoal.runtime.elastic.replicas.late_joiners import first_step
+from shoal.runtime.elastic.replicas.lineage import Lineage, abridged, ancestry_senders, completed
+from shoal.runtime.elastic.replicas.member_state import NEW, Addendum, MemberState, RecoveryPlan, owed, sides_of
+from shoal.runtime.elastic.replicas.pending_transfers import PendingTransfers
+from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer, state_digest
+from shoal.runtime.elastic.replicas.tuning import Choice, Tuner, is_adaptive
 from shoal.runtime.elastic.spares import among, without_bypassed
-from shoal.runtime.elastic.tuning import Choice, Tuner, is_adaptive
 from shoal.runtime.hooks.lora_phases import phases_of
 from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop.epoch import RunOptions

@@ -23,7 +23,7 @@ from shoal.core.world import Peer, Tag, Task, Work, World
 from shoal.errors import BadMessage, UserError
 from shoal.mixing import Traits, mixing_of, traits_of
 from shoal.mixing.federated import Federated
-from shoal.runtime.elastic.member_state import NEW, BucketMove, MemberState
+from shoal.runtime.elastic.replicas.member_state import NEW, BucketMove, MemberState
 from shoal.runtime.step.setup import Parts
 from shoal.runtime.step.state_transfer import Progress, transfer
 

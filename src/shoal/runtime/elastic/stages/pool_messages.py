@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from shoal.core.state.best import Best
 from shoal.core.world import Peer
-from shoal.runtime.elastic.placement import Machine
-from shoal.runtime.elastic.resharding import Held, State
+from shoal.runtime.elastic.stages.placement import Machine
+from shoal.runtime.elastic.stages.resharding import Held, State
 from shoal.runtime.flows.stage_replicas import FlowPaths
 
 

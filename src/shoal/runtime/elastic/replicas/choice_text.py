@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from shoal.core.world import Peer
 from shoal.planners._collectives import all_to_all_byte_s
-from shoal.runtime.elastic.tuning import EXACT, MEMBER, Choice, Tuner, is_exact
+from shoal.runtime.elastic.replicas.tuning import EXACT, MEMBER, Choice, Tuner, is_exact
 from shoal.utils.text import plural
 from shoal.utils.units import show_seconds
 

@@ -14,10 +14,10 @@ from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.planners._problem import has_flag
-from shoal.runtime.elastic.placement import ANY, Chooser, Placement, parameters_of
-from shoal.runtime.elastic.pool_messages import Order, Status
-from shoal.runtime.elastic.resharding import State
-from shoal.runtime.elastic.stage_speeds import StageSpeeds
+from shoal.runtime.elastic.stages.placement import ANY, Chooser, Placement, parameters_of
+from shoal.runtime.elastic.stages.pool_messages import Order, Status
+from shoal.runtime.elastic.stages.resharding import State
+from shoal.runtime.elastic.stages.stage_speeds import StageSpeeds
 
 
 class PoolPlanner:

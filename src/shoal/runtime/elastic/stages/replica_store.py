@@ -3,7 +3,7 @@
     RUN/replicas/PEER/VERSION/step-00000100/    a member's own shard and its copies of others', as in any checkpoint
     RUN/checkpoints/step-00000100/              hard links to those that are complete on this machine
 
-`shoal.runtime.elastic.replication` copies them between members.
+`shoal.runtime.elastic.stages.replication` copies them between members.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from shoal.core.state.checkpoint import Found, ShardInfo
 from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.models import weight_files
-from shoal.runtime.elastic.resharding import Held, Shard, Version
+from shoal.runtime.elastic.stages.resharding import Held, Shard, Version
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
 

@@ -7,8 +7,8 @@ from typing import cast
 from shoal.core.world import Work, World
 from shoal.mixing._delta_messages import AGREED
 from shoal.mixing._deltas import OVERLAP, StreamedDeltas, agree_on_parameters
-from shoal.runtime.elastic.assignment import Assignment
-from shoal.runtime.elastic.catch_up import CatchUp
+from shoal.runtime.elastic.replicas.assignment import Assignment
+from shoal.runtime.elastic.replicas.catch_up import CatchUp
 from shoal.runtime.step.setup import Parts
 
 

@@ -2,7 +2,7 @@
 
 Every member gets all shards of an adapter, and of the best and the last checkpoint. Otherwise each shard has one copy,
 on the next machine. A checkpoint is *confirmed* once each shard is on two disks; only then are older ones deleted.
-On slow links, shards are rounded and travel compressed (`shoal.runtime.elastic.pool_compaction`).
+On slow links, shards are rounded and travel compressed (`shoal.runtime.elastic.stages.pool_compaction`).
 
 A member that cannot write sends its shard from memory, and the copies that it should keep go to the next member too.
 It keeps its older checkpoints, and nobody else notices.
@@ -29,10 +29,10 @@ from shoal.core.world import Payload, Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.models import weight_files
-from shoal.runtime.elastic.pool_compaction import deflated, inflated, rounded
-from shoal.runtime.elastic.replica_store import Store, tensors_and_scalars
-from shoal.runtime.elastic.resharding import Held, Shard, State, Version
 from shoal.runtime.elastic.spares import among
+from shoal.runtime.elastic.stages.pool_compaction import deflated, inflated, rounded
+from shoal.runtime.elastic.stages.replica_store import Store, tensors_and_scalars
+from shoal.runtime.elastic.stages.resharding import Held, Shard, State, Version
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import Saver, cannot_write

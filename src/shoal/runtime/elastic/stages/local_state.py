@@ -13,10 +13,10 @@ from shoal.core.plan import Plan
 from shoal.core.state.best import Best, as_meta, in_meta, latest
 from shoal.core.world import Peer, World
 from shoal.job import Job
-from shoal.runtime.elastic import resharding
-from shoal.runtime.elastic.replica_store import Store
-from shoal.runtime.elastic.replication import DISK, Replicator
-from shoal.runtime.elastic.resharding import Held, Shard, State, Version
+from shoal.runtime.elastic.stages import resharding
+from shoal.runtime.elastic.stages.replica_store import Store
+from shoal.runtime.elastic.stages.replication import DISK, Replicator
+from shoal.runtime.elastic.stages.resharding import Held, Shard, State, Version
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.step.setup import Parts

@@ -8,7 +8,7 @@ from itertools import groupby, pairwise
 from shoal.core.graph.spans import Span
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
-from shoal.runtime.elastic.placement import ANY, Placement, parameters_of
+from shoal.runtime.elastic.stages.placement import ANY, Placement, parameters_of
 
 
 def could_take_over(placement: Placement, me: Peer, sizes: Mapping[str, int]) -> list[str]:

@@ -18,9 +18,9 @@ from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.planners._collectives import all_to_all_byte_s
-from shoal.runtime.elastic.catch_up import SNAPSHOT_CODEC
-from shoal.runtime.elastic.loss_costs import CODECS, steps_per_exact_step
-from shoal.runtime.elastic.step_times import StepTimes
+from shoal.runtime.elastic.replicas.catch_up import SNAPSHOT_CODEC
+from shoal.runtime.elastic.replicas.loss_costs import CODECS, steps_per_exact_step
+from shoal.runtime.elastic.replicas.step_times import StepTimes
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 ADAPTIVE = "adaptive"

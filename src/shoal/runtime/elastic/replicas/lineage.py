@@ -1,6 +1,6 @@
 """One member's lineage: what its model descends from, as it reports to the others and stores in its checkpoints.
 
-`shoal.runtime.elastic.member_state` defines lineages and compares the reports.
+`shoal.runtime.elastic.replicas.member_state` defines lineages and compares the reports.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from shoal.data import Drawn, Leases
 from shoal.job import Job
 from shoal.mixing import mixing_of
 from shoal.mixing._protocol import Lagging
-from shoal.runtime.elastic.agreed_weights import undoable_rounds
-from shoal.runtime.elastic.member_state import NEW, Addendum, MemberState, RecoveryPlan, sides_of
+from shoal.runtime.elastic.replicas.agreed_weights import undoable_rounds
+from shoal.runtime.elastic.replicas.member_state import NEW, Addendum, MemberState, RecoveryPlan, sides_of
 from shoal.runtime.step.handshake import brief
 from shoal.runtime.step.setup import Parts, hello
 

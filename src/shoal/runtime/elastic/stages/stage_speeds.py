@@ -12,7 +12,7 @@ from dataclasses import replace
 from statistics import geometric_mean
 
 from shoal.core.world import Peer
-from shoal.runtime.elastic.placement import Machine, Placement
+from shoal.runtime.elastic.stages.placement import Machine, Placement
 
 ESTIMATE_ERROR = 1.6
 """Estimates within this factor of each other are taken to be of equal machines. Those of one core differ by as much

@@ -1,0 +1,1 @@
+"""The layout in which every member holds the whole model: methods and their prices, lineages and agreed weights."""
