@@ -31,11 +31,11 @@ import torch
 import transformers
 
 from shoal.data.turns import USER, Turn
+from shoal.inference.answering import prompting_of
+from shoal.inference.local_model import LocalModel
 from shoal.models.decoding import BATCH, Prompt
 from shoal.runtime.export.export import newest
-from shoal.runtime.launch.answering import prompting_of
-from shoal.runtime.launch.local_model import LocalModel
-from shoal.runtime.launch.preparation.prepare import read
+from shoal.runtime.preparation.prepare import read
 from shoal.runtime.worker import RunFolder
 from shoal.utils.text import aligned
 

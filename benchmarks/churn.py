@@ -42,8 +42,8 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.core.world import World
 from shoal.planners import planning
-from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.logs import read_events, read_spans
+from shoal.runtime.processes.logs import read_events, read_spans
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import Outcome, work
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Jitter

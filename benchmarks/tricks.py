@@ -41,7 +41,7 @@ ForkServer.begin = begin_without
 
 def measure(prelude: str, steps: int) -> str:
     program = (
-        f"from shoal.runtime.launch.forkserver import ForkServer\n{prelude}\nfrom shoal.__main__ import run; run()"
+        f"from shoal.runtime.processes.forkserver import ForkServer\n{prelude}\nfrom shoal.__main__ import run; run()"
     )
     options = [f"--steps={steps}", "--json", *(f"--set={setting}" for setting in SETTINGS)]
     command = [sys.executable, "-c", program, "finetune", MODEL, str(DATA), *options]

@@ -47,7 +47,7 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.data.order import samples_of
 from shoal.job import Job, published
-from shoal.runtime.launch.logs import read_events
+from shoal.runtime.processes.logs import read_events
 from shoal.simulation import lab as labs
 from shoal.utils.devices import cpu_has_bfloat16
 

@@ -47,9 +47,9 @@ from shoal.core.world import Work
 from shoal.data.tokenizer import save_bytes
 from shoal.job import Job
 from shoal.runtime.elastic.replicas.loss_costs import gradient_steps
-from shoal.runtime.launch.preparation import finetuning
-from shoal.runtime.launch.preparation.defaults import BUCKETS
-from shoal.runtime.launch.preparation.prepare import Prepared, prepare
+from shoal.runtime.preparation import finetuning
+from shoal.runtime.preparation.defaults import BUCKETS
+from shoal.runtime.preparation.prepare import Prepared, prepare
 from shoal.simulation.jobs.simulate import Rehearsal, rehearse
 from shoal.simulation.virtual.faults import Strain
 from shoal.simulation.virtual.speed import Seconds
@@ -190,7 +190,7 @@ def large_job(folder: Path) -> Job:
     records = folder / "large.jsonl"
     texts = (str(number).ljust(RECORD_TOKENS - 1, ".") for number in range(1000))
     records.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
-    settings = finetuning.choose(str(model), [str(records)], (), pooled=True, workers=1, trains=False)
+    settings = finetuning.choose(str(model), [str(records)], (), shares_data=True, workers=1, trains=False)
     return loading.with_steps(finetuning.chosen_job(settings))
 
 

@@ -26,10 +26,11 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from unittest import mock
 
-from shoal.runtime.launch import forkserver, kernel
-from shoal.runtime.launch.forkserver import ForkServer
-from shoal.runtime.launch.signals import FROM_SYSTEM
+from shoal.runtime.processes import forkserver
+from shoal.runtime.processes.forkserver import ForkServer
+from shoal.utils import prctl
 from shoal.utils.imports import run_module
+from shoal.utils.signals import FROM_SYSTEM
 
 # torch imports _dynamo when the first optimizer is made, and _trace when the first model is captured; both take as long
 # as torch itself
@@ -94,7 +95,7 @@ class _Server(ForkServer):
         else:
             self._process.start()
         its.close()
-        kernel.adopt_orphans()
+        prctl.adopt_orphans()
         super().__init__(self._process.pid or 0, ours)
 
     def close(self) -> None:

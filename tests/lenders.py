@@ -7,9 +7,9 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 
 from shoal.launcher import child, lent_run
-from shoal.runtime.launch import forkserver
-from shoal.runtime.launch.signals import FROM_SYSTEM
+from shoal.runtime.processes import forkserver
 from shoal.utils.imports import module_command
+from shoal.utils.signals import FROM_SYSTEM
 
 
 def fork_launchers(count: int, prepare: Callable[[], None] = lambda: None) -> None:

@@ -16,8 +16,8 @@ import shortcuts
 from shoal.cli.main import app
 from shoal.core.checks import verdicts
 from shoal.errors import UserError
-from shoal.runtime.launch import preloading
-from shoal.runtime.launch.preparation import resources
+from shoal.runtime.preparation import resources
+from shoal.runtime.processes import preloading
 from shoal.utils import registry
 
 PACKAGES = (

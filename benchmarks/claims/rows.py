@@ -30,7 +30,7 @@ from shoal.errors import ShoalError
 from shoal.job import Job, recipes
 from shoal.planners import planning
 from shoal.runtime.export.export import export, newest
-from shoal.runtime.launch.preparation.defaults import open_defaults
+from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Freeze

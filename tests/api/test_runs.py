@@ -18,7 +18,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal.api import sessions
 from shoal.errors import ShoalError, UserError
-from shoal.runtime.launch import answering
+from shoal.inference import answering
 from task_jobs import write_records
 
 pytestmark = pytest.mark.system

@@ -16,13 +16,13 @@ from shoal.core import streaming
 from shoal.errors import UserError
 from shoal.launcher.invitation_texts import conditions_text
 from shoal.runtime.elastic.replicas.tuning import Tuner
-from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.members import needs
-from shoal.runtime.launch.members.hosting import begin
-from shoal.runtime.launch.members.reachability import Access
-from shoal.runtime.launch.preparation import finetuning, holding, job_writing
-from shoal.runtime.launch.preparation.arrangement import Arranger
-from shoal.runtime.launch.preparation.slots import Slot
+from shoal.runtime.members import needs
+from shoal.runtime.members.hosting import begin
+from shoal.runtime.members.reachability import Access
+from shoal.runtime.preparation import finetuning, holding, job_writing
+from shoal.runtime.preparation.arrangement import Arranger
+from shoal.runtime.preparation.slots import Slot
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.utils import kernels
 from shoal.utils.devices import GpuInfo
 from task_jobs import QUESTIONS, save_model, write_records
@@ -98,7 +98,7 @@ def decided(*overrides, **options):
 )
 def test_weights_stay_on_the_gpu_in_nf4_if_they_must(machine, megabytes, gpu, frozen, planner, reason):
     machine(*megabytes, **gpu)
-    decision = decided(pooled=True)
+    decision = decided(shares_data=True)
     assert decision[:2] == (frozen, planner)
     assert reason in decision[2]
 
@@ -121,12 +121,12 @@ def test_a_model_that_does_not_fit_is_refused_before_its_weights_are_read(machin
 
 def test_hosting_changes_no_setting_of_a_model_that_is_quantised(machine):
     machine(5, model="fast")
-    assert choose(pooled=True) == choose()
+    assert choose(shares_data=True) == choose()
 
 
 def test_given_settings_limit_the_decision(machine):
     machine(5, model="fast")
-    assert decided("plan.name=op-fence", pooled=True)[:2] == (None, "op-fence")
+    assert decided("plan.name=op-fence", shares_data=True)[:2] == (None, "op-fence")
     assert decided(f"{FROZEN}=int8")[0] == "int8"
     machine(1000)
     assert decided("memory.name=resident", private=True, memory_bytes=5e6)[0] == "nf4"
@@ -139,12 +139,12 @@ def test_a_resumed_run_keeps_its_decision(machine, hosted):
     folder.mkdir(parents=True)
     (folder / "job.toml").write_text(jobs.dump(job))
     machine(1000)
-    assert decided(pooled=hosted, resumed_in=Path("runs"))[:2] == ("nf4", "op-fence")
+    assert decided(shares_data=hosted, resumed_in=Path("runs"))[:2] == ("nf4", "op-fence")
 
 
 def test_a_host_that_streams_its_weights_needs_no_pool(machine):
     machine(5)
-    prepared = begin(job_writing.write_job(choose(f"{FROZEN}=published", pooled=True)), label="host")
+    prepared = begin(job_writing.write_job(choose(f"{FROZEN}=published", shares_data=True)), label="host")
     (route,) = prepared.plan.routes
     assert prepared.job.plan.name == "data-parallel"
     assert route.segments[0].memory["name"] == "window"
@@ -156,7 +156,7 @@ def as_flags(settings):
 
 def test_an_invitation_says_what_a_friend_needs_if_that_is_much(machine, monkeypatch):
     machine(9)
-    job = job_writing.write_job(choose(pooled=True))
+    job = job_writing.write_job(choose(shares_data=True))
     assert NetworkFolder(begin(job, label="host").folder.root).needs == ""
     monkeypatch.setattr(needs, "MODEST_BYTES", 1e6)
     monkeypatch.setattr(needs, "SMALL_GPU_BYTES", 5e6)

@@ -13,9 +13,9 @@ import pytest
 from shoal.core import inputs
 from shoal.errors import UserError
 from shoal.models import partial
-from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.lending import storage
-from shoal.runtime.launch.members import cache_space, known_runs
+from shoal.runtime.lending import storage
+from shoal.runtime.members import cache_space, known_runs
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import RunCredentials
 from shoal.utils import cache

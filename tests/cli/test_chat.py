@@ -17,7 +17,7 @@ import forks
 from shoal.cli import conversation
 from shoal.data.detokenizer import Detokenizer
 from shoal.data.tokenizer import Bytes
-from shoal.runtime.launch import answer_weights, answering
+from shoal.inference import answer_weights, answering
 from task_jobs import CASES, QUESTIONS, save_model, write_job, write_records
 
 Shoal = Callable[..., Any]

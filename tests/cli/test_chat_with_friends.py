@@ -21,8 +21,8 @@ from forks import Program
 from miniature import TEXT
 from shoal.data.tokenizer import save_bytes
 from shoal.models.decoding import Prompt
-from shoal.runtime.launch import mailbox
-from shoal.runtime.launch.heap import MEMBER_BYTES
+from shoal.runtime.processes import mailbox
+from shoal.utils.heap import MEMBER_BYTES
 from simulation.lab.conftest import own_labs
 
 __all__ = ["machines", "own_labs", "started"]

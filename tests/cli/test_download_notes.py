@@ -9,7 +9,7 @@ import pytest
 from lobbies import Run
 from shoal.cli.members import peer_lines
 from shoal.launcher.internal.download_notes import DownloadNotes
-from shoal.runtime.launch.credentials import MemberView, View
+from shoal.runtime.roster.credentials import MemberView, View
 from shoal.utils.transfer_rate import DownloadStatus, RateMeter
 
 MB = 10**6

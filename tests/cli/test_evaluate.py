@@ -11,7 +11,7 @@ from sklearn.metrics import confusion_matrix, f1_score
 
 from chat_styles import save_tokenizer
 from cli.test_chat import RUN, generated, load, succeeds
-from shoal.runtime.launch.local_model import LocalModel
+from shoal.inference.local_model import LocalModel
 from shoal.runtime.loop.chat_session import Reply
 from task_jobs import CASES, FILMS, QUESTIONS, Case, save_model, write_images, write_job, write_records
 

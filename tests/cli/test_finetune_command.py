@@ -18,7 +18,7 @@ from shoal.core import loading
 from shoal.data import tokens
 from shoal.errors import UserError
 from shoal.integrations import in_memory
-from shoal.runtime.launch.preparation import finetuning, job_writing
+from shoal.runtime.preparation import finetuning, job_writing
 from task_jobs import CASES, FILMS, QUESTIONS, save_model, write_records
 
 __all__ = ["machines", "started"]
@@ -108,7 +108,7 @@ def test_a_step_has_at_most_eight_records_unless_more_workers_need_samples(home)
 
 @pytest.mark.parametrize("given", [(), ("data.sequence=128", "data.pack=true")])
 def test_hosting_changes_no_setting(home, given):
-    assert chosen(*given, pooled=True) == chosen(*given)
+    assert chosen(*given, shares_data=True) == chosen(*given)
 
 
 def test_a_run_that_was_begun_with_windows_resumes_with_them(shoal, home):
@@ -127,7 +127,7 @@ def test_a_hosted_run_that_was_begun_with_a_window_for_each_of_four_members_keep
     folder = home / "runs/fish-open/1"
     folder.mkdir(parents=True)
     (folder / "job.toml").write_text(jobs.dump(jobs.load(file)))
-    resumed = chosen(*given, pooled=True, resumed_in=home / "runs")
+    resumed = chosen(*given, shares_data=True, resumed_in=home / "runs")
     assert (resumed.get("data.pack"), resumed["batch.size"]) == (None, 4)
 
 

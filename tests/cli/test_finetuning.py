@@ -13,7 +13,7 @@ import torch
 import forks
 from shoal.core import loading
 from shoal.data import samples_of
-from shoal.runtime.launch.preparation.prepare import read
+from shoal.runtime.preparation.prepare import read
 from shoal.runtime.worker import RunFolder
 
 EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "finetune"

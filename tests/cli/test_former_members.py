@@ -13,7 +13,7 @@ import pytest
 from cli.test_joining import Machine, machines, node_a, started, until
 from forks import Program
 from shoal.cli.members import peer_lines
-from shoal.runtime.launch.credentials import MemberView, NetworkFolder, View, noted
+from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View, noted
 from shoal.transport.peering.invitation import Contact, RunCredentials
 from shoal.utils.system import locked
 
@@ -26,7 +26,7 @@ Shoal = Callable[..., Any]
 def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[NetworkFolder]:
     """The folder of a run that counts as active here."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.setattr("shoal.runtime.launch.credentials.APPLY_S", 0.0)  # there is no worker to wait for
+    monkeypatch.setattr("shoal.runtime.roster.credentials.APPLY_S", 0.0)  # there is no worker to wait for
     run = tmp_path / "run"
     run.mkdir()
     with locked(run), noted(run):

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from architectures.sweep import save_miniature, simulate, write_job
+from shoal.inference.local_model import LocalModel
 from shoal.launcher.internal import opening
 from shoal.models import weight_files
 from shoal.models.decoding import Prompt
 from shoal.runtime.export import export
-from shoal.runtime.launch.local_model import LocalModel
-from shoal.runtime.launch.preparation import slots
-from shoal.runtime.launch.preparation.prepare import prepare
+from shoal.runtime.preparation import slots
+from shoal.runtime.preparation.prepare import prepare
 from shoal.utils import cgroups, devices
 
 pytestmark = pytest.mark.system

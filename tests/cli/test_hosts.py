@@ -18,9 +18,9 @@ from forks import Program
 from pacing import Gate
 from shoal.cli.members import peer_lines
 from shoal.core.world import Members
-from shoal.runtime.launch.credentials import MemberView, View
-from shoal.runtime.launch.logs import read_events
-from shoal.runtime.launch.machines import machines_of
+from shoal.runtime.processes.logs import read_events
+from shoal.runtime.roster.credentials import MemberView, View
+from shoal.runtime.roster.machines import machines_of
 from shoal.runtime.worlds.membership.peer_view import PeerView
 
 pytestmark = pytest.mark.system

@@ -24,7 +24,7 @@ from forks import Program
 from offline import CLONE_NEWNET
 from pacing import Gate
 from shoal.data.tokenizer import save_bytes
-from shoal.runtime.launch.logs import read_events
+from shoal.runtime.processes.logs import read_events
 from shoal.utils.installation import install_command
 
 pytestmark = pytest.mark.system

@@ -12,7 +12,7 @@ import friends
 from miniature import TEXT
 from pacing import Gate
 from shoal.data.tokenizer import save_bytes
-from shoal.runtime.launch.heap import MEMBER_BYTES
+from shoal.utils.heap import MEMBER_BYTES
 from shoal.utils.pieces import PIECE_BYTES
 from simulation.lab.conftest import own_labs
 

@@ -16,9 +16,9 @@ from shoal.launcher.events import Advice, Prompt
 from shoal.launcher.internal.connecting import RELAYED_S, RelayWatch, reach_of
 from shoal.launcher.invitation_texts import access_text
 from shoal.launcher.spec import Elastic
-from shoal.runtime.launch.credentials import MemberView, NetworkFolder, View
-from shoal.runtime.launch.members import local_network
-from shoal.runtime.launch.members.reachability import access_of
+from shoal.runtime.members import local_network
+from shoal.runtime.members.reachability import access_of
+from shoal.runtime.roster.credentials import MemberView, NetworkFolder, View
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Invitation, RunCredentials
 from shoal.transport.peering.keys import peer_name

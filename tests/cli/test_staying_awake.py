@@ -11,7 +11,7 @@ import pytest
 from shoal.launcher import launch, lending
 from shoal.launcher.internal import elastic, fixed
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec, Local, Simulation
-from shoal.runtime.launch.lending.protocol import STANDING
+from shoal.runtime.lending.protocol import STANDING
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Contact, RunCredentials
 from shoal.transport.peering.keys import peer_name

@@ -18,8 +18,8 @@ from chat_styles import save_tokenizer
 from cli.test_chat import RUN, answers, in_own_folder, succeeds
 from cli.test_joining import machines, started
 from cli.test_serve import MODEL, ONE_THREAD, client_of, downloaded
-from shoal.runtime.launch.local_model import LocalModel
-from shoal.runtime.launch.serving import listening, server
+from shoal.inference.local_model import LocalModel
+from shoal.inference.serving import listening, server
 from task_jobs import write_job, write_records
 
 __all__ = ["downloaded", "in_own_folder", "machines", "started"]

@@ -15,7 +15,7 @@ from shoal.errors import UserError
 from shoal.job import dump, load, recipes
 from shoal.job.stored import load_stored, resumed
 from shoal.planners import planning
-from shoal.runtime.launch.preparation.defaults import open_defaults
+from shoal.runtime.preparation.defaults import open_defaults
 
 pytestmark = pytest.mark.system
 

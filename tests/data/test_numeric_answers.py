@@ -9,8 +9,8 @@ import pytest
 from shoal.data.tasks import load_sequences
 from shoal.data.tasks.prompts import record_of
 from shoal.errors import Notice, UserError
-from shoal.utils.rewards.functions import RewardFunctions
-from shoal.utils.rewards.process import Call
+from shoal.rewards.functions import RewardFunctions
+from shoal.rewards.process import Call
 
 CLEAN = ["12", "1200", "-3.5", "0.125", "1234567.5"]
 SPELLINGS = {

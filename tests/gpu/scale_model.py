@@ -22,13 +22,13 @@ from gpu import stand_in, typical
 from gpu.ledger import Ledger
 from shoal.core import costs, rows
 from shoal.core.graph import fake_tensors
+from shoal.inference import answer_memory
 from shoal.memory import _place, _saved
 from shoal.models import batching, quantize, stored, weight_files
 from shoal.models.lean import head
 from shoal.planners import _overhead
-from shoal.runtime.launch import answer_memory
-from shoal.runtime.launch.members import needs
 from shoal.runtime.loop.epoch_loop import Training
+from shoal.runtime.members import needs
 from shoal.utils import cgroups, devices, gpu, kernels
 from shoal.utils.torch_private import DispatchMode
 

@@ -9,12 +9,12 @@ import transformers
 
 from miniatures import adapted
 from shoal.errors import Notice, UserError
+from shoal.inference import local_model
+from shoal.inference.answer_weights import Use, choose_placement
 from shoal.job import Job
 from shoal.models import hugging_face
 from shoal.models.compact import compact, half_matrices
 from shoal.models.decoding import Decoder, ModelInterface, Prompt
-from shoal.runtime.launch import local_model
-from shoal.runtime.launch.answer_weights import Use, choose_placement
 from shoal.utils import cgroups, devices, placeholders
 from shoal.utils.tensors import mark_base_weight
 

@@ -19,7 +19,7 @@ from miniatures import miniature
 from shoal import cluster as clusters
 from shoal.job import load
 from shoal.planners import planning
-from shoal.runtime.launch.logs import read_events
+from shoal.runtime.processes.logs import read_events
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import rehearse
 from soak import some

@@ -16,12 +16,12 @@ from shoal.core.plan import Plan
 from shoal.core.rows import passes_per_step
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.runtime.launch.members.fitting import TooSmall, fitted
-from shoal.runtime.launch.members.needs import needs_text
-from shoal.runtime.launch.preparation import finetuning, holding, slots
-from shoal.runtime.launch.preparation.defaults import open_defaults
-from shoal.runtime.launch.preparation.precision import with_members_precision, with_precision
-from shoal.runtime.launch.preparation.prepare import fit_checked
+from shoal.runtime.members.fitting import TooSmall, fitted
+from shoal.runtime.members.needs import needs_text
+from shoal.runtime.preparation import finetuning, holding, slots
+from shoal.runtime.preparation.defaults import open_defaults
+from shoal.runtime.preparation.precision import with_members_precision, with_precision
+from shoal.runtime.preparation.prepare import fit_checked
 from shoal.utils import devices, registry
 from shoal.utils.devices import GpuInfo
 
@@ -52,7 +52,7 @@ class Run:
 def planned(machine, *overrides, hosted=False, model="model"):
     """What `shoal finetune` would run."""
     with on(machine) as cluster:
-        settings = finetuning.choose(model, ["records.jsonl"], overrides, pooled=hosted)
+        settings = finetuning.choose(model, ["records.jsonl"], overrides, shares_data=hosted)
         job = with_steps(finetuning.chosen_job(settings))
         if hosted:
             job = with_members_precision(open_defaults(job))

@@ -12,8 +12,10 @@ from shoal.utils import system
 SOURCE = Path(__file__).parents[2] / "src" / "shoal"
 LINUX_ONLY = (
     "simulation/lab/",
-    "runtime/launch/managers/",
-    *(f"runtime/launch/{name}.py" for name in ("forkserver", "heap", "kernel")),
+    "runtime/processes/managers/",
+    "runtime/processes/forkserver.py",
+    "utils/heap.py",
+    "utils/prctl.py",
 )
 POSIX = re.compile(
     r"^\s*import (fcntl|resource|termios|pwd)\b|\bos\.(fork|kill|killpg|setsid|pread|pwrite|getuid|waitid|sysconf)\("

@@ -21,8 +21,8 @@ from shoal.errors import Notice, UserError
 from shoal.job import load
 from shoal.models import hugging_face
 from shoal.runtime.export.export import export, newest
-from shoal.runtime.launch.members import published_files
-from shoal.runtime.launch.preparation.prepare import prepare, read
+from shoal.runtime.members import published_files
+from shoal.runtime.preparation.prepare import prepare, read
 from shoal.simulation.jobs import rehearse
 from shoal.utils import hub, progress
 

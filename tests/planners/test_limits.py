@@ -18,7 +18,7 @@ from shoal.core.state.layout import block_bytes
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.planners import _overhead, planning
-from shoal.runtime.launch.preparation.prepare import prepare
+from shoal.runtime.preparation.prepare import prepare
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("shared_passes")]
 

@@ -20,10 +20,10 @@ from shoal.core.plan import Plan
 from shoal.data.packing import dynamically_packed
 from shoal.data.tokenizer import save_bytes
 from shoal.planners import planning
-from shoal.runtime.launch import recovery
-from shoal.runtime.launch.members.fitting import fitted
-from shoal.runtime.launch.preparation.prepare import Prepared, prepare
-from shoal.runtime.launch.preparation.resources import less_launcher
+from shoal.runtime.members.fitting import fitted
+from shoal.runtime.preparation.prepare import Prepared, prepare
+from shoal.runtime.preparation.resources import less_launcher
+from shoal.runtime.processes import recovery
 from shoal.runtime.step.division import SampleCosts
 from shoal.utils import toml
 

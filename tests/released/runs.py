@@ -77,7 +77,7 @@ def start_quickly() -> None:
 
 def _fork_servers() -> list[Any]:
     """Servers whose workers start in the folder that this process is in by then."""
-    from shoal.runtime.launch import forkserver
+    from shoal.launch import forkserver  # the path that every release knows
 
     folder = f"/proc/{os.getpid()}/cwd"
     run_module = forkserver.run_module

@@ -13,7 +13,7 @@ import pytest
 from offline import offline
 from released import projects
 from shoal.errors import UserError
-from shoal.runtime.launch.members import manifest
+from shoal.runtime.members import manifest
 
 RECORDED = json.loads((projects.PROJECT / "went_on.json").read_text())
 

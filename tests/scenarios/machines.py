@@ -17,9 +17,9 @@ from typing import NoReturn
 
 import lenders
 from shoal.cli.main import main
-from shoal.runtime.launch import kernel
-from shoal.runtime.launch.forkserver import ForkServer
-from shoal.runtime.launch.preparation import resources
+from shoal.runtime.preparation import resources
+from shoal.runtime.processes.forkserver import ForkServer
+from shoal.utils import prctl
 
 from . import system
 from .network import Network
@@ -162,7 +162,7 @@ def _become(machine: Machine, words: list[str], screen: Path, brake: Brake | Non
     status = 1
     try:
         os.setsid()
-        kernel.end_with_parent()
+        prctl.end_with_parent()
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         output = os.open(screen, os.O_WRONLY | os.O_APPEND)
         os.dup2(output, 1)

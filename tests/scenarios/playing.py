@@ -20,7 +20,7 @@ from typing import NoReturn
 import torch
 import typer.main
 
-from shoal.runtime.launch import kernel
+from shoal.utils import prctl
 
 from . import actions, ending, materials, system
 from .machines import DUMP_STACKS
@@ -32,8 +32,8 @@ PRELOADED = """
     torch._dynamo torch.export._trace rich._emoji_codes
     shoal.launcher.internal.fixed shoal.launcher.internal.elastic shoal.launcher.internal.finetuning
     shoal.cli.conversation shoal.core.graph.choice shoal.core.graph.modules.module_graph
-    shoal.runtime.launch.session shoal.runtime.launch.members.hosting shoal.runtime.launch.members.member
-    shoal.runtime.launch.preparation.finetuning shoal.runtime.launch.answering
+    shoal.runtime.processes.session shoal.runtime.members.hosting shoal.runtime.members.member
+    shoal.runtime.preparation.finetuning shoal.inference.answering
     shoal.launcher.lending shoal.launcher.borrowing
 """
 """Modules that commands import on demand."""
@@ -116,8 +116,8 @@ def _read_result(script: Script, root: Path) -> Result:
 
 def _play_isolated(script: Script, root: Path, shared: Path, patience_s: float) -> NoReturn:
     try:
-        kernel.end_with_parent()
-        kernel.adopt_orphans()
+        prctl.end_with_parent()
+        prctl.adopt_orphans()
         system.isolate()
         began = time.monotonic()
         (root / "script.toml").write_text(script.to_toml())

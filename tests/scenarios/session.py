@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from shoal.runtime.launch.heap import MEMBER_BYTES
+from shoal.utils.heap import MEMBER_BYTES
 
 from . import materials
 from .machines import Command, Machine

@@ -21,11 +21,11 @@ from shoal.job import Job
 from shoal.launcher.spec import ResourceOptions
 from shoal.launcher.startup import restrict_devices
 from shoal.memory._place import Host
-from shoal.runtime.launch.messages import failure
-from shoal.runtime.launch.preparation.devices import check_devices, torch_device, warn_of_unusable_gpus
-from shoal.runtime.launch.preparation.precision import check_precision
-from shoal.runtime.launch.preparation.resources import Resources
-from shoal.runtime.launch.preparation.slots import cluster_for, on_this_machine
+from shoal.runtime.preparation.devices import check_devices, torch_device, warn_of_unusable_gpus
+from shoal.runtime.preparation.precision import check_precision
+from shoal.runtime.preparation.resources import Resources
+from shoal.runtime.preparation.slots import cluster_for, on_this_machine
+from shoal.runtime.processes.messages import failure
 from shoal.utils import devices
 from shoal.utils.gpu import Gpu, limit_memory, trim_cache
 

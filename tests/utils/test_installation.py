@@ -12,7 +12,7 @@ from packaging.requirements import Requirement
 
 from shoal.errors import Notice
 from shoal.job import published
-from shoal.runtime.launch.preparation.prepare import prepare
+from shoal.runtime.preparation.prepare import prepare
 from shoal.utils import devices, installation, system
 from shoal.utils.installation import install_command, pip_command
 

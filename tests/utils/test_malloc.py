@@ -5,8 +5,7 @@ from unittest import mock
 import pytest
 
 from shoal.memory._place import Disk
-from shoal.runtime.launch import heap
-from shoal.utils import malloc, system
+from shoal.utils import heap, malloc, system
 
 
 @pytest.mark.parametrize("value", ["0", "1"])

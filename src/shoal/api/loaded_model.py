@@ -19,8 +19,8 @@ from shoal.utils.waiting import waiting
 if TYPE_CHECKING:
     from torch import nn
 
-    from shoal.runtime.launch.answer_weights import Use
-    from shoal.runtime.launch.answering import ModelSource
+    from shoal.inference.answer_weights import Use
+    from shoal.inference.answering import ModelSource
     from shoal.tasks._base import Predictor
 
 _all_models: weakref.WeakSet[LoadedModel] = weakref.WeakSet()
@@ -55,7 +55,7 @@ class LoadedModel:
         release_cache()
 
     def module(self) -> nn.Module:
-        from shoal.runtime.launch.answer_weights import Use
+        from shoal.inference.answer_weights import Use
 
         source = self._current_source()
         with waiting("loading the model", silent=self._quiet):
@@ -63,7 +63,7 @@ class LoadedModel:
 
     def answer(self, prompt: Any, *, max_tokens: int | None, system: str | None, exact: bool) -> str:
         from shoal.core.tasks import load_task
-        from shoal.runtime.launch.answer_weights import Use
+        from shoal.inference.answer_weights import Use
 
         source = self._current_source()
         use = Use.chat(exact=exact)
@@ -99,7 +99,7 @@ class LoadedModel:
 
     def _generate(self, source: ModelSource, use: Use, text: Any, *, max_tokens: int | None, system: str | None) -> str:
         from shoal.data.turns import USER, Turn
-        from shoal.runtime.launch.answering import limited
+        from shoal.inference.answering import limited
 
         _check_positive(max_tokens=max_tokens)
         if not isinstance(text, str) or not text.strip():

@@ -233,7 +233,7 @@ class Run:
         Raises:
             UserError: the folder holds a model already, or cannot be written.
         """
-        from shoal.runtime.launch.exporting import export_run
+        from shoal.inference.exporting import export_run
 
         return export_run(self.folder, out=out, merge=merge or None, **options).folder
 

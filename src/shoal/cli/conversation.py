@@ -20,10 +20,10 @@ from shoal.data.chat.replies import ParsedReply
 from shoal.data.chat.tool_calls import Tools
 from shoal.data.turns import TOOL, USER, Turn
 from shoal.errors import UserError
+from shoal.inference.answer_weights import Use
+from shoal.inference.answering import Answerer, ModelSource, limited
+from shoal.inference.local_model import LocalModel
 from shoal.models.decoding import Prompt
-from shoal.runtime.launch.answer_weights import Use
-from shoal.runtime.launch.answering import Answerer, ModelSource, limited
-from shoal.runtime.launch.local_model import LocalModel
 from shoal.runtime.loop.chat_session import Reply
 from shoal.tasks import Task
 from shoal.utils.imports import explained

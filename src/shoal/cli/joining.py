@@ -199,9 +199,9 @@ def relay(
 
     A relay does not train and cannot decrypt what it forwards. Ctrl-C stops it.
     """
-    from shoal.runtime.launch.members.joining import this_machine
-    from shoal.runtime.launch.members.reachability import Reach
-    from shoal.runtime.launch.members.relaying import serve
+    from shoal.runtime.members.joining import this_machine
+    from shoal.runtime.members.reachability import Reach
+    from shoal.runtime.members.relaying import serve
     from shoal.transport.peering.invitation import Invitation
 
     def ready(relay_invitation: Invitation, where: str) -> None:

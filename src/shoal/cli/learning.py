@@ -49,7 +49,7 @@ def learn(
     """
     from shoal.analysis.probe.profile import save
     from shoal.planners._profile import Profile, read
-    from shoal.runtime.launch.preparation.prepare import load
+    from shoal.runtime.preparation.prepare import load
 
     check_target(out)
     if out.exists():

@@ -49,10 +49,10 @@ from shoal.cli import (
 )
 from shoal.cli.commands import Shoal
 from shoal.errors import Notice, PeerLost, ShoalError, UserError, explaining_a_full_disk
-from shoal.runtime.launch.external.ranks import place
-from shoal.runtime.launch.heap import reserve_less
-from shoal.runtime.launch.signals import exit_on_second_interrupt
+from shoal.runtime.processes.external.ranks import place
+from shoal.utils.heap import reserve_less
 from shoal.utils.imports import own_lines
+from shoal.utils.signals import exit_on_second_interrupt
 
 app = typer.Typer(
     name="shoal",

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.runtime.launch.credentials import MemberView, View
-from shoal.runtime.launch.machines import machines_of
+from shoal.runtime.roster.credentials import MemberView, View
+from shoal.runtime.roster.machines import machines_of
 from shoal.utils import registry
 from shoal.utils.text import aligned, count, size
 from shoal.utils.transfer_rate import DownloadStatus

@@ -48,7 +48,7 @@ def add_to(app: typer.Typer) -> None:
 
 def leave(run: ElasticRun = None) -> None:
     """Leave the elastic run on this machine, like Ctrl-C in its terminal. The other members continue."""
-    from shoal.runtime.launch.credentials import find, is_going_on
+    from shoal.runtime.roster.credentials import find, is_going_on
 
     there = find(run)
     there.ask_to_leave()
@@ -61,7 +61,7 @@ def leave(run: ElasticRun = None) -> None:
 def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
     """List the members of the elastic run here, with their state, throughput, latency, packet loss and traffic."""
     from shoal.cli.members import peer_lines
-    from shoal.runtime.launch.credentials import NetworkFolder, find
+    from shoal.runtime.roster.credentials import NetworkFolder, find
 
     there = find(run)
     network = NetworkFolder(there.folder)
@@ -91,8 +91,8 @@ def invite(
     A revocation reaches all members in about a second. Machines that have already joined with the invitation stay.
     """
     from shoal.launcher.invitation_texts import conditions_text, invitation_json, invitation_text
-    from shoal.runtime.launch.credentials import NetworkFolder, find
-    from shoal.runtime.launch.members.reachability import access_of
+    from shoal.runtime.members.reachability import access_of
+    from shoal.runtime.roster.credentials import NetworkFolder, find
 
     there = find(run)
     network = NetworkFolder(there.folder)
@@ -125,7 +125,7 @@ def expel(
     banned, and the invitation that it joined with is revoked. A member that has left is refused when it returns.
     """
     from shoal.cli.members import resolve_machine
-    from shoal.runtime.launch.credentials import MemberView, NetworkFolder, find
+    from shoal.runtime.roster.credentials import MemberView, NetworkFolder, find
     from shoal.transport.peering.keys import key_part
 
     network = NetworkFolder(find(run).folder)

@@ -98,7 +98,7 @@ def profile(
     from shoal.analysis.probe.profile import SECONDS, save
     from shoal.analysis.probe.profile import profile as measure
     from shoal.planners._profile import Profile, read
-    from shoal.runtime.launch.preparation.slots import cluster_of, on_this_machine, with_threads
+    from shoal.runtime.preparation.slots import cluster_of, on_this_machine, with_threads
 
     loaded = jobs.load(job, all_overrides(job, overrides, recipe=recipe))
     pretrained = loaded.model.pretrained is not None

@@ -73,14 +73,14 @@ def plan(
 
     Nothing is trained. Times come from the cluster file, and from `shoal plan --measure` if plan.profile is set.
     """
-    from shoal.runtime.launch.preloading import import_libraries, modules_for
+    from shoal.runtime.processes.preloading import import_libraries, modules_for
 
     silence = Silence()
     with starting(silent=as_json, silence=silence):
         import_libraries(modules_for(job, overrides))
     from shoal.analysis.report.planning import bucket_line, constants, plan_json, plan_lines
     from shoal.analysis.report.predicting import remarks
-    from shoal.runtime.launch.preparation.prepare import load
+    from shoal.runtime.preparation.prepare import load
     from shoal.utils.files import write_whole
 
     settings = all_overrides(job, overrides, recipe=recipe)
@@ -152,7 +152,7 @@ def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _Plan
     from shoal.analysis.predict.buckets import USUAL, with_bucket
     from shoal.analysis.predict.planners import fitted, predicted
     from shoal.job import AUTO
-    from shoal.runtime.launch.preparation.prepare import located
+    from shoal.runtime.preparation.prepare import located
 
     def planned(job: Job) -> Plan:
         return located(job, lambda: predicted(job, cluster, rehearse=rehearse))

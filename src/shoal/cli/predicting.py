@@ -134,7 +134,7 @@ def predict(
     from shoal.analysis.predict.choices import Choice
     from shoal.analysis.report.predicting import crossover_lines, forecast_lines
     from shoal.planners import planning
-    from shoal.runtime.launch.preparation.prepare import load, located
+    from shoal.runtime.preparation.prepare import load, located
     from shoal.utils.text import to_json
 
     _check_names(mixings or (), topologies or (), codecs or (), planners or ())

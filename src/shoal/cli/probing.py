@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from shoal.analysis.probe import Change, Progress, Settings, Survey
     from shoal.cluster import Cluster
     from shoal.launcher.startup import ForkServer
-    from shoal.runtime.launch.external.ranks import RankInfo
+    from shoal.runtime.processes.external.ranks import RankInfo
 
 EXAMPLES = """\
 \b
@@ -87,7 +87,7 @@ def probe(
     participating machines and the links between them, and rank 0 writes the file.
     """
     from shoal.launcher.startup import fork_server
-    from shoal.runtime.launch.external.ranks import place
+    from shoal.runtime.processes.external.ranks import place
 
     here = place()
     server = context.with_resource(fork_server()) if here is None else None
@@ -171,8 +171,8 @@ def _measure(
     from shoal.analysis.probe.measure import Spec
     from shoal.analysis.probe.one_peer import take_part
     from shoal.cluster import local
-    from shoal.runtime.launch.external.gather import gathered
-    from shoal.runtime.launch.preparation.slots import Slot, threads_each
+    from shoal.runtime.preparation.slots import Slot, threads_each
+    from shoal.runtime.processes.external.gather import gathered
     from shoal.runtime.worlds.slurm import as_torchrun
 
     # A later `shoal train` under the same launcher gives rank n the n-th device in sorted order, so devices are named

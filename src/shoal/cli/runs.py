@@ -18,7 +18,7 @@ from shoal.utils.text import plural
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
-    from shoal.runtime.launch.exporting import ExportResult
+    from shoal.inference.exporting import ExportResult
     from shoal.runtime.worker import RunFolder
     from shoal.simulation.jobs import Recording
 
@@ -65,13 +65,13 @@ def replay(
     from rich.console import Console
 
     from shoal.analysis.report import Live, Progress
-    from shoal.runtime.launch.logs import last_session, read_events
-    from shoal.runtime.launch.messages import failure
-    from shoal.runtime.launch.preparation.prepare import read
-    from shoal.runtime.launch.signals import StopSignals
+    from shoal.runtime.preparation.prepare import read
+    from shoal.runtime.processes.logs import last_session, read_events
+    from shoal.runtime.processes.messages import failure
     from shoal.runtime.worker import RunFolder
     from shoal.simulation.jobs import Recording
     from shoal.simulation.jobs import replay as run_again
+    from shoal.utils.signals import StopSignals
 
     prepared = read(RunFolder(run))
     logs = {peer: read_events(prepared.folder.events(peer)) for peer in prepared.plan.peers}
@@ -165,7 +165,7 @@ def export(
     The huggingface layout is a folder for from_pretrained, with the tokenizer or image processor and the chat template
     of training; for a LoRA run it holds only the peft adapter, unless --merge is given. Loading needs no Shoal.
     """
-    from shoal.runtime.launch.exporting import export_run
+    from shoal.inference.exporting import export_run
 
     with waiting("writing the model", silent=as_json):
         result = export_run(

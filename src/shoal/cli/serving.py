@@ -61,7 +61,7 @@ def serve(
     """
     if importlib.util.find_spec("aiohttp") is None:
         raise UserError("serving needs the aiohttp library", hint=install_command("serve"))
-    from shoal.runtime.launch.serving import listening
+    from shoal.inference.serving import listening
 
     origins = listening.allowed_origins(allow_origin or (), key)
     with model_source(run, step=step, peer=peer, stages=stages, silent=as_json) as source:
@@ -69,10 +69,10 @@ def serve(
 
         from shoal.cli.conversation import harmless
         from shoal.core.tasks import load_task
-        from shoal.runtime.launch.answer_weights import Use
-        from shoal.runtime.launch.answering import limited, prompting_of
-        from shoal.runtime.launch.serving.scheduler import Scheduler
-        from shoal.runtime.launch.serving.server import Server
+        from shoal.inference.answer_weights import Use
+        from shoal.inference.answering import limited, prompting_of
+        from shoal.inference.serving.scheduler import Scheduler
+        from shoal.inference.serving.server import Server
 
         job = source.prepared.job
         if not (task := load_task(job)).generates:

@@ -168,7 +168,7 @@ def attained(
     from shoal import cluster as clusters
     from shoal.analysis.explain import attained as speeds_of
     from shoal.analysis.report.measured import run_folder
-    from shoal.runtime.launch.preparation.prepare import read
+    from shoal.runtime.preparation.prepare import read
     from shoal.utils import text
     from shoal.utils.files import write_whole
 

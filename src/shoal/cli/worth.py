@@ -54,7 +54,7 @@ def worth(
     Only the model's configuration and tokenizer are downloaded. The speeds of the cards come from published figures.
     """
     from shoal.cluster.cards import named_card
-    from shoal.runtime.launch.preloading import import_libraries, pretrained_modules
+    from shoal.runtime.processes.preloading import import_libraries, pretrained_modules
 
     if not card_names:
         raise UserError("no card is named", key="--card", hint="write yours and a friend's: --card 4090 --card 3060")
@@ -69,12 +69,12 @@ def worth(
         from shoal.analysis.predict.worth import predict_worth
         from shoal.analysis.report.worth import worth_lines
         from shoal.core import loading, resolution
-        from shoal.runtime.launch.preparation import finetuning
-        from shoal.runtime.launch.preparation.holding import FROZEN
+        from shoal.runtime.preparation import finetuning
+        from shoal.runtime.preparation.holding import FROZEN
         from shoal.utils.text import to_json
 
     with waiting("predicting", silent=as_json), resolution.resolving(), _given_or_assumed(data) as files:
-        settings = finetuning.choose(model, files, overrides or (), pooled=True, workers=1, trains=False)
+        settings = finetuning.choose(model, files, overrides or (), shares_data=True, workers=1, trains=False)
         job = loading.with_steps(finetuning.chosen_job(settings))
         may_quantise = job.model.adapt.name == "lora" and all(setting.key != FROZEN for setting in settings)
         prediction = predict_worth(job, cards, uplink_bytes_per_s, may_quantise=may_quantise)

@@ -3,7 +3,7 @@
     inputs/
       inputs.json      a `Record`
       data.tokens      the tokenised data, unless it is private
-      tokenizer…  template.jinja  adapter/  weights.safetensors     see `shoal.runtime.launch.preparation.relocation`
+      tokenizer…  template.jinja  adapter/  weights.safetensors     see `shoal.runtime.preparation.relocation`
       pretrained/      a joined member's part of the base model: see `shoal.models.partial.keep`
 
 A job that was read from a run folder knows this folder (`Job.inputs`). Nothing in it is sent to other machines.

@@ -14,8 +14,8 @@ from torch import distributed
 
 from shoal.core.world import Peer
 from shoal.errors import PeerLost, UserError
-from shoal.runtime.launch.external.gather import join
-from shoal.runtime.launch.external.ranks import place
+from shoal.runtime.processes.external.gather import join
+from shoal.runtime.processes.external.ranks import place
 from shoal.runtime.worlds import process_addresses as addresses
 from shoal.runtime.worlds.rendezvous import Coordinator, from_environment, keep_store
 from shoal.utils.torch_private import default_store

@@ -13,11 +13,11 @@ from shoal.launcher.events import Emit
 from shoal.launcher.internal.connecting import reach_of
 from shoal.launcher.relay_consent import with_consent
 from shoal.launcher.spec import Elastic
-from shoal.runtime.launch.lending.dispatcher import Dispatcher
-from shoal.runtime.launch.lending.loans import Loans
-from shoal.runtime.launch.lending.protocol import POLL_S, STANDING
-from shoal.runtime.launch.members.joining import label_of, this_machine
-from shoal.runtime.launch.members.visit import register, relays_of
+from shoal.runtime.lending.dispatcher import Dispatcher
+from shoal.runtime.lending.loans import Loans
+from shoal.runtime.lending.protocol import POLL_S, STANDING
+from shoal.runtime.members.joining import label_of, this_machine
+from shoal.runtime.members.visit import register, relays_of
 from shoal.transport.peering.invitation import Contact, Invitation
 
 START_S = 20.0

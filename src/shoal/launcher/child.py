@@ -25,10 +25,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from shoal.errors import Notice, ShoalError, UserError, explaining_a_full_disk
-from shoal.runtime.launch import heap
-from shoal.runtime.launch.signals import exit_on_second_interrupt
-from shoal.utils import system
+from shoal.utils import heap, system
 from shoal.utils.imports import own_lines
+from shoal.utils.signals import exit_on_second_interrupt
 
 if TYPE_CHECKING:
     from shoal.analysis.report import Progress

@@ -12,9 +12,9 @@ from shoal.launcher.internal import managers
 from shoal.launcher.relay_consent import with_consent
 from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, JoinSource, LaunchSpec, Local, Managed, Simulation
 from shoal.launcher.startup import fork_server, restrict_devices
-from shoal.runtime.launch import preloading
-from shoal.runtime.launch.external.ranks import place
-from shoal.runtime.launch.lending.folder import loans_folder
+from shoal.runtime.lending.folder import loans_folder
+from shoal.runtime.processes import preloading
+from shoal.runtime.processes.external.ranks import place
 from shoal.utils import system
 from shoal.utils.files import job_file_of
 from shoal.utils.waiting import LOADING
@@ -73,7 +73,7 @@ def _with_relay_consent(spec: LaunchSpec, emit: Emit, *, has_borrowed: bool) -> 
         return spec
     asks = True
     if has_borrowed:
-        from shoal.runtime.launch.lending.loans import Loans
+        from shoal.runtime.lending.loans import Loans
 
         asks = Loans().relays_in_use() is None
     return replace(spec, placement=with_consent(spec.placement, emit, resumes=spec.resume, asks=asks))

@@ -14,17 +14,17 @@ from typing import Any
 from shoal.errors import PeerError, UserError
 from shoal.launcher.lent_run import LentRun
 from shoal.launcher.spec import Elastic, JoinSource, LaunchSpec
-from shoal.runtime.launch.credentials import NetworkFolder, state_folder
-from shoal.runtime.launch.lending import storage
-from shoal.runtime.launch.lending.listener import Listener
-from shoal.runtime.launch.lending.protocol import POLL_S, PROBLEM_LETTERS, Order, is_standing, key_of
-from shoal.runtime.launch.members.joining import this_machine
-from shoal.runtime.launch.members.visit import UnreachableError
-from shoal.runtime.launch.signals import StopSignals
+from shoal.runtime.lending import storage
+from shoal.runtime.lending.listener import Listener
+from shoal.runtime.lending.protocol import POLL_S, PROBLEM_LETTERS, Order, is_standing, key_of
+from shoal.runtime.members.joining import this_machine
+from shoal.runtime.members.visit import UnreachableError
+from shoal.runtime.roster.credentials import NetworkFolder, state_folder
 from shoal.transport.peering.invitation import Invitation
 from shoal.transport.peering.keys import key_part, machine_secret, public_key, worker_secret
 from shoal.utils import system
 from shoal.utils.devices import parse_device
+from shoal.utils.signals import StopSignals
 from shoal.utils.text import printable, size
 
 ABSENCE_S = 30.0

@@ -14,7 +14,7 @@ from typing import Any
 
 from shoal.launcher import child
 from shoal.launcher.spec import LaunchSpec
-from shoal.runtime.launch.members.cache_space import QUOTA
+from shoal.runtime.members.cache_space import QUOTA
 from shoal.utils import system
 from shoal.utils.imports import module_command
 

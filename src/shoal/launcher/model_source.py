@@ -12,7 +12,7 @@ from shoal.launcher.startup import fork_server
 from shoal.utils.waiting import starting
 
 if TYPE_CHECKING:
-    from shoal.runtime.launch.answering import ModelSource
+    from shoal.inference.answering import ModelSource
 
 
 @contextmanager
@@ -34,9 +34,9 @@ def model_source(
         server = stack.enter_context(fork_server(starting(silent=silent))) if stages else None
         with starting(silent=silent):
             from shoal.analysis.report.measured import run_folder
-            from shoal.runtime.launch.answering import ModelSource
-            from shoal.runtime.launch.preparation.prepare import read
-            from shoal.runtime.launch.preparation.relocation import check_base_model
+            from shoal.inference.answering import ModelSource
+            from shoal.runtime.preparation.prepare import read
+            from shoal.runtime.preparation.relocation import check_base_model
 
         prepared = read(run_folder(run))
         check_base_model(prepared.job, prepared.folder)

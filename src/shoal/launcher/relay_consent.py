@@ -16,7 +16,7 @@ from queue import Empty, SimpleQueue
 
 from shoal.launcher.events import Advice, Emit, Prompt
 from shoal.launcher.spec import Elastic
-from shoal.runtime.launch.members.local_network import PUBLIC_RELAY, is_behind_router
+from shoal.runtime.members.local_network import PUBLIC_RELAY, is_behind_router
 from shoal.utils import system
 from shoal.utils.files import write_whole
 

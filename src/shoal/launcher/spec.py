@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Literal
 
 from shoal.errors import UserError
-from shoal.runtime.launch.members.local_network import PUBLIC_RELAY
+from shoal.runtime.members.local_network import PUBLIC_RELAY
 from shoal.utils import limits
 from shoal.utils.system import command_line
 from shoal.utils.units import byte_count, parse_option, seconds

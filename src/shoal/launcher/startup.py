@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 from shoal.launcher.spec import ResourceOptions
-from shoal.runtime.launch.forkserver import ForkServer as ForkServer
+from shoal.runtime.processes.forkserver import ForkServer as ForkServer
 from shoal.utils.devices import MEMORY_LIMIT, use_only
 
 

@@ -88,7 +88,7 @@ class Terminal(ExitStack):
             self._tell(0, 0, text)
 
     def _show_job(self, job: events.JobWritten) -> None:
-        from shoal.runtime.launch.preparation.job_writing import describe
+        from shoal.runtime.preparation.job_writing import describe
 
         typer.echo("\n".join(describe(job.settings, job.file)))
         job.preview.show()

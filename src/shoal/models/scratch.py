@@ -1,6 +1,6 @@
 """Reusable CPU buffers for upcast weights.
 
-Allocating megabytes for every product costs page faults, and fragments the heap (see `shoal.runtime.launch.heap`).
+Allocating megabytes for every product costs page faults, and fragments the heap (see `shoal.utils.heap`).
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Runs a plan: the worker's training loop, the real `World` of processes and sockets, and the launcher."""
+"""Runs a plan: the run folder, worker processes, their training loop, and the real `World` of processes and sockets."""

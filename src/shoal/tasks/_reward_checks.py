@@ -14,10 +14,10 @@ from shoal.data.content import plain
 from shoal.data.tasks.prompts import Record, answer_lengths, described, record_of, sampled_records
 from shoal.errors import Notice, UserError
 from shoal.job import Job
+from shoal.rewards.functions import RewardFailed, RewardFunctions
+from shoal.rewards.judge import CHECKS, as_json, is_same_text, problem_with, references_for
+from shoal.rewards.process import Call
 from shoal.utils import progress
-from shoal.utils.rewards.functions import RewardFailed, RewardFunctions
-from shoal.utils.rewards.judge import CHECKS, as_json, is_same_text, problem_with, references_for
-from shoal.utils.rewards.process import Call
 from shoal.utils.text import plural
 
 TRIALS = 8

@@ -15,7 +15,7 @@ from types import ModuleType
 _GROUPED = {
     "utils": "cgroups copies files finite gpu imports intervals registry schema slices tensors text toml trace units",
     "core": "costs durations graph network plan state streaming world",
-    "runtime": "experts flows launch worker worlds",
+    "runtime": "experts flows worker worlds",
     "simulation": "lab",
     "analysis": "doctor explain predict probe profiled report",
     "job": "recipes",
@@ -27,6 +27,7 @@ MOVED = {name: f"{package}.{name}" for package, names in _GROUPED.items() for na
     "graph.cuts": "core.graph.operators.cuts",
     "ingredients": "core.loading",
     "integrations.notebook": "api",
+    "launch": "runtime.processes",
     "plain": "utils.deserialize",
     "rehearse": "simulation.jobs",
     "settle": "core.decisions",

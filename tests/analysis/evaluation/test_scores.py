@@ -11,7 +11,7 @@ from shoal.analysis.evaluation.judging import answer_scores
 from shoal.analysis.evaluation.references import Reference, calls_of
 from shoal.data.chat.replies import ParsedReply
 from shoal.data.chat.tool_calls import ToolCall
-from shoal.utils.rewards.functions import RewardFunctions
+from shoal.rewards.functions import RewardFunctions
 
 
 @pytest.mark.parametrize(("seed", "classes", "count"), [(0, 2, 40), (1, 5, 12), (2, 30, 50), (3, 3, 1)])

@@ -21,7 +21,7 @@ from shoal.job import dump, load
 from shoal.job.stored import load_stored
 from shoal.planners import planning
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.launch.preparation.defaults import open_defaults
+from shoal.runtime.preparation.defaults import open_defaults
 
 pytestmark = pytest.mark.system
 

@@ -20,7 +20,7 @@ from shoal.analysis.report.live.server import allowed
 from shoal.analysis.report.page import gather
 from shoal.analysis.report.page.document import charts, parts
 from shoal.errors import UserError
-from shoal.runtime.launch.preparation.prepare import prepare
+from shoal.runtime.preparation.prepare import prepare
 from shoal.runtime.worker import RunFolder
 
 JOB = """

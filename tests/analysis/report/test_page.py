@@ -21,10 +21,10 @@ from shoal.analysis.report.summary import Summary
 from shoal.data.accounting import Accounting, Place
 from shoal.errors import UserError
 from shoal.launcher.internal.recording import Recorder, Session
-from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.members.hosting import begin
-from shoal.runtime.launch.preparation.prepare import prepare
-from shoal.runtime.launch.time_breakdown import Spent
+from shoal.runtime.members.hosting import begin
+from shoal.runtime.preparation.prepare import prepare
+from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.runtime.roster.time_breakdown import Spent
 from shoal.runtime.worker import RunFolder
 
 JOB = """

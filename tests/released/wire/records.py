@@ -14,7 +14,7 @@ from released import names
 
 RECORDS = {
     "greeting": "transport.peering.admission:Greeting",
-    "manifest": "runtime.launch.members.manifest:RunManifest",
+    "manifest": "runtime.members.manifest:RunManifest",
     "weights' manifest": "models.partial:Manifest",
     "plan": "core.plan:Plan",
     "ballot": "runtime.worlds.membership.ballot:Proposal",
@@ -38,9 +38,9 @@ RECORDS = {
     "rollout's answers": "runtime.rollouts.scoring:Answers",
     "rollout's scores": "runtime.rollouts.scoring:Scores",
     "spare's rollout": "runtime.rollouts.spare_samplers:StaleGroup",
-    "lender's introduction": "runtime.launch.lending.protocol:Introduction",
-    "lender's status": "runtime.launch.lending.protocol:LenderStatus",
-    "order to a lender": "runtime.launch.lending.protocol:Order",
+    "lender's introduction": "runtime.lending.protocol:Introduction",
+    "lender's status": "runtime.lending.protocol:LenderStatus",
+    "order to a lender": "runtime.lending.protocol:Order",
 }
 """Where a class is and what it is called are not pinned: change its entry here."""
 

@@ -21,9 +21,9 @@ from shoal.core.world import Members, Payload, Tag
 from shoal.mixing._delta_messages import Delta, Piece, send_delta
 from shoal.runtime.elastic.replicas.catch_up import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.member_state import MemberState
-from shoal.runtime.launch.lending import protocol as lending
-from shoal.runtime.launch.lending.listener import HostDoor
-from shoal.runtime.launch.time_breakdown import Spent
+from shoal.runtime.lending import protocol as lending
+from shoal.runtime.lending.listener import HostDoor
+from shoal.runtime.roster.time_breakdown import Spent
 from shoal.runtime.worlds.membership.ballot import Proposal, first_members, listed
 from shoal.runtime.worlds.membership.peer_view import EMPTY_NOTE, NoteChannel
 from shoal.transport import Frame, greeting

@@ -26,7 +26,7 @@ from shoal.core.world import World
 from shoal.job import Job, load
 from shoal.runtime.elastic.stages import placement, pool_compaction, resharding
 from shoal.runtime.hooks import codec_check
-from shoal.runtime.launch.preparation.defaults import open_defaults
+from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.worker import RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation

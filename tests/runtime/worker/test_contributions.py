@@ -13,9 +13,9 @@ from shoal.analysis.report.progress import Plain, Progress
 from shoal.analysis.report.speed_up import SpeedUp
 from shoal.analysis.report.summary import Summary, summarize
 from shoal.cli.members import peer_lines
-from shoal.runtime.launch.credentials import MemberView, View
-from shoal.runtime.launch.members.status import WorkerStatus
 from shoal.runtime.loop.contributions import contribution_fields
+from shoal.runtime.members.status import WorkerStatus
+from shoal.runtime.roster.credentials import MemberView, View
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.trace import Event
 

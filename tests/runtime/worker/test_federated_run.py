@@ -30,8 +30,8 @@ from shoal.job import Job
 from shoal.mixing.federated import GLOBAL, Federated
 from shoal.planners import planning
 from shoal.runtime.export.export import FILE, export, newest
-from shoal.runtime.launch.members import fitting
-from shoal.runtime.launch.members.member import ledger_of
+from shoal.runtime.members import fitting
+from shoal.runtime.members.member import ledger_of
 from shoal.runtime.step.initial import VALUES
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import Rehearsal, rehearse

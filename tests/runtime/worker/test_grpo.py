@@ -22,13 +22,13 @@ from shoal import job as jobs
 from shoal.core import loading
 from shoal.models import lora, prefix_tree
 from shoal.planners import planning
+from shoal.rewards.functions import RewardFunctions
 from shoal.runtime.worker.worker import assemble
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Arrive, Crash
 from shoal.simulation.virtual.simulation import Simulation
 from shoal.tasks._rewarded import Group, Rollout
 from shoal.tasks.grpo import Grpo
-from shoal.utils.rewards.functions import RewardFunctions
 
 pytestmark = pytest.mark.system
 

@@ -25,7 +25,7 @@ from shoal.models import lora
 from shoal.models.compact import Kind, compact
 from shoal.planners import planning
 from shoal.runtime.export.export import ADAPTER, export, newest
-from shoal.runtime.launch.preparation.defaults import open_defaults
+from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.step.handshake import brief, refuse_mismatch
 from shoal.runtime.step.setup import hello
 from shoal.runtime.worker import RunFolder

@@ -11,7 +11,7 @@ import pytest
 from runtime.worlds.clusters import flat
 from shoal.errors import PeerLost
 from shoal.planners import planning
-from shoal.runtime.launch.preparation.prepare import Prepared
+from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.worker import Report
 from shoal.simulation.jobs import Rehearsal, planned, rehearse
 from shoal.simulation.lab import Change, load_script

@@ -11,7 +11,7 @@ import pytest
 
 from lobbies import Run
 from shoal.errors import PeerLost
-from shoal.runtime.launch.members.hub_mirror import HubMirror
+from shoal.runtime.members.hub_mirror import HubMirror
 from shoal.simulation.virtual.clock import VirtualLoop
 from shoal.transport import Frame
 from shoal.transport.peering.downloads import PATIENCE_S, STALL_S, Stalled
@@ -183,5 +183,5 @@ def test_the_hub_as_the_only_source_is_waited_for_until_the_deadline(outage_s: f
                 await fetch
 
     pytest.importorskip("huggingface_hub", reason="needs shoal[hf]")
-    with mock.patch("shoal.runtime.launch.members.hub_mirror._in_thread", lambda pieces: pieces):
+    with mock.patch("shoal.runtime.members.hub_mirror._in_thread", lambda pieces: pieces):
         play(script)

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from shoal.analysis.doctor.finding import Finding, fail, note, ok, warn
 from shoal.errors import UserError
-from shoal.runtime.launch.self_test import self_test
+from shoal.runtime.processes.self_test import self_test
 from shoal.utils.cgroups import grant, memory_bytes, processors, read_file
 from shoal.utils.devices import GpuInfo, gpus, has_nvidia_driver, listed_gpus, torch_build
 from shoal.utils.installation import pip_command, replace_torch_hint

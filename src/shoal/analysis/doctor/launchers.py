@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from shoal.analysis.doctor.finding import Finding, fail, from_error, note, ok, warn
 from shoal.errors import UserError
-from shoal.runtime.launch.external.ranks import place
+from shoal.runtime.processes.external.ranks import place
 from shoal.runtime.worlds.rendezvous import from_environment
 from shoal.runtime.worlds.slurm import as_torchrun
 

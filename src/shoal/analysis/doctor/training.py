@@ -24,9 +24,9 @@ from shoal.analysis.report.memory import TOLERANCE, peak_memory
 from shoal.data.tokenizer import save_bytes
 from shoal.models import hugging_face
 from shoal.planners._overhead import CONTEXT_BYTES, TORCH_BYTES
-from shoal.runtime.launch.logs import read_events
-from shoal.runtime.launch.preparation.precision import own_precision
-from shoal.runtime.launch.preparation.prepare import read
+from shoal.runtime.preparation.precision import own_precision
+from shoal.runtime.preparation.prepare import read
+from shoal.runtime.processes.logs import read_events
 from shoal.runtime.worker import RunFolder
 from shoal.utils.devices import CHOICE
 from shoal.utils.imports import module_command

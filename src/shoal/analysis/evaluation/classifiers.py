@@ -15,11 +15,11 @@ from shoal.core import loading
 from shoal.data.tasks.images import Images
 from shoal.data.tasks.store import Sequences
 from shoal.errors import UserError
+from shoal.inference.answer_weights import Use
+from shoal.inference.answering import ModelSource
+from shoal.inference.local_model import LocalModel
 from shoal.job import published
 from shoal.models.losses import class_logits
-from shoal.runtime.launch.answer_weights import Use
-from shoal.runtime.launch.answering import ModelSource
-from shoal.runtime.launch.local_model import LocalModel
 
 LIMIT = 2000
 BATCH = 16

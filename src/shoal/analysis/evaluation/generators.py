@@ -20,15 +20,15 @@ from shoal.data.accounting import escaped
 from shoal.data.chat.replies import ParsedReply
 from shoal.data.tasks.store import Rows
 from shoal.errors import UserError
+from shoal.inference.answer_weights import Use
+from shoal.inference.answering import Answerer, ModelSource, limited, prompting_of
+from shoal.inference.local_model import LocalModel
 from shoal.job import Job
 from shoal.models.decoding import Prompt
-from shoal.runtime.launch.answer_weights import Use
-from shoal.runtime.launch.answering import Answerer, ModelSource, limited, prompting_of
-from shoal.runtime.launch.local_model import LocalModel
+from shoal.rewards.functions import RewardFailed, RewardFunctions
 from shoal.runtime.loop.chat_session import missing_base
 from shoal.runtime.rollouts.scoring import call_for, trainer_state
 from shoal.tasks._base import Question
-from shoal.utils.rewards.functions import RewardFailed, RewardFunctions
 from shoal.utils.text import plural
 
 LIMIT = 200

@@ -10,10 +10,10 @@ from shoal.analysis.evaluation.references import Reference, calls_of
 from shoal.data.chat.replies import ParsedReply
 from shoal.data.tasks.prompts import described
 from shoal.job import Job
-from shoal.utils.rewards.final_values import final_value
-from shoal.utils.rewards.functions import RewardFailed, RewardFunctions, weighted_sums
-from shoal.utils.rewards.judge import is_json, is_same_text
-from shoal.utils.rewards.process import Call
+from shoal.rewards.final_values import final_value
+from shoal.rewards.functions import RewardFailed, RewardFunctions, weighted_sums
+from shoal.rewards.judge import is_json, is_same_text
+from shoal.rewards.process import Call
 
 _ORDER = ("exact match", "tool calls", "final number", "valid JSON", "token F1")
 _ONLY_IF_USUAL = ("final number", "valid JSON")

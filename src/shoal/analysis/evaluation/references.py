@@ -21,8 +21,8 @@ from shoal.data.tasks.prompts import record_of
 from shoal.data.turns import Conversation, is_learned
 from shoal.errors import UserError
 from shoal.job import Job
+from shoal.rewards.judge import references_for
 from shoal.tasks._base import Question
-from shoal.utils.rewards.judge import references_for
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from typing import Any
 from shoal.analysis.evaluation import classifiers, generators, results, samples
 from shoal.core.tasks import load_task
 from shoal.errors import UserError
-from shoal.runtime.launch.answering import ModelSource
+from shoal.inference.answering import ModelSource
 from shoal.utils.progress import Tell
 
 

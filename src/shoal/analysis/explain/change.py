@@ -23,7 +23,7 @@ from shoal.planners import planning
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.elastic.stages import placement
-from shoal.runtime.launch.preparation import relocation
+from shoal.runtime.preparation import relocation
 from shoal.runtime.worker import RunFolder
 from shoal.utils import registry, toml
 from shoal.utils.schema import nearest

@@ -6,10 +6,10 @@ from shoal.analysis.explain.epochs import split
 from shoal.analysis.explain.recorded import STEPS
 from shoal.analysis.steps import StepTable
 from shoal.core.world import Peer
-from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.log_reader import Logs
-from shoal.runtime.launch.time_accounting import spent
-from shoal.runtime.launch.time_breakdown import Spent
+from shoal.runtime.members.time_accounting import spent
+from shoal.runtime.processes.log_reader import Logs
+from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.runtime.roster.time_breakdown import Spent
 
 
 def remote_totals(logs: Logs) -> dict[Peer, Spent]:

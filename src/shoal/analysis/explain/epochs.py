@@ -22,9 +22,9 @@ from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.elastic.stages.placement import Machine, Placement, cluster_of, layers_of
-from shoal.runtime.launch.log_reader import Logs
-from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.loop.replanning import remaining
+from shoal.runtime.preparation.prepare import Prepared
+from shoal.runtime.processes.log_reader import Logs
 from shoal.runtime.worker import RunFolder
 from shoal.utils.registry import Chosen
 from shoal.utils.trace import Event, Span

@@ -18,9 +18,9 @@ from shoal.job import Job
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.replicas.choice_text import describe
 from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
-from shoal.runtime.launch.preparation.arrangement import Arrangement, Arranger
-from shoal.runtime.launch.preparation.defaults import open_defaults
-from shoal.runtime.launch.preparation.holding import FROZEN, Holder
+from shoal.runtime.preparation.arrangement import Arrangement, Arranger
+from shoal.runtime.preparation.defaults import open_defaults
+from shoal.runtime.preparation.holding import FROZEN, Holder
 from shoal.utils.text import plural
 
 

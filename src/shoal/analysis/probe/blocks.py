@@ -27,10 +27,9 @@ from shoal.core.world import Lane, Work, World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._protocol import Took
-from shoal.runtime.launch import heap
 from shoal.runtime.step.compute import fetch, precision
 from shoal.runtime.worlds.process import run_process
-from shoal.utils import placeholders
+from shoal.utils import heap, placeholders
 from shoal.utils.gpu import is_out_of_memory, synchronize
 from shoal.utils.torch_private import tree_leaves
 

@@ -20,8 +20,8 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners._durations import measured_on
 from shoal.planners.sync import traits_of
-from shoal.runtime.launch.preparation.resources import has_tight_heap
-from shoal.runtime.launch.preparation.slots import on_this_machine, with_threads
+from shoal.runtime.preparation.resources import has_tight_heap
+from shoal.runtime.preparation.slots import on_this_machine, with_threads
 from shoal.utils import cgroups
 
 SHORTEST_S, LONGEST_S = 0.02, 60.0

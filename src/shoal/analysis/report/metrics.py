@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.runtime.launch.logs import objects
+from shoal.runtime.processes.logs import objects
 from shoal.runtime.worker import Report, RunFolder
 from shoal.utils.files import LogFile, write_whole
 from shoal.utils.installation import install_command

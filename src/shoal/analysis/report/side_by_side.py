@@ -12,7 +12,7 @@ from rich.console import Console
 from shoal.analysis.report.compare import Comparison, Figures, Row, Worker
 from shoal.analysis.report.measured import Measured
 from shoal.analysis.steps import WARMUP
-from shoal.runtime.launch.log_reader import UNKNOWN
+from shoal.runtime.processes.log_reader import UNKNOWN
 from shoal.utils.text import Table, plural
 from shoal.utils.units import show_bytes, show_seconds, show_share
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from shoal.analysis.predict.worth import Member, Worth
 from shoal.cluster.cards import LAUNCH_S, MAIN_BYTES
 from shoal.cluster.cluster import OTHER_BELOW
-from shoal.runtime.launch.preparation.holding import QUANTISED
+from shoal.runtime.preparation.holding import QUANTISED
 from shoal.utils.text import clock, plural
 from shoal.utils.units import show_seconds
 

@@ -7,8 +7,8 @@ import re
 from pydantic import Field, field_validator, model_validator
 
 from shoal.job.tables.base import Table
+from shoal.rewards.judge import CHECKS
 from shoal.utils import limits
-from shoal.utils.rewards.judge import CHECKS
 from shoal.utils.units import Seconds, WrongValueError
 
 _FUNCTION = re.compile(r"\w[\w.-]*:[^\W\d][\w.]*")

@@ -11,9 +11,9 @@ import shoal
 from shoal.errors import UserError
 from shoal.launcher.events import Emit, Note, phase
 from shoal.launcher.spec import Elastic
-from shoal.runtime.launch.credentials import NetworkFolder, View, active_run
-from shoal.runtime.launch.members.reachability import RELAY_REMEDY, Reach
-from shoal.runtime.launch.members.visit import relays_of
+from shoal.runtime.members.reachability import RELAY_REMEDY, Reach
+from shoal.runtime.members.visit import relays_of
+from shoal.runtime.roster.credentials import NetworkFolder, View, active_run
 from shoal.transport.peering.admission import Mismatch
 from shoal.transport.peering.invitation import Contact, Invitation
 from shoal.transport.peering.keys import key_part

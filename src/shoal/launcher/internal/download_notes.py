@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from shoal.runtime.launch.credentials import View
+from shoal.runtime.roster.credentials import View
 from shoal.utils.transfer_rate import DownloadStatus
 
 SHORT_S = 2.0

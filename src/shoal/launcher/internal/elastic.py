@@ -20,17 +20,17 @@ from shoal.launcher.invitation_texts import reply_text
 from shoal.launcher.job_settings import PLANNING, all_overrides, function_name
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec
 from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.launch.credentials import NetworkFolder, noted
-from shoal.runtime.launch.forkserver import ForkServer
-from shoal.runtime.launch.lending.dispatcher import Dispatcher
-from shoal.runtime.launch.lending.loans import Loans
-from shoal.runtime.launch.lending.protocol import is_standing
-from shoal.runtime.launch.members import hosting, joining, known_runs
-from shoal.runtime.launch.members.member import may_train_alone
-from shoal.runtime.launch.members.reachability import Reach
-from shoal.runtime.launch.members.visit import REPLY_WAIT_S
-from shoal.runtime.launch.preparation.prepare import Prepared
-from shoal.runtime.launch.processes import Ending
+from shoal.runtime.lending.dispatcher import Dispatcher
+from shoal.runtime.lending.loans import Loans
+from shoal.runtime.lending.protocol import is_standing
+from shoal.runtime.members import hosting, joining, known_runs
+from shoal.runtime.members.member import may_train_alone
+from shoal.runtime.members.reachability import Reach
+from shoal.runtime.members.visit import REPLY_WAIT_S
+from shoal.runtime.preparation.prepare import Prepared
+from shoal.runtime.processes.forkserver import ForkServer
+from shoal.runtime.processes.processes import Ending
+from shoal.runtime.roster.credentials import NetworkFolder, noted
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.progress import Tell

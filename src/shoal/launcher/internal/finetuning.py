@@ -11,7 +11,7 @@ from shoal.errors import UserError
 from shoal.launcher.events import Emit, JobWritten, phase
 from shoal.launcher.job_settings import function_name
 from shoal.launcher.spec import Elastic, FinetuneSource, JobSource, LaunchSpec
-from shoal.runtime.launch.preparation import finetuning, job_writing, prepare
+from shoal.runtime.preparation import finetuning, job_writing, prepare
 from shoal.utils import toml
 
 
@@ -29,7 +29,7 @@ def with_chosen_job(spec: LaunchSpec, emit: Emit) -> LaunchSpec:
             source.model,
             source.data,
             [*_overrides_of(source, spec.steps), *spec.overrides],
-            pooled=is_hosted and not source.private,
+            shares_data=is_hosted and not source.private,
             private=source.private,
             workers=spec.resources.workers,
             memory_bytes=spec.resources.memory_bytes,

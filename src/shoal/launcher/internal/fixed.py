@@ -13,11 +13,11 @@ from shoal.launcher.internal.recording import Session
 from shoal.launcher.internal.resources import limits_of
 from shoal.launcher.job_settings import PLANNING, all_overrides, settled
 from shoal.launcher.spec import JobSource, Lab, LaunchSpec, Managed, Simulation
-from shoal.runtime.launch.external.ranks import RankInfo, as_started
-from shoal.runtime.launch.forkserver import ForkServer
-from shoal.runtime.launch.preparation.prepare import Prepared, prepare
-from shoal.runtime.launch.preparation.resuming import COMMANDS, World, interrupted_step
-from shoal.runtime.launch.preparation.slots import Slot
+from shoal.runtime.preparation.prepare import Prepared, prepare
+from shoal.runtime.preparation.resuming import COMMANDS, World, interrupted_step
+from shoal.runtime.preparation.slots import Slot
+from shoal.runtime.processes.external.ranks import RankInfo, as_started
+from shoal.runtime.processes.forkserver import ForkServer
 from shoal.runtime.worker import RunFolder
 from shoal.simulation.jobs import judge
 from shoal.simulation.lab import Change, load_script

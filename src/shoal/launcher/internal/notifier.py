@@ -20,9 +20,9 @@ from shoal.launcher.invitation_texts import (
     more_members_text,
     public_address_text,
 )
-from shoal.runtime.launch.credentials import NetworkFolder, View
-from shoal.runtime.launch.machines import machines_of
-from shoal.runtime.launch.members.reachability import access_of
+from shoal.runtime.members.reachability import access_of
+from shoal.runtime.roster.credentials import NetworkFolder, View
+from shoal.runtime.roster.machines import machines_of
 from shoal.transport.peering.engine import is_public_relay
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.text import size

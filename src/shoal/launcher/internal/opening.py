@@ -5,10 +5,10 @@ from __future__ import annotations
 from shoal.analysis.report.placement import plan_log_lines
 from shoal.analysis.report.planning import codec_lines
 from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.launch.preparation.precision import own_precision
-from shoal.runtime.launch.preparation.prepare import Prepared
-from shoal.runtime.launch.preparation.private_data import protection
-from shoal.runtime.launch.preparation.slots import Slot
+from shoal.runtime.preparation.precision import own_precision
+from shoal.runtime.preparation.prepare import Prepared
+from shoal.runtime.preparation.private_data import protection
+from shoal.runtime.preparation.slots import Slot
 from shoal.utils import registry
 from shoal.utils.devices import unused_gpu
 from shoal.utils.text import plural

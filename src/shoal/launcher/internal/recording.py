@@ -27,12 +27,12 @@ from shoal.job import Job, published
 from shoal.launcher import events
 from shoal.launcher.internal.opening import opening_lines
 from shoal.runtime.export.export import newest, peers_of
-from shoal.runtime.launch.credentials import NetworkFolder
-from shoal.runtime.launch.log_reader import SIMULATED
-from shoal.runtime.launch.logs import last_session, read_events
-from shoal.runtime.launch.messages import Failure, failure
-from shoal.runtime.launch.preparation.prepare import Prepared
 from shoal.runtime.loop.resume_checks import trained_by
+from shoal.runtime.preparation.prepare import Prepared
+from shoal.runtime.processes.log_reader import SIMULATED
+from shoal.runtime.processes.logs import last_session, read_events
+from shoal.runtime.processes.messages import Failure, failure
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.runtime.worker import Outcome, Report
 from shoal.transport.peering.admission import expelled_text
 from shoal.utils.text import clock

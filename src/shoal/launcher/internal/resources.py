@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from shoal.errors import UserError
 from shoal.launcher.spec import ResourceOptions
-from shoal.runtime.launch.preparation.resources import Resources
+from shoal.runtime.preparation.resources import Resources
 from shoal.utils.devices import gpus, listed_gpus
 
 

@@ -11,23 +11,23 @@ from typing import Any
 from shoal.errors import ShoalError
 from shoal.launcher.events import Replanned
 from shoal.launcher.internal.recording import Recorder, Session
-from shoal.runtime.launch import recovery
-from shoal.runtime.launch.external.ranks import RankInfo
-from shoal.runtime.launch.external.torchrun import Make, assemble
-from shoal.runtime.launch.forkserver import ForkServer
-from shoal.runtime.launch.logs import EventLog, write_spans
-from shoal.runtime.launch.members import cache_space
-from shoal.runtime.launch.messages import Failure, failure
-from shoal.runtime.launch.preparation.prepare import Prepared
-from shoal.runtime.launch.preparation.resources import shrink_launcher
-from shoal.runtime.launch.processes import Ending, child_command, launch
-from shoal.runtime.launch.signals import StopSignals
+from shoal.runtime.members import cache_space
+from shoal.runtime.preparation.prepare import Prepared
+from shoal.runtime.preparation.resources import shrink_launcher
+from shoal.runtime.processes import recovery
+from shoal.runtime.processes.external.ranks import RankInfo
+from shoal.runtime.processes.external.torchrun import Make, assemble
+from shoal.runtime.processes.forkserver import ForkServer
+from shoal.runtime.processes.logs import EventLog, write_spans
+from shoal.runtime.processes.messages import Failure, failure
+from shoal.runtime.processes.processes import Ending, child_command, launch
 from shoal.runtime.worker import Report
 from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.simulation import lab as labs
 from shoal.simulation.jobs import Rehearsal, planned, rehearse
 from shoal.simulation.lab import Change
 from shoal.utils import cache
+from shoal.utils.signals import StopSignals
 from shoal.utils.text import plural
 
 

@@ -22,8 +22,8 @@ from shoal.data.tasks.prompts import described, record_of
 from shoal.data.tasks.store import Rows
 from shoal.errors import BadMessage, PeerLost, UserError
 from shoal.job import Job
-from shoal.utils.rewards.functions import RewardFailed, RewardFunctions, weighted_sums
-from shoal.utils.rewards.process import Call
+from shoal.rewards.functions import RewardFailed, RewardFunctions, weighted_sums
+from shoal.rewards.process import Call
 from shoal.utils.text import printable
 
 REQUEST = "answers"

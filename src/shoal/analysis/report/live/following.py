@@ -11,9 +11,9 @@ from shoal.analysis.report.measured import logs_of
 from shoal.analysis.report.metrics import reported
 from shoal.analysis.report.page.content import Told, add_metrics, predicted, put_together
 from shoal.analysis.steps import StepTable
-from shoal.runtime.launch.credentials import is_going_on
-from shoal.runtime.launch.log_reader import Tail
-from shoal.runtime.launch.logs import SESSION
+from shoal.runtime.processes.log_reader import Tail
+from shoal.runtime.processes.logs import SESSION
+from shoal.runtime.roster.credentials import is_going_on
 from shoal.runtime.worker import RunFolder
 
 MOST_SPANS = 24_000

@@ -16,8 +16,8 @@ from shoal.analysis.report.page.content import Epochs, Told
 from shoal.analysis.report.progress import Display, JsonLines, Live, Plain, Progress
 from shoal.analysis.report.summary import Summary
 from shoal.analysis.report.tables import cause_table, layer_table
-from shoal.runtime.launch.log_reader import Tail
 from shoal.runtime.loop.reporting import Kind
+from shoal.runtime.processes.log_reader import Tail
 from shoal.runtime.worker import Report
 
 MOST_WORKERS, MOST_CAUSES = 12, 3

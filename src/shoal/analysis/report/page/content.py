@@ -26,8 +26,8 @@ from shoal.analysis.steps import StepTable
 from shoal.cluster import Cluster, Link
 from shoal.core.plan import Prediction
 from shoal.errors import ShoalError, UserError
-from shoal.runtime.launch.log_reader import Logs, Tail
-from shoal.runtime.launch.preparation.prepare import Prepared
+from shoal.runtime.preparation.prepare import Prepared
+from shoal.runtime.processes.log_reader import Logs, Tail
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 

@@ -14,7 +14,7 @@ from shoal.analysis.report.page.islands import between_islands
 from shoal.analysis.report.page.membership import some_of
 from shoal.analysis.report.tables import share_bar
 from shoal.core.tasks import described_task
-from shoal.runtime.launch.log_reader import UNKNOWN as UNKNOWN_WORLD
+from shoal.runtime.processes.log_reader import UNKNOWN as UNKNOWN_WORLD
 from shoal.utils.text import Bar, Table, clock, nats, plural, size
 
 MOST_ROWS = 100

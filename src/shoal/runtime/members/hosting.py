@@ -1,0 +1,137 @@
+"""Starts or resumes an elastic run on this machine (`shoal host`)."""
+
+from __future__ import annotations
+
+import time
+import warnings
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from shoal.errors import Notice, UserError
+from shoal.job.paths import absolute
+from shoal.runtime.members import known_runs
+from shoal.runtime.members.joining import (
+    fetch_base_model,
+    label_of,
+    names_here,
+    prepare_rejoin,
+    with_earlier_memory,
+)
+from shoal.runtime.members.manifest import pack
+from shoal.runtime.members.needs import needs_text
+from shoal.runtime.members.reachability import Reach, Relays
+from shoal.runtime.members.visit import register, relays_of
+from shoal.runtime.preparation import resuming
+from shoal.runtime.preparation.prepare import Prepared, cannot_write, prepare, read, request
+from shoal.runtime.preparation.private_data import workers_of
+from shoal.runtime.preparation.resources import Resources
+from shoal.runtime.roster.credentials import NetworkFolder, refuse_twice
+from shoal.transport.peering.invitation import Contact, Invitation, RunCredentials
+
+LOAN_RELAY_S = 15.0
+"""How long a run waits for a `shoal relay` that its host has not named."""
+
+
+def begin(
+    job_file: Path,
+    *,
+    label: str | None,
+    overrides: Sequence[str] = (),
+    workers: int | None = None,
+    runs: Path = Path("runs"),
+    resume: bool = False,
+    relay: Invitation | None = None,
+    loan_relays: Relays | None = None,
+    reach: Reach = Reach(),  # noqa: B008 - it is frozen
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+) -> Prepared:
+    """Prepare an elastic run that starts with this machine's workers, and the manifest for joining machines.
+
+    Args:
+        label: this machine's display name; see `names_here`.
+        resume: continue the run that `resuming` finds, if there is one. Its invitations stay
+            valid. If other members are training, this machine joins them and adopts their settings.
+        relay: the line printed by `shoal relay` on another machine, which receives the run's secret and serves it.
+        loan_relays: those of the host's loans. A run that invites lent machines uses them if it has no other way in.
+
+    Raises:
+        UserError: the input is invalid, or the job cannot run with changing membership.
+    """
+    wanted = request(job_file, overrides, runs=runs, world="open", resume=resume)
+    job = wanted.job
+    before = wanted.folder
+    stored = None if before is None else NetworkFolder(before.root)
+    if stored is not None and not stored.root.is_dir():  # it was interrupted while it was being prepared
+        stored = None
+    charter = RunCredentials.new() if stored is None else stored.charter
+    refuse_twice(charter.run)
+    names = names_here(charter, label, workers_of(job, workers), before)
+    reach = reach.settled(stored.reach if stored else None, probe=True)
+    contacts: list[Contact] = []
+    now = stored.now if stored else time.time
+    borrows = not job.data.private and not (stored and stored.came_with)
+    if relay:
+        contacts.append(register(relay, charter, label_of(names[0]), now))
+    elif loan_relays is not None and borrows and not reach.relays and reach.address is None:
+        warnings.warn("this run uses the relay that was given to `shoal borrow`", Notice, stacklevel=2)
+        reach = replace(reach, relays=loan_relays.urls)
+        if loan_relays.line is not None:
+            try:
+                contacts.append(register(loan_relays.line, charter, label_of(names[0]), now, LOAN_RELAY_S))
+            except UserError as error:
+                warnings.warn(f"continuing without it: {error.problem}", Notice, stacklevel=2)
+    if before is not None and stored is not None:
+        stored.know(contacts)
+        if rejoined := _join_members(wanted, label=label, workers=workers, reach=reach, resources=resources):
+            return rejoined
+        reach.await_port()
+        fetch_base_model(job)
+        resources = with_earlier_memory(resources, read(before).job, before)
+    if job.cluster is not None:
+        warnings.warn(
+            f"{job.cluster} is not used: an elastic run trains on the machines that join", Notice, stacklevel=2
+        )
+    prepared = prepare(wanted, names=names, runs=runs, world="open", resources=resources)
+    try:
+        network = NetworkFolder(prepared.folder.root).make(charter)
+        pack(prepared, network.root)
+        network.note_needs(needs_text(prepared.job, prepared.plan))
+        network.know(contacts)
+        network.start(joined=False)
+        replace(reach, relays=reach.relays or relays_of(network.contacts())).note(network.reach)
+    except OSError as error:
+        raise cannot_write(error, prepared.folder.root) from error
+    known_runs.remember(prepared.folder)
+    return prepared
+
+
+def _join_members(
+    wanted: resuming.Request, *, label: str | None, workers: int | None, reach: Reach, resources: Resources
+) -> Prepared | None:
+    """Rejoin the resumed run if it is in progress elsewhere, with the private data that the job names."""
+    job = wanted.job
+    assert wanted.folder is not None
+    settings: dict[str, object] = {"run.serve": job.run.serve}
+    if job.data.private:
+        settings["data.validation"] = job.data.validation and absolute(job.data.validation, job.base)
+    if ("data", "min_members") in job.source.flags and job.data.private:
+        settings["data.min_members"] = job.data.min_members
+    rejoined = prepare_rejoin(
+        wanted.folder,
+        label=label,
+        workers=workers,
+        reach=reach,
+        home=job.base,
+        resources=resources,
+        data=job.data.files if job.data.private else (),
+        settings=settings,
+    )
+    if rejoined is None:
+        return None
+    if not job.data.private and resuming.names_other_data(wanted):
+        problem = "the run is in progress elsewhere, with other data"
+        raise job.error("data.files", problem, hint="leave it out, or start a new run without --resume")
+    text = f"the run is in progress elsewhere: joining it, with its settings ({rejoined.job.run.steps:,} steps)"
+    warnings.warn(text, Notice, stacklevel=3)
+    return rejoined

@@ -1,0 +1,487 @@
+"""Turns a command's arguments into a run folder with a job, cluster and plan, validated before any worker starts."""
+
+from __future__ import annotations
+
+import errno
+import math
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from shoal import cluster as clusters
+from shoal import job as jobs
+from shoal.cluster import Cluster
+from shoal.core import loading, resolution
+from shoal.core.checks import (
+    check_recomputation,
+    with_checked_execution,
+    with_checked_model,
+    without_unreachable_losses,
+)
+from shoal.core.loading import with_steps
+from shoal.core.plan import Plan
+from shoal.core.state.checkpoint import committed
+from shoal.core.tasks import load_task, with_task
+from shoal.errors import Notice, UserError
+from shoal.job import Job, published
+from shoal.job.paths import without_local_keys
+from shoal.job.stored import load_stored
+from shoal.planners import planning, sync
+from shoal.planners.sync import traits_of
+from shoal.runtime.elastic.layout import is_pooled
+from shoal.runtime.loop.resume_checks import refuse_to_resume
+from shoal.runtime.preparation import private_data, relocation, resuming
+from shoal.runtime.preparation.defaults import ample_pool, open_defaults, whole_or_pooled
+from shoal.runtime.preparation.devices import warn_of_unusable_gpus
+from shoal.runtime.preparation.memory_settings import fit_resumed, inherited_row
+from shoal.runtime.preparation.precision import check_precision, fit_here, with_members_precision, with_precision
+from shoal.runtime.preparation.resources import Resources, less_launcher, offered, within_limit
+from shoal.runtime.preparation.resuming import Request, World
+from shoal.runtime.preparation.slots import (
+    Slot,
+    cluster_of,
+    gpu_count,
+    here,
+    named_cluster_file,
+    numbered,
+    on_this_machine,
+    with_threads,
+    within_free_memory,
+)
+from shoal.runtime.roster.credentials import NetworkFolder
+from shoal.runtime.step.generation import can_generate
+from shoal.runtime.worker import RunFolder
+from shoal.runtime.worlds.fast_links import priced
+from shoal.tasks import Task
+from shoal.utils import heap, limits, registry
+from shoal.utils.files import write_whole
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Prepared:
+    """A run that can start.
+
+    Args:
+        resume: it continues from the newest complete checkpoint in `folder`.
+        before: the resumed run's previous job; for a fresh run, the job before `settle` resolved its defaults.
+        numbers: each worker's index among those of its machine with the same kind of device.
+        gpus: the number of GPUs that the worker processes use in total.
+        open: the run is elastic, and `cluster` lists only this machine's workers.
+        joined: the workers enter a run in progress; otherwise they begin alone and merge with members that appear.
+    """
+
+    job: Job
+    cluster: Cluster
+    plan: Plan
+    folder: RunFolder
+    resume: bool = False
+    before: Job | None = None
+    numbers: tuple[int, ...] = ()
+    gpus: int = 0
+    open: bool = False
+    joined: bool = False
+
+    @property
+    def workers(self) -> tuple[str, ...]:
+        """The workers that are launched together and log to the folder."""
+        return self.cluster.peers if self.open else self.plan.peers
+
+    @property
+    def as_one(self) -> bool:
+        """Whether several workers take part in an elastic run as a unit, connected to each other over loopback."""
+        return self.open and len(self.workers) > 1 and self.job.run.fast_links != "never"
+
+
+@resolution.resolving()
+def prepare(
+    job_file: Path | Request,
+    *,
+    overrides: Sequence[str] = (),
+    cluster_file: Path | None = None,
+    workers: int | None = None,
+    runs: Path = Path("runs"),
+    resume: bool = False,
+    world: World = "processes",
+    elastic: bool = False,
+    used: Callable[[Path], int] = lambda folder: 0,
+    slots: Sequence[Slot] | None = None,
+    names: Sequence[str] = (),
+    resources: Resources = Resources(),  # noqa: B008 - it is frozen
+    judge: planning.Judge | None = None,
+    settle: Callable[[Job, Cluster], Job] = lambda job, cluster: job,
+    weights: bool = True,
+    progress: Callable[[str], None] = lambda phase: None,
+) -> Prepared:
+    """Read the job and its cluster, check them, plan the run and write all three into its folder.
+
+    Args:
+        job_file: or a run's folder; or the result of `request`, which has used `overrides` and `resume`.
+        overrides: ``"run.steps=20"``, as given to ``--set``.
+        cluster_file: instead of the one that the job names.
+        workers: on this machine alone, without a cluster file; by default one for each GPU, or two.
+        runs: the folder of all runs; a fresh run gets the next number under its job's name there.
+        resume: continue the run that `resuming` finds, or start a fresh one if there is no run.
+            The run keeps the defaults it began with (`shoal.job.stored`).
+        world: where the workers will run.
+        elastic: a simulation of an elastic run, which gets the same defaults.
+        used: returns the highest run number in a folder on any machine, for machines that do not share it.
+        slots: of externally launched processes; each is one device of the cluster.
+        names: of this machine's workers in an elastic run; cluster files are then ignored.
+        resources: limits for each worker of this machine.
+        judge: evaluates the planner's final candidates by simulation.
+        settle: resolves automatic settings (``mixing.name = "auto"``).
+        weights: the run computes values, so the weights of a model on the Hub are downloaded now.
+        progress: called with the name of each phase of planning.
+
+    Raises:
+        UserError: the job, the cluster or an option is invalid.
+    """
+    elastic = elastic or world == "open"
+    if isinstance(job_file, Request):
+        requested = job_file
+    else:
+        requested = request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
+    named_cluster = named_cluster_file(requested.job, cluster_file)
+    if requested.named and requested.folder is not None and not (cluster_file or workers or slots or names):
+        named_cluster = named_cluster if named_cluster is not None and named_cluster.is_file() else None
+        cluster_file = named_cluster or requested.folder.cluster
+    written_job, cluster = _with_cluster(requested.job, cluster_file, workers, slots, names)
+    if world == "processes" and not (named_cluster or cluster_file or slots):
+        cluster = within_free_memory(cluster)
+    worker_slots = _slots_for(cluster, slots, world)
+    gpus = 0
+    if world == "processes" and any(device.kind != "cpu" for device in cluster.devices):
+        gpus = gpu_count(cluster, worker_slots, ours=not (slots or names) and named_cluster is not None)
+        if gpus < sum(device.kind != "cpu" for device in cluster.devices):
+            cluster = priced(written_job, cluster, shared_gpus=True)
+
+    if world in ("processes", "open"):
+        warn_of_unusable_gpus()  # before the download
+    written_job = located(written_job, partial(published.pinned, written_job, weights=weights))
+    written_job = located(written_job, partial(with_task, written_job))
+    located(written_job, partial(check_task, written_job))
+    job = _with_checked_model(written_job, requested, world, progress)
+    job, cluster = _adapted_to_devices(job, cluster, worker_slots, resources, world)
+
+    has_gpus = any(device.kind != "cpu" for device in cluster.devices)
+    memory_varies = world in ("processes", "open") and (has_gpus or not (named_cluster or resources.memory_bytes))
+
+    def fit(job: Job) -> planning.Fitted:
+        job = open_defaults(job) if elastic else job
+        settled_job = settle(with_members_precision(job) if world == "open" else job, cluster)
+        stored = requested.stored if memory_varies else None
+        row = 0 if requested.folder is None else inherited_row(job, requested.stored, requested.folder.plan)
+        return fit_checked(
+            settled_job, cluster, hosted=world == "open", stored=stored, row_limit=row, judge=judge, progress=progress
+        )
+
+    fitted = whole_or_pooled(job, fit, stored=requested.stored) if world == "open" else fit(job)
+    for note in fitted.notes:
+        warnings.warn(note, Notice, stacklevel=2)
+    _check_generation(fitted.job, fitted.plan)
+    _check_all_used(fitted.plan, slots)
+
+    prepared = Prepared(
+        job=fitted.job,
+        cluster=cluster,
+        plan=fitted.plan,
+        folder=_run_folder(fitted.job, requested, runs, world, used),
+        before=written_job,
+        numbers=tuple(slot.local for slot in worker_slots),
+        gpus=gpus,
+        open=world == "open",
+    )
+    if requested.folder is not None:
+        prepared = _resumed(prepared, requested.stored)
+    prepared = _stored(prepared, world, with_inputs=weights)
+    resolution.end()
+    return prepared
+
+
+def _slots_for(cluster: Cluster, slots: Sequence[Slot] | None, world: World) -> Sequence[Slot]:
+    """One slot for each device: those of the processes that were launched externally, or else on this machine."""
+    devices = len(cluster.peers)
+    if world != "virtual" and not slots and devices > limits.PROCESSES:
+        problem = f"{devices:,} worker processes would start here, and the limit is {limits.PROCESSES}"
+        raise UserError(problem, hint="use fewer workers, or `shoal simulate`")
+    worker_slots = slots or on_this_machine(devices)
+    if len(worker_slots) != devices:
+        problem = f"{len(worker_slots)} processes were started for a cluster of {devices} devices"
+        raise UserError(problem, key="WORLD_SIZE", value=len(worker_slots), hint=f"start {devices}")
+    return numbered(worker_slots, [device.kind for device in cluster.devices])
+
+
+def _with_checked_model(job: Job, requested: Request, world: World, progress: Callable[[str], None]) -> Job:
+    """`job` with the settings that its model trains correctly with."""
+    if job.model.pretrained is not None:
+        progress("checking the model")
+    has_state = requested.folder is not None and (world == "open" or committed(requested.folder.checkpoints))
+    stored_job = requested.stored if has_state else None  # a fixed-membership run without a checkpoint starts over
+    job = located(job, partial(with_checked_model, job, stored=stored_job))
+    return located(job, partial(with_steps, job))  # again: records that cannot be packed take more steps
+
+
+def _adapted_to_devices(
+    job: Job, cluster: Cluster, slots: Sequence[Slot], resources: Resources, world: World
+) -> tuple[Job, Cluster]:
+    """The job with its threads and precision, and the cluster with the memory that may be used."""
+    job = with_threads(resources.job(job), slots)
+    if world == "open":
+        cluster = offered(job, cluster, resources)
+    elif resources.memory_bytes is not None:
+        cluster = less_launcher(resources.cluster(cluster))
+    if world in ("processes", "lab"):  # the devices of a simulation, and of future members, are unknown
+        job = with_precision(job, cluster, slots)
+        if job.model.pretrained is not None:
+            cluster = within_limit(cluster, heap.usable_bytes())
+    if world in ("processes", "open"):
+        check_precision(job, cluster, slots)
+    return job, cluster
+
+
+def fit_checked(
+    job: Job,
+    cluster: Cluster,
+    *,
+    hosted: bool = False,
+    stored: Job | None = None,
+    row_limit: int = 0,
+    judge: planning.Judge | None = None,
+    progress: Callable[[str], None] = lambda phase: None,
+) -> planning.Fitted:
+    """Plan `job`, and plan it again if its stages must run in another mode to equal the whole model.
+
+    Args:
+        stored: as for `fit_resumed`.
+        row_limit: as for `planning.fit`.
+    """
+    if job.run.on_failure == "continue" or hosted:
+        _check_survivable(job, hosted=hosted)
+    job = without_unreachable_losses(job)
+    is_nominal_pool = hosted and is_pooled(job)
+    if is_nominal_pool:
+        cluster = ample_pool(job)
+    elif hosted:
+        cluster = less_launcher(cluster)
+    fit_once = partial(planning.fit, cluster=cluster, judge=judge, progress=progress, row_limit=row_limit)
+    fit = partial(fit_resumed, stored=stored, fit=fit_once)
+    on_gpus = all(device.kind != "cpu" for device in cluster.devices)
+    own_precision = (hosted or on_gpus) and not is_pooled(job)
+    fitted = located(job, partial(fit_here, job, cluster, fit) if own_precision else partial(fit, job))
+    if hosted:
+        fitted = replace(fitted, plan=fitted.plan.with_shortest_rows())
+    if any(segment.recompute for route in fitted.plan.routes for segment in route.segments):
+        located(job, partial(check_recomputation, job))
+    if not (fitted.plan.pipelined or (is_nominal_pool and job.plan.name != "data-parallel")):
+        return fitted
+    progress("checking that the stages equal the whole model")
+    checked = located(
+        job, partial(with_checked_execution, job, "graph" if fitted.plan.runs_operator_graph else "modules")
+    )
+    if checked is job:
+        return fitted
+    return located(job, partial(fit, checked))
+
+
+def _check_all_used(plan: Plan, slots: Sequence[Slot] | None) -> None:
+    """Refuse a plan that leaves externally launched processes without work."""
+    if slots and len(slots) != len(plan.peers):
+        hint = f"start {len(plan.peers)} processes, with a cluster file of {', '.join(plan.peers)}"
+        raise UserError(f"the plan uses {len(plan.peers)} of {len(slots)} devices", key="--cluster", hint=hint)
+
+
+def _run_folder(job: Job, requested: Request, runs: Path, world: World, used: Callable[[Path], int]) -> RunFolder:
+    """The folder of the resumed run, or a new one."""
+    try:
+        if requested.folder is not None:
+            return requested.folder.make()
+        job_folder = runs / resuming.run_name(job, world)
+        return RunFolder.fresh(runs, job_folder.name, after=used(job_folder))
+    except OSError as error:
+        raise cannot_write(error, runs) from error
+
+
+def _resumed(prepared: Prepared, stored: Job | None) -> Prepared:
+    """`prepared` as the continuation of the run in its folder, whose job was `stored`."""
+    job = prepared.job
+    folder = prepared.folder
+    refuse_to_resume(folder.checkpoints, job)
+    resuming.refuse_other_classes(job, folder)
+    resuming.note_changed_data(job, folder)
+    plan = prepared.plan
+    if stored is not None and stored.mixing == job.mixing:
+        plan = _with_stored_graphs(plan, prepared.cluster, folder)
+    if stored is not None and prepared.open and _planned_by(stored) == _planned_by(job):
+        with suppress(UserError, ValueError):  # members that merge need the same plan
+            plan = read(folder).plan.with_shortest_rows(plan)
+    return replace(prepared, plan=plan, resume=True, before=stored)
+
+
+def _stored(prepared: Prepared, world: World, *, with_inputs: bool) -> Prepared:
+    """Write the run into its folder, and return it with the places of its inputs there."""
+    folder = prepared.folder
+    try:
+        with folder.claimed():
+            if with_inputs:
+                prepared = replace(prepared, job=relocation.store(prepared.job, folder, world))
+            write(folder, texts(prepared))
+    except OSError as error:
+        raise cannot_write(error, folder.root) from error
+    return prepared
+
+
+def request(
+    job_file: Path, overrides: Sequence[str], *, runs: Path, world: World, resume: bool, elastic: bool = False
+) -> Request:
+    """As `shoal.runtime.preparation.resuming.request`, but it raises only `UserError`."""
+    try:
+        return resuming.request(job_file, overrides, runs=runs, world=world, resume=resume, elastic=elastic)
+    except OSError as error:
+        raise cannot_write(error, runs) from error
+
+
+def check_task(job: Job) -> None:
+    task = load_task(job)
+    if type(task).check is not Task.check:  # otherwise the data need not be read yet
+        task.check(loading.load_corpus(job))
+
+
+def _check_generation(job: Job, plan: Plan) -> None:
+    """Refuse a plan whose workers could not generate for a task that makes its batches from the model."""
+    if not load_task(job).makes_batches:
+        return
+    problem = "the task makes its batches with the model, and the stages of this plan cannot generate"
+    if plan.flows or plan.shared or plan.experts:
+        raise job.error("plan.name", problem, hint='write "data-parallel" or "op-fence"')
+    if any(traits_of(part).windows or traits_of(part).gathers for part in job.by_mixing):
+        problem = "the task generates between steps, when this algorithm leaves the parameters incomplete"
+        raise job.error("mixing.name", problem, hint='write "all-reduce"')
+    if not all(can_generate(route) for route in plan.routes):
+        key = "plan.execution" if job.plan.layers is None else "plan.layers"
+        raise job.error(key, problem, hint="leave it out")
+
+
+def _check_survivable(job: Job, *, hosted: bool) -> None:
+    """Raise a `UserError` if `job` could not continue after a worker fails, or if `hosted`, a whole machine."""
+    if job.run.collective == "engine":
+        raise job.error("run.collective", "it cannot continue without a failed worker", hint='write "ring" or "auto"')
+    if job.run.fast_links == "always" and not hosted:
+        raise job.error("run.fast_links", "they cannot continue without a failed worker", hint='write "auto"')
+    for part in job.by_mixing:
+        topology, options = registry.split(part.mixing.topology or "")
+        if topology in ("graph", "fmmd") or "links" in options:
+            hint = 'write one that fits any number, such as "one-peer-exponential"'
+            raise part.error("mixing.topology", "it is made for a fixed number of workers", hint=hint)
+    if job.plan.name == "manual":
+        raise job.error("plan.name", "it names devices, which may fail", hint='write "op-fence"')
+    if job.plan.name == "experts":
+        sync.check_open(job)
+
+
+def load(
+    job_file: Path,
+    overrides: Sequence[str],
+    cluster_file: Path | None,
+    workers: int | None,
+    slots: Sequence[Slot] | None = None,
+    names: Sequence[str] = (),
+) -> tuple[Job, Cluster]:
+    """Load and validate the job, as written, and its cluster. Arguments as for `prepare`.
+
+    Raises:
+        UserError: the job or the cluster is invalid.
+    """
+    return _with_cluster(jobs.load(job_file, overrides), cluster_file, workers, slots, names)
+
+
+def _with_cluster(
+    job: Job, cluster_file: Path | None, workers: int | None, slots: Sequence[Slot] | None, names: Sequence[str]
+) -> tuple[Job, Cluster]:
+    cluster = here(names) if names else cluster_of(job, cluster_file, workers, slots)
+    jobs.validate_options(job)
+    job.check_peers(cluster.peers)
+    job = located(job, partial(private_data.checked, job, cluster.peers, hosted=bool(names), launched=bool(slots)))
+    return located(job, partial(with_steps, job)), cluster if names else priced(job, cluster)
+
+
+def texts(prepared: Prepared) -> list[str]:
+    """The job, the cluster and the plan, as their files hold them."""
+    return [jobs.dump(prepared.job), clusters.dump(prepared.cluster), prepared.plan.to_json() + "\n"]
+
+
+def write(folder: RunFolder, texts: Sequence[str]) -> None:
+    """Write the result of `texts` to a run folder, each file atomically."""
+    for path, text in zip((folder.job, folder.cluster, folder.plan), texts, strict=True):
+        write_whole(path, text)
+
+
+def read(folder: RunFolder) -> Prepared:
+    """Read the run that `write` stored, with the places that its inputs have now.
+
+    Raises:
+        UserError: `folder` is not the folder of a run.
+    """
+    for path in (folder.job, folder.cluster, folder.plan):
+        if not path.is_file():
+            raise UserError(
+                f"not a run: it has no {path.name}", file=str(folder.root), hint="name a folder like runs/job/1"
+            )
+    plan = Plan.from_json(folder.plan.read_text(encoding="utf-8"))
+    job = relocation.restored(load_stored(folder.job), folder)
+    cluster = clusters.load(folder.cluster)
+    network = NetworkFolder(folder.root)
+    return Prepared(
+        job=job, cluster=cluster, plan=plan, folder=folder, open=network.root.is_dir(), joined=network.joined
+    )
+
+
+def located(job: Job, make: Callable[[], T]) -> T:
+    """Call `make`, adding the location in the job file to any error about a job key."""
+    try:
+        return make()
+    except UserError as error:
+        if error.file is not None or error.key is None:
+            raise
+        raise job.error(error.key, error.problem, hint=error.hint) from error
+
+
+def _with_stored_graphs(plan: Plan, cluster: Cluster, folder: RunFolder) -> Plan:
+    """`plan` with the stored run's designed gossip graphs, if run and cluster are unchanged: another version might
+    design different ones."""
+    try:
+        stored = read(folder)
+    except (UserError, ValueError):
+        return plan
+    has_designed_graph = any(registry.split(part.mixing.topology or "")[0] == "fmmd" for part in stored.job.by_mixing)
+    is_same_plan = _without_graphs(stored.plan) == _without_graphs(plan)
+    is_unchanged = is_same_plan and _without_memory(stored.cluster) == _without_memory(cluster)
+    return replace(plan, sync=stored.plan.sync) if has_designed_graph and is_unchanged else plan
+
+
+def _without_graphs(plan: Plan) -> tuple[object, ...]:
+    return [replace(group, topology=None) for group in plan.sync], plan.blocks, plan.peers
+
+
+def _without_memory(cluster: Cluster) -> Cluster:
+    """The free memory differs between sessions."""
+    devices = tuple(replace(device, memory_bytes=math.inf, below_bytes=0.0) for device in cluster.devices)
+    hosts = {name: replace(host, memory_bytes=math.inf) for name, host in cluster.hosts.items()}
+    return replace(cluster, devices=devices, hosts=hosts)
+
+
+def _planned_by(job: Job) -> dict[str, Any]:
+    """The settings that the plan of an elastic run depends on."""
+    return without_local_keys(job.model_dump(mode="json", exclude={"run", "schedule", "folder", "cluster"}))
+
+
+def cannot_write(error: OSError, folder: Path) -> UserError:
+    path = str(error.filename or folder)
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return UserError(f"cannot write here: {error.strerror}", file=path, hint="free some space on that disk")
+    return UserError(f"cannot write here: {error.strerror}", file=path, key="--runs", hint="name another folder")

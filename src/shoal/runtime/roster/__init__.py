@@ -1,0 +1,1 @@
+"""What a machine records about the members of an elastic run: their credentials, machines and time breakdowns."""

@@ -1,0 +1,456 @@
+"""The private ``network`` folder of an elastic run: credentials, invitations and the current membership.
+
+    runs/NAME-open/1/network/
+      charter          the run's secret, which proves membership
+      invitations      name and expiry of each invitation created here
+      reach.json       port, address and relays: see `shoal.runtime.members.reachability`
+      contacts.json    last known addresses of members and relays, including former ones
+      dial             contacts from newer invitations, which the running workers are to dial
+      joined           present if this machine's workers last entered a run in progress, absent if they began alone
+      clock            seconds by which the run's clock is ahead of this machine's
+      needs            a line on the memory that a friend needs, if that is much
+      revoked          names of invitations revoked by any member
+      came-with        name of the invitation that this machine joined with
+      expelled         expelled members, with reasons
+      luggage.json  held.json  job.toml  plan.json   served to joining machines: see `members.manifest`
+      peers/PEER.json  a local worker's view of its peers, written about once a second
+      met/PEER.json    the members that it has met, with their machines and invitations
+      spent/PEER.json  the time breakdowns that it has received from peers, including former ones
+
+A worker rereads `dial`, `revoked` and `expelled` whenever it writes its view, so any of the user's processes can
+invite, revoke and expel through these files.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from shoal.errors import UserError
+from shoal.runtime.roster.machines import machines_of
+from shoal.runtime.roster.time_breakdown import Spent
+from shoal.transport.peering.invitation import MOST_CONTACTS, Contact, Invitation, RunCredentials
+from shoal.transport.peering.keys import key_part
+from shoal.utils import system
+from shoal.utils.files import write_whole
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberView:
+    """The status of a connected peer, as a local worker sees it.
+
+    Args:
+        part: "member", "guest" (about to join) or "relay".
+        through: the peer that relays the traffic; None for a direct link.
+        relay, public_relay, loss: as in `shoal.transport.peering.Way`.
+        doing: the status that it reports: step, steps, tokens_per_s, doing.
+        came_with: the name of the invitation that it reports having joined with.
+    """
+
+    peer: str
+    part: str
+    address: str = ""
+    round_trip_s: float | None = None
+    through: str | None = None
+    relay: str | None = None
+    public_relay: bool = False
+    loss: float | None = None
+    sent_bytes_per_s: float = 0.0
+    received_bytes_per_s: float = 0.0
+    doing: Mapping[str, Any] = field(default_factory=dict)
+    came_with: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class View:
+    """A local worker's status and that of its peers at Unix time `at`.
+
+    Args:
+        observed: as `Endpoint.observed`.
+        mismatches: the fields of each of `AdmissionControl.mismatches`.
+    """
+
+    me: str
+    address: str
+    at: float
+    doing: Mapping[str, Any]
+    others: tuple[MemberView, ...] = ()
+    observed: list[str] = field(default_factory=list)
+    mismatches: list[dict[str, Any]] = field(default_factory=list)
+
+
+STALE_S = 20.0
+"""A view older than this belongs to a worker that was killed or whose machine is asleep."""
+APPLY_S = 3.0
+"""How long a command waits for the local workers to read what it has written."""
+LEAVE_POLL_S = 0.25
+MOST_KNOWN = 32
+"""Maximum number of stored contacts."""
+SKEW_S = 60.0
+"""Clocks that differ by less count as equal."""
+
+
+class NetworkFolder:
+    """Reads and writes the ``network`` folder in the run folder `run`."""
+
+    def __init__(self, run: Path) -> None:
+        self.root = run / "network"
+        self.reach = self.root / "reach.json"
+        self._views = self.root / "peers"
+
+    def make(self, charter: RunCredentials) -> NetworkFolder:
+        """Create the folder if it does not exist."""
+        self.root.mkdir(mode=0o700, exist_ok=True)
+        self._views.mkdir(exist_ok=True)
+        if not (self.root / "charter").exists():
+            write_whole(self.root / "charter", charter.secret.hex() + "\n")
+        return self
+
+    @property
+    def charter(self) -> RunCredentials:
+        """The run's credentials.
+
+        Raises:
+            UserError: the run is not elastic, or other users can read its secrets.
+        """
+        path = self.root / "charter"
+        try:
+            if not system.is_private(self.root):
+                raise UserError(
+                    "other users have access to it", file=str(self.root), hint=f"type: chmod 700 {self.root}"
+                )
+            return RunCredentials(bytes.fromhex(path.read_text(encoding="ascii")))
+        except (OSError, ValueError):
+            hint = "`shoal host` starts an elastic run, `shoal join` joins one"
+            raise UserError("this is not an elastic run", file=str(self.root.parent), hint=hint) from None
+
+    def know(self, contacts: Iterable[Contact]) -> None:
+        """Store `contacts` ahead of the older ones. Local workers keep trying to connect to them."""
+        known = dict[str, Contact]()
+        for each in (*contacts, *self.contacts()):
+            known.setdefault(key_part(each.peer), each)
+        listed = [[each.peer, each.address] for each in known.values()]
+        write_whole(self.root / "contacts.json", json.dumps(listed[:MOST_KNOWN]))
+
+    def contacts(self) -> list[Contact]:
+        with suppress(FileNotFoundError):
+            known = json.loads((self.root / "contacts.json").read_bytes())
+            expelled = self.expelled()
+            return [Contact(peer=peer, address=address) for peer, address in known if key_part(peer) not in expelled]
+        return []
+
+    def request_dial(self, contacts: Sequence[Contact]) -> None:
+        """Store `contacts`, and have the running workers dial them at once."""
+        self.know(contacts)
+        write_whole(self.root / "dial", "\n".join([*self._lines("dial"), *map(json.dumps, map(asdict, contacts))]))
+
+    def dial_requests(self) -> list[Contact]:
+        """All since the workers have started, oldest first."""
+        return [Contact(**json.loads(line)) for line in self._lines("dial")]
+
+    @property
+    def joined(self) -> bool:
+        """Whether the local workers enter a run in progress rather than begin alone."""
+        return (self.root / "joined").exists()
+
+    def start(self, *, joined: bool) -> None:
+        """Record how the workers are about to start, and remove the views left by killed ones."""
+        if joined:
+            write_whole(self.root / "joined", "")
+        else:
+            (self.root / "joined").unlink(missing_ok=True)
+        for path in (self.root / "dial", *self._views.glob("*.json")):
+            path.unlink(missing_ok=True)
+
+    @property
+    def clock_offset(self) -> float:
+        """Seconds by which the run's clock, which is its first host's, is ahead of this machine's."""
+        return float("".join(self._lines("clock")) or 0)
+
+    def note_clock(self, offset: float | None) -> None:
+        if offset is not None:
+            write_whole(self.root / "clock", f"{offset if abs(offset) > SKEW_S else 0:.0f}\n")
+
+    def now(self) -> float:
+        """Unix time on the run's clock."""
+        return time.time() + self.clock_offset
+
+    # -------------------------------------------------------------------------------------------------- invitations
+
+    @property
+    def needs(self) -> str:
+        """The line of `shoal.runtime.members.needs`; empty if there is none."""
+        return "".join(self._lines("needs"))
+
+    def note_needs(self, text: str) -> None:
+        if text:
+            write_whole(self.root / "needs", f"{text}\n")
+        else:
+            (self.root / "needs").unlink(missing_ok=True)
+
+    def _hosts(self) -> list[Contact]:
+        """Contacts that can admit a joining machine: this machine, relays, then other members, nearest first.
+        Each machine has one, since its workers leave together.
+
+        Raises:
+            UserError: no local worker is in the run, so no current address is known.
+        """
+        views = self.views()
+        if not views:
+            raise UserError("this machine is not in the run", file=str(self.root.parent), hint="join it again")
+        contacts = [Contact(peer=view.me, address=view.address) for view in views]
+        others = {seen.peer: seen for view in views for seen in view.others if seen.part != "guest" and seen.address}
+        ordered = sorted(others.values(), key=lambda seen: (seen.part != "relay", seen.round_trip_s or 0.0, seen.peer))
+        contacts[1:1] = [Contact(peer=seen.peer, address=seen.address) for seen in ordered]
+        by_peer = dict[str, Contact]()
+        for contact in (*contacts, *self.contacts()):  # a relay may not be connected yet
+            by_peer.setdefault(contact.peer, contact)
+        statuses = {seen.peer: seen.doing for seen in (*self.former_members(), *ordered)}
+        statuses |= {view.me: view.doing for view in views}
+        machine_of = {peer: workers[0] for workers in machines_of(statuses) for peer in workers}
+        by_machine = dict[str, Contact]()
+        for peer, contact in by_peer.items():
+            by_machine.setdefault(machine_of.get(peer, peer), contact)
+        return [*by_machine.values()]
+
+    def invite(self, expires: float) -> Invitation:
+        """Create an invitation that is valid until `expires`, a Unix time on this machine's clock.
+
+        Raises:
+            UserError: no local worker is in the run, so no current address is known.
+        """
+        invitation = self.charter.invite(expires=expires + self.clock_offset, contacts=self._hosts())
+        self._append("invitations", [f"{invitation.admits.name} {int(invitation.admits.expires - self.clock_offset)}"])
+        return invitation
+
+    def renewed(self, invitation: Invitation) -> Invitation:
+        """`invitation` with the current contacts. Raises as `invite`."""
+        return replace(invitation, contacts=tuple(self._hosts()[:MOST_CONTACTS]))
+
+    def invitations(self) -> dict[str, int]:
+        """The invitations created here: name → expiry as Unix time."""
+        return {name: int(end) for name, end in (line.split() for line in self._lines("invitations"))}
+
+    def revoked(self) -> list[str]:
+        return self._lines("revoked")
+
+    def revoke(self, names: Iterable[str]) -> None:
+        known = self.revoked()
+        self._append("revoked", [name for name in dict.fromkeys(names) if name not in known])
+
+    @property
+    def came_with(self) -> str:
+        """The name of the invitation that this machine joined with; empty if it began the run."""
+        return "".join(self._lines("came-with"))
+
+    def note_invitation(self, name: str) -> None:
+        write_whole(self.root / "came-with", f"{name}\n")
+
+    def expelled(self) -> dict[str, str]:
+        """Expelled members: the key-derived part of the name → the reason."""
+        return {part: why for part, _, why in (line.partition(" ") for line in self._lines("expelled"))}
+
+    def expel(self, reasons: Mapping[str, str]) -> None:
+        known = self.expelled()
+        self._append(
+            "expelled", [f"{part} {' '.join(why.split())}" for part, why in reasons.items() if part not in known]
+        )
+
+    # -------------------------------------------------------------------------------------------------- peer status
+
+    def show(self, view: View) -> None:
+        write_whole(self._views / f"{view.me}.json", json.dumps(asdict(view)))
+        self._note_members(view)
+
+    def _note_members(self, view: View) -> None:
+        """Remember who the members in `view` are, so that they can be expelled after they have left."""
+        path = self.root / "met" / f"{view.me}.json"
+        before = _read_members(path)
+        members = dict(before)
+        for seen in view.others:
+            if seen.part == "member":
+                details = {"machine": seen.doing.get("machine"), "came_with": seen.came_with}
+                members[seen.peer] = before.get(seen.peer, {}) | {key: each for key, each in details.items() if each}
+        if members != before:
+            path.parent.mkdir(exist_ok=True)
+            write_whole(path, json.dumps(members))
+
+    def former_members(self) -> list[MemberView]:
+        """The members that a local worker has met, and that are neither connected nor expelled."""
+        members: dict[str, dict[str, Any]] = {}
+        for path in sorted((self.root / "met").glob("[!.]*.json")):
+            members |= _read_members(path)
+        views = self.views()
+        present = {view.me for view in views} | {seen.peer for view in views for seen in view.others}
+        excluded = {*map(key_part, present), *self.expelled()}
+        return [
+            MemberView(peer=peer, part="member", doing=details, came_with=details.get("came_with", ""))
+            for peer, details in members.items()
+            if key_part(peer) not in excluded
+        ]
+
+    def hide(self, peer: str) -> None:
+        """Remove the view of `peer`, which has left."""
+        (self._views / f"{peer}.json").unlink(missing_ok=True)
+
+    def views(self) -> list[View]:
+        """The current view of each local worker in the run."""
+        views = []
+        for path in sorted(self._views.glob("[!.]*.json")):
+            with suppress(OSError, ValueError):
+                raw = json.loads(path.read_bytes())
+                views.append(View(**raw | {"others": tuple(MemberView(**other) for other in raw["others"])}))
+        return [view for view in views if time.time() - view.at < STALE_S]
+
+    def await_workers(self) -> None:
+        """Wait until the local workers have reread `revoked` and `expelled`, for at most `APPLY_S`."""
+        written = time.time()
+        deadline = time.monotonic() + APPLY_S
+        while any(view.at <= written for view in self.views()) and time.monotonic() < deadline:
+            time.sleep(0.05)
+
+    def note_spent(self, me: str, others: Mapping[str, Spent]) -> None:
+        """Store the time breakdowns that the worker `me` has received."""
+        (self.root / "spent").mkdir(exist_ok=True)
+        encoded = {peer: spent.encode() for peer, spent in others.items()}
+        write_whole(self.root / "spent" / f"{me}.json", json.dumps(encoded))
+
+    def spent(self) -> dict[str, Spent]:
+        """The most recent time breakdown that any local worker has received from each peer."""
+        breakdowns: dict[str, Spent] = {}
+        for path in sorted((self.root / "spent").glob("[!.]*.json"), key=lambda path: path.stat().st_mtime_ns):
+            with suppress(OSError, ValueError):
+                decoded = {peer: Spent.decode(value) for peer, value in json.loads(path.read_bytes()).items()}
+                breakdowns |= {peer: spent for peer, spent in decoded.items() if spent is not None}
+        return breakdowns
+
+    def _lines(self, name: str) -> list[str]:
+        with suppress(FileNotFoundError):
+            return (self.root / name).read_text(encoding="utf-8").splitlines()
+        return []
+
+    def _append(self, name: str, lines: Iterable[str]) -> None:
+        with (self.root / name).open("a", encoding="utf-8") as file:
+            file.write("".join(f"{line}\n" for line in lines))
+
+
+def _read_members(path: Path) -> dict[str, dict[str, Any]]:
+    with suppress(OSError, ValueError):
+        return json.loads(path.read_bytes())
+    return {}
+
+
+@dataclass(frozen=True, slots=True)
+class ActiveRun:
+    """An elastic run that is active on this machine, and its launcher's process."""
+
+    folder: Path
+    process: int
+
+    def ask_to_leave(self) -> None:
+        _leave_request(self.process).touch()
+
+
+def _leave_request(process: int) -> Path:
+    """A file stands in for SIGTERM, which Windows cannot send."""
+    return state_folder() / "open" / f"{process}.leave"
+
+
+def _await_leave_request(request: Path, over: threading.Event) -> None:
+    while not over.wait(LEAVE_POLL_S):
+        with suppress(OSError):
+            request.unlink()
+            signal.raise_signal(signal.SIGTERM)
+
+
+@contextmanager
+def noted(folder: Path) -> Iterator[None]:
+    """Register this process as a participant of the run while entered, so that `going` finds it from any folder."""
+    place = state_folder() / "open"
+    place.mkdir(mode=0o700, parents=True, exist_ok=True)
+    path = place / f"{os.getpid()}.json"
+    aside = path.with_name(f".{path.name}")
+    write_whole(aside, json.dumps({"folder": str(folder.resolve())}))
+    request = _leave_request(os.getpid())
+    request.unlink(missing_ok=True)
+    over = threading.Event()
+    with system.locked(aside):  # the lock ends with the process, whereas its PID may be reused
+        system.rename(aside, path)
+        threading.Thread(target=_await_leave_request, args=(request, over), name="leave", daemon=True).start()
+        try:
+            yield
+        finally:
+            over.set()
+            path.unlink(missing_ok=True)
+
+
+def going() -> list[ActiveRun]:
+    """The elastic runs that this user's processes take part in, sorted by folder."""
+    runs = []
+    for path in (state_folder() / "open").glob("[!.]*.json"):
+        with suppress(OSError, ValueError, LookupError):
+            folder = Path(json.loads(path.read_bytes())["folder"])
+            process = int(path.stem)
+            if is_going_on(path) and is_going_on(folder):
+                runs.append(ActiveRun(folder, process))
+            else:  # it was killed
+                path.unlink()
+    return sorted(runs, key=lambda run: run.folder)
+
+
+def refuse_twice(run: bytes) -> None:
+    """A machine has one identity in a run, so only one of its commands can take part.
+
+    Raises:
+        UserError: this machine is already in the run with the ID `run`.
+    """
+    if (active := active_run(run)) is not None:
+        hint = "`shoal peers` shows it; for more workers here, type `shoal leave` and join again with --workers N"
+        raise UserError("this machine is in that run already", file=str(active.folder), hint=hint)
+
+
+def active_run(run: bytes) -> ActiveRun | None:
+    """The run with the ID `run`, if this machine is in it."""
+    for each in going():
+        with suppress(UserError):
+            if NetworkFolder(each.folder).charter.run == run:
+                return each
+    return None
+
+
+def is_going_on(run: Path) -> bool:
+    """Whether a local process is working on the run in this folder."""
+    with system.locked(run) as acquired:
+        return not acquired
+
+
+def find(run: Path | None) -> ActiveRun:
+    """The active run in the folder `run`, or the only active run if `run` is None.
+
+    Raises:
+        UserError: no active run matches, or several do.
+    """
+    runs = going()
+    if run is not None:
+        root = run.resolve()
+        runs = [each for each in runs if root in (each.folder, each.folder.parent)]
+    if len(runs) == 1:
+        return runs[0]
+    names = ", ".join(str(each.folder) for each in runs)
+    if runs:
+        raise UserError(f"several elastic runs are active here: {names}", key="RUN", hint="name one of them")
+    hint = "`shoal host JOB` starts one, `shoal join INVITATION` joins one"
+    raise UserError("no such elastic run is active here", key="RUN", value=run and str(run), hint=hint)
+
+
+def state_folder() -> Path:
+    """``~/.local/state/shoal`` by default."""
+    return system.user_folder("state")

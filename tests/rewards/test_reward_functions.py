@@ -1,0 +1,101 @@
+"""The built-in rewards, and what becomes of a reward function that fails."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import psutil
+import pytest
+
+from shoal.rewards.functions import RewardFailed, RewardFunctions
+from shoal.rewards.process import Call
+
+FUNCTIONS = """
+import os, re, signal
+
+def raises(**kwargs): return 1 / 0
+def hangs(**kwargs): return re.fullmatch("(a+)+", "a" * 99 + "b")
+def exits(**kwargs): os._exit(0)
+def infinite(**kwargs): return [0, float("inf")]
+def undefined(**kwargs): return [float("nan"), 0]
+def short(**kwargs): return [0]
+def scalar(**kwargs): return 1.0
+def needs_column(solution): return solution
+
+def chatty(prompts, completions):
+    print("a line")
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # only the main thread may
+    return [len(prompts[0] + completions[0]), os.getpid()]
+"""
+
+
+def call(*texts, truncated=False, **record):
+    record = {"prompt": "Why?", "answer": "", "pattern": "", "columns": {}, **record}
+    return Call(
+        record=record,
+        texts=[*texts],
+        answers=[text.rpartition("</think>")[2] for text in texts],
+        tokens=[[1]] * len(texts),
+        truncated=[truncated] * len(texts),
+        state={},
+    )
+
+
+@pytest.fixture(scope="module")
+def functions(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("rewards")
+    (folder / "own.py").write_text(FUNCTIONS)
+    with closing(RewardFunctions(folder, 60.0)) as functions:
+        yield functions
+
+
+@pytest.mark.parametrize(
+    ("name", "record", "right", "wrong"),
+    [
+        ("exact", {"answer": "New York"}, " new  york.\n", "New York or Paris"),
+        ("number", {"answer": "2 × 600\n#### 1,200"}, "It is 1200.0 dollars.", "1200, 1300 or 1400"),
+        ("pattern", {"pattern": "<a>.*</a>"}, "<a>1\n2</a>", "<a>1</a> and more"),
+        ("pattern", {"pattern": "<think>.+</think>Yes"}, "<think>Hm</think>Yes", "Yes"),
+        ("exact", {"answer": "<think>Well</think> Yes"}, "<think>Hm</think>Yes", "<think>Yes</think>No"),
+        ("exact", {"answer": '["Yes", "Indeed"]', "accepted": ["Yes", "Indeed"]}, "indeed", "Yes, Indeed"),
+        ("json", {"answer": "[1, 2]", "accepted": ["1", "2"]}, "[1,2]", "[1]"),
+        ("json", {}, '{"a": 1}', '{"a": NaN}'),
+        ("json", {"answer": '{"a": 1, "b": 2}'}, '{"b":2,"a":1}', "{}"),
+    ],
+)
+def test_a_built_in_reward_needs_a_right_and_complete_answer(functions, name, record, right, wrong):
+    assert functions.rewards(name, call(right, wrong, "", **record)) == [1, 0, 0]
+    assert functions.rewards(name, call(right, truncated=True, **record)) == [0]
+
+
+def test_a_record_without_an_answer_gets_no_reward(functions):
+    assert functions.rewards("exact", call("")) == [None]
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("own:raises", r"raised ZeroDivisionError: division by zero \(own.py:4\)"),
+        ("own:infinite", "returned inf for the answer 'no'"),
+        ("own:undefined", "returned nan for the answer 'yes'"),
+        ("own:short", "returned a list of 1 instead of 2"),
+        ("own:scalar", "returned 1.0 instead of a list"),
+        ("own:needs_column", "needs solution, but as in TRL it gets the lists prompts, completions"),
+        ("own:raise_s", "did you mean 'raises'"),
+        ("own:exits", "ended its process"),
+    ],
+)
+def test_a_failure_is_described_and_later_calls_work(functions, name, message):
+    with pytest.raises(RewardFailed, match=message):
+        functions.rewards(name, call("yes", "no"))
+    assert functions.rewards("own:chatty", call("yes", "no"))[0] == 7
+
+
+@pytest.mark.system
+def test_a_function_that_hangs_in_c_is_killed(tmp_path):
+    (tmp_path / "own.py").write_text(FUNCTIONS)
+    functions = RewardFunctions(tmp_path, 2.0)
+    _, pid = functions.rewards("own:chatty", call("yes", "no"))
+    with pytest.raises(RewardFailed, match="did not return within 2 s"):
+        functions.rewards("own:hangs", call("yes", "no"))
+    assert not psutil.pid_exists(int(pid))
