@@ -16,28 +16,36 @@ from torch import Tensor
 
 from shoal.core.state import Block, Team
 from shoal.core.world import Key, Members, Message, Owners, Payload, Peer, Tag, Work, World
+from shoal.core.world_view import WorldView
 from shoal.topology import heads
 
 SPREAD = "spread"
 
 
-class Islands:
-    """A `World` whose peers are the islands of `owners`. Everything else is delegated to the device's `world`."""
+class Islands(WorldView):
+    """A `World` whose peers are the islands of `owners`."""
 
     def __init__(self, world: World, owners: Owners) -> None:
-        self._world = world
+        super().__init__(world)
         teams: dict[int, list[Peer]] = {}
         for peer in owners.peers:
             teams.setdefault(owners.island.get(peer, 0), []).append(peer)
-        self.peers = heads(owners.peers, owners.island)
-        self.members = Members(owners.epoch, self.peers)
+        self._members = Members(owners.epoch, heads(owners.peers, owners.island))
         self.team = Team(teams[owners.island.get(world.me, 0)], world.me)
-        self.me = self.team.members[0]
         self._teams = {each[0]: Team(each, world.me) for each in teams.values()}
         self.owners = Owners(owners.epoch, self.peers, island={head: owners.island.get(head, 0) for head in self.peers})
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._world, name)
+    @property
+    def me(self) -> Peer:
+        return self.team.members[0]
+
+    @property
+    def members(self) -> Members:
+        return self._members
+
+    @property
+    def peers(self) -> tuple[Peer, ...]:
+        return self._members.peers
 
     async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
         """As `World.send`; only the bridge sends."""

@@ -21,7 +21,7 @@ from typing import Any, cast
 from pydantic import BaseModel, Field, ValidationError, field_validator, model_validator
 
 from shoal.core.state import Block
-from shoal.core.world import Owners, Tag, World
+from shoal.core.world import Owners, Tag
 from shoal.errors import UserError
 from shoal.mixing._base import Base, chosen
 from shoal.mixing._islands import IslandBlock, Islands
@@ -84,9 +84,7 @@ class Hierarchical(Base):
         self._order = [block.key for block in context.blocks]
         self._seen = {block.key: cast(Block, IslandBlock(block, islands.owners)) for block in context.blocks}
         name, _ = registry.split(options.between)
-        inner = replace(
-            context, world=cast(World, islands), blocks=[*self._seen.values()], options=options.of_between()
-        )
+        inner = replace(context, world=islands, blocks=[*self._seen.values()], options=options.of_between())
         self._between: Mixing = registry.strategy("mixing", name)(inner)
         self.traits = traits(options)
 

@@ -11,13 +11,14 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, Literal, cast
+from typing import Literal
 
 from torch import Tensor
 
 from shoal.core import coflows
 from shoal.core.plan import Plan
 from shoal.core.world import Key, Payload, Peer, Tag, World
+from shoal.core.world_view import WorldView
 from shoal.job import Job
 from shoal.mixing._two_hops import ordered_sum
 from shoal.runtime.hooks.step_coflows import REDUCE, step_graph
@@ -30,22 +31,18 @@ def with_transfer_order(world: World, job: Job, plan: Plan) -> World:
     graph, names = step_graph(plan, plan.micro or job.batch.micro)
     ranked = [names[k] for k in coflows.order(graph, job.plan.transfer_order)]
     priorities = {name: priority for priority, name in enumerate(reversed(ranked))}
-    return cast(World, OrderedWorld(world, priorities, plan.route_of(world.me).name))
+    return OrderedWorld(world, priorities, plan.route_of(world.me).name)
 
 
-class OrderedWorld:
-    """A `World` that gives each coflow of `step_graph` its entry in `priorities`; higher is more urgent. Everything
-    else is delegated to `world`."""
+class OrderedWorld(WorldView):
+    """A `World` that gives each coflow of `step_graph` its entry in `priorities`; higher is more urgent."""
 
     def __init__(self, world: World, priorities: Mapping[Key, int], route: str) -> None:
-        self._world = world
+        super().__init__(world)
         self._priorities = priorities
         self._route = route
         self._unsent = Counter[int]()
         self._turns: dict[int, asyncio.Event] = {}
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._world, name)
 
     async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
         """As `World.send`. Other messages, such as tied parameters, go first unless they have their own priority."""
@@ -56,12 +53,21 @@ class OrderedWorld:
         async with self._turn(ranked):
             await self._world.send(to, tag, body, priority=ranked)
 
-    async def collective(self, op: Literal["sum"], x: Tensor, peers: Sequence[Peer], tag: Tag, **options: Any) -> None:
+    async def collective(
+        self,
+        op: Literal["sum"],
+        x: Tensor,
+        peers: Sequence[Peer],
+        tag: Tag,
+        *,
+        nbytes: int | None = None,
+        order: Sequence[Key] = (),
+    ) -> None:
         """As `World.collective`. A bucket is summed in two hops, because a ring's messages cannot be ordered here."""
         if self._priority(tag) is None or x.ndim != 1:
-            await self._world.collective(op, x, peers, tag, **options)
+            await self._world.collective(op, x, peers, tag, nbytes=nbytes, order=order)
         else:
-            await ordered_sum(cast(World, self), x, sorted(peers), tag)
+            await ordered_sum(self, x, sorted(peers), tag)
 
     def _priority(self, tag: Tag) -> int | None:
         if tag.kind == REDUCE and tag.part:
