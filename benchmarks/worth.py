@@ -4,7 +4,7 @@
 
 About 35 minutes on two cores, nearly all for the first part, which `--recorded-losses` skips. LoRA on distilgpt2 stands
 in for Llama 8B, with the job that `shoal finetune` chooses for 512 short records. Uplinks are scaled down by the ratio
-of the two models' adapters. A device's passes take as long as `shoal plan --worth` predicts for its card: for the
+of the two models' adapters. A device's passes take as long as `shoal worth` predicts for its card: for the
 default plan, Llama 8B's shapes and records of 250 tokens, with launches, dequantising and streaming.
 
 *Worth* is the speed-up at equal loss. The loss falls with the logarithm of the steps, so a run that ends at a higher

@@ -1,4 +1,4 @@
-"""`shoal finetune` decides how this machine holds the model, and `shoal plan --worth` what friends would add."""
+"""`shoal finetune` decides how this machine holds the model, and `shoal worth` what friends would add."""
 
 import json
 import re
@@ -165,7 +165,7 @@ def test_an_invitation_says_what_a_friend_needs_if_that_is_much(machine, monkeyp
 
 
 def predicted(shoal, *words):
-    ran = shoal("plan", "--worth", "model", "fish.jsonl", *as_flags(SMALL), *words, "--json")
+    ran = shoal("worth", "model", "fish.jsonl", *as_flags(SMALL), *words, "--json")
     assert ran.status == 0, ran.err
     return json.loads(ran.out)
 
@@ -239,7 +239,7 @@ def test_both_formats_are_compared_if_a_friend_would_stream_the_hosts(shoal):
     assert (exact["frozen"], quantised["frozen"]) == ("published", "nf4")
     assert [each["members"][1]["offloads"] for each in (exact, quantised)] == [True, False]
     assert quantised["together_s"] < 0.6 * exact["alone_s"]
-    ran = shoal("plan", "--worth", "model", "fish.jsonl", *as_flags(SMALL), *words)
+    ran = shoal("worth", "model", "fish.jsonl", *as_flags(SMALL), *words)
     assert f"in nf4      with `--set {FROZEN}=nf4`, the model fits 1 of 1 friend" in ran.out
 
 
@@ -260,7 +260,7 @@ def test_a_prediction_needs_neither_weights_nor_data(shoal):
     save_model(Path("outline"), "llama", num_hidden_layers=1)
     Path("outline/model.safetensors").unlink()
     before = {*Path().iterdir()}
-    ran = shoal("plan", "--worth", "outline", "--card", "NVIDIA GeForce RTX 4090", "--card", "t4", "--uplink", "5 Mbps")
+    ran = shoal("worth", "outline", "--card", "NVIDIA GeForce RTX 4090", "--card", "t4", "--uplink", "5 Mbps")
     assert ran.status == 0, ran.err
     for text in ("RTX 4090", "T4", "assumed", "times as fast as the host alone", "predicted"):
         assert text in ran.out
@@ -277,6 +277,6 @@ def test_a_prediction_needs_neither_weights_nor_data(shoal):
     ],
 )
 def test_a_mistake_in_a_prediction_gives_one_line(shoal, words, message):
-    ran = shoal("plan", "--worth", "model", *words)
+    ran = shoal("worth", "model", *words)
     assert (ran.status, ran.err.count("\n")) == (2, 1)
     assert message in ran.err

@@ -35,7 +35,6 @@ def _commands() -> list[list[str]]:
 COMMANDS = _commands()
 ALIASES = {
     "predict": "plan --compare",
-    "worth": "plan --worth",
     "graph": "plan --layers",
     "profile": "plan --measure",
     "learn": "plan --learn",
@@ -157,6 +156,22 @@ def test_flags_that_stand_for_a_command_have_its_help(shoal: Shoal) -> None:
             assert flag in shoal(command, "--help").out
             new, known = shoal(command, flag, "--help").out, shoal(old, "--help").out
             assert new.replace(f"shoal {command} {flag} [", f"shoal {old} [") == known
+
+
+def test_plan_with_worth_is_the_command_worth(shoal: Shoal) -> None:
+    assert shoal("plan", "--worth", "--help").out.replace("plan --worth [", "worth [") == shoal("worth", "--help").out
+    ran = shoal("plan", "model", "--worth")
+    assert ran.status == 2 and "no card is named" in ran.err
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("words", [["worth"], ["plan", "--worth"]], ids=" ".join)
+def test_a_prediction_exits_without_freeing_its_objects(words: list[str]) -> None:
+    """Exit handlers run in reverse order, so the early exit skips one that was registered before it."""
+    code = "import atexit; atexit.register(print, 'full exit'); from shoal.__main__ import run; run()"
+    out = subprocess.check_output([sys.executable, "-c", code, *words, "--help"], text=True, timeout=60)
+    assert "--card" in out
+    assert "full exit" not in out
 
 
 @pytest.mark.system

@@ -110,7 +110,7 @@ ELSEWHERE = {
     "shoal doctor my-job/job.toml": DOCTOR,
     "shoal doctor --listen 29600": LISTEN,
     "shoal doctor --peer node-a:29600": LISTEN,
-    'shoal plan --worth Qwen/Qwen3-8B --card 4090 --card 3060 --uplink "20 Mbps"': (
+    'shoal worth Qwen/Qwen3-8B --card 4090 --card 3060 --uplink "20 Mbps"': (
         "cli/test_arrangement.py::test_a_prediction_needs_neither_weights_nor_data"
     ),
     "shoal plan examples/pipeline/job.toml": "cli/test_planning.py::test_plans_are_shown_and_written",

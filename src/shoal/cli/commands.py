@@ -19,23 +19,19 @@ FIRST = (
 GROUPS = {
     "Start": ("finetune", "init", "doctor", "data", "train"),
     "Use the result": ("evaluate", "chat", "serve", "export"),
-    "Elastic runs": ("host", "join", "leave", "peers", "invite", "expel", "relay", "borrow", "lend"),
+    "Elastic runs": ("worth", "host", "join", "leave", "peers", "invite", "expel", "relay", "borrow", "lend"),
     "Measure and predict": ("probe", "plan", "simulate"),
     "Inspect a run": ("watch", "report", "explain", "compare", "replay"),
     "Look up": ("list", "show", "cache"),
     "Lab": ("lab",),
 }
 FLAGS = {
-    "plan": {
-        "--compare": "predict",
-        "--worth": "worth",
-        "--layers": "graph",
-        "--measure": "profile",
-        "--learn": "learn",
-    },
+    "plan": {"--compare": "predict", "--layers": "graph", "--measure": "profile", "--learn": "learn"},
     "probe": {"--operators": "operators", "--from-run": "attained"},
 }
 """Command → flag → the hidden command, with its own options, that the flag selects."""
+FORMER_FLAGS = {"plan": {"--worth": "worth"}}
+"""The same for flags of earlier releases, whose commands are now listed under their own names."""
 NARROW = 52
 """Terminal width in columns below which help is wrapped more narrowly than typer would."""
 WHOLE = 1000
@@ -95,10 +91,11 @@ class Shoal(Group):
             self._write(formatter, title, names)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        for flag, name in FLAGS.get(args[0], {}).items() if args else ():
+        command = args[0] if args else ""
+        for flag, name in (FORMER_FLAGS.get(command, {}) | FLAGS.get(command, {})).items():
             if flag in args:
                 rest = [arg for arg in args[1:] if arg != flag]
-                return f"{args[0]} {flag}", self.commands[name], rest
+                return f"{command} {flag}", self.commands[name], rest
         return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:

@@ -30,7 +30,6 @@ Examples:
   shoal plan job.toml --explain
   shoal plan job.toml --json --out plan.json
   shoal plan job.toml --compare      compare synchronisation algorithms or planners
-  shoal plan --worth Qwen/Qwen3-8B --card 4090 --card 3060
 """
 
 
@@ -56,9 +55,7 @@ def plan(
     compare: Annotated[
         bool, typer.Option("--compare", help="Compare algorithms or planners by time and cost. Has its own --help.")
     ] = False,
-    worth: Annotated[
-        bool, typer.Option("--worth", help="Predict what friends' GPUs are worth for a model. Has its own --help.")
-    ] = False,
+    worth: Annotated[bool, typer.Option("--worth", hidden=True)] = False,
     layers: Annotated[
         bool, typer.Option("--layers", help="List the model's layers and activation sizes. Has its own --help.")
     ] = False,

@@ -1,4 +1,4 @@
-"""``shoal plan --worth``: predict what friends are worth to a fine-tuning run, before anybody is invited."""
+"""``shoal worth``: predict what friends are worth to a fine-tuning run, before anybody is invited."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from shoal.utils.waiting import starting, waiting
 EXAMPLES = """\
 \b
 Examples:
-  shoal plan --worth Qwen/Qwen3-8B --card T4
-  shoal plan --worth Qwen/Qwen3-8B chats.jsonl --card 4090 --card 3060 --uplink "40 Mbps"
-  shoal plan --worth Qwen/Qwen3-8B --card 3060 --set plan.name=op-fence --json
+  shoal worth Qwen/Qwen3-8B --card T4
+  shoal worth Qwen/Qwen3-8B chats.jsonl --card 4090 --card 3060 --uplink "40 Mbps"
+  shoal worth Qwen/Qwen3-8B --card 3060 --set plan.name=op-fence --json
 """
 ASSUMED_RECORDS = 1000
 ASSUMED_WORDS = 250
@@ -30,7 +30,7 @@ ASSUMED_WORDS = 250
 
 
 def add_to(app: typer.Typer) -> None:
-    app.command(hidden=True, epilog=EXAMPLES)(worth)
+    app.command(epilog=EXAMPLES, short_help="Predict how much sooner a run finishes with friends.")(worth)
 
 
 def worth(
