@@ -26,7 +26,7 @@ from shoal.inference import answer_memory
 from shoal.memory import _place, _saved
 from shoal.models import batching, quantize, stored, weight_files
 from shoal.models.lean import head
-from shoal.planners import _overhead
+from shoal.planners import overhead
 from shoal.runtime.loop.epoch_loop import Training
 from shoal.runtime.members import needs
 from shoal.utils import cgroups, devices, gpu, kernels
@@ -51,7 +51,7 @@ LOG = "memory.jsonl"
 local = sys.modules["shoal.cluster.local"]  # the package has a function of this name
 
 _SIZES = {
-    _overhead: ["MINIATURE", "TORCH_BYTES", "TRANSFORMERS_BYTES", "KERNEL_BYTES", "CONTEXT_BYTES", "DRIVER_BYTES"],
+    overhead: ["MINIATURE", "TORCH_BYTES", "TRANSFORMERS_BYTES", "KERNEL_BYTES", "CONTEXT_BYTES", "DRIVER_BYTES"],
     costs: ["MAPPED_BYTES"],
     devices: ["WSL_PINNED_BYTES"],
     fake_tensors: ["LARGE_BYTES"],
@@ -83,10 +83,10 @@ def install(name):
     _shrink_constants()
     card_free_bytes = typical.CARD_FREE * machine.card_bytes / SCALE
     main_free_bytes = 1e9 * machine.free_gb / SCALE
-    runtime_bytes = _overhead.TORCH_BYTES + _overhead.TRANSFORMERS_BYTES + _overhead.DRIVER_BYTES
+    runtime_bytes = overhead.TORCH_BYTES + overhead.TRANSFORMERS_BYTES + overhead.DRIVER_BYTES
     os.environ["STAND_IN_MEMORY"] = str(machine.card_bytes / SCALE)
     os.environ["STAND_IN_FREE"] = str(card_free_bytes)
-    os.environ["STAND_IN_USABLE"] = str(card_free_bytes - _overhead.CONTEXT_BYTES)
+    os.environ["STAND_IN_USABLE"] = str(card_free_bytes - overhead.CONTEXT_BYTES)
     os.environ["STAND_IN_BFLOAT16"] = str(int(machine.card.bfloat16))
     stand_in.install()
     stand_in.memory.error = partial(_refusal, log, torch.OutOfMemoryError)

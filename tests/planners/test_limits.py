@@ -17,7 +17,7 @@ from shoal.core.state import checkpoint
 from shoal.core.state.layout import block_bytes
 from shoal.errors import Notice, UserError
 from shoal.job import Job
-from shoal.planners import _overhead, planning
+from shoal.planners import overhead, planning
 from shoal.runtime.preparation.prepare import prepare
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("shared_passes")]
@@ -121,8 +121,8 @@ def test_the_runtime_counts_unless_the_model_is_a_miniature(folder: Path, planne
         )
 
     assert memory(*SMALL, "batch.micro=1", kind="cpu") < 10e6
-    assert _overhead.TORCH_BYTES < memory(*LARGE, kind="cpu") < _overhead.TORCH_BYTES + 100e6
-    assert _overhead.CONTEXT_BYTES < memory(*LARGE, kind="cuda") < _overhead.CONTEXT_BYTES + 100e6
+    assert overhead.TORCH_BYTES < memory(*LARGE, kind="cpu") < overhead.TORCH_BYTES + 100e6
+    assert overhead.CONTEXT_BYTES < memory(*LARGE, kind="cuda") < overhead.CONTEXT_BYTES + 100e6
     with pytest.raises(UserError, match="would hold"):  # the tensors take 430 MB
         memory(*LARGE, "memory.name=resident", kind="cpu", size="550 MB")
 

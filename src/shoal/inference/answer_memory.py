@@ -16,7 +16,7 @@ from shoal.models import weight_files
 from shoal.models.compact import HALVES, Matrix
 from shoal.models.decoding import TRAINING_BATCH, ModelInterface, cache_elements
 from shoal.models.stored import tile_elements
-from shoal.planners._overhead import CONTEXT_BYTES, is_miniature
+from shoal.planners.overhead import CONTEXT_BYTES, is_miniature
 from shoal.utils.devices import GpuInfo, stores_attention_scores
 
 CACHE_SHARE = 0.6

@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 from shoal.planners._check import check, check_memory
-from shoal.planners._memory import Memory
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._split import over
+from shoal.planners.memory_limits import Memory
 
 
 def devices_by_name(problem: Problem) -> list[str]:

@@ -7,8 +7,8 @@ from functools import cache
 from itertools import permutations
 
 from shoal.planners._links import LinkCosts
-from shoal.planners._memory import Memory
 from shoal.planners._protocol import Problem
+from shoal.planners.memory_limits import Memory
 
 
 class Alike:

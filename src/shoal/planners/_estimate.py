@@ -28,7 +28,6 @@ from shoal.planners._exchange import exchange
 from shoal.planners._fit import OffloadChoice
 from shoal.planners._links import LinkCosts
 from shoal.planners._makespan import Loads, Timing, cross, makespan
-from shoal.planners._memory import Memory
 from shoal.planners._parts import Part, Parts
 from shoal.planners._protocol import Draft, Problem, Score, Stage
 from shoal.planners._shared_devices import replayed
@@ -36,6 +35,7 @@ from shoal.planners._split import over
 from shoal.planners._stage_memory import in_flight, most, most_by_order, occupancy, spared_share
 from shoal.planners._tensor_parallel import Teams
 from shoal.planners._traffic import Traffic
+from shoal.planners.memory_limits import Memory
 from shoal.schedule import Stages
 
 

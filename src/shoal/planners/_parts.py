@@ -14,11 +14,11 @@ from shoal.core.streaming import parts_of
 from shoal.memory import Part as Piece
 from shoal.planners._equivalence import Alike
 from shoal.planners._fit import AUTO, DeviceDemand, OffloadChoice, cheapest
-from shoal.planners._memory import Memory
 from shoal.planners._protocol import Stage
 from shoal.planners._stage_memory import StageBytes
 from shoal.planners._tensor_parallel import GroupTransfer, Member, Teams
 from shoal.planners._traffic import Traffic, traffic_of
+from shoal.planners.memory_limits import Memory
 from shoal.schedule import Action, Stages
 from shoal.utils import registry
 

@@ -28,9 +28,9 @@ from shoal.planners._blocks import blocks_of
 from shoal.planners._bytes import arriving_bytes_per_element, sharded, state_bytes_per_element
 from shoal.planners._durations import Durations, durations, of_modules, whole
 from shoal.planners._expert_placement import elsewhere
-from shoal.planners._overhead import is_miniature, overhead_of
 from shoal.planners._pages import pages_of
 from shoal.planners._protocol import Problem, Took
+from shoal.planners.overhead import is_miniature, overhead_of
 from shoal.utils import kernels, registry
 from shoal.utils.gpu import autocast
 from shoal.utils.registry import Chosen

@@ -14,7 +14,7 @@ from shoal.core.graph.opgraph import LinearMap
 from shoal.core.plan import Experts, Page
 from shoal.planners._cases import Case
 from shoal.planners._fit import OffloadChoice
-from shoal.planners._overhead import Overhead
+from shoal.planners.overhead import Overhead
 from shoal.utils.registry import Chosen
 
 Link = tuple[str, str]

@@ -10,8 +10,8 @@ from functools import cached_property
 
 from shoal.planners._chain import Chain, CrossingTensor
 from shoal.planners._links import LinkCost, LinkCosts
-from shoal.planners._overhead import Overhead
 from shoal.planners._protocol import Coded, Link, Stage
+from shoal.planners.overhead import Overhead
 from shoal.schedule._stages import After
 
 Sizes = dict[tuple[int, int], float]

@@ -24,9 +24,9 @@ from shoal.planners._blocks import in_blocks, with_pages
 from shoal.planners._check import check, check_memory
 from shoal.planners._expert_placement import spread, with_experts
 from shoal.planners._fusion import fused
-from shoal.planners._memory import Memory
 from shoal.planners._protocol import Draft, Problem, Score
 from shoal.planners._split import over
+from shoal.planners.memory_limits import Memory
 
 
 def write_out(

@@ -28,7 +28,6 @@ from shoal.planners._driver import descend, fastest
 from shoal.planners._estimate import Estimator
 from shoal.planners._fences import Fences
 from shoal.planners._fusion import fusion_notes
-from shoal.planners._memory import Memory
 from shoal.planners._moves import shifts
 from shoal.planners._problem import has_flag, micro_size, pose, pose_cut, pose_whole, problem_of, with_memory
 from shoal.planners._protocol import Draft, Problem, Score, Stage
@@ -39,6 +38,7 @@ from shoal.planners._state import Pipe, State, alone
 from shoal.planners._teams import as_run
 from shoal.planners._tied_head import with_tied_head
 from shoal.planners._write_out import check_job, for_mean_sample, prediction, write_out
+from shoal.planners.memory_limits import Memory
 from shoal.utils import registry
 from shoal.utils.text import clock, size
 from shoal.utils.torch_private import BatchNormBase

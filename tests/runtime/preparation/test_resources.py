@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from shoal.cluster import Cluster, local
-from shoal.planners._overhead import TRANSFORMERS_BYTES
+from shoal.planners.overhead import TRANSFORMERS_BYTES
 from shoal.runtime.preparation.resources import LAUNCHER_BYTES, less_launcher, less_overhead
 from shoal.utils import heap
 from shoal.utils.heap import MEMBER_BYTES, TRIMMED_MEMBER_BYTES

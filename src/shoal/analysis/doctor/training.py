@@ -23,7 +23,7 @@ from shoal.analysis.doctor.finding import Finding, fail, ok, warn
 from shoal.analysis.report.memory import TOLERANCE, peak_memory
 from shoal.data.tokenizer import save_bytes
 from shoal.models import hugging_face
-from shoal.planners._overhead import CONTEXT_BYTES, TORCH_BYTES
+from shoal.planners.overhead import CONTEXT_BYTES, TORCH_BYTES
 from shoal.runtime.preparation.precision import own_precision
 from shoal.runtime.preparation.prepare import read
 from shoal.runtime.processes.logs import read_events

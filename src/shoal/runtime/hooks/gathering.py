@@ -12,7 +12,7 @@ from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.world import Work, World
 from shoal.mixing import Mixing
-from shoal.mixing._protocol import Gathering
+from shoal.mixing.capabilities import Gathering
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.stage import Stage

@@ -21,7 +21,7 @@ from shoal.core.state.layout import FORWARD_SHARE
 from shoal.core.world import Key, Message, Payload, Peer, Task, Work, World
 from shoal.job import Job
 from shoal.mixing import Mixing
-from shoal.mixing._protocol import Windowed
+from shoal.mixing.capabilities import Windowed
 from shoal.runtime.step.pipeline import Pipeline
 from shoal.runtime.step.setup import Executor, ModelPart, Parts
 from shoal.runtime.step.stage import Stage

@@ -19,7 +19,7 @@ from torch.jit import ScriptModule
 from shoal.core.state import transfer
 from shoal.core.world import Tag, World, only_bytes
 from shoal.errors import PeerError
-from shoal.mixing._protocol import Lagging
+from shoal.mixing.capabilities import Lagging
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.step.setup import Parts
 from shoal.utils.tensors import fill

@@ -15,9 +15,9 @@ from shoal.core.rows import LONGEST_ROW
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.planners import planning
-from shoal.planners._check import DoesNotFit
-from shoal.planners._memory import Shortage
-from shoal.planners._overhead import TORCH_BYTES, is_miniature
+from shoal.planners.memory_limits import Shortage
+from shoal.planners.overhead import TORCH_BYTES, is_miniature
+from shoal.planners.planning import DoesNotFit
 from shoal.runtime.members.needs import smaller_run
 from shoal.runtime.preparation.memory_settings import reopened
 from shoal.runtime.preparation.precision import fit_here

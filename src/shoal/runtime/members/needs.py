@@ -11,7 +11,7 @@ from shoal.core.plan import Plan
 from shoal.errors import Notice, UserError
 from shoal.job import AUTO, Job
 from shoal.planners import planning
-from shoal.planners._memory import Shortage
+from shoal.planners.memory_limits import Shortage
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.preparation.defaults import POOLING
 from shoal.runtime.preparation.holding import QUANTISED

@@ -15,8 +15,8 @@ from shoal.cluster import Cluster
 from shoal.cluster.cards import find_card
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.planners._memory import Memory, Shortage
-from shoal.planners._overhead import overhead_of
+from shoal.planners.memory_limits import Memory, Shortage
+from shoal.planners.overhead import overhead_of
 from shoal.planners.planning import DoesNotFit
 from shoal.runtime.preparation.arrangement import Arrangement, Arranger
 from shoal.runtime.preparation.defaults import POOLING

@@ -15,7 +15,7 @@ from shoal.core.plan import Plan
 from shoal.data import tokenizer
 from shoal.errors import Notice
 from shoal.job import Job
-from shoal.planners._overhead import TORCH_BYTES, TRANSFORMERS_BYTES
+from shoal.planners.overhead import TORCH_BYTES, TRANSFORMERS_BYTES
 from shoal.utils import heap
 from shoal.utils.gpu import AUTOCAST, precision_on
 from shoal.utils.text import size

@@ -26,7 +26,7 @@ from shoal.core.plan import Plan
 from shoal.core.world import Link, Peer
 from shoal.errors import Notice, UserError
 from shoal.job import AUTO
-from shoal.planners._overhead import compresses_gradients
+from shoal.planners.overhead import compresses_gradients
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.preparation import consent
 from shoal.runtime.preparation.prepare import Prepared

@@ -19,7 +19,7 @@ from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
 from shoal.mixing import Mixing, Traits, mixing_of
 from shoal.mixing._deltas import lr_factor
-from shoal.mixing._protocol import EarlyHead
+from shoal.mixing.capabilities import EarlyHead
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide

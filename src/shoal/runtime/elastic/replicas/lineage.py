@@ -17,7 +17,7 @@ from shoal.core.world import Members, Peer, World
 from shoal.data import Drawn, Leases
 from shoal.job import Job
 from shoal.mixing import mixing_of
-from shoal.mixing._protocol import Lagging
+from shoal.mixing.capabilities import Lagging
 from shoal.runtime.elastic.replicas.agreed_weights import undoable_rounds
 from shoal.runtime.elastic.replicas.member_state import NEW, Addendum, MemberState, RecoveryPlan, sides_of
 from shoal.runtime.step.handshake import brief

@@ -9,7 +9,7 @@ from typing import Literal
 
 from shoal.cluster import Cluster
 from shoal.planners._fit import OffloadChoice
-from shoal.planners._overhead import Overhead
+from shoal.planners.overhead import Overhead
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

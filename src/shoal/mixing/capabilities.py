@@ -1,0 +1,59 @@
+"""The further methods that an algorithm has with certain `Traits`, and that a worker calls only then."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from shoal.core.state import Block
+from shoal.core.world import Key, Task
+from shoal.mixing._protocol import Mixing
+
+
+class Windowed(Mixing, Protocol):
+    """An algorithm with the `windows` trait."""
+
+    def open_windows(self) -> None:
+        """Called before the first step if updates may outlast their steps. The gate then has no other buckets."""
+        ...
+
+    def defer(self, updates: Mapping[Key, Task[None]]) -> None:
+        """The step ends without waiting for these calls of `update`; `settle` must."""
+        ...
+
+
+class Gathering(Mixing, Protocol):
+    """An algorithm with the `gathers` trait."""
+
+    def shard_parameters(self) -> None:
+        """Called before the first step if every pass is preceded by `hold`."""
+        ...
+
+    async def hold(self, t: int, needed: Sequence[Block], upcoming: Sequence[Block]) -> None:
+        """Wait for the parameters of `needed`, begin to fetch those of `upcoming`, and free all others."""
+        ...
+
+    async def allocate_gradients(self, blocks: Sequence[Block]) -> None:
+        """Called before a backward pass."""
+        ...
+
+
+class EarlyHead(Mixing, Protocol):
+    """An algorithm with the `early_head` trait."""
+
+    def sum_head(self, block: Block, t: int) -> None:
+        """Called when a bucket with `BlockSpec.head` is sealed. `update` follows once it has its `Block.lookups`."""
+        ...
+
+
+class Lagging(Mixing, Protocol):
+    """An algorithm with the `lags` trait."""
+
+    async def decide(self, t: int) -> None:
+        """Step ``t + 1`` was dropped. Wait until the gate has decided on step `t`, so that `rewind` keeps it."""
+        ...
+
+    async def rewind(self, t: int) -> int:
+        """A failure has interrupted step `t`. Go back to the last update that all replicas share; returns the number
+        of steps that it contains."""
+        ...
