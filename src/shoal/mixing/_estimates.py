@@ -72,7 +72,7 @@ class Estimates(Base):
     owners change, all estimates restart.
     """
 
-    traits = Traits(topology=True, directed_ok=True, lends=True, hides=True, vectors=2, reforms=True, forgets=True)
+    traits = Traits(topology=True, lends=True, hides=True, vectors=2, reforms=True, forgets=True)
     label: str
     exact_start = True
     """Whether the first message is uncompressed; otherwise estimates start at zero."""

@@ -42,7 +42,7 @@ class Options(FeedbackOptions):
 class DeepSqueeze(Base):
     """A worker without neighbours in a step leaves its residual unchanged."""
 
-    traits = Traits(topology=True, directed_ok=True, lends=True, vectors=1, reforms=True, forgets=True)
+    traits = Traits(topology=True, lends=True, vectors=1, reforms=True, forgets=True)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -111,7 +111,6 @@ class DiLoCo(Averaging):
 
     traits = Traits(
         topology_optional=True,
-        directed_ok=True,
         lends=True,
         vectors=3,
         reforms=True,

@@ -50,9 +50,7 @@ class Options(registry.Options):
 class DMSGD(Averaging):
     """State per bucket: the parameters before the last step."""
 
-    traits = Traits(
-        topology=True, directed_ok=True, constant_weights=True, plain_sgd=True, lends=True, hides=True, vectors=1
-    )
+    traits = Traits(topology=True, constant_weights=True, plain_sgd=True, lends=True, hides=True, vectors=1)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -48,7 +48,7 @@ class DPOSG(Averaging):
     """State per bucket: the step D taken in advance. It cannot be the optimizer's state, because it is removed before
     averaging and added back afterwards."""
 
-    traits = Traits(topology=True, directed_ok=True, lends=True, vectors=1)
+    traits = Traits(topology=True, lends=True, vectors=1)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -71,7 +71,7 @@ class Gossip(Averaging):
     other orders have nothing in flight between steps.
     """
 
-    traits = Traits(topology=True, directed_ok=True, lends=True, hides=True, reforms=True)
+    traits = Traits(topology=True, lends=True, hides=True, reforms=True)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

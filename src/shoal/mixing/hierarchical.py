@@ -73,7 +73,7 @@ class Options(registry.Options):
 class Hierarchical(Base):
     """Sums gradients within the island, then delegates to the `between` algorithm, which runs in `Islands`."""
 
-    traits = Traits(topology=True, directed_ok=True, islands=True)
+    traits = Traits(topology=True, islands=True)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

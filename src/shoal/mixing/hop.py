@@ -156,9 +156,7 @@ class Hop(Averaging):
         UserError: as `Averaging`, or a worker has no more in-neighbours than backups.
     """
 
-    traits = Traits(
-        topology=True, constant_weights=True, directed_ok=True, rests=True, lends=True, asynchronous=True, vectors=2
-    )
+    traits = Traits(topology=True, constant_weights=True, rests=True, lends=True, asynchronous=True, vectors=2)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -66,7 +66,7 @@ class LocalSGD(Averaging):
         UserError: a topology is combined with a codec.
     """
 
-    traits = Traits(topology_optional=True, directed_ok=True, lends=True, reforms=True, common=(THETA,))
+    traits = Traits(topology_optional=True, lends=True, reforms=True, common=(THETA,))
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -42,9 +42,7 @@ class Options(registry.Options):
 class OLDSGD(Averaging):
     """State per bucket: its parameters at the round's start, which are sent again after a resume."""
 
-    traits = Traits(
-        topology=True, directed_ok=True, assumes_sgd=True, lends=True, hides=True, vectors=1, reforms=True, forgets=True
-    )
+    traits = Traits(topology=True, assumes_sgd=True, lends=True, hides=True, vectors=1, reforms=True, forgets=True)
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)

@@ -33,7 +33,7 @@ class StochasticGradientPush(Averaging):
     sent after the parameters in the same message.
     """
 
-    traits = Traits(topology=True, directed_ok=True, push_sum=True, lends=True)
+    traits = Traits(topology=True, push_sum=True, lends=True)
 
     async def update(self, block: Block, t: int) -> None:
         scale = await self.gate.scale(block, t)
