@@ -1,0 +1,252 @@
+"""What must hold after any schedule. Each check yields a line for everything that does not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+
+import torch
+
+from runtime.elastic import materials
+from runtime.elastic.playing import Launch, Played
+from runtime.elastic.schedules import ADAPTIVE, DETECTION_S, GONE, Schedule
+from shoal.core.state import checkpoint
+from shoal.errors import ShoalError
+
+SLOWDOWN = 1.25
+"""The most by which friends may lengthen the run of a member that could train alone."""
+EXACT = ("all-reduce", "direct")
+EQUAL = (ADAPTIVE, "all-reduce", "coded", "direct", "power", "shards", "integers")
+"""Algorithms whose members hold the same parameters. Those that are not `APART` either share DiLoCo's outer state."""
+APART = ("gossip", "local", "rounds", "estimates", "squeeze")
+UNCOMPRESSED = ("all-reduce", "direct", "gossip", "local", "rounds", "diloco", "streaming", "decoupled")
+"""Algorithms under which the mark of a sample changes only if that sample counts."""
+TOLERANCE = 1e-9
+"""In float64, which no lost or repeated sample passes."""
+
+
+def problems(played: Played) -> list[str]:
+    if found := [*_ending(played)]:
+        return [*found, *_time(played)]
+    checks = _same_model, _shared_state, _samples, _no_setback, _time
+    return [problem for check in checks for problem in check(played)]
+
+
+# ----------------------------------------------------------------------------------------------------------- the ending
+
+
+def _ending(played: Played) -> Iterator[str]:
+    schedule = played.schedule
+    for launch in played.launches:
+        if launch.ended >= played.limit_s:
+            last = [report.fields["text"] for _, report in launch.reports if "text" in report.fields][-1:]
+            yield f"hang: {launch.member} still runs at {played.limit_s:.0f} s; it last said {last}"
+        elif launch.error is not None and not _came_too_late(played, launch):
+            yield f"error: {launch.member} at {launch.ended:.1f} s: {launch.error!r}"
+        elif launch.has_finished and launch.outcome.step != schedule.steps:
+            yield f"ending: {launch.member} has finished at step {launch.outcome.step}"
+    if not played.finishers:
+        yield "ending: nobody has finished"
+    for member in schedule.speeds:
+        if _is_owed_the_model(played, member) and member not in played.finishers:
+            yield f"ending: {member} lacks the final model"
+
+
+def _is_in_time(played: Played, member: str) -> bool:
+    """Whether it is there for good a few steps before the last."""
+    returns_at = played.schedule.returns_at(member)
+    return returns_at is not None and returns_at < last_step_at(played) - 2 * played.schedule.step_s
+
+
+def _came_too_late(played: Played, launch: Launch) -> bool:
+    """Whether its error only tells a member that has missed the end that the others have gone."""
+    has_outlasted_run = launch.ended > last_step_at(played) and not _is_in_time(played, launch.member)
+    return isinstance(launch.error, ShoalError) and has_outlasted_run and not _is_owed_the_model(played, launch.member)
+
+
+def _is_owed_the_model(played: Played, member: str) -> bool:
+    """A slow link may be a reason to leave a friend without it, but never the host or a latecomer."""
+    schedule = played.schedule
+    if member == schedule.host:
+        return not schedule.of(member, *GONE) or _is_in_time(played, member)
+    return member == schedule.latecomer or (_is_in_time(played, member) and not schedule.slow_bits)
+
+
+def last_step_at(played: Played) -> float:
+    """When the last step was first done; infinite if it never was."""
+    last = played.schedule.steps - 1
+    return next((event.at for event in played.events_of("step") if event.fields["step"] == last), float("inf"))
+
+
+# ------------------------------------------------------------------------------------------------------------ the model
+
+
+def _has_partition(schedule: Schedule) -> bool:
+    """Whether two groups of replicas may have trained apart, so that their models are averaged."""
+    long = [event for event in schedule.events if event.kind == "partition" and event.seconds >= DETECTION_S]
+    return schedule.layout == "replicas" and bool(long)
+
+
+def _summed_exact_gradients(played: Played) -> bool:
+    """Whether `adaptive` has chosen nothing else."""
+    chosen = [event.fields["mixing"] for event in played.events_of("synchronisation")]
+    return all(mixing.get("codec") == "none" and not mixing.get("late") for mixing in chosen)
+
+
+def is_exact(played: Played) -> bool:
+    """Whether the run must equal that of a single process."""
+    schedule = played.schedule
+    if _has_partition(schedule) or schedule.slow_bits:
+        return False
+    if schedule.method == ADAPTIVE:
+        return _summed_exact_gradients(played)
+    return schedule.layout == "pool" or schedule.method in EXACT
+
+
+def _distance(one: materials.Weights, other: materials.Weights) -> float:
+    assert one.keys() == other.keys()
+    return max(float((one[name] - other[name]).abs().max()) for name in one)
+
+
+def _same_model(played: Played) -> Iterator[str]:
+    """The sides of a pool that were apart at the end may differ by the rounding of their different cuts."""
+    schedule = played.schedule
+    (first, model), *others = played.exports.items()
+    was_apart = any(event.until > last_step_at(played) for event in schedule.events if event.seconds)
+    allowed = TOLERANCE if schedule.layout == "pool" and was_apart else 0.0
+    for member, other in others:
+        if not (distance := _distance(model, other)) <= allowed:
+            yield f"model: the exports of {first} and {member} differ by {distance:.2g}"
+    if not is_exact(played):
+        return
+    alone = materials.alone(schedule)
+    if not (distance := _distance(model, alone.weights)) <= TOLERANCE:
+        yield f"exactness: the export of {first} differs from a single process's by {distance:.2g}"
+    losses = [launch.outcome.eval_loss for launch in played.finishers.values() if launch.outcome.eval_loss]
+    if not losses or not all(abs(loss - alone.loss) <= TOLERANCE for loss in losses):
+        yield f"exactness: the held-out losses are {losses}, and a single process's is {alone.loss}"
+
+
+def _shared_state(played: Played) -> Iterator[str]:
+    """Each replica that has finished has a last shard, and what its algorithm holds alike is alike in those."""
+    schedule = played.schedule
+    if schedule.layout == "pool":
+        return
+    prefixes = ("model/", "optimizer.") if schedule.method in EQUAL else ("mixing.diloco.",)
+    if schedule.method == ADAPTIVE and not _summed_exact_gradients(played):
+        prefixes = ("model/",)  # local steps have an optimizer each
+    shards = {}
+    for member in played.finishers:
+        stored = checkpoint.find(played.root / member / "checkpoints", schedule.steps)
+        if member not in stored.shards:
+            yield f"state: the last checkpoint of {member} lacks its shard"
+            return
+        tensors = checkpoint.read_shard(stored, member).tensors
+        shards[member] = {key: tensor for key, tensor in tensors.items() if key.startswith(prefixes)}
+    (first, alike), *others = shards.items()
+    if bool(alike) == (schedule.method in APART) and not handed_over(played):
+        yield f"state: {first} has {len(alike)} tensors that begin with {prefixes}"
+    for member, shard in others:
+        keys = alike.keys() | shard.keys()
+        if unequal := [
+            key for key in keys if key not in alike.keys() & shard.keys() or not torch.equal(alike[key], shard[key])
+        ]:
+            yield f"state: {first} and {member} differ in {len(unequal)} tensors, such as {min(unequal)}"
+
+
+def handed_over(played: Played) -> list[str]:
+    """The members that have the final model although they did not take the last step."""
+    last = played.schedule.steps - 1
+    workers = {event.peer for event in played.events_of("step") if event.fields["step"] == last}
+    return [member for member in played.finishers if member not in workers]
+
+
+def _samples(played: Played) -> Iterator[str]:
+    """The model has learnt from at least as many samples as its steps had, less those that it reports as drawn again."""
+    schedule = played.schedule
+    total = schedule.steps * materials.BATCH
+    again = max(launch.outcome.again for launch in played.finishers.values())
+    if len(played.drawn) < total - again or max(played.drawn) >= total:
+        yield f"samples: {len(played.drawn)} were read, up to number {max(played.drawn)}, of {total} less {again}"
+    is_uncompressed = (
+        _summed_exact_gradients(played) if schedule.method == ADAPTIVE else schedule.method in UNCOMPRESSED
+    )
+    if is_uncompressed:
+        marked = int(next(iter(played.exports.values()))[materials.MARKS].count_nonzero())
+        if marked < total - again:
+            yield f"samples: the model has learnt from {marked}, and not from {total} less {again}"
+
+
+def _no_setback(played: Played) -> Iterator[str]:
+    """The held-out loss falls from each evaluation to the next, unless the sides of a partition are averaged."""
+    schedule = played.schedule
+    if _has_partition(schedule):
+        return
+    losses = {fields["step"]: fields["loss"] for fields in played.last_launch(schedule.anchor).fields("eval")}
+    for (before, low), (after, high) in pairwise(sorted(losses.items())):
+        if high > low:
+            yield f"setback: the held-out loss rises from {low:.4f} at step {before} to {high:.4f} at step {after}"
+
+
+# ------------------------------------------------------------------------------------------------------------- the time
+
+
+def allowed_s(schedule: Schedule) -> tuple[float, str]:
+    """By when the last step must be done, and the member that sets this bound. It is the best of those that stay; one
+    that joins later must also wait for a step of the host, and for the training state."""
+    alone = materials.alone(schedule)
+    bounds = []
+    for member, speed in schedule.speeds.items():
+        if schedule.stays(member):
+            arrival = schedule.arrival(member)
+            ready_at = arrival and arrival + schedule.host_step_s + materials.transfer_s(schedule)
+            bounds.append((ready_at + SLOWDOWN * alone.seconds / speed, member))
+    return min(bounds)
+
+
+def _time(played: Played) -> Iterator[str]:
+    """The last step is done in time. Whoever is there has the result after one further transfer to each receiver."""
+    schedule = played.schedule
+    bound_s, member = allowed_s(schedule)
+    if last_step_at(played) > bound_s:
+        yield f"time: the last step is done at {last_step_at(played):.0f} s, and {member} allows {bound_s:.0f} s"
+        return
+    transfers_s = max(1, len(handed_over(played))) * materials.transfer_s(schedule)
+    for member, launch in played.finishers.items():
+        returns_at = schedule.returns_at(member) or 0.0
+        due = max(bound_s, returns_at + schedule.step_s + 2 * DETECTION_S) + transfers_s
+        saved_at = min(at for at, report in launch.reports if _shows_result(report.kind, report.fields, schedule))
+        if saved_at > due and (member == schedule.host or returns_at < last_step_at(played)):
+            yield f"time: {member} has the result at {saved_at:.0f} s instead of {due:.0f} s"
+
+
+def _shows_result(kind: str, fields: dict[str, object], schedule: Schedule) -> bool:
+    return kind == "done" or (kind in ("checkpoint", "serving") and fields["step"] == schedule.steps)
+
+
+# ---------------------------------------------------------------------------------------------------- what has occurred
+
+
+def ingredients(played: Played) -> set[str]:
+    """What the run has met with. An event counts only if it came before the last step was done."""
+    schedule = played.schedule
+    end = last_step_at(played)
+    events = [event for event in schedule.events if event.at < end]
+    bound_member = allowed_s(schedule)[1]
+    found = {
+        f"{len(schedule.speeds)} members": True,
+        "weak host": schedule.has_weak_host,
+        "staggered arrivals": sum(event.kind == "join" for event in events) > 1,
+        "sleeping host": any(event.kind == "sleep" and schedule.host in event.members for event in events),
+        "host asleep at the end": any(event.at < end < event.until for event in schedule.of(schedule.host, "sleep")),
+        "hand-over": bool(handed_over(played)),
+        "latecomer": schedule.latecomer is not None,
+        "200 epochs or more": played.epochs >= 200,
+        "slow links": bool(schedule.slow_bits),
+        "streamed deltas": any("period" in e.fields["mixing"] for e in played.events_of("synchronisation"))
+        and schedule.method == ADAPTIVE,
+        "equal to one process": is_exact(played),
+        "time of a founder": not schedule.arrival(bound_member),
+        "time of a joiner": bool(schedule.arrival(bound_member)),
+    }
+    return {event.kind for event in events} | {name for name, occurred in found.items() if occurred}

@@ -1,0 +1,208 @@
+"""The job and the cluster of a schedule, and what one member makes of that job alone."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from runtime.elastic.schedules import ADAPTIVE, DETECTION_S, MIXINGS, STEP_S, Schedule
+from runtime.worlds.clusters import flat
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.data import Corpus
+from shoal.job import Job, load
+from shoal.planners import planning
+from shoal.runtime.export.export import FILE, export, newest
+from shoal.runtime.worker import RunFolder, work
+from shoal.simulation.virtual.simulation import Simulation
+
+JOB_FILE = Path(__file__).with_name("job.toml")
+BATCH = 12
+FEATURES = 8
+CLASSES = 3
+HELD_OUT = 12
+LATENCY_S = 0.03
+FAST_BYTES_PER_S = 1e5
+MARKS = "marks.weight"
+SAMPLE_FLOPS = 1e13
+"""What a replica is charged for a sample, as with a published model. Members size their measurements by it."""
+
+Weights = Mapping[str, Tensor]
+
+
+class Marked(nn.Module):
+    """A perceptron with a parameter for each sample, which stays zero unless that sample's gradient has reached it."""
+
+    def __init__(self, samples: int, width: int, layers: int) -> None:
+        super().__init__()
+        self.marks = nn.Embedding(samples, 1)
+        nn.init.zeros_(self.marks.weight)
+        self.stem = nn.Linear(FEATURES, width, bias=False)
+        self.hidden = nn.Sequential(*(nn.Linear(width, width, bias=False) for _ in range(layers)))
+        self.head = nn.Linear(width, CLASSES, bias=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        features = x[:, 1:] + self.marks(x[:, 0].long())
+        return self.head(self.hidden(self.stem(features).tanh()))
+
+
+class Points:
+    """Noisy points around one centre per class. A sample begins with its number, and they are taken in that order."""
+
+    in_order = True
+
+    def __init__(self, count: int, seed: int) -> None:
+        self._labels = torch.arange(count) % CLASSES
+        noise = torch.randn(count, FEATURES, generator=torch.Generator().manual_seed(seed))
+        points = 2 * torch.eye(CLASSES, FEATURES)[self._labels] + 0.3 * noise
+        self._inputs = torch.cat([torch.arange(count)[:, None], points], dim=1)
+        self.drawn = set[int]()
+
+    def __len__(self) -> int:
+        return len(self._labels)
+
+    def batch(self, samples: Sequence[int]) -> tuple[Tensor, Tensor]:
+        self.drawn.update(samples)
+        return self._inputs[list(samples)], self._labels[list(samples)]
+
+
+TRAINING_SET = Points(5000, seed=0)
+"""Shared by all members, so that it knows which samples any of them has drawn."""
+
+
+class Clouds(Corpus):
+    def __init__(self) -> None:
+        self.train = TRAINING_SET
+        self.held_out = Points(HELD_OUT, seed=1)
+        self.tokens_per_sample = 1
+        self.vocab = None
+
+    def digest(self) -> str:
+        return "clouds"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Alone:
+    """A run of one member with fixed membership, on a device of speed 1.
+
+    Args:
+        flops, memory_bytes_per_s: of that device.
+        parameters: the number of those that are trained.
+        state_bytes: of its checkpoint, with the optimizer's moments.
+    """
+
+    flops: float
+    memory_bytes_per_s: float
+    parameters: int
+    state_bytes: int
+    seconds: float
+    loss: float
+    weights: Weights
+
+
+def _task(schedule: Schedule) -> tuple[str, ...]:
+    """The overrides that decide what is learnt. The rate is so low that the loss falls until the end."""
+    width, layers = (192, 1) if schedule.slow_bits else (16, 3) if schedule.layout == "pool" else (24, 1)
+    overrides = [
+        f"model.args={{samples={schedule.steps * BATCH}, width={width}, layers={layers}}}",
+        f"batch={{size={BATCH}, micro={BATCH // 2 if schedule.layout == 'pool' else BATCH}}}",
+        f"optimizer.lr={2 / width / schedule.steps}",
+        f"run.steps={schedule.steps}",
+        f"run.eval_every={schedule.steps // 4}",
+        f'run.peer_deadline="{DETECTION_S} s"',
+        f'run.precision="{"float32" if schedule.slow_bits else "float64"}"',
+    ]
+    if schedule.adapter:
+        overrides.append('model.adapt={name="lora", rank=2, targets=["stem", "0", "1", "2", "head"]}')
+    return tuple(overrides)
+
+
+def job_of(schedule: Schedule) -> Job:
+    if schedule.layout == "pool":
+        method = (f'plan={{name="{schedule.method}", execution="graph"}}', 'memory.name="resident"')
+    elif schedule.method == ADAPTIVE:
+        method = (f'mixing={{name="{ADAPTIVE}", bucket="128 KiB"}}',)
+    else:
+        method = (MIXINGS[schedule.method],)
+    return _job((*_task(schedule), *method))
+
+
+@cache
+def _job(overrides: tuple[str, ...]) -> Job:
+    return load(JOB_FILE, overrides)
+
+
+def uplink_bytes_per_s(schedule: Schedule) -> float:
+    return schedule.slow_bits * alone(schedule).parameters / 8 / schedule.step_s or FAST_BYTES_PER_S
+
+
+def transfer_s(schedule: Schedule) -> float:
+    """The time to send the training state once."""
+    return alone(schedule).state_bytes / uplink_bytes_per_s(schedule)
+
+
+def cluster_of(schedule: Schedule) -> Cluster:
+    single = alone(schedule)
+    return _cluster(schedule.speeds, single.flops, single.memory_bytes_per_s, uplink_bytes_per_s(schedule))
+
+
+def _cluster(speeds: Mapping[str, float], flops: float, memory: float, uplink: float) -> Cluster:
+    """Each member is a machine of its own, whose connections share its uplink."""
+    cluster = flat(len(speeds), latency=LATENCY_S, bandwidth=uplink, up=uplink)
+    devices = tuple(
+        replace(device, name=member, flops=speed * flops, memory_bandwidth_bytes_per_s=speed * memory)
+        for device, (member, speed) in zip(cluster.devices, speeds.items(), strict=True)
+    )
+    return replace(cluster, devices=devices)
+
+
+def plan_of(schedule: Schedule) -> Plan:
+    """The host's plan for itself, with which a run begins."""
+    cluster = cluster_of(schedule)
+    plan = planning.plan(job_of(schedule), replace(cluster, devices=(cluster.device(schedule.host),)))
+    return _charged(plan) if schedule.layout == "replicas" else plan
+
+
+def _charged(plan: Plan) -> Plan:
+    costs = replace(plan.costs, forward_flops=SAMPLE_FLOPS / 3, backward_flops=2 * SAMPLE_FLOPS / 3)
+    return replace(plan, costs=costs, prediction=None)
+
+
+def exported(job: Job, folder: Path) -> Weights:
+    """The final model, from this run folder alone."""
+    export(job, newest(folder / "checkpoints", job.run.steps), folder / "export")
+    return {name: tensor.clone() for name, tensor in load_file(folder / "export" / FILE).items()}
+
+
+def alone(schedule: Schedule) -> Alone:
+    return _alone(_task(schedule), schedule.layout)
+
+
+@cache
+def _alone(task: tuple[str, ...], layout: str) -> Alone:
+    job = _job(task)
+    plan = planning.plan(job, _cluster({"a": 1.0}, 1e6, 1e8, FAST_BYTES_PER_S))
+    plan = _charged(plan) if layout == "replicas" else plan
+    parameters = sum(piece.numel for spec in plan.blocks for piece in spec.slices)
+    flops = round(BATCH * (plan.costs.forward_flops + plan.costs.backward_flops) / STEP_S[layout], -2)
+    memory = 1000.0 * parameters if layout == "replicas" else 100 * flops  # an update takes under 1 % of a step
+    simulation = Simulation(_cluster({"a": 1.0}, flops, memory, FAST_BYTES_PER_S), seed=job.run.seed)
+    with TemporaryDirectory() as root:
+        folder = RunFolder(Path(root)).make()
+        outcome = simulation.run(lambda world: work(world, job, plan, folder=folder))["a"]
+        return Alone(
+            flops=flops,
+            memory_bytes_per_s=memory,
+            parameters=parameters,
+            state_bytes=sum(file.stat().st_size for file in Path(outcome.checkpoint).iterdir()),
+            seconds=outcome.seconds,
+            loss=outcome.eval_loss,
+            weights=exported(job, folder.root),
+        )

@@ -1,0 +1,285 @@
+"""Draws from a seed what happens to an elastic run: its job, its members, their links and their faults.
+
+**Proportions.** The fastest device alone takes 10 s for a step, or 30 s with a pool's model, and a run has at least 24
+steps. A failure is detected after 4 s, as under `shoal host`, and all other deadlines have their defaults. A fast
+uplink sends the weights in 0.1 s. A slow one needs 2 to 8 steps for them, and is shared by all its connections.
+
+**What is never drawn.** One strong member, the *anchor*, has no fault, so that the run can end. Replicas that are apart
+until the end would finish with two models, so they meet again before it. A job that names its algorithm gives samples
+to every member whatever that costs, so it gets neither a weak host nor slow links. A pool without an adapter keeps one
+copy of each shard, so only one of its members fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Literal
+
+STEP_S = {"replicas": 10.0, "pool": 30.0}
+DETECTION_S = 4.0
+WEAK = 0.2
+"""A host below this speed is weak."""
+NAMES = ("a", "b", "c", "d", "e", "f")
+MIXINGS = {
+    "all-reduce": 'mixing={name="all-reduce", bucket="4 KiB"}',
+    "coded": 'mixing={name="all-reduce", codec="int4", bucket="4 KiB"}',
+    "decoupled": 'mixing={name="decoupled-diloco", period=4, bucket="4 KiB"}',
+    "direct": 'mixing={name="direct-all-reduce", bucket="4 KiB"}',
+    "gossip": 'mixing={name="gossip", topology="ring", bucket="4 KiB"}',
+    "local": 'mixing={name="local-sgd", period=4, bucket="4 KiB"}',
+    "diloco": 'mixing={name="diloco", period=4, bucket="4 KiB"}',
+    "streaming": 'mixing={name="diloco", period=4, fragments=2, overlap=1, bucket="4 KiB"}',
+    "sparse": 'mixing={name="sparse-loco", period=4, bucket="4 KiB"}',
+    "power": 'mixing={name="power-sgd", rank=1, bucket="4 KiB"}',
+    "rounds": 'mixing={name="oldsgd", topology="ring", period=3, bucket="4 KiB"}',
+    "estimates": 'mixing={name="choco", topology="ring", codec="top-k/0.2", bucket="4 KiB"}',
+    "squeeze": 'mixing={name="deep-squeeze", topology="ring", codec="int8", bucket="4 KiB"}',
+    "shards": 'mixing={name="hi-top-k-comm", bucket="4 KiB"}',
+    "integers": 'mixing={name="homomorphic", bucket="4 KiB"}',
+}
+"""The algorithms that a job with replicas may name instead of `adaptive`."""
+ADAPTIVE = "adaptive"
+
+Kind = Literal["join", "ctrl-c", "crash", "power-cut", "relaunch", "sleep", "partition", "lapses"]
+AWAY: tuple[Kind, ...] = ("sleep", "partition", "lapses")
+GONE: tuple[Kind, ...] = ("ctrl-c", "crash", "power-cut")
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Event:
+    """Something that happens to `members` at `at` seconds.
+
+    Args:
+        seconds: how long they sleep or are cut off; for lapses, each time.
+        redial_s: for how long a sleeper is alone after it wakes.
+        count, period_s: of lapses, in each of which the member is suspended just long enough to be dropped.
+    """
+
+    at: float
+    kind: Kind
+    members: tuple[str, ...]
+    seconds: float = 0.0
+    redial_s: float = 0.0
+    count: int = 1
+    period_s: float = 0.0
+
+    @property
+    def until(self) -> float:
+        return self.at + (self.count - 1) * self.period_s + self.seconds + self.redial_s
+
+    def __str__(self) -> str:
+        text = f"{self.at:7.1f} s  {self.kind} {', '.join(self.members)}"
+        if self.seconds:
+            text += f" for {self.seconds:.1f} s"
+        if self.redial_s:
+            text += f", then alone for {self.redial_s:.1f} s"
+        if self.count > 1:
+            text += f", {self.count} times, every {self.period_s:.1f} s"
+        return text
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schedule:
+    """One run.
+
+    Args:
+        method: for replicas `ADAPTIVE` or one of `MIXINGS`; for a pool its planner.
+        adapter: only an adapter is trained.
+        slow_bits: what an uplink carries in `step_s`, per parameter; 0 for fast links.
+        speeds: member → its speed, as a fraction of the fastest device's.
+        jitter_s: each message takes up to this much longer.
+        latecomer: joins after the end, for which the anchor keeps the run up.
+    """
+
+    seed: int
+    layout: Literal["replicas", "pool"]
+    method: str
+    steps: int
+    adapter: bool = False
+    slow_bits: int = 0
+    speeds: dict[str, float]
+    host: str
+    anchor: str
+    jitter_s: float = 0.0
+    latecomer: str | None = None
+    events: tuple[Event, ...] = ()
+
+    @property
+    def step_s(self) -> float:
+        """For a device of speed 1 alone."""
+        return STEP_S[self.layout]
+
+    @property
+    def host_step_s(self) -> float:
+        return self.step_s / self.speeds[self.host]
+
+    @property
+    def has_weak_host(self) -> bool:
+        return self.speeds[self.host] < WEAK
+
+    @property
+    def founders(self) -> list[str]:
+        return [member for member in self.speeds if not self.arrival(member)]
+
+    def of(self, member: str, *kinds: Kind) -> list[Event]:
+        return [event for event in self.events if member in event.members and event.kind in kinds]
+
+    def arrival(self, member: str) -> float:
+        return next((event.at for event in self.of(member, "join")), 0.0)
+
+    def stays(self, member: str) -> bool:
+        """Whether nothing happens to it once it has joined."""
+        return member != self.latecomer and not self.of(member, *AWAY, *GONE)
+
+    def returns_at(self, member: str) -> float | None:
+        """From when it is there for good; None if it leaves for good."""
+        if len(self.of(member, *GONE)) > len(self.of(member, "relaunch")):
+            return None
+        return max((event.until for event in self.of(member, "join", "relaunch", *AWAY)), default=0.0)
+
+    def with_events(self, *events: Event) -> Schedule:
+        return replace(self, events=tuple(sorted((*self.events, *events))))
+
+    def __str__(self) -> str:
+        job = f"{self.layout}, {self.method}{', adapter' if self.adapter else ''}, {self.steps} steps"
+        links = f"slow links of {self.slow_bits} bits" if self.slow_bits else "fast links"
+        jitter = f" with {self.jitter_s:g} s of jitter" if self.jitter_s else ""
+        roles = {"host": self.host, "anchor": self.anchor, "latecomer": self.latecomer}
+        members = [
+            " ".join([member, f"{speed:g}", *(role for role, holder in roles.items() if holder == member)])
+            for member, speed in self.speeds.items()
+        ]
+        lines = [f"seed {self.seed}: {job}; {links}{jitter}", f"speeds: {'; '.join(members)}"]
+        return "\n".join([*lines, *map(str, self.events)])
+
+
+def draw(seed: int) -> Schedule:
+    random = Random(seed)
+    if random.random() < 0.03:
+        return _with_churn(random, _setting(random, seed, NAMES[:3]))
+    schedule = _setting(random, seed, NAMES[: random.choice((3, 3, 3, 4, 4, 5, 6))])
+    schedule = _with_arrivals(random, schedule)
+    schedule = _with_late_member(random, schedule)
+    return _with_faults(random, schedule)
+
+
+def _setting(random: Random, seed: int, members: Sequence[str]) -> Schedule:
+    host = random.choice(members)
+    is_pool = random.random() < 0.35
+    method = random.choice(("op-fence", "even")) if is_pool else ADAPTIVE
+    if not is_pool and random.random() < 0.4:
+        method = random.choice([*MIXINGS])
+    speeds = {member: random.choice((1.0, 1.0, 0.5)) for member in members}
+    anchors = members
+    if method not in MIXINGS and random.random() < 0.35:
+        speeds[host] = random.choice((0.06, 0.1) if is_pool else (0.02, 0.05, 0.1))
+        anchors = [member for member in members if member != host]
+    slow_bits = random.choice((4, 8, 16)) if method == ADAPTIVE and random.random() < 0.6 else 0
+    return Schedule(
+        seed=seed,
+        layout="pool" if is_pool else "replicas",
+        method=method,
+        steps=40 if speeds[host] < WEAK else 32 if slow_bits else 24,
+        adapter=is_pool and random.random() < 0.7,
+        slow_bits=slow_bits,
+        speeds=speeds,
+        host=host,
+        anchor=random.choice(anchors),
+        jitter_s=0.03 if random.random() < 0.3 else 0.0,
+    )
+
+
+def _with_arrivals(random: Random, schedule: Schedule) -> Schedule:
+    """Either friends come one after another, a step or three apart, or some of them join at any time."""
+    may_be_late = {schedule.anchor} if schedule.has_weak_host else set()
+    friends = [member for member in schedule.speeds if member not in {schedule.host, schedule.anchor} - may_be_late]
+    random.shuffle(friends)
+    if random.random() < 0.3:
+        gap_s = random.uniform(1, 3) * schedule.step_s
+        return schedule.with_events(*(Event((k + 1) * gap_s, "join", (friend,)) for k, friend in enumerate(friends)))
+    latest = 0.8 * earliest_end(schedule)
+    joiners = [friend for friend in friends if random.random() < 0.3]
+    return schedule.with_events(*(Event(random.uniform(0.1, latest), "join", (friend,)) for friend in joiners))
+
+
+def _with_late_member(random: Random, schedule: Schedule) -> Schedule:
+    """A friend comes after the end, or the host sleeps through it."""
+    after_end = (
+        schedule.arrival(schedule.anchor) + 1.5 * schedule.steps * schedule.step_s / schedule.speeds[schedule.anchor]
+    )
+    friends = [member for member in schedule.speeds if member not in (schedule.host, schedule.anchor)]
+    chance = random.random()
+    if chance < 0.12:
+        latecomer = random.choice(friends)
+        events = tuple(event for event in schedule.events if latecomer not in event.members)
+        return replace(schedule, latecomer=latecomer, events=events).with_events(Event(after_end, "join", (latecomer,)))
+    if chance < 0.3 and schedule.host in _fallible(schedule):
+        at = random.uniform(0.2, 0.9) * earliest_end(schedule)
+        return schedule.with_events(Event(at, "sleep", (schedule.host,), after_end - at))
+    return schedule
+
+
+def _fallible(schedule: Schedule) -> list[str]:
+    """The members that may still be given a fault. The host has the run to itself until the anchor joins."""
+    spared = {schedule.anchor, schedule.host} if schedule.arrival(schedule.anchor) else {schedule.anchor}
+    members = [member for member in schedule.speeds if member not in spared and schedule.stays(member)]
+    has_failure = any(event.kind in (*AWAY, *GONE) for event in schedule.events)
+    return [] if has_failure and schedule.layout == "pool" and not schedule.adapter else members
+
+
+def _with_faults(random: Random, schedule: Schedule) -> Schedule:
+    """Up to three. One often falls into the recovery from the one before."""
+    at = None
+    for _ in range(random.choice((0, 1, 1, 2, 2, 3))):
+        end = earliest_end(schedule)
+        if at is None or random.random() < 0.5:
+            at = random.uniform(0, 1.2 * end)
+        else:
+            at += random.choice((0.0, DETECTION_S)) + random.expovariate(1 / 0.5)
+        if present := [member for member in _fallible(schedule) if schedule.arrival(member) < at]:
+            schedule = schedule.with_events(*_fault(random, schedule, present, at))
+    return schedule
+
+
+def _fault(random: Random, schedule: Schedule, present: Sequence[str], at: float) -> list[Event]:
+    member = random.choice(present)
+    kind = random.choice((*GONE, "ctrl-c", "sleep", "sleep", "partition", "partition"))
+    seconds = random.choice((random.uniform(0.5, 1.5) * DETECTION_S, random.uniform(1, 6) * schedule.step_s))
+    if kind in AWAY and schedule.layout == "replicas":
+        seconds = min(seconds, 0.7 * (earliest_end(schedule) - schedule.step_s - at))
+    if kind == "sleep" and seconds > 0:
+        return [Event(at, kind, (member,), seconds, redial_s=random.choice((0.0, 0.25 * seconds)))]
+    if kind == "partition" and seconds > 0:
+        is_single = schedule.layout == "pool" and not schedule.adapter
+        side = random.sample(present, 1 if is_single else random.randint(1, min(2, len(present))))
+        return [Event(at, kind, tuple(sorted(side)), seconds)]
+    events = [Event(at, kind if kind in GONE else "crash", (member,))]
+    if random.random() < 0.5:
+        events.append(Event(at + random.uniform(2, 6) * schedule.step_s, "relaunch", (member,)))
+    return events
+
+
+def _with_churn(random: Random, schedule: Schedule) -> Schedule:
+    """One member drops out and returns a hundred times, and another sleeps through nearly all of that."""
+    schedule = replace(schedule, steps=240, adapter=schedule.layout == "pool")
+    flapper, sleeper, *_ = random.sample(_fallible(schedule), len(schedule.speeds) - 1)
+    period_s = random.uniform(2, 3) * schedule.step_s
+    lapses = Event(2 * schedule.step_s, "lapses", (flapper,), 1.25 * DETECTION_S, count=100, period_s=period_s)
+    return schedule.with_events(
+        lapses, Event(3.5 * schedule.step_s, "sleep", (sleeper,), 70 * period_s, redial_s=schedule.step_s)
+    )
+
+
+def earliest_end(schedule: Schedule) -> float:
+    """When the last step would be done if no member ever waited or failed."""
+    work_s = schedule.steps * schedule.step_s
+    speed = 0.0
+    end = float("inf")
+    for member in sorted(schedule.speeds, key=schedule.arrival):
+        if schedule.arrival(member) < end:
+            speed += schedule.speeds[member]
+            work_s += schedule.speeds[member] * schedule.arrival(member)
+            end = work_s / speed
+    return end
