@@ -193,13 +193,13 @@ def _no_setback(played: Played) -> Iterator[str]:
 
 def allowed_s(schedule: Schedule) -> tuple[float, str]:
     """By when the last step must be done, and the member that sets this bound. It is the best of those that stay; one
-    that joins later must also wait for a step of the host, and for the training state."""
+    that joins later must also wait for a step of the host, and for the weights."""
     alone = materials.alone(schedule)
+    weights_s = 4 * alone.parameters / materials.uplink_bytes_per_s(schedule)
     bounds = []
     for member, speed in schedule.speeds.items():
         if schedule.stays(member):
-            arrival = schedule.arrival(member)
-            ready_at = arrival and arrival + schedule.host_step_s + materials.transfer_s(schedule)
+            ready_at = schedule.ready_at(member) + (weights_s if schedule.arrival(member) else 0.0)
             bounds.append((ready_at + SLOWDOWN * alone.seconds / speed, member))
     return min(bounds)
 

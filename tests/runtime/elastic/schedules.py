@@ -1,6 +1,6 @@
 """Draws from a seed what happens to an elastic run: its job, its members, their links and their faults.
 
-**Proportions.** The fastest device alone takes 10 s for a step, or 30 s with a pool's model, and a run has at least 24
+**Proportions.** The fastest device alone takes 10 s for a step, or 30 s with a pool's model, and a run has at least 16
 steps. A failure is detected after 4 s, as under `shoal host`, and all other deadlines have their defaults. A fast
 uplink sends the weights in 0.1 s. A slow one needs 2 to 8 steps for them, and is shared by all its connections.
 
@@ -129,6 +129,10 @@ class Schedule:
     def arrival(self, member: str) -> float:
         return next((event.at for event in self.of(member, "join")), 0.0)
 
+    def ready_at(self, member: str) -> float:
+        """When it is a member at the latest. One that joins may have to wait for a step of the host."""
+        return self.arrival(member) and self.arrival(member) + self.host_step_s
+
     def stays(self, member: str) -> bool:
         """Whether nothing happens to it once it has joined."""
         return member != self.latecomer and not self.of(member, *AWAY, *GONE)
@@ -177,11 +181,14 @@ def _setting(random: Random, seed: int, members: Sequence[str]) -> Schedule:
         speeds[host] = random.choice((0.06, 0.1) if is_pool else (0.02, 0.05, 0.1))
         anchors = [member for member in members if member != host]
     slow_bits = random.choice((4, 8, 16)) if method == ADAPTIVE and random.random() < 0.6 else 0
+    steps = 32 if slow_bits else 24 if method == ADAPTIVE else 16
+    if speeds[host] < WEAK:
+        steps += 8  # so that the run is long beside the host's first samples
     return Schedule(
         seed=seed,
         layout="pool" if is_pool else "replicas",
         method=method,
-        steps=40 if speeds[host] < WEAK else 32 if slow_bits else 24,
+        steps=steps,
         adapter=is_pool and random.random() < 0.7,
         slow_bits=slow_bits,
         speeds=speeds,
@@ -206,9 +213,8 @@ def _with_arrivals(random: Random, schedule: Schedule) -> Schedule:
 
 def _with_late_member(random: Random, schedule: Schedule) -> Schedule:
     """A friend comes after the end, or the host sleeps through it."""
-    after_end = (
-        schedule.arrival(schedule.anchor) + 1.5 * schedule.steps * schedule.step_s / schedule.speeds[schedule.anchor]
-    )
+    alone_s = schedule.steps * schedule.step_s / schedule.speeds[schedule.anchor]
+    after_end = schedule.ready_at(schedule.anchor) + 1.5 * alone_s
     friends = [member for member in schedule.speeds if member not in (schedule.host, schedule.anchor)]
     chance = random.random()
     if chance < 0.12:
