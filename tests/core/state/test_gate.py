@@ -15,6 +15,7 @@ from runtime.worlds.clusters import flat
 from shoal.core.state import Block, Gate
 from shoal.core.world import World
 from shoal.errors import Diverged, Late
+from shoal.simulation.virtual.faults import Freeze
 from shoal.simulation.virtual.simulation import Simulation
 
 
@@ -152,6 +153,20 @@ def test_a_block_that_never_comes_is_named() -> None:
     with pytest.raises(Late, match=rf"'p0000' at step 2: no gradient of {blocks[1].spec.name} for 5 s"):
         simulation.run(work)
     assert simulation.now == pytest.approx(9.0)
+
+
+def test_a_suspension_does_not_count_towards_the_deadline() -> None:
+    blocks = blocks_with([1.0, 2.0])
+
+    async def work(world: World) -> list[float]:
+        gate = Gate(world, blocks, deadline_s=5.0)
+        first = world.spawn(gate.scale(blocks[0], 0), "ask")
+        await world.sleep(2.0)
+        await world.sleep(2.0)
+        return [await gate.scale(blocks[1], 0), await first]
+
+    simulation = Simulation(flat(1), faults=[Freeze("p0000", 1.0, 100.0)])
+    assert simulation.run(work) == {"p0000": [1.0, 1.0]}
 
 
 def test_asking_twice_is_a_mistake() -> None:

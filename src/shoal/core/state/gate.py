@@ -18,10 +18,12 @@ import torch
 from shoal.core.decisions import decide_at_leader
 from shoal.core.state.block import Block, square_norms
 from shoal.core.state.loss_scale import MINIMUM, LossScale, newest
-from shoal.core.world import Key, Peer, Tag, Work, World
+from shoal.core.world import Key, Peer, Tag, Task, Work, World
 from shoal.errors import Diverged, Late, ShoalError
 
 DEADLINE_S = 600.0
+TICKS = 10
+"""The deadline is counted in this many sleeps, so a suspension of the machine uses up only one of them."""
 
 
 @dataclass(slots=True)
@@ -31,7 +33,7 @@ class _Round:
     unmeasured: dict[Key, torch.Tensor | None] = field(default_factory=dict)
     squares: dict[Key, float] = field(default_factory=dict)
     opened: asyncio.Event = field(default_factory=asyncio.Event)
-    timer: asyncio.TimerHandle | None = None
+    timer: asyncio.TimerHandle | Task[None] | None = None
     scale: float = 1.0
     error: ShoalError | None = None
 
@@ -161,9 +163,7 @@ class Gate:
             del self._rounds[t]
             await self._close(round_, t)
         else:
-            loop = asyncio.get_running_loop()
-            round_.timer = loop.call_later(self._deadline_s, self._give_up, round_, t)
-            await round_.opened.wait()
+            await self._await_decision(round_, t)
         if round_.error is not None:
             raise round_.error
         return round_.scale
@@ -228,7 +228,21 @@ class Gate:
         self.decided = t, round_.scale
         round_.opened.set()
 
-    def _give_up(self, round_: _Round, t: int) -> None:
+    async def _await_decision(self, round_: _Round, t: int) -> None:
+        """Most waits end within the first tick, and need no task."""
+
+        def watch() -> None:
+            round_.timer = self._world.spawn(self._give_up(round_, t), "gate")
+
+        round_.timer = asyncio.get_running_loop().call_later(self._deadline_s / TICKS, watch)
+        try:
+            await round_.opened.wait()
+        finally:
+            round_.timer.cancel()
+
+    async def _give_up(self, round_: _Round, t: int) -> None:
+        for _ in range(TICKS - 1):
+            await self._world.sleep(self._deadline_s / TICKS)
         missing = [block.spec.name for block in self._blocks if not round_.has(block)]
         round_.error = Late(self._world.me, t, f"no gradient of {', '.join(missing)} for {self._deadline_s:g} s")
         round_.opened.set()
