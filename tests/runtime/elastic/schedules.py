@@ -161,7 +161,7 @@ class Schedule:
 
 def draw(seed: int) -> Schedule:
     random = Random(seed)
-    if random.random() < 0.03:
+    if random.random() < 0.02:
         return _with_churn(random, _setting(random, seed, NAMES[:3]))
     schedule = _setting(random, seed, NAMES[: random.choice((3, 3, 3, 4, 4, 5, 6))])
     schedule = _with_arrivals(random, schedule)
@@ -269,13 +269,13 @@ def _fault(random: Random, schedule: Schedule, present: Sequence[str], at: float
 
 def _with_churn(random: Random, schedule: Schedule) -> Schedule:
     """One member drops out and returns a hundred times, and another sleeps through nearly all of that."""
-    schedule = replace(schedule, steps=240, adapter=schedule.layout == "pool")
-    flapper, sleeper, *_ = random.sample(_fallible(schedule), len(schedule.speeds) - 1)
-    period_s = random.uniform(2, 3) * schedule.step_s
-    lapses = Event(2 * schedule.step_s, "lapses", (flapper,), 1.25 * DETECTION_S, count=100, period_s=period_s)
-    return schedule.with_events(
-        lapses, Event(3.5 * schedule.step_s, "sleep", (sleeper,), 70 * period_s, redial_s=schedule.step_s)
-    )
+    flapper, sleeper = random.sample(_fallible(schedule), 2)
+    speeds = {**schedule.speeds, schedule.anchor: 1.0, flapper: min(0.5, schedule.speeds[flapper])}
+    schedule = replace(schedule, steps=300, adapter=schedule.layout == "pool", speeds=speeds)
+    step_s = schedule.step_s
+    period_s = random.uniform(1.7, 1.9) * step_s
+    lapses = Event(2 * step_s, "lapses", (flapper,), 1.25 * DETECTION_S, count=101, period_s=period_s)
+    return schedule.with_events(lapses, Event(3.5 * step_s, "sleep", (sleeper,), 98 * period_s, redial_s=step_s))
 
 
 def earliest_end(schedule: Schedule) -> float:
