@@ -268,14 +268,17 @@ def _fault(random: Random, schedule: Schedule, present: Sequence[str], at: float
 
 
 def _with_churn(random: Random, schedule: Schedule) -> Schedule:
-    """One member drops out and returns a hundred times, and another sleeps through nearly all of that."""
+    """One member drops out and returns again and again, and another sleeps through nearly all of that."""
     flapper, sleeper = random.sample(_fallible(schedule), 2)
     speeds = {**schedule.speeds, schedule.anchor: 1.0, flapper: min(0.5, schedule.speeds[flapper])}
-    schedule = replace(schedule, steps=300, adapter=schedule.layout == "pool", speeds=speeds)
+    is_pool = schedule.layout == "pool"
+    count = 70 if is_pool else 101  # a pool needs three epochs for each lapse, and replicas two
+    schedule = replace(schedule, steps=3 * count, adapter=is_pool, speeds=speeds)
     step_s = schedule.step_s
     period_s = random.uniform(1.7, 1.9) * step_s
-    lapses = Event(2 * step_s, "lapses", (flapper,), 1.25 * DETECTION_S, count=101, period_s=period_s)
-    return schedule.with_events(lapses, Event(3.5 * step_s, "sleep", (sleeper,), 98 * period_s, redial_s=step_s))
+    lapses = Event(2 * step_s, "lapses", (flapper,), 1.25 * DETECTION_S, count=count, period_s=period_s)
+    sleep = Event(3.5 * step_s, "sleep", (sleeper,), (count - 3) * period_s, redial_s=step_s)
+    return schedule.with_events(lapses, sleep)
 
 
 def earliest_end(schedule: Schedule) -> float:
