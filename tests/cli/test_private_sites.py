@@ -127,7 +127,7 @@ def test_three_sites_fine_tune_and_one_is_killed_in_a_secure_round(
     assert [(e.fields["peer"][0], e.fields["exchange"]) for e in events if e.kind == "dropout"] == [("j", "vector")]
 
     for site in PLANTED:
-        assert any(found_in([sites.root / "sent" / site], {"the worker's messages": b"standing"}))
+        assert any(found_in([sites.root / "sent" / site], {"the worker's messages": b"report"}))
         assert sites.leaks(site) == set()
 
     monkeypatch.chdir(sites.root / "b")

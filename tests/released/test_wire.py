@@ -10,7 +10,7 @@ import pytest
 import shoal
 from released import runs
 from released.wire import pin, records, samples
-from shoal.runtime.elastic.replicas import layout as replicas
+from shoal.runtime.elastic.stages import messages
 
 RELEASED = max(pin.RELEASED_PROTOCOLS.values())
 
@@ -30,10 +30,10 @@ def test_every_release_has_its_protocol() -> None:
 
 def test_a_new_field_is_reported_with_the_command_that_records_it(monkeypatch: pytest.MonkeyPatch) -> None:
     before = records.outlines()
-    longer = dataclasses.make_dataclass("RollCall", [("mood", int, 0)], bases=(replicas.RollCall,), frozen=True)
-    monkeypatch.setattr(replicas, "RollCall", longer)
+    longer = dataclasses.make_dataclass("Loaded", [("mood", int, 0)], bases=(messages.Loaded,), frozen=True)
+    monkeypatch.setattr(messages, "Loaded", longer)
     monkeypatch.setattr(shoal, "PROTOCOL", RELEASED + 1)
-    with pytest.raises(AssertionError, match=rf"keep its number and run `{pin.RECORD}`\.\nroll-call: mood\n"):
+    with pytest.raises(AssertionError, match=rf"keep its number and run `{pin.RECORD}`\.\npool's loaded stage: mood\n"):
         pin.check(before, records.outlines())
 
 

@@ -15,7 +15,7 @@ import json
 import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import MISSING, asdict, fields
+from dataclasses import MISSING, asdict, fields, is_dataclass
 from functools import cache, partial
 from typing import Any, TypeVar, cast
 
@@ -115,10 +115,13 @@ async def with_retries(receive: Callable[[], Awaitable[T]], retries: int) -> T:
     return await receive()
 
 
-async def all_gather(world: World, tag: Tag, report: T, *, within: float | None = None) -> dict[Peer, T]:
+async def all_gather(
+    world: World, tag: Tag, report: T, *, kind: type[T] | None = None, within: float | None = None
+) -> dict[Peer, T]:
     """Every member's report, a dataclass like `report`. Reports arrive in timing mode too.
 
     Args:
+        kind: their type, if that is generic.
         within: seconds to wait for a report; by default ``run.wait_deadline``.
 
     Raises:
@@ -126,7 +129,7 @@ async def all_gather(world: World, tag: Tag, report: T, *, within: float | None 
         BadMessage: a report is malformed.
     """
     leader, *others = world.peers
-    own = _without_defaults(report)
+    own = as_object(report)
     if len(others) == 1:  # nothing needs to be passed on, so both send at once
         other = others[0] if world.me == leader else leader
         await _send_object(world, tag, other, own)
@@ -140,16 +143,20 @@ async def all_gather(world: World, tag: Tag, report: T, *, within: float | None 
         await _send_object(world, tag, leader, own)
         answer = await with_retries(partial(_receive_object, world, tag, leader, within), len(others) - 1)
         reports = checked(leader, tag, lambda: [answer["reports"][n] for n in range(len(world.peers))])
-    return {peer: validated(peer, tag, type(report), raw) for peer, raw in zip(world.peers, reports, strict=True)}
+    return {
+        peer: validated(peer, tag, kind or type(report), raw) for peer, raw in zip(world.peers, reports, strict=True)
+    }
 
 
-def _without_defaults(report: Any) -> dict[str, Any]:
+def as_object(record: Any) -> dict[str, Any]:
     """A dataclass as a JSON object, without the fields that `validated` fills in."""
-    values = asdict(report)
-    for field in fields(report):
-        default = field.default if field.default_factory is MISSING else field.default_factory()
-        if getattr(report, field.name) == default:
+    values = asdict(record)
+    for field in fields(record):
+        value = getattr(record, field.name)
+        if value == (field.default if field.default_factory is MISSING else field.default_factory()):
             del values[field.name]
+        elif is_dataclass(value):
+            values[field.name] = as_object(value)
     return values
 
 

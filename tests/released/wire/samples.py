@@ -21,6 +21,7 @@ from shoal.core.world import Members, Payload, Tag
 from shoal.mixing._delta_messages import Delta, Piece, send_delta
 from shoal.runtime.elastic.replicas.catch_up import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.reports import Compute, Links, MemberReport
 from shoal.runtime.lending import protocol as lending
 from shoal.runtime.lending.listener import HostDoor
 from shoal.runtime.roster.time_breakdown import Spent
@@ -139,7 +140,9 @@ def _ballots() -> Iterator[tuple[str, bytes]]:
 async def _training() -> dict[str, bytes]:
     world = mock.Mock(numeric=True, device="cpu", me=HOST, peers=(HOST, FRIEND), send=mock.AsyncMock())
     world.recv = mock.AsyncMock(side_effect=lambda *_, **__: SimpleNamespace(body=world.send.await_args.args[2]))
-    report = MemberState(line="line", done=3, speed=0.5, near={FRIEND: (0.25, 1e6)})
+    report = MemberReport(
+        held=MemberState(line="line", done=3), compute=Compute(speed=0.5), links=Links(near={FRIEND: (0.25, 1e6)})
+    )
     await decisions.all_gather(world, Tag("report"), report)
     (compressed,) = world.send.await_args.args[2].tensors
     found = {"report, decompressed": zlib.decompress(compressed.numpy().tobytes())}  # zlib's builds differ

@@ -11,12 +11,12 @@ import pytest
 
 from runtime.worker import test_elastic_run as replicas
 from runtime.worker import test_pooled_faults as pooled
-from shoal.core.decisions import decide_at_leader, to_payload
+from shoal.core.decisions import decide_at_leader, pack_object
 from shoal.core.world import Payload, Tag, World
 from shoal.errors import Late, PeerError
 from shoal.job import Job
-from shoal.runtime.elastic.replicas.group import Group
-from shoal.runtime.elastic.stages import pool_planner
+from shoal.runtime.elastic import meeting
+from shoal.runtime.elastic.meeting import Meeting
 from shoal.runtime.loop.run import Run
 from shoal.simulation.virtual.faults import Arrive
 from shoal.simulation.virtual.simulation import Simulation
@@ -42,13 +42,13 @@ def test_a_late_report_is_not_blamed_on_the_leader(
     make_job: Callable[..., Job], monkeypatch: pytest.MonkeyPatch, blamed: list[str]
 ) -> None:
     delays = {"p0000": 1.0, "p0002": 1000.0}
-    gather_states = Group._gather_states
+    reports = Meeting.reports
 
-    async def delayed(group: Group, *arguments: Any) -> Any:
-        await group._world.sleep(delays.pop(group._world.me, 0.0))
-        return await gather_states(group, *arguments)
+    async def delayed(self: Meeting, *arguments: Any) -> Any:
+        await self._world.sleep(delays.pop(self._world.me, 0.0))
+        return await reports(self, *arguments)
 
-    monkeypatch.setattr(Group, "_gather_states", delayed)
+    monkeypatch.setattr(Meeting, "reports", delayed)
     replicas.train(make_job(*replicas.RUN, "run.steps=2", replicas.ALL_REDUCE), 3)
     assert blamed == ["p0002"]
 
@@ -76,11 +76,12 @@ def test_a_bad_plan_is_blamed_on_its_planner(
     """The leader has just joined, so another member plans."""
     orders = count()
 
-    def spoiled(order: dict[str, Any]) -> Payload:
-        if next(orders) in (1, 2):  # the second plan, which goes to two members
-            order = order | {"plan": "{}" if fault == "unreadable" else order["plan"].replace(pooled.C, pooled.E)}
-        return to_payload(order)
+    def spoiled(world: World, decision: dict[str, Any]) -> Payload:
+        if next(orders) == 1:
+            plan = "{}" if fault == "unreadable" else decision["order"]["plan"].replace(pooled.C, pooled.E)
+            decision = decision | {"order": decision["order"] | {"plan": plan}}
+        return pack_object(world, decision)
 
-    monkeypatch.setattr(pool_planner, "to_payload", spoiled)
+    monkeypatch.setattr(meeting, "pack_object", spoiled)
     pooled.train(make_job(*pooled.RUN, "run.steps=20"), tmp_path, Arrive(pooled.A, 0.05), first=(pooled.B, pooled.C))
     assert set(blamed) == {pooled.B}

@@ -17,8 +17,8 @@ from shoal.analysis.report import Progress
 from shoal.errors import LACKS_MEMBERS, UserError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.elastic.controller import Controller
 from shoal.runtime.elastic.stages import placement
-from shoal.runtime.elastic.stages.layout import Pool
 from shoal.simulation.virtual.faults import Arrive, Crash, Partition
 
 pytestmark = pytest.mark.system
@@ -119,7 +119,7 @@ def test_served_pool_names_its_absent_member_and_serves_without_delay_when_that_
 ) -> None:
     members = members_of("pooled", make_job, tmp_path)
     choose = placement.Chooser.choose
-    wait = Pool._wait
+    wait = Controller._begin_waiting
     leaders: list[tuple[str | None, str]] = []
 
     def choose_for_three(chooser: placement.Chooser, machines: Any, *arguments: Any, **options: Any) -> Any:
@@ -127,12 +127,12 @@ def test_served_pool_names_its_absent_member_and_serves_without_delay_when_that_
             return placement.PlanChoice(plan=None, why="too small")
         return choose(chooser, machines, *arguments, **options)
 
-    def wait_and_ask(pool: Pool, why: str) -> None:
-        wait(pool, why)
-        leaders.append(pool.leader())
+    def wait_and_ask(controller: Controller) -> None:
+        wait(controller)
+        leaders.append(controller.leader())
 
     monkeypatch.setattr(placement.Chooser, "choose", choose_for_three)
-    monkeypatch.setattr(Pool, "_wait", wait_and_ask)
+    monkeypatch.setattr(Controller, "_begin_waiting", wait_and_ask)
     session = members.run((A, B, C), Crash(C, at=10.0), Arrive(C, 12.0), serving={A}, leaves={A: 20.0})
     assert leaders == [(None, f"{LACKS_MEMBERS}: too small; absent: {C}")] * 2
     assert [fields["chat"] for fields in session.fields(A, "serving")] == [True, False, True]

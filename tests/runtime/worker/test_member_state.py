@@ -9,6 +9,7 @@ from typing import Any
 
 from shoal.data import Drawn, Leases
 from shoal.runtime.elastic.replicas.member_state import NEW, BucketMove, MemberState, RecoveryPlan, owed, plan_recovery
+from shoal.runtime.elastic.reports import Links
 from shoal.utils.deserialize import rebuilt
 
 SIZES = [100, 100, 100]
@@ -41,7 +42,8 @@ def test_founders_need_no_transfers() -> None:
 def test_a_joiner_receives_its_buckets_from_several_members() -> None:
     """The fastest link carries the most buckets; the buffers come from the idle member."""
     near = {"a": (0.01, 100.0), "b": (0.01, 200.0), "c": (0.5, 1.0)}
-    plan = plan_recovery({"a": at(12), "b": at(12), "c": at(12), "n": MemberState(met=(0, 0, 0), near=near)}, SIZES)
+    states = {"a": at(12), "b": at(12), "c": at(12), "n": MemberState(met=(0, 0, 0))}
+    plan = plan_recovery(states, SIZES, {"n": Links(near=near)})
     assert plan.transfers == (
         BucketMove(to="n", block=0, senders={"b": 1.0}, whole=True),
         BucketMove(to="n", block=1, senders={"a": 1.0}, whole=True),
@@ -165,7 +167,7 @@ def test_a_partition_without_new_samples_has_no_weight() -> None:
 
 
 def test_member_state_round_trips_through_json() -> None:
-    for one in (*halves().values(), MemberState(line=NEW), at(14, near={"b": (0.1, 5.0)})):
+    for one in (*halves().values(), MemberState(line=NEW), at(14, digests={"data": "d"})):
         assert rebuilt(MemberState, json.loads(json.dumps(asdict(one)))) == one
 
 

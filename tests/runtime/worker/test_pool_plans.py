@@ -13,7 +13,7 @@ from shoal.core.world import Link
 from shoal.job import load
 from shoal.runtime.elastic.stages.placement import Chooser, Machine, Placement, assumed, cluster_of
 from shoal.runtime.elastic.stages.pool_plans import planned
-from shoal.runtime.elastic.stages.stage_speeds import StageSpeeds
+from shoal.runtime.elastic.stages.stage_speeds import with_agreed_speeds
 
 pytestmark = pytest.mark.system
 
@@ -53,7 +53,7 @@ def test_similar_estimates_count_as_equal_machines_but_stated_speeds_are_kept() 
     speeds = {"a": 1.0e9, "b": 1.25e9, "c": 2e9}
     members = {name: with_device(one, flops=speeds[name]) for name, one in machines(("a",), ("b",), ("c",)).items()}
     for estimated, expected in ((True, [1e9, 1e9, 2e9]), (False, [1e9, 1.25e9, 2e9])):
-        agreed = StageSpeeds(estimated=estimated).agree(members, {"gone": 5e9})
+        agreed = with_agreed_speeds(members, {"gone": 5e9}, estimated=estimated)
         assert [machine.device.flops for machine in agreed.values()] == expected
 
 

@@ -20,8 +20,9 @@ from shoal.core.state import checkpoint
 from shoal.core.world import Peer, World
 from shoal.errors import ShoalError, UserError
 from shoal.job import Job
-from shoal.runtime.elastic.stages import layout as elastic_pipeline
+from shoal.runtime.elastic import controller
 from shoal.runtime.elastic.stages import placement, replication
+from shoal.runtime.elastic.stages.layout import Stages
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition
 from shoal.simulation.virtual.simulation import Simulation
@@ -70,7 +71,7 @@ def plans_once() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(placement, "planned", cached)
-        patch.setattr(elastic_pipeline, "WAIT_S", 20.0)
+        patch.setattr(controller, "MEMBERS_WAIT_S", 20.0)
         yield
 
 
@@ -278,7 +279,7 @@ def test_a_member_may_free_its_stage_in_order_to_plan(
     job: Job, loss: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:
     """As one does whose memory is full. Its live state survives that, whether or not the run rolls back."""
-    monkeypatch.setattr(elastic_pipeline.Pool, "_make_room", lambda pool: pool._holdings.unload())
+    monkeypatch.setattr(Stages, "_make_room", lambda stages: stages._local.unload())
     ran = train(job, tmp_path, Arrive(D, 0.05), Crash(B, step=step))
     check(ran, loss)
     assert len(ran.fields(A, "plan")) > 1

@@ -23,10 +23,10 @@ from shoal.core.world import Peer, Tag, World
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.links import LinkMeter
 from shoal.runtime.elastic.replicas.layout import Replicas
-from shoal.runtime.elastic.stages import layout as elastic_pipeline
-from shoal.runtime.elastic.stages import replication
+from shoal.runtime.elastic.stages import layout, replication
 from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partition, Strain
@@ -96,7 +96,7 @@ def join(job: Job, root: Path, *faults: Fault, measure: bool = False) -> Result:
     async def program(world: World) -> Outcome:
         def tell(report: Report) -> None:
             result.reports.append((world.me, world.now(), report))
-            if report.kind == "waiting" and elastic_pipeline.is_pooled(job) and len(result.texts(world.me)) == 1:
+            if report.kind == "waiting" and is_pooled(job) and len(result.texts(world.me)) == 1:
                 allocations.peak[world.me] = 0  # planning has a budget of its own
             if (world.me, report.kind) == (JOINER, "start"):
                 result.peak_bytes = dict(allocations.peak)
@@ -126,7 +126,7 @@ def miniature_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     """The plan of a miniature model counts only tensors, so the fixed buffers are scaled down with it."""
     monkeypatch.setattr(state_transfer, "WINDOW_BYTES", 16 << 10)
     monkeypatch.setattr(state_transfer, "MAX_PIECE_BYTES", 8 << 10)
-    monkeypatch.setattr(elastic_pipeline, "LARGE_MODEL", 0)
+    monkeypatch.setattr(layout, "LARGE_MODEL", 0)
     monkeypatch.setattr(replication, "PIECE_BYTES", 8 << 10)
     monkeypatch.setattr(packing, "MEMORY_BYTES", 16 << 10)
 
@@ -171,14 +171,14 @@ def test_members_that_never_wait_train_on_for_one_round(make_job: MakeJob, tmp_p
 def test_members_train_while_a_joiner_loads_its_model(
     make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    policy = elastic_pipeline.Pool if name == "pool" else Replicas
+    policy = layout.Stages if name == "pool" else Replicas
     prepare = policy.prepare
     loading_s = 1.0
 
-    async def prepare_slowly(membership: Any) -> None:
+    async def prepare_slowly(membership: Any, **options: Any) -> None:
         if membership._world.me == JOINER:
             await membership._world.sleep(loading_s)
-        await prepare(membership)
+        await prepare(membership, **options)
 
     monkeypatch.setattr(policy, "prepare", prepare_slowly)
     result = join(make_job(*JOBS[name], "run.steps=40", "run.log_every=1"), tmp_path)

@@ -30,8 +30,7 @@ from shoal.core.world import Link, Peer, World
 from shoal.job import Job
 from shoal.models.stored import Stored
 from shoal.planners import _estimate, planning
-from shoal.runtime.elastic import pace
-from shoal.runtime.elastic.replicas import group
+from shoal.runtime.elastic.replicas import layout, pace
 from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
 from shoal.runtime.elastic.stages import placement, pool_plans, stage_speeds
 from shoal.runtime.elastic.stages.placement import Chooser, Machine, Placement
@@ -490,7 +489,7 @@ def test_a_member_that_joins_before_the_first_step_receives_no_parameters(
     equal = train(job, cluster, Arrive(B, 0.1), first=1)
     assert not moved
     digests = map(str, itertools.count())
-    monkeypatch.setattr(group, "state_digest", lambda blocks: next(digests))
+    monkeypatch.setattr(layout, "state_digest", lambda blocks: next(digests))
     different = train(job, cluster, Arrive(B, 0.1), first=1)
     assert moved
     assert len({outcome.digest for played in (equal, different) for outcome in played.stayed}) == 1

@@ -1,1 +1,1 @@
-"""Membership policies for runs whose members come and go: whole-model replicas, and pooled pipelines."""
+"""Runs whose members come and go: one controller, and a layout for whole-model replicas and one for pipeline stages."""

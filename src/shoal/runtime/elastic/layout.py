@@ -1,9 +1,32 @@
-"""How the members of an elastic run hold the model."""
+"""How the members of an elastic run hold the model: what the controller leaves to a layout.
+
+There are two. `replicas` continue in place after a failure, and `stages` roll back to the latest whole state.
+"""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Generic
+
+from shoal.core.plan import Plan
+from shoal.core.world import Peer, World
+from shoal.errors import PeerError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
+from shoal.runtime.elastic.decision import Decision, OrderT, Rules
+from shoal.runtime.elastic.monitor import Monitor
+from shoal.runtime.elastic.notices import Notice, Notices
+from shoal.runtime.elastic.reports import HeldT, MemberReport, Reports
+from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.epoch import Epoch, RunOptions
+from shoal.runtime.loop.history import History
+from shoal.runtime.loop.reporting import Kind, Outcome, Report
+from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.setup import Parts
 from shoal.utils import registry
 
 
@@ -12,3 +35,152 @@ def is_pooled(job: Job) -> bool:
     the survivors of a failure can keep synchronising without rolling back."""
     whole = getattr(registry.load("planners", job.plan.name), "whole", False)
     return not whole or not all(traits_of(part).reforms for part in job.by_mixing)
+
+
+@dataclass(slots=True, kw_only=True)
+class Member:
+    """What the controller of one worker shares with its layout.
+
+    Args:
+        plan: the run's initial plan.
+        shows_wait: the user sees what this member waits for, until another report replaces that.
+    """
+
+    world: World
+    job: Job
+    plan: Plan
+    run_options: RunOptions
+    history: History
+    monitor: Monitor
+    notices: Notices
+    shows_wait: bool = False
+
+    def tell(self, kind: Kind, **fields: Any) -> None:
+        """Report to the user. The step is this member's, unless `fields` has one."""
+        self.shows_wait = kind == "waiting"
+        self.run_options.tell(Report(kind=kind, fields={"step": self.history.done, **fields}))
+
+    def show_wait(self, text: str, step: int | None = None) -> None:
+        self.tell("waiting", step=self.history.done if step is None else step, steps=self.job.run.steps, text=text)
+
+
+@dataclass(frozen=True, slots=True)
+class Idle:
+    """No member trains in this epoch.
+
+    Args:
+        lacking: as in `Decision`.
+        is_finished: the run has no steps left, so this member waits only to keep it up.
+        is_over: nothing is left to wait for.
+    """
+
+    lacking: str = ""
+    is_finished: bool = False
+    is_over: bool = False
+
+
+class Layout(ABC, Generic[HeldT, OrderT]):
+    """One member's training state, and its moves from one epoch to the next.
+
+    `last` is the parts of this member's previous epoch, if it keeps them.
+    """
+
+    held_type: type[HeldT]
+    order_type: type[OrderT]
+    rules: Rules[HeldT, OrderT]
+    """Known after `prepare`."""
+    is_sharded = False
+    """Whether a worker may hold state that no other has, so that it must hand it over before it leaves."""
+    meeting_deadline_s: float | None = None
+    """For a report or a decision; by default ``run.wait_deadline``."""
+    forwarded: tuple[Kind, ...] = ("step", "eval")
+    """The leader's reports that the members without steps are sent."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._world = member.world
+        self._job = member.job
+        self._run_options = member.run_options
+        self._history = member.history
+        self.meeting_world = member.world
+        """The world in which the members report and decide."""
+
+    @abstractmethod
+    async def prepare(self, *, measures: bool) -> None:
+        """Do the setup that needs no other member. With `measures`, nobody waits if this one times its device."""
+
+    @abstractmethod
+    async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[HeldT]:
+        """`common`, completed with this member's device and state."""
+
+    def problem_with(self, last: Parts | None, report: MemberReport[HeldT]) -> str:
+        """Why another member's `report` does not fit this run; empty if it does."""
+        return ""
+
+    def addendum(self, reports: Reports[HeldT]) -> HeldT | None:
+        """What `report` has left out, if these `reports` show that it is needed; then all members return something."""
+        return None
+
+    def completed(self, reports: Reports[HeldT], addenda: Reports[HeldT]) -> Reports[HeldT]:
+        """`reports` with each member's `addendum`."""
+        return reports
+
+    @abstractmethod
+    async def move(
+        self, last: Parts | None, reports: Reports[HeldT], decision: Decision[OrderT], decider: Peer
+    ) -> Epoch | Idle | None:
+        """Carry out `decision`. Returns this member's epoch, or None if the others train without it.
+
+        Raises:
+            UserError: the others train a different job.
+            NotAdmitted: no present member has the model.
+            BadMessage: the decision of `decider` does not fit the reports.
+        """
+
+    def bypassed(self) -> None:
+        """An epoch begins that bypasses this member."""
+
+    @abstractmethod
+    async def follow(self, last: Parts | None, notice: Notice) -> None:
+        """Act on a notice of the members that train."""
+
+    def poll(self) -> None:
+        """Called between steps, and now and then while this member takes none."""
+
+    def watching(self) -> AbstractContextManager[object]:
+        """As in `Membership`, like the methods below."""
+        return nullcontext()
+
+    async def before_step(self) -> None:
+        pass
+
+    def reported(self, report: Report) -> None:
+        pass
+
+    @abstractmethod
+    def saver(
+        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
+    ) -> Saver | None: ...
+
+    @abstractmethod
+    def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping: ...
+
+    @abstractmethod
+    async def share_result(self) -> None: ...
+
+    @abstractmethod
+    def leave(self, parts: Parts | None, *, over: bool) -> None:
+        """The epoch has ended without a failure. `parts` is None if this member has taken no steps in it."""
+
+    def may_repeat(self, error: PeerError) -> bool:
+        return False
+
+    @abstractmethod
+    async def recover(self, last: Parts | None, error: PeerError) -> None: ...
+
+    def leader(self) -> Peer | None:
+        """The first of the peers that train; None while they are getting ready."""
+        return self._world.members.leader
+
+    def outcome(self, outcome: Outcome) -> Outcome:
+        return outcome

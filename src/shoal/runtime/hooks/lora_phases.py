@@ -13,11 +13,11 @@ from shoal.core.plan import Plan
 from shoal.core.state import Block
 from shoal.core.world import Tag, Work
 from shoal.job import Job
+from shoal.mixing import Mixing
 from shoal.mixing.federated import Federated
 from shoal.models.lora import Factor, factors
 from shoal.runtime.loop.consensus import mean_of
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
-from shoal.runtime.step.setup import Parts
 
 MEET = "factors-meet"
 
@@ -75,7 +75,7 @@ class AlternatingFactors(LoopHook):
         await world.run(partial(block.step, mean, 0.0), work)
 
 
-def phases_of(job: Job, plan: Plan, parts: Parts, *, adaptive: bool) -> Phases | None:
+def phases_of(job: Job, plan: Plan, mixing: Mixing, *, adaptive: bool) -> Phases | None:
     """The job's LoRA phases; None without alternating LoRA, or if replicas are equal after every step.
 
     Args:
@@ -85,7 +85,7 @@ def phases_of(job: Job, plan: Plan, parts: Parts, *, adaptive: bool) -> Phases |
         UserError: devices hold parts of the model.
     """
     adapt = job.model.adapt
-    traits = parts.mixing.traits
+    traits = mixing.traits
     if adapt.name == "none" or adapt.average != "alternate" or traits.replicas_equal or not traits.agrees:
         return None
     if adaptive:
@@ -93,7 +93,7 @@ def phases_of(job: Job, plan: Plan, parts: Parts, *, adaptive: bool) -> Phases |
     if plan.pipelined:
         hint = 'write "frozen-a", or mixing.name = "all-reduce"'
         raise job.error("model.adapt.average", "alternating factors need the whole model on every device", hint=hint)
-    if isinstance(parts.mixing, Federated):  # whole rounds, so that local models are never averaged in the clear
-        period = parts.mixing.options.period
+    if isinstance(mixing, Federated):  # whole rounds, so that local models are never averaged in the clear
+        period = mixing.options.period
         return Phases(-(-adapt.turn // period) * period, meets=False)
     return Phases(adapt.turn)

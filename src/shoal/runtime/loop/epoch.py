@@ -64,6 +64,8 @@ class Epoch:
         report_pending, checkpoint_pending: a failure interrupted the work after the last step, or a checkpoint.
         saves_last: write the last checkpoint even if this worker has done no step.
         saves_on_change: write a checkpoint before the members change.
+        keeps_parts: `parts` remain this worker's model in later epochs, so it can save them and leave at any time.
+        log_readers: the members that get the workers' logs when the run ends, if not only the workers.
         is_alone: the run has no other member, not even a spare.
         lacks_members: they are too few to train.
         is_settled: the run has finished, its model has been evaluated, and all these members have saved it.
@@ -87,6 +89,8 @@ class Epoch:
     baseline_from: int = 0
     saves_last: bool = False
     saves_on_change: bool = False
+    keeps_parts: bool = True
+    log_readers: World | None = None
     is_alone: bool = False
     lacks_members: bool = False
     is_settled: bool = False

@@ -106,7 +106,7 @@ class Training:
         self._dropping = self._new_dropping()
 
     def _new_dropping(self) -> Dropping:
-        leaves_alone = self.world.open and not self._membership.reshards  # the policy `Replicas`
+        leaves_alone = self.world.open and self.epoch.keeps_parts
         return Dropping(self.world, self.parts, self.run_options, leaves_alone=leaves_alone)
 
     @property
@@ -171,7 +171,6 @@ class Training:
         t = self.history.done
         for hook in self._hooks:
             await hook.before_step(t)
-        self._membership.stepping(t)
         if t < self.epoch.first_step:
             await self.parts.trainer.skip(t)
         else:
@@ -232,7 +231,7 @@ class Training:
     def _keeps_own_result(self) -> bool:
         """Whether this member's shard is all that it has of the final model."""
         has_own_folder = self.run_options.local_workers is not None
-        return has_own_folder and not self._membership.reshards and self.parts.trainer.holds_whole_model
+        return has_own_folder and self.epoch.keeps_parts and self.parts.trainer.holds_whole_model
 
     async def _finish(self, done: int) -> None:
         """Give all members one final model, if their shards would not."""

@@ -216,7 +216,7 @@ class Run:
         history = self._history
         was_interrupted = self._training is not None and self._training.save_was_interrupted
         history.record_epoch_end(save_was_interrupted=was_interrupted)
-        if self._membership.reshards:
+        if self._training is not None and not self._training.epoch.keeps_parts:
             self._training = None  # so that its stages can be freed before the next ones are loaded
         with interlude(self._world, "membership"):
             epoch = await self._membership.enter(self._parts)
@@ -297,8 +297,7 @@ class Run:
         await training.release()
         await self._membership.leave(training.parts, over=True)
         if (logs := self._run_options.logs) is not None and not self._job.data.private:  # private losses stay local
-            # A pool's spares get the logs too, but members on standby do not.
-            await send_logs(self._world if self._membership.reshards else training.world, logs)
+            await send_logs(training.epoch.log_readers or training.world, logs)
             await receive_logs(self._world, logs, training.peers, self._tell_waiting)
         return Signal.COMPLETED
 
@@ -363,9 +362,9 @@ class Run:
         world.event("members", **fields, **epoch.fields)
 
     async def _report_departure(self) -> Outcome:
-        """Finish after leaving the run. One of `Replicas` saves if it holds the whole model or was the last."""
+        """Finish after leaving the run. A replica saves if it holds the whole model or was the last."""
         training = self._training
-        if training is None or not self._world.open or self._membership.reshards:
+        if training is None or not self._world.open or not training.epoch.keeps_parts:
             return await self._report_outcome()
         holds_whole_model = training.parts.trainer.holds_whole_model
         is_worth_saving = self._history.lifecycle.model is not Model.SUPERSEDED and not self._last_round_interrupted

@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 
 from shoal.core.world import Peer
-from shoal.runtime.elastic.spares import NOTICE
+from shoal.runtime.elastic.notices import NOTICE
 from shoal.runtime.elastic.stages.replication import HEADER, PIECE, STORED
 from shoal.runtime.loop.checkpointing import WHOLE
 from shoal.runtime.loop.stopping import AFTER, ASK, AT, WHEN

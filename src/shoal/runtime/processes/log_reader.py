@@ -17,8 +17,8 @@ from shoal.runtime.processes.logs import dropped_in, event_in, last_session, obj
 from shoal.runtime.worker import RunFolder
 from shoal.utils.trace import Event, Span
 
-REPLAYED = frozenset({"take", "decision", "digest"})
-"""Events that only a replay needs. There may be one for each message."""
+REPLAYED = frozenset({"take", "decision", "digest", "roles"})
+"""Events that only a replay needs. There may be one for each message, or one with all members' reports."""
 
 OF_A_STEP = frozenset({"step", "data"})
 """Events that are logged in every step."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from functools import cache, partial
+from typing import Any
 
 from shoal.cluster import Cluster
 from shoal.core.link_codecs import lossy_activation_codecs
@@ -18,15 +19,17 @@ from shoal.job import Job
 from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated
 from shoal.planners.sync import has_common_count
-from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.elastic.link_monitor import LinkMonitor
-from shoal.runtime.elastic.pace import SpeedMonitor
+from shoal.runtime.elastic.controller import Controller
+from shoal.runtime.elastic.layout import Member, is_pooled
+from shoal.runtime.elastic.monitor import Monitor
+from shoal.runtime.elastic.notices import Notices
 from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
-from shoal.runtime.elastic.replicas.group import Group
 from shoal.runtime.elastic.replicas.layout import Replicas
+from shoal.runtime.elastic.replicas.link_monitor import LinkMonitor
+from shoal.runtime.elastic.replicas.pace import SpeedMonitor
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.elastic.stages.layout import Pool
-from shoal.runtime.experts.expert_group import ExpertGroup
+from shoal.runtime.elastic.stages.layout import Stages
+from shoal.runtime.experts.expert_replicas import ExpertReplicas
 from shoal.runtime.experts.expert_trainer import ExpertExecutor
 from shoal.runtime.flows.flow_trainer import FlowExecutor
 from shoal.runtime.hooks import own_float16
@@ -104,9 +107,11 @@ async def work(
     """
     pooled = world.open and is_pooled(job)
     refuse_unfederated_plan(job, plan, pooled=pooled)
+    machine = _workers_of_machine(world.me, cluster) if local_workers is None else local_workers
+    monitor = Monitor(world, machine, measures=pooled or (is_adaptive(job) and plan.experts is None))
     monitors = None
     if world.open and not pooled:
-        monitors = SpeedMonitor(world, job.run.steps), LinkMonitor(world, host=plan.peers[0])
+        monitors = SpeedMonitor(world, job.run.steps), LinkMonitor(world, monitor, host=plan.peers[0])
     history = History(world, job)
     float16 = None if pooled else own_float16.Float16State(tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
@@ -131,9 +136,9 @@ async def work(
         drops_steps=drops_steps,
     )
     if scoring is None:
-        return await _run(world, job, plan, run_options, history, monitors)
+        return await _run(world, job, plan, run_options, history, monitor, monitors)
     supervision = Supervision(job, scoring, run_options)
-    return await supervision.outcome_of(_run(world, job, plan, supervision.run_options, history, monitors))
+    return await supervision.outcome_of(_run(world, job, plan, supervision.run_options, history, monitor, monitors))
 
 
 async def _run(
@@ -142,19 +147,33 @@ async def _run(
     plan: Plan,
     run_options: RunOptions,
     history: History,
+    monitor: Monitor,
     monitors: tuple[SpeedMonitor, LinkMonitor] | None,
 ) -> Outcome:
-    membership: Membership
-    if world.open and is_pooled(job):
-        membership = Pool(world, job, plan, run_options, history)
-    elif monitors is not None:
-        group = Group if plan.experts is None else ExpertGroup
-        membership = Replicas(world, job, plan, run_options, history, group(world, job, plan, run_options, *monitors))
-    else:
-        membership = Fixed(world, job, plan, run_options, history)
+    membership: Membership = Fixed(world, job, plan, run_options, history)
+    if world.open:
+        member = Member(
+            world=world,
+            job=job,
+            plan=plan,
+            run_options=run_options,
+            history=history,
+            monitor=monitor,
+            notices=Notices(world),
+        )
+        replicas = Replicas if plan.experts is None else ExpertReplicas
+        layout = Stages(member) if monitors is None else replicas(member, *monitors)
+        membership = Controller[Any, Any](member, layout)
     open_budget = cache(partial(Budget, ledger=run_options.ledger))
     hooks = partial(_loop_hooks, open_budget=open_budget)
     return await Run(world, job, run_options, history, membership, hooks).run()
+
+
+def _workers_of_machine(me: Peer, cluster: Cluster | None) -> Collection[Peer]:
+    if cluster is None or me not in cluster.peers:
+        return (me,)
+    host = cluster.host_of(me).name
+    return [device.name for device in cluster.devices if device.host == host]
 
 
 def assemble(world: World, job: Job, plan: Plan, *, before: Parts | None = None) -> Parts:
@@ -216,7 +235,7 @@ def _loop_hooks(training: Training, *, open_budget: Callable[[float, float], Bud
     parts = training.parts
     hooks: list[LoopHook] = []
     adaptive = training.world.open and is_adaptive(training.job)
-    if (phases := phases_of(training.job, training.plan, parts, adaptive=adaptive)) is not None:
+    if (phases := phases_of(training.job, training.plan, parts.mixing, adaptive=adaptive)) is not None:
         hooks.append(AlternatingFactors(training, phases))
     if isinstance(parts.mixing, Federated):
         hooks.append(Federation(training, parts.mixing, open_budget))

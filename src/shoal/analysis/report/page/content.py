@@ -33,7 +33,7 @@ from shoal.utils.trace import Event, Span
 
 ROUTINE = frozenset({"take", "digest", "decision", "step", "data", "start", "pace", "memory", "met", "peer-ended"})
 """Events that every run has; the page does not list them."""
-SHOWN_ELSEWHERE = frozenset({"members", "epoch", "broken-off"})
+SHOWN_ELSEWHERE = frozenset({"members", "epoch", "roles", "broken-off"})
 """Events that the sections on the plan and the membership present."""
 
 

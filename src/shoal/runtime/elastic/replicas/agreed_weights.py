@@ -2,46 +2,54 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import cast
 
-from shoal.core.world import Work, World
+from shoal.core.world import Peer, Work, World
 from shoal.mixing._delta_messages import AGREED
 from shoal.mixing._deltas import OVERLAP, StreamedDeltas, agree_on_parameters
+from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.catch_up import CatchUp
-from shoal.runtime.step.setup import Parts
+from shoal.runtime.elastic.replicas.member_state import MemberState
 
 
-def undoable_rounds(world: World, parts: Parts) -> int:
+def undoable_rounds(world: World, participant: Participant) -> int:
     """`MemberState.undoable` of a member whose lineage takes local steps."""
-    if world.numeric and AGREED not in parts.blocks[0].mixing_state:
+    if world.numeric and AGREED not in participant.blocks[0].mixing_state:
         return -1
-    return parts.mixing.undoable_rounds if isinstance(parts.mixing, StreamedDeltas) else 0
+    return participant.mixing.undoable_rounds if isinstance(participant.mixing, StreamedDeltas) else 0
 
 
-async def return_to_common_round(world: World, parts: Parts, assignment: Assignment) -> None:
+async def return_to_common_round(world: World, participant: Participant, assignment: Assignment) -> None:
     """If deltas go on, take back the rounds that a failure has kept from another member."""
-    if assignment.version is None or world.me not in assignment.reports:
+    if assignment.version is None or world.me not in assignment.continuing:
         return
-    if rounds := parts.blocks[0].shared_version - assignment.version:
-        await cast(StreamedDeltas, parts.mixing).undo(rounds)
+    if rounds := participant.blocks[0].shared_version - assignment.version:
+        await cast(StreamedDeltas, participant.mixing).undo(rounds)
 
 
-async def begin_agreed_weights(world: World, parts: Parts, assignment: Assignment, catch_up: CatchUp) -> None:
+async def begin_agreed_weights(
+    world: World,
+    participant: Participant,
+    assignment: Assignment,
+    states: Mapping[Peer, MemberState],
+    catch_up: CatchUp,
+) -> None:
     """They are the snapshot if members have caught up with it, and otherwise the common parameters."""
-    version = max(max(report.met) for report in assignment.reports.values()) + OVERLAP + 1  # beyond any `undo`
+    version = max(max(state.met) for state in states.values()) + OVERLAP + 1  # beyond any `undo`
 
     def set_version() -> None:
-        for block in parts.blocks:
+        for block in participant.blocks:
             block.shared_version = version
 
     def agree() -> None:
         if assignment.promoted:
-            catch_up.install(parts, is_newcomer=world.me in assignment.promoted)
+            catch_up.install(participant, is_newcomer=world.me in assignment.promoted)
         else:
-            agree_on_parameters(parts.blocks)
+            agree_on_parameters(participant.blocks)
         set_version()  # at once, so that no failure separates the weights from their version
 
-    touched = 2.0 * sum(block.nbytes for block in parts.blocks)
+    touched = 2.0 * sum(block.nbytes for block in participant.blocks)
     await world.run(agree, Work("copy", touched_bytes=touched, lane="update", slow=True))
     set_version()  # timing mode skips the computation

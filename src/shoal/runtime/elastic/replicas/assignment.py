@@ -1,8 +1,6 @@
-"""Gives each member its role in an epoch of whole-model replicas, as a pure function of the members' reports.
+"""Chooses who trains in an epoch of whole-model replicas, and from which state, as a pure function of the reports.
 
-A *worker* trains. A *spare* applies the workers' updates, and so holds the current model. A member on *standby* gets no
-updates, and nobody waits for it: its link is too slow, or it is still catching up. The recovery plan treats it as if it
-had left, so it keeps an outdated state.
+The recovery plan treats a member on standby as if it had left, so that member keeps an outdated state.
 """
 
 from __future__ import annotations
@@ -12,9 +10,10 @@ from dataclasses import dataclass, replace
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, RecoveryPlan, heads_of, plan_recovery
-from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, FREE_S, Choice, Holdings, Tuner
+from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, FREE_S, Choice, Holders, Tuner
+from shoal.runtime.elastic.reports import Links
 
-Reports = Mapping[Peer, MemberState]
+States = Mapping[Peer, MemberState]
 MERGE_STEPS = 3
 """Lineages that have diverged are merged if that takes no longer than these steps. Otherwise one of them goes on."""
 CATCH_UP_SHARE = 0.5
@@ -26,77 +25,99 @@ HANDOVER_SHARE = 0.04
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assignment:
-    """The roles in one epoch, and how the members take them up.
+    """The method of one epoch, and how the members take it up.
 
     Args:
-        tuner: has made `choice`; it describes the members once they have their roles.
-        reports: of the members whose states go on, or are replaced by the moves of `recovery`.
         version: if deltas go on, that of the agreed weights. Members with a later one return to it.
         promoted: members that begin to train from their snapshot.
         catching_up: members on standby that receive a snapshot from `sender`.
         hands_over: the members on standby get the final model, because that is quick or the host is among them.
+        candidates: the members among which `choice` was made, if not all.
+        required, steps, done: as in `Holders` and `Tuner`.
     """
 
-    tuner: Tuner
     choice: Choice
-    reports: Reports
-    recovery: RecoveryPlan
     version: int | None = None
     promoted: tuple[Peer, ...] = ()
     catching_up: tuple[Peer, ...] = ()
     sender: Peer = ""
     hands_over: bool = False
+    candidates: tuple[Peer, ...] = ()
+    required: tuple[Peer, ...] = ()
+    steps: int = 0
+    done: int = 0
+
+    @property
+    def continuing(self) -> list[Peer]:
+        """The members whose states go on, or are replaced by the moves of a `RecoveryPlan`."""
+        return [peer for peer in self.choice.shares if peer not in self.promoted]
+
+    def fits(self, active: Sequence[Peer], members: Collection[Peer]) -> bool:
+        """Whether it can be carried out by these `members`, of which the `active` ones take steps."""
+        shares = self.choice.shares
+        named = {*shares, *self.promoted, *self.catching_up, *self.candidates, *self.required}
+        has_sender = not self.catching_up or self.sender in shares
+        has_work = bool(self.continuing) and bool(self.choice.workers) and min(shares.values()) >= 0
+        return [*shares] == [*active] and named <= {*members} and has_sender and has_work
 
 
-def assign(reports: Reports, tuner: Tuner, sizes: Sequence[int], *, steps: int, host: Peer) -> Assignment:
+def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignment:
     """The assignment that is predicted to finish the run soonest.
 
     Args:
-        sizes: as for `plan_recovery`.
         steps: the length of the run; 0 once it has finished.
         host: its user waits for the result, so it is on standby only while it catches up.
     """
     if tuner.fixed is None:
-        return Assignment(tuner=tuner, choice=tuner.choose(), reports=reports, recovery=plan_recovery(reports, sizes))
+        return Assignment(choice=tuner.choose())
     heads = heads_of(reports)
-    tuner = _tuner_from(heads, reports, tuner, sizes, steps=steps, host=host)
+    tuner = _tuner_from(heads, reports, tuner, steps=steps, host=host)
     choice = tuner.choose()
     if len(heads) > 1 and tuner.steps > 0 and not _merges_quickly(tuner):
-        sides = [_tuner_from([line], reports, tuner, sizes, steps=steps, host=host) for line in heads]
+        sides = [_tuner_from([line], reports, tuner, steps=steps, host=host) for line in heads]
         tuner = min(sides, key=lambda side: side.choose().cost_s * side.steps)
         choice = tuner.choose()
     for_all = tuner
-    holdings = tuner.holdings
-    lacking = holdings.lacking & choice.shares.keys() if choice.period else frozenset[Peer]()
-    catching_up = tuple(sorted(lacking - holdings.caught_up))
-    holders = [peer for peer in choice.shares if peer not in holdings.lacking]
+    holders = tuner.holders
+    lacking = holders.lacking & choice.shares.keys() if choice.period else frozenset[Peer]()
+    catching_up = tuple(sorted(lacking - holders.caught_up))
+    sources = [peer for peer in choice.shares if peer not in holders.lacking]
+    candidates = tuple(peer for peer in choice.shares if peer not in catching_up) if catching_up else ()
     if catching_up:
-        tuner = tuner.among(peer for peer in choice.shares if peer not in catching_up).with_bandwidths(CATCH_UP_SHARE)
-        tuner = replace(tuner, holdings=replace(tuner.holdings, required=frozenset(holders)))
+        tuner = tuner.among(candidates).with_bandwidths(CATCH_UP_SHARE)
+        tuner = replace(tuner, holders=replace(tuner.holders, required=frozenset(sources)))
         choice = tuner.choose()
-    promoted = tuple(peer for peer in choice.shares if peer in holdings.lacking and choice.period)
-    continuing = {peer: reports[peer] for peer in choice.shares if peer not in promoted}
-    streams_on = bool(choice.period) and holdings.streaming
-    recovery = plan_recovery(continuing, sizes, local=streams_on)
-    moves = () if streams_on else tuple(replace(move, mixing=ADAPTIVE) for move in recovery.transfers)
+    promoted = tuple(peer for peer in choice.shares if peer in holders.lacking and choice.period)
+    streams_on = bool(choice.period) and holders.streaming
     standby = sorted(reports.keys() - choice.shares.keys())
     handover_s = for_all.sending_s(3 * tuner.step_bytes("none"), standby)
     return Assignment(
-        tuner=_settled(tuner, choice),
         choice=choice,
-        reports=continuing,
-        recovery=replace(recovery, transfers=moves),
-        version=min(reports[peer].met[0] for peer in continuing) if streams_on else None,
+        version=min(reports[peer].met[0] for peer in choice.shares if peer not in promoted) if streams_on else None,
         promoted=promoted,
         catching_up=catching_up,
-        sender=max(holders, key=lambda peer: min((reports[peer].near[to][1] for to in catching_up), default=0.0)),
+        sender=max(sources, key=lambda peer: min((for_all.links[peer][to][1] for to in catching_up), default=0.0)),
         hands_over=host in standby or handover_s <= max(HANDOVER_S, HANDOVER_SHARE * steps * choice.step_s),
+        candidates=candidates,
+        required=tuple(sorted(tuner.holders.required)),
+        steps=int(tuner.steps),
+        done=tuner.done,
     )
 
 
-def _tuner_from(
-    heads: Collection[str], reports: Reports, tuner: Tuner, sizes: Sequence[int], *, steps: int, host: Peer
-) -> Tuner:
+def recovery_of(
+    assignment: Assignment, continuing: States, sizes: Sequence[int], links: Mapping[Peer, Links]
+) -> RecoveryPlan:
+    """The moves and the remaining samples that follow from `assignment`. See `plan_recovery`."""
+    streams_on = assignment.version is not None
+    recovery = plan_recovery(continuing, sizes, links, local=streams_on)
+    if assignment.choice.options is None:
+        return recovery
+    moves = () if streams_on else tuple(replace(move, mixing=ADAPTIVE) for move in recovery.transfers)
+    return replace(recovery, transfers=moves)
+
+
+def _tuner_from(heads: Collection[str], reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Tuner:
     """`tuner` for a run that goes on from the states of the lineages `heads`."""
     holders = {peer: report for peer, report in reports.items() if report.line in heads or not heads}
     streaming = len(heads) == 1 and all(report.local and report.undoable >= 0 for report in holders.values())
@@ -105,6 +126,7 @@ def _tuner_from(
         oldest = max(report.met[0] - report.undoable for report in holders.values())
         holders = {peer: report for peer, report in holders.items() if report.met[0] >= oldest}
     elif not diverged and heads == heads_of(reports):
+        sizes = [0 for _ in next(iter(reports.values())).met]
         receivers = {move.to for move in plan_recovery(reports, sizes).transfers if move.block is not None}
         holders |= {peer: report for peer, report in reports.items() if peer not in receivers}
     lacking = frozenset(reports.keys() - holders.keys())
@@ -112,7 +134,7 @@ def _tuner_from(
     done = max(report.done for report in holders.values())
     trained = [peer for peer, report in holders.items() if report.line != NEW] or [*holders]
     required = {host if host in trained else trained[0], *({host} & reports.keys())}
-    holdings = Holdings(
+    holding = Holders(
         lacking=lacking,
         caught_up=frozenset(p for p in lacking if reports[p].snapshot and snapshots == {reports[p].snapshot}),
         required=frozenset(required if done < steps else reports),
@@ -121,21 +143,26 @@ def _tuner_from(
     )
     if done >= steps and lacking:  # a snapshot is not the final model
         tuner = replace(tuner, fixed={"codec": "none", "late": False})
-    return replace(tuner, steps=steps - done, done=done, holdings=holdings)
+    return replace(tuner, steps=steps - done, done=done, holders=holding)
 
 
 def _merges_quickly(tuner: Tuner) -> bool:
-    holders = tuner.speeds.keys() - tuner.holdings.lacking
-    merged = replace(tuner, holdings=replace(tuner.holdings, required=frozenset(holders))).choose()
+    holders = tuner.speeds.keys() - tuner.holders.lacking
+    merged = replace(tuner, holders=replace(tuner.holders, required=frozenset(holders))).choose()
     return merged.setup_s <= FREE_S + MERGE_STEPS * merged.step_s
 
 
-def _settled(tuner: Tuner, choice: Choice) -> Tuner:
-    """`tuner` once the members have taken up `choice`."""
-    holdings = Holdings(
+def settled(tuner: Tuner, assignment: Assignment) -> Tuner:
+    """`tuner`, which is for all members, once they have taken up `assignment`."""
+    choice = assignment.choice
+    if choice.options is None:
+        return tuner
+    if assignment.candidates:
+        tuner = tuner.among(assignment.candidates).with_bandwidths(CATCH_UP_SHARE)
+    holders = Holders(
         lacking=frozenset(tuner.speeds.keys() - choice.shares.keys()),
-        required=tuner.holdings.required,
+        required=frozenset(assignment.required),
         diverged=bool(choice.period),
         streaming=bool(choice.period),
     )
-    return replace(tuner, holdings=holdings)
+    return replace(tuner, steps=assignment.steps, done=assignment.done, holders=holders)

@@ -16,12 +16,11 @@ from torch import Tensor
 
 from shoal.compress import Packet, parse
 from shoal.core.state import Block
-from shoal.core.state import transfer as bucket_state
 from shoal.core.state.packing import Packed, pack
 from shoal.core.state.transfer import State
 from shoal.core.world import Peer, Tag, Task, Work, World
 from shoal.mixing._delta_messages import AGREED
-from shoal.runtime.step.setup import Parts
+from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.step.state_transfer import Move, Progress, no_install, no_source, transfer
 from shoal.utils.finite import finite
 
@@ -50,25 +49,27 @@ class CatchUp:
         self.snapshot = ""
         """Identifies the complete snapshot that this member has; empty if it has none."""
 
-    async def take(self, parts: Parts) -> None:
+    async def take(self, participant: Participant) -> None:
         """Take a snapshot of the run's model."""
         self.discard()
-        touched = 2.0 * sum(block.nbytes for block in parts.blocks)
-        await self._world.run(partial(self._take, parts), Work("copy", touched_bytes=touched, lane="update", slow=True))
+        touched = 2.0 * sum(block.nbytes for block in participant.blocks)
+        await self._world.run(
+            partial(self._take, participant), Work("copy", touched_bytes=touched, lane="update", slow=True)
+        )
         self.snapshot = self._name
 
-    def send(self, parts: Parts, receivers: Sequence[Peer]) -> None:
+    def send(self, participant: Participant, receivers: Sequence[Peer]) -> None:
         """Send it in the background, until `stop`."""
         world = self._world
         for receiver in receivers:
-            moves = self._moves(parts, world.me, receiver)
+            moves = self._moves(participant, world.me, receiver)
             sending = transfer(world, moves, self._packed, no_install, tag=self._tag, priority=BACKGROUND)
             self._tasks.append(world.spawn(sending, SNAPSHOT))
 
-    def receive(self, parts: Parts, sender: Peer, on_progress: Callable[[Progress], None]) -> None:
+    def receive(self, participant: Participant, sender: Peer, on_progress: Callable[[Progress], None]) -> None:
         """Receive it in the background, until `stop`, and then ask for a new epoch."""
         self.discard()
-        self._tasks.append(self._world.spawn(self._receive(parts, sender, on_progress), SNAPSHOT))
+        self._tasks.append(self._world.spawn(self._receive(participant, sender, on_progress), SNAPSHOT))
 
     def stop(self) -> None:
         """The epoch has ended."""
@@ -81,15 +82,15 @@ class CatchUp:
         self._states = {}
         self._world.discard(SNAPSHOT, before_step=self._world.members.since)
 
-    def install(self, parts: Parts, *, is_newcomer: bool) -> None:
+    def install(self, participant: Participant, *, is_newcomer: bool) -> None:
         """Make the snapshot the agreed weights, and a newcomer's parameters. Call it inside a computation."""
-        for k, block in enumerate(parts.blocks):
+        for k, block in enumerate(participant.blocks):
             agreed = self._decoded(block, self._states[k])
             block.mixing_state[AGREED] = agreed
             if is_newcomer:
                 block.step(agreed, 0.0)
-        if is_newcomer and parts.loaded is not None:
-            bucket_state.take_buffers(parts.loaded.model, self._states[None])
+        if is_newcomer:
+            participant.take_buffers(self._states[None])
 
     @property
     def _name(self) -> str:
@@ -100,32 +101,33 @@ class CatchUp:
     def _tag(self) -> Tag:
         return Tag(SNAPSHOT, self._world.members.since, (self._world.members.epoch,))
 
-    def _moves(self, parts: Parts, sender: Peer, receiver: Peer) -> list[_SnapshotMove]:
-        sizes = {k: self._codec.nbytes(block.numel, SNAPSHOT_DTYPE.itemsize) for k, block in enumerate(parts.blocks)}
+    def _moves(self, participant: Participant, sender: Peer, receiver: Peer) -> list[_SnapshotMove]:
+        sizes = {
+            k: self._codec.nbytes(block.numel, SNAPSHOT_DTYPE.itemsize) for k, block in enumerate(participant.blocks)
+        }
         return [
             _SnapshotMove(to=receiver, senders={sender: 1.0}, block=k, nbytes=nbytes)
             for k, nbytes in (*sizes.items(), (None, 0))
         ]
 
-    def _take(self, parts: Parts) -> None:
-        assert parts.loaded is not None
-        for k, block in enumerate(parts.blocks):
+    def _take(self, participant: Participant) -> None:
+        for k, block in enumerate(participant.blocks):
             values = block.mixing_state.get(AGREED, block.x).detach().cpu().to(SNAPSHOT_DTYPE, copy=True)
             packet = self._codec.encode(block.layout.clear_padding(values))
             self._states[k] = {str(n): part for n, part in enumerate(packet.parts)}
-        self._states[None] = _copied(bucket_state.buffers(parts.loaded.model))
+        self._states[None] = _copied(participant.buffers())
 
     def _packed(self, move: _SnapshotMove) -> Packed:
         return pack(self._states[move.block])
 
-    async def _receive(self, parts: Parts, sender: Peer, on_progress: Callable[[Progress], None]) -> None:
+    async def _receive(self, participant: Participant, sender: Peer, on_progress: Callable[[Progress], None]) -> None:
         def keep(move: _SnapshotMove, states: Mapping[Peer, State]) -> None:
-            if move.block is not None and not finite(self._decoded(parts.blocks[move.block], states[sender])):
+            if move.block is not None and not finite(self._decoded(participant.blocks[move.block], states[sender])):
                 raise ValueError("not finite")
             self._states[move.block] = _copied(states[sender])
 
         name = self._name
-        moves = self._moves(parts, sender, self._world.me)
+        moves = self._moves(participant, sender, self._world.me)
         await transfer(self._world, moves, no_source, keep, tag=self._tag, on_progress=on_progress)
         self.snapshot = name
         self._world.renew()

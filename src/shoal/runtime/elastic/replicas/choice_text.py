@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import replace
 
 from shoal.core.world import Peer
@@ -23,10 +22,6 @@ def describe(tuner: Tuner, choice: Choice) -> str:
         reason = _idle_reason(tuner, choice, max(idle, key=tuner.speed_of))
         parts.append(f"no samples for {', '.join(idle)}, since that would not make the run faster: {reason}")
     return "; ".join(parts)
-
-
-def describe_bypass(peers: Sequence[Peer]) -> str:
-    return f"no samples for {', '.join(peers)}, whose link has stalled; training goes on while it recovers"
 
 
 def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:

@@ -1,125 +1,120 @@
-"""The membership of an elastic run in which every member holds the whole model.
+"""The layout in which every member holds the whole model, so the survivors of a failure go on without rolling back.
 
-`replicas.group` makes the members' models agree after a change. This module decides what they do then:
-train, stand by, wait until a private run has enough sites, or give the final model to members that lack it.
+Members report their `Lineage`, from which `ReplicaRules` decide and `Recovery` moves the state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager, nullcontext
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
-from shoal.core.decisions import all_gather
+from shoal.cluster.pass_cost import PassCost
 from shoal.core.plan import Plan
-from shoal.core.state.best import Best, latest
-from shoal.core.world import Members, Peer, Tag, World
-from shoal.errors import Late, PeerError, PeerLost, UserError
+from shoal.core.world import Peer, Work, World
+from shoal.data import Drawn
+from shoal.errors import BadMessage, Late, NotAdmitted, PeerError, UserError
 from shoal.job import Job
+from shoal.mixing import Setting, traits_of, unfit
+from shoal.mixing._deltas import StreamedDeltas
 from shoal.runtime.elastic.best_model import share_best, step_to_share
-from shoal.runtime.elastic.replicas.group import Group
-from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.elastic.spares import Notices, without_bypassed
-from shoal.runtime.hooks.federation import has_sites, members_needed
+from shoal.runtime.elastic.decision import Decision, Role
+from shoal.runtime.elastic.layout import Layout, Member
+from shoal.runtime.elastic.notices import Notice
+from shoal.runtime.elastic.participant import Participant, TrainerParticipant
+from shoal.runtime.elastic.replicas.assignment import Assignment, recovery_of, settled
+from shoal.runtime.elastic.replicas.lineage import Lineage, abridged, completed
+from shoal.runtime.elastic.replicas.link_monitor import LinkMonitor
+from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, owed
+from shoal.runtime.elastic.replicas.pace import SpeedMonitor
+from shoal.runtime.elastic.replicas.recovery import Moves, Recovery
+from shoal.runtime.elastic.replicas.replica_transfer import state_digest
+from shoal.runtime.elastic.replicas.rules import ReplicaRules, states_of, superseded
+from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
+from shoal.runtime.elastic.reports import Compute, MemberReport, Reports, final_holders
+from shoal.runtime.elastic.views import among, without_bypassed
+from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop import attendance
-from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import ReplicaSaver, Saver
-from shoal.runtime.loop.epoch import Epoch, RunOptions
-from shoal.runtime.loop.history import History
-from shoal.runtime.loop.lifecycle import FinalModelShared, Phase, Signal
-from shoal.runtime.loop.membership import LOAD, Membership
+from shoal.runtime.loop.epoch import Epoch
+from shoal.runtime.loop.lifecycle import FinalModelShared, Signal
+from shoal.runtime.loop.membership import LOAD, agreed_stopping, preloaded
 from shoal.runtime.loop.replanning import remaining
-from shoal.runtime.loop.reporting import Outcome, Report
-from shoal.runtime.step.setup import Parts
-from shoal.utils.system import quoted
+from shoal.runtime.loop.reporting import Outcome
+from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.handshake import refuse_mismatch
+from shoal.runtime.step.setup import Executor, Parts
+from shoal.utils import registry
 
-ROLL_CALL = "roll-call"
-MEMBERS_WAIT_S = 24 * 3600.0
-POLL_S = 0.2
-"""How long a run with private data waits for members, and how often it looks."""
 LEFT_OUT = (
     "the run has ended without sending its model here; to get it, have a member that trained run `shoal join` with its"
     " folder and --serve, and join again"
 )
-GRACE_SHARE = 1 / 3
-"""The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RollCall:
-    """What a member of `Replicas` tells the others before their models are compared.
+class Replicas(Layout[MemberState, Assignment]):
+    """One member's replica.
 
     Args:
-        min_members: its ``data.min_members``. The lowest counts, since any member's user may lower it.
-        assembled: that many members have been together since it started.
-        finished: it holds the final model.
-        restored: that model is from its own checkpoint, which it may have finished without the others.
-        serves: it keeps the finished run up.
-        idle: it has evaluated and saved that model together with all present members.
-        best: as in its `History`.
+        pace, link_monitor: hooks of all this member's trainers.
+
+    Raises:
+        UserError: the job uses a feature that cannot survive a failure.
     """
 
-    attendance: Attendance
-    min_members: int
-    assembled: bool = False
-    finished: bool = False
-    restored: bool = False
-    serves: bool = False
-    idle: bool = False
-    best: Best | None = None
-    runs_shared_code: bool = True
+    held_type = MemberState
+    order_type = Assignment
+    tunes = True
+    """As for `ReplicaRules`."""
 
-    def has_final_model(self, calls: Sequence[RollCall]) -> bool:
-        """A restored model gives way to one that is served."""
-        served = any(call.finished and call.serves for call in calls)
-        return self.finished and (self.serves or not (self.restored and served))
-
-
-class Replicas(Membership):
-    """Every member holds the whole model, so the survivors of a failure go on without rolling back.
-
-    Members also come and go while no step is taken: in a private run that waits, and after the last step.
-    `World.regroup` changes them only from one number to the next, so it is given a clock that may be ahead of the step.
-    """
-
-    def __init__(
-        self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History, group: Group
-    ) -> None:
-        super().__init__(world, job, plan, run_options, history)
-        self._group = group
-        self._ahead = 0
-        """The clock less the step."""
-        self._min_members = job.data.min_members
-        self._assembled = False
+    def __init__(self, member: Member, pace: SpeedMonitor, link_monitor: LinkMonitor) -> None:
+        super().__init__(member)
+        _refuse_inelastic(member.job, member.plan)
+        self._pace = pace
+        self._link_monitor = link_monitor
+        self._adaptive = is_adaptive(member.job) and self.tunes
+        self._lineage = Lineage(member.world, member.job, member.plan)
+        self._recovery = Recovery(member, self._lineage, adaptive=self._adaptive)
+        self._rules = ReplicaRules(member.job, member.plan, member.run_options.shared_code, tunes=self.tunes)
+        self.rules = self._rules
+        self.meeting_world = self._recovery.world
+        self._training_world = self._recovery.world
+        """The same without the members that take no steps."""
+        self._is_joiner = not member.world.founder
+        """Whether this worker joins a run that already exists."""
         self._restored = False
         self._finished_with: tuple[Peer, ...] = ()
-        self._waiting_since: float | None = None
-        self._notices = Notices(world, world.me, ())
         self._overdue_step = -1
 
-    async def prepare(self) -> None:
+    async def prepare(self, *, measures: bool) -> None:
         world = self._world
-        plan = self._plan
-        own_plan = remaining(plan, world.members)
-        preloaded = await self._preload(own_plan)
-        self._first_parts = parts = self._executor(own_plan).assemble(clients=plan.peers, preloaded=preloaded)
-        if (reader := self._reader(parts)) is not None and (restored := await world.run(reader.load_alone, LOAD)):
+        plan = self._member.plan
+        executor = self._executor(world, remaining(plan, world.members))
+        self._first_parts = parts = executor.assemble(clients=plan.peers, preloaded=await preloaded(executor))
+        reader = self._saver(world, parts, lambda *_: None, lambda *_: None) if self._run_options.resume else None
+        if reader is not None and (restored := await world.run(reader.load_alone, LOAD)):
             step, meta = restored
             self._history.resume(step, reader.best_at(step))
-            self._group.resume(parts, step, meta)
-            self._restore(meta)
+            self._resume(parts, meta)
             world.event("resume", step=step)
-        if world.members.mark == 0 or len(world.present) > len(world.peers):
-            await self._group.measure(parts)  # before it asks to join, so that nobody waits for this
+        if measures and self.tunes:
+            await self._pace.measure_alone(parts.trainer)
 
-    def _restore(self, meta: Mapping[str, Any]) -> None:
-        """Restore what `_shard_meta` has added to the group's metadata."""
+    def _executor(self, world: World, plan: Plan) -> Executor:
+        return self._run_options.executor(world, self._job, plan)
+
+    def _participant(self, last: Parts | None) -> Participant:
+        return TrainerParticipant(last or self._first_parts, self._member.plan, self._executor)
+
+    def _resume(self, parts: Parts, meta: Mapping[str, Any]) -> None:
+        """Restore the result of `_shard_meta`."""
         history = self._history
+        self._lineage.resume(self._participant(parts), history.done, meta)
         history.attendance.restore(meta)
-        if self._run_options.local_workers is not None and self._first_parts.trainer.holds_whole_model:
+        if self._run_options.local_workers is not None and parts.trainer.holds_whole_model:
             serves_exhausted = self._run_options.serve and bool(meta.get("exhausted"))
             if history.is_at_end or serves_exhausted:
                 history.record(Signal.MODEL_FINALISED)
@@ -129,305 +124,292 @@ class Replicas(Membership):
         """The metadata of this member's shard."""
         history = self._history
         record = {attendance.KEY: asdict(history.attendance), "exhausted": history.lifecycle.budget_exhausted}
-        return self._group.shard_meta(parts, done) | record
+        return self._lineage.shard_meta(self._participant(parts), done) | record
 
-    async def regroup(self, *, after_serving: bool = False) -> Members:
-        self._depart_if_asked()
+    # ------------------------------------------------------------------------------------------------------ reporting
+
+    async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[MemberState]:
+        participant = self._participant(last)
+        trainer = participant.parts.trainer
+        if self.tunes and len(self._world.peers) > 1:
+            await self._pace.measure_briefly(trainer)
+        initial = await self._initial_digest(participant)
+        self._lineage.update_durations()
+        state = self._lineage.report(participant, self._history.done)
+        compute = Compute(
+            machine=self._member.monitor.machine,
+            speed=self._pace.speed or trainer.speed,
+            is_rough=trainer.pipeline.generates,
+            pass_cost=self._pace.pass_cost,
+            micro=trainer.pipeline.micro,
+            byte_s=self._run_options.byte_s,
+        )
+        progress = replace(
+            common.progress,
+            admitted=not self._is_joiner,
+            restored=self._restored,
+            settled={*self._world.peers} <= {*self._finished_with},
+        )
+        held = abridged(replace(state, initial=initial, snapshot=self._recovery.snapshot))
+        return replace(common, held=held, compute=compute, progress=progress)
+
+    async def _initial_digest(self, participant: Participant) -> str:
+        """`MemberState.initial`."""
         world = self._world
-        before = world.members
-        members = await world.regroup(self._history.done + self._ahead)
-        if members == before and self._admits_before_first_step():
-            self._ahead += 1
-            return await world.regroup(self._ahead)
-        return members
+        can_differ = not (self._adaptive or participant.mixing.traits.replicas_equal)
+        if len(world.peers) == 1 or self._history.done or not world.numeric or can_differ:
+            return ""
+        return await world.run(partial(state_digest, participant.blocks), Work("digest", lane="update", slow=True))
 
-    def _depart_if_asked(self) -> None:
-        if self._run_options.should_stop() and len(self._world.peers) > 1 and not self._departing:
-            self._departing = True
-            self._world.depart()
+    def problem_with(self, last: Parts | None, report: MemberReport[MemberState]) -> str:
+        state = report.held
+        fits = len(state.met) == len(self._participant(last).blocks) and (state.line == NEW) == (state.drawn is None)
+        return "" if fits else "not of this model"
 
-    def dropped(self) -> None:
-        if self._run_options.should_stop():
-            self._departing = True
-            self._world.depart()
+    def addendum(self, reports: Reports[MemberState]) -> MemberState | None:
+        return self._lineage.addendum(_held(reports))
 
-    @contextmanager
-    def watching(self) -> Iterator[None]:
-        hosted = self._run_options.local_workers is not None
-        task = self._world.spawn(self._leave_in_time(), "leaving") if hosted else None
-        try:
-            with self._group.watching():
-                yield
-        finally:
-            if task is not None:
-                task.cancel()
+    def completed(self, reports: Reports[MemberState], addenda: Reports[MemberState]) -> Reports[MemberState]:
+        states = completed(_held(reports), _held(addenda))
+        return {peer: replace(report, held=states[peer]) for peer, report in reports.items()}
 
-    async def _leave_in_time(self) -> None:
-        """Abort the attempt if this member was asked to stop but is kept from leaving, by a member that stalls or is
-        receiving the model."""
+    # --------------------------------------------------------------------------------------------------------- moving
+
+    async def move(
+        self, last: Parts | None, reports: Reports[MemberState], decision: Decision[Assignment], decider: Peer
+    ) -> Epoch | None:
         world = self._world
-        while not self._run_options.should_stop():
-            await world.sleep(POLL_S)
-        await world.sleep(GRACE_SHARE * self._job.run.stop_grace)
-        if len(world.peers) > 1 and world.me in world.peers:
-            self._depart_if_asked()
-            raise PeerLost(world.me, self._history.done, "was stopped")
-
-    async def before_step(self) -> None:
-        await self._group.await_transfers(self._history.done)
-
-    def _needed(self) -> int:
-        done = self._history.done
-        return members_needed(self._job, done, min_members=self._min_members, assembled=self._assembled)
-
-    def _lacks_members(self) -> bool:
-        if self._history.has_final_model:
-            return False
-        return len(self._world.peers) < self._needed() or bool(self._missing_code)
-
-    def stepping(self, t: int) -> None:
-        self._group.current_step = t
-        self._waiting_since = None
-
-    async def _await_members(self) -> bool:
-        world = self._world
-        history = self._history
-        if self._waiting_since is None:
-            self._waiting_since = world.now()
-        deadline = self._waiting_since + MEMBERS_WAIT_S
-        fields = {"step": history.done, "steps": self._job.run.steps, "text": self._waiting_text()}
-        self._run_options.tell(Report(kind="waiting", fields=fields))
-
-        def stopped() -> bool:
-            if world.now() > deadline:
-                hint = "continue with --resume when the others are ready"
-                wanted = f"members: {self._missing_code}" if self._missing_code else f"{self._needed()} members"
-                raise UserError(f"waited {MEMBERS_WAIT_S / 3600:g} hours for {wanted}", hint=hint)
-            self._depart_if_asked()
-            return self._stops_all()
-
-        with history.interval.untimed():
-            has_changed = await self._await_change(stopped)
-        await self._end_epoch(over=not has_changed)
-        return has_changed
-
-    def _waiting_text(self) -> str:
-        if self._missing_code:
-            return f"waiting for members: {self._missing_code}"
-        world = self._world
-        folder = self._run_options.folder
-        text = f"waiting for members: {len(world.peers)} of {self._needed()} are in the run"
-        absent = sorted(self._history.attendance.members.keys() - {*world.peers})
-        if absent:
-            text += f"; absent: {', '.join(absent)}"
-        possible = members_needed(self._job, 0, min_members=1, assembled=False) <= len(world.peers)
-        if possible and folder is not None and self._history.done:
-            command = f"shoal join {quoted(str(folder.root))} --min-members {len(world.peers)}"
-            text += f"; to go on without them, press Ctrl-C and run `{command}`"
-        return text
-
-    async def share_result(self) -> None:
-        step = step_to_share(self._job, self._run_options, self._history)
-        if step is not None and self._plan.experts is None:
-            await share_best(self._group.training_world, self._job, self._run_options, step)
-
-    async def leave(self, parts: Parts, *, over: bool) -> None:
-        if over and self._history.has_final_model:
-            self._finished_with = self._group.training_world.peers
-        await self._end_epoch(over=over)
-
-    async def _end_epoch(self, *, over: bool) -> None:
-        done = self._history.done
-        self._group.leave()
-        await self._notices.end(done + self._ahead, done, over=over)
-
-    def reported(self, report: Report) -> None:
-        if report.kind in ("step", "eval"):
-            self._notices.forward(report)
-
-    async def await_change(self, phase: Phase) -> bool:
-        match phase:
-            case Phase.WAITING:
-                return await self._await_members()
-            case Phase.HANDING_OVER:
-                return await self._await_handover()
-            case _:
-                return await self._await_change(self._run_options.should_stop)
-
-    async def _await_handover(self) -> bool:
-        """Ask for an epoch with the members on standby. If none is agreed in time, the run ends without them."""
-        world = self._world
-        deadline = world.now() + self._job.run.wait_deadline
-        world.renew()
-        return await self._await_change(lambda: world.now() > deadline)
-
-    async def _await_change(self, stopped: Callable[[], bool]) -> bool:
-        """Wait, without taking a step, until the world has other members. False if `stopped` is true before."""
-        world = self._world
-        members = self._world.members
-        while not world.change_agreed():
-            if stopped():
-                return False
-            await world.sleep(POLL_S)
-        while await self.regroup() == members:
-            self._ahead += 1
-        return True
-
-    async def enter(self, last: Parts | None) -> Epoch | None:
-        while (epoch := await self._enter(last)) is None:
-            if await self._stand_by(last or self._first_parts):
-                return None
-        return epoch
-
-    async def _stand_by(self, parts: Parts) -> bool:
-        """Show the workers' progress until the members change. Returns whether this member is done instead."""
-        world = self._world
-        history = self._history
-        step = self._group.since
-        world.event("standby", step=step)
-        fields = {"step": step, "steps": self._job.run.steps, "text": "on standby"}
-        self._run_options.tell(Report(kind="waiting", fields=fields))
-        self._note(self._group.note, step)
-        while not (notice := await self._notices.next(self._depart_if_asked)).last:
-            if notice.report is not None:
-                self._run_options.tell(notice.report)
-                await self._group.probe(parts, notice.report.fields.get("step", 0))
-        self._group.leave()
-        self._ahead = max(0, world.members.since - history.done)
-        if notice.over:
-            self._note(LEFT_OUT, notice.step or step)
-        return notice.over or world.me not in world.peers
-
-    def _note(self, text: str, step: int) -> None:
-        if text:
-            self._run_options.tell(Report(kind="note", fields={"step": step, "text": text}))
-
-    async def _enter(self, last: Parts | None) -> Epoch | None:
-        """None if this member is on standby."""
-        group = self._group
-        history = self._history
-        members = self._world.members
-        parts = last or self._first_parts
-        if self._world.me in members.bypassed:
-            group.enter_bypassed(history.done)
-            self._notices = Notices(self._world, self._plan.peers[0], ())
+        participant = self._participant(last)
+        moves = self._moves(participant, reports, decision, decider)
+        assignment = moves.assignment
+        can_begin = not decision.step and any(report.progress.admitted for report in reports.values())
+        if not moves.plan.lines and world.numeric and not can_begin:
+            raise NotAdmitted
+        if lacking := superseded(reports):
+            self._prepare_handover(participant, is_superseded=world.me in lacking)
+        await self._compare_jobs(participant, states_of(reports), is_trained=bool(moves.plan.lines))
+        tuner = settled(self._rules.tuner(reports), assignment)
+        if world.me in decision.followers:
+            self._stand_by(decision.step)
+            self._member.monitor.is_outdated = False
+            self._pace.begin(tuner, assignment.choice)
+            if decision.roles[world.me] is Role.CATCHING_UP:
+                self._recovery.catch_up(participant, moves)
             return None
-        by_member = await self._roll_call()
-        calls = list(by_member.values())
-        finishers = [call for call in calls if call.has_final_model(calls)]
-        history.record_best(latest(call.best for call in finishers or calls))
-        history.record_code_owners(peer for peer, call in by_member.items() if call.runs_shared_code)
-        finished = any(call.finished for call in calls)
-        if finished and not all(call.has_final_model(calls) for call in calls):
-            self._prepare_handover(parts, has_final_model=by_member[self._world.me].has_final_model(calls))
-        earliest = 0 if finished or has_sites(self._job) else members.since
-        fields = {"ahead": self._ahead, "seen_to": history.reported_step, "unsaved": history.save_was_interrupted}
-        fields["baseline_batches"] = history.baseline.batches
-        parts, first_step = await group.enter(parts, history.done, earliest=earliest, finished=finished, **fields)
-        self._notices = Notices(self._world, group.training_world.peers[0], group.standby)
-        if self._world.me in group.standby:
-            self._ahead = max(0, members.since - history.done)
-            return None
-        history.move_to(group.since)
-        self._restored = self._restored and len(members.peers) == 1
-        self._ahead = max(0, members.since - group.since)
-        self._assembled = self._assembled or len(members.peers) >= self._min_members
+        self._training_world = among(self.meeting_world, decision.active) if decision.followers else self.meeting_world
+        await self._take_state(among(world, decision.active) if decision.followers else world, participant, moves)
+        plan = self._remaining({peer: each.compute.speed for peer, each in reports.items() if each.compute.speed})
+        if self.tunes:
+            plan = tuner.planned(plan, assignment.choice)
+            self._watch(participant, tuner, decision, plan)
+        participant = participant.replanned(self._training_world, plan)
+        shares = {route.name: route.share for route in plan.routes}
+        drawn = Drawn(leases=moves.plan.leases, since=moves.step, shares=((moves.step, shares),))
+        participant.draw(drawn, tuner.speeds_with(assignment.choice.shares) if self.tunes else {})
+        if world.me in assignment.promoted:
+            cast(StreamedDeltas, participant.mixing).hold_back()
+        first_step = await self._first_step(participant, moves)
+        # This comes last, because a joiner may be interrupted until now.
+        self._lineage.start(world.members, moves.step, moves.plan, local=bool(assignment.choice.period))
+        self._arrive_at(moves.step, finished=bool(final_holders(reports)))
+        epoch = self._epoch(participant.parts, plan, reports, decision, moves)
+        fields = {} if last is None else {"kept": dict(moves.plan.kept), **self._repeated_samples()}
+        return replace(epoch, first_step=first_step, fields=fields)
+
+    def _moves(
+        self, participant: Participant, reports: Reports[MemberState], decision: Decision[Assignment], decider: Peer
+    ) -> Moves:
+        assignment = decision.order
+        if assignment is None or not assignment.fits(decision.active, reports.keys()):
+            raise BadMessage(decider, decision.step, "decision: it does not fit the members")
+        states = states_of(reports)
+        continuing = {peer: states[peer] for peer in assignment.continuing}
+        links = {peer: report.links for peer, report in reports.items()}
+        plan = recovery_of(assignment, continuing, [block.nbytes for block in participant.blocks], links)
+        return Moves(step=decision.step, assignment=assignment, states=continuing, plan=plan)
+
+    def _prepare_handover(self, participant: Participant, *, is_superseded: bool) -> None:
+        """Make this member's state what `states_of` has assumed."""
+        if is_superseded:
+            self._lineage.forget()
+            self._history.record(Signal.MODEL_SUPERSEDED)
+            self._history.move_to(0)
+        if not participant.mixing.traits.has_global_model:
+            for block in participant.blocks:
+                block.mixing_state.clear()  # or a joiner would get the model of the last outer step
+
+    async def _compare_jobs(
+        self, participant: Participant, states: Mapping[Peer, MemberState], *, is_trained: bool
+    ) -> None:
+        world = without_bypassed(self._world)
+        example = min((peer for peer, state in states.items() if state.line != NEW), default=world.members.leader)
+        digests = {peer: state.digests for peer, state in states.items()}
+        refuse_mismatch(digests[world.me], digests[example], example)
+        aligns = not (participant.mixing.traits.federated and is_trained)  # used buffers may hold private data
+        if aligns and await participant.align(world, digests, example):
+            self._lineage.outdate_digests()
+
+    async def _take_state(self, world: World, participant: Participant, moves: Moves) -> None:
+        is_promoted = world.me in moves.assignment.promoted and self._lineage.is_new
+        if is_promoted or (world.me in moves.plan.late and moves.step):
+            self._is_joiner = True  # its initial model is overwritten, so it can no longer begin the run
+        await self._recovery.take_state(world, participant, moves)
+
+    def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
+        """The plan for the members that take steps."""
+        return remaining(self._member.plan, self._training_world.members, partial(by_speed, speeds=speeds))
+
+    async def _first_step(self, participant: Participant, moves: Moves) -> int:
+        return await self._recovery.first_step(self._training_world, participant, moves)
+
+    def _watch(self, participant: Participant, tuner: Tuner, decision: Decision[Assignment], plan: Plan) -> None:
+        assert decision.order is not None
+        choice = decision.order.choice
+        pipeline = participant.parts.trainer.pipeline
+        provisional = pipeline.generates and not self._pace.speed
+        self._pace.begin(tuner, choice, learns=pipeline.costs is not None or provisional, provisional=provisional)
+        if self._adaptive:
+            self._link_monitor.begin(tuner, choice, is_catching_up=bool(decision.order.catching_up))
+        fields = {"mixing": plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
+        if costs := {peer: asdict(cost) for peer, cost in tuner.costs.items() if isinstance(cost, PassCost)}:
+            fields["pass_costs"] = costs
+        standby = decision.followers
+        self._world.event("synchronisation", step=decision.step, step_s=choice.step_s, standby=standby, **fields)
+
+    def _arrive_at(self, step: int, *, finished: bool) -> None:
+        history = self._history
+        history.move_to(step)
+        self._restored = self._restored and len(self._world.peers) == 1
         if finished:
             history.record(FinalModelShared(premature=not history.is_at_end))
             history.outdate_evaluation()
-        lacks_members = self._lacks_members()
+
+    def _epoch(
+        self, parts: Parts, plan: Plan, reports: Reports[MemberState], decision: Decision[Assignment], moves: Moves
+    ) -> Epoch:
+        finished = self._history.has_final_model
+        progress = {peer: reports[peer].progress for peer in moves.states}
+        # A member that returns from an earlier lineage is behind, and owes nothing.
+        lines = {state.line for state in moves.states.values() if state.line != NEW and state.done == moves.step}
+        sides = [[peer for peer, state in moves.states.items() if state.line == line] for line in lines]
+        unreported = {peer for peer, state in moves.states.items() if state.done == moves.step > progress[peer].seen_to}
+        baseline_from = max(each.baseline_batches for each in progress.values())
         return Epoch(
-            world=group.training_world,
-            plan=group.plan,
+            world=self._training_world,
+            plan=plan,
             parts=parts,
-            first_step=first_step,
-            baseline=group.fresh or group.baseline_from > 0,
-            baseline_from=group.baseline_from,
-            note="" if finished or lacks_members else group.note,
-            progress=group.progress,
-            saves_last=finished or history.is_at_end,
-            is_alone=self._is_alone,
-            lacks_members=lacks_members,
-            is_settled=finished and all(call.idle for call in calls),
-            hands_over=bool(group.standby) and group.hands_over,
+            baseline=not moves.plan.lines or baseline_from > 0,
+            baseline_from=baseline_from,
+            progress=moves.assignment.choice.progress,
+            saves_last=finished or self._history.is_at_end,
+            is_alone=len(self._world.peers) == 1,
+            lacks_members=bool(decision.lacking) and not finished,
+            is_settled=finished and all(report.progress.settled for report in reports.values()),
+            hands_over=bool(decision.followers) and moves.assignment.hands_over and not self._world.members.bypassed,
             awaits_latecomers=self._run_options.serve,
-            report_pending=group.report_pending,
-            checkpoint_pending=group.checkpoint_pending,
-            fields={} if last is None else {"kept": dict(group.inherited), "again": group.again, "twice": group.twice},
+            report_pending=owed([peer in unreported for peer in side] for side in sides),
+            checkpoint_pending=owed([progress[peer].unsaved for peer in side] for side in sides),
         )
 
-    async def _roll_call(self) -> dict[Peer, RollCall]:
-        """Every member's `RollCall`; none where it could not matter."""
-        world = self._world
-        history = self._history
-        matters = has_sites(self._job) or self._job.run.keep_best or self._run_options.shared_code
-        if self._run_options.local_workers is None and not matters:
-            return {}
-        history.attendance.add_members(world.peers)
-        own = RollCall(
-            attendance=history.attendance,
-            min_members=self._job.data.min_members,
-            assembled=self._assembled,
-            finished=history.has_final_model,
-            restored=self._restored,
-            serves=self._run_options.serve,
-            idle={*world.peers} <= {*self._finished_with},
-            best=history.best,
-            runs_shared_code=self._run_options.runs_shared_code,
-        )
-        tag = Tag(ROLL_CALL, part=(world.members.epoch,))
-        calls = await all_gather(without_bypassed(self._group.world), tag, own)
-        for call in calls.values():
-            history.attendance.merge(call.attendance)
-        self._min_members = min(call.min_members for call in calls.values())
-        self._assembled = any(call.assembled for call in calls.values())
-        return calls
+    def _repeated_samples(self) -> dict[str, int]:
+        """`Outcome.again` and `Outcome.twice`."""
+        state = self._lineage.state
+        return {"again": 0, "twice": 0} if self._job.data.private else {"again": state.again, "twice": state.twice}
 
-    def _prepare_handover(self, parts: Parts, *, has_final_model: bool) -> None:
-        """Members without the final model take it as it is. Whatever they have trained on their own is not merged into
-        it, since others may have exported it."""
-        if not has_final_model:
-            self._group.lineage.forget()
-            self._history.record(Signal.MODEL_SUPERSEDED)
-            self._history.move_to(0)
-        if not parts.mixing.traits.has_global_model:
-            for block in parts.blocks:
-                block.mixing_state.clear()  # or a joiner would get the model of the last outer step
+    # ----------------------------------------------------------------------------------------------------- on standby
 
-    def may_repeat(self, error: PeerError) -> bool:
-        """A step that waited too long for its sums is tried once more, with a method for the links as they are now."""
-        is_first_time = self._overdue_step != self._history.done
-        self._overdue_step = self._history.done
-        return isinstance(error, Late) and is_adaptive(self._job) and not self._is_alone and is_first_time
+    def _stand_by(self, step: int) -> None:
+        self._is_joiner = self._is_joiner or self._lineage.is_new
+        self._world.event("standby", step=step)
+        self._member.show_wait("on standby", step)
 
-    async def recover(self, last: Parts | None, error: PeerError) -> None:
-        if not isinstance(error, PeerLost):
-            self._group.distrust(error.peer)
-        if not self._history.has_final_model:
-            self._history.move_to(await self._group.lineage.recover(last or self._first_parts, self._history.done))
+    def bypassed(self) -> None:
+        self._stand_by(self._history.done)
+        self._link_monitor.begin_bypassed()
+
+    async def follow(self, last: Parts | None, notice: Notice) -> None:
+        if notice.report is not None:
+            trainer = self._participant(last).parts.trainer
+            await self._pace.probe_on_standby(trainer, notice.report.fields.get("step", 0))
+        if notice.over:
+            self._member.tell("note", step=notice.step, text=LEFT_OUT)
+
+    # ------------------------------------------------------------------------------------------------- while training
+
+    @contextmanager
+    def watching(self) -> Generator[None]:
+        with self._link_monitor.watching() if self._adaptive else nullcontext():
+            try:
+                yield
+            finally:
+                self._recovery.stop()
+
+    async def before_step(self) -> None:
+        await self._recovery.before_step(self._history.done)
 
     def saver(
         self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
     ) -> Saver | None:
+        return self._saver(epoch.world, epoch.parts, on_saved, on_failed)
+
+    def _saver(
+        self, world: World, parts: Parts, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
+    ) -> Saver | None:
         folder = self._run_options.folder
         local = self._run_options.local_workers
-        if folder is None or epoch.parts.loaded is None:
+        if folder is None or parts.loaded is None:
             return None
-        kind = ReplicaSaver if epoch.parts.trainer.holds_whole_model else Saver
-        saver = kind(epoch.world, self._job, epoch.parts, folder.checkpoints, on_saved, on_failed)
-        saver.extra_meta = partial(self._shard_meta, epoch.parts)
-        saver.settles = not epoch.parts.mixing.traits.alone
+        kind = ReplicaSaver if parts.trainer.holds_whole_model else Saver
+        saver = kind(world, self._job, parts, folder.checkpoints, on_saved, on_failed)
+        saver.extra_meta = partial(self._shard_meta, parts)
+        saver.settles = not parts.mixing.traits.alone
         if local is not None:
             saver.peers = tuple(peer for peer in saver.peers if peer in local)
         return saver
+
+    def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
+        return agreed_stopping(self._job, self._run_options, epoch, before, self._stops_all)
 
     def _stops_all(self) -> bool:
         """Only the last member stops the run; any other leaves it."""
         return self._run_options.should_stop() and len(self._world.peers) == 1
 
+    async def share_result(self) -> None:
+        step = step_to_share(self._job, self._run_options, self._history)
+        if step is not None and self._member.plan.experts is None:
+            await share_best(self._training_world, self._job, self._run_options, step)
+
+    def leave(self, parts: Parts | None, *, over: bool) -> None:
+        if parts is not None and over and self._history.has_final_model:
+            self._finished_with = self._training_world.peers
+        self._link_monitor.end()
+        self._recovery.stop()
+
+    def may_repeat(self, error: PeerError) -> bool:
+        """A step that waited too long for its sums is tried once more, with a method for the links as they are now."""
+        is_first_time = self._overdue_step != self._history.done
+        self._overdue_step = self._history.done
+        return isinstance(error, Late) and is_adaptive(self._job) and len(self._world.peers) > 1 and is_first_time
+
+    async def recover(self, last: Parts | None, error: PeerError) -> None:
+        if not self._history.has_final_model:
+            self._history.move_to(await self._lineage.recover(self._participant(last), self._history.done))
+
     def outcome(self, outcome: Outcome) -> Outcome:
-        outcome = replace(outcome, again=self._group.again, twice=self._group.twice)
-        if not has_sites(self._job):
-            return outcome
-        record = self._history.attendance
-        return replace(outcome, rounds=record.rounds, member_rounds=dict(sorted(record.members.items())))
+        return replace(outcome, **self._repeated_samples())
+
+
+def _held(reports: Reports[MemberState]) -> dict[Peer, MemberState]:
+    return {peer: report.held for peer, report in reports.items()}
+
+
+def _refuse_inelastic(job: Job, plan: Plan) -> None:
+    """Refuse settings that cannot survive a failure."""
+    for sync in plan.sync:
+        name, _ = registry.split(sync.mixing)
+        for reason in unfit(name, traits_of(name, registry.options("mixing", sync.mixing)), Setting(open=True)):
+            raise UserError(reason.why, key=reason.key, value=name, hint=reason.mend)
+    if job.batch.drop_after == "auto":
+        why = "an elastic run cannot choose the threshold automatically"
+        hint = "set a duration in seconds"
+        raise UserError(why, key="batch.drop_after", value="auto", hint=hint)

@@ -6,8 +6,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, replace
-from typing import Any, cast
+from dataclasses import asdict, fields, replace
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -16,24 +16,22 @@ from shoal.core.state import Block
 from shoal.core.world import Members, Peer, World
 from shoal.data import Drawn, Leases
 from shoal.job import Job
-from shoal.mixing import mixing_of
-from shoal.mixing.capabilities import Lagging
+from shoal.mixing import Mixing, mixing_of
+from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.agreed_weights import undoable_rounds
-from shoal.runtime.elastic.replicas.member_state import NEW, Addendum, MemberState, RecoveryPlan, sides_of
-from shoal.runtime.step.handshake import brief
-from shoal.runtime.step.setup import Parts, hello
+from shoal.runtime.elastic.replicas.member_state import NEW, LineageRecord, MemberState, RecoveryPlan, sides_of
 
 KEY = "standing"
-"""Of the member's report in the metadata of its shard."""
+"""Of the `LineageRecord` in the metadata of its shard."""
 RESUMED = "resumed"
 """The lineage ID for a checkpoint that records none."""
 RECENT = 64
 """The lineages that a report lists at first. A state records all its ancestors, but they are sent only if needed."""
-_MEMBER_STATES = TypeAdapter(MemberState)
+_RECORDS = TypeAdapter(LineageRecord)
 
 
 def abridged(report: MemberState) -> MemberState:
-    """`report` without the parts of its history that an `Addendum` can supply."""
+    """`report` without the parts of its history that `Lineage.addendum` can supply."""
     lines = dict([*report.lines.items()][-RECENT:])
     durations = {line: seconds for line, seconds in report.durations.items() if line in lines}
     return replace(report, lines=lines, durations=durations, starts={})
@@ -51,7 +49,7 @@ def ancestry_senders(reports: Mapping[Peer, MemberState]) -> list[Peer]:
     return [*senders.values()]
 
 
-def completed(reports: Mapping[Peer, MemberState], addenda: Mapping[Peer, Addendum]) -> dict[Peer, MemberState]:
+def completed(reports: Mapping[Peer, MemberState], addenda: Mapping[Peer, MemberState]) -> dict[Peer, MemberState]:
     """`reports` with their addenda. An ancestry holds for all members of its sender's lineage."""
     ancestries = {reports[peer].line: addenda[peer] for peer in ancestry_senders(reports)}
     whole: dict[Peer, MemberState] = {}
@@ -60,7 +58,7 @@ def completed(reports: Mapping[Peer, MemberState], addenda: Mapping[Peer, Addend
         ancestry = ancestries.get(report.line, own)
         lines = {**ancestry.lines, **report.lines}
         durations = {**ancestry.durations, **report.durations}
-        whole[peer] = replace(report, near=own.near, starts=own.starts, lines=lines, durations=durations)
+        whole[peer] = replace(report, starts=own.starts, lines=lines, durations=durations)
     return whole
 
 
@@ -74,7 +72,6 @@ class Lineage:
     def __init__(self, world: World, job: Job, plan: Plan) -> None:
         self._world = world
         self._job = job
-        self._plan = plan
         self._topology = {name: sync.topology for sync in plan.sync for name in sync.blocks}
         self.state = MemberState()
         """The fields of the report that last from one epoch to the next."""
@@ -121,12 +118,11 @@ class Lineage:
         self.state = MemberState()
         self.first_steps = {}
 
-    async def recover(self, parts: Parts, t: int) -> int:
+    async def recover(self, participant: Participant, t: int) -> int:
         """Recover from an interruption in or after step `t`, once its tasks have ended. Returns the steps done."""
-        if parts.mixing.traits.lags:
-            return await cast(Lagging, parts.mixing).rewind(t)
-        done = await parts.trainer.recover(t)
-        self._lacks_last_sync = done > t and not parts.mixing.traits.replicas_equal
+        traits = participant.mixing.traits
+        done = await participant.recover(t)
+        self._lacks_last_sync = done > t and not traits.replicas_equal and not traits.lags
         return done
 
     def update_durations(self) -> None:
@@ -141,45 +137,58 @@ class Lineage:
         """The model has taken values of another member."""
         self._digests = {}
 
-    def report(self, parts: Parts, done: int) -> MemberState:
-        """This member's report after `done` steps, without the fields about its machine and its links."""
-        if not self._digests and parts.loaded is not None:
-            self._digests = brief(hello(self._plan.with_memory_settings(), parts, []))
-            self._digests["number of steps"] = str(self._job.run.steps)
-        drawn = None if self.is_new else parts.trainer.drawn
+    def report(self, participant: Participant, done: int) -> MemberState:
+        """This member's state after `done` steps."""
+        mixing = participant.mixing
+        if not self._digests and (digests := participant.digests()):
+            self._digests = digests | {"number of steps": str(self._job.run.steps)}
+        drawn = None if self.is_new else participant.drawn
         workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
-        merged = {peer: parts.mixing.merged(done - self._lacks_last_sync, peer) for peer in sorted(workers)}
-        if self.state.local and parts.mixing.traits.replicas_equal:  # it has resumed
+        merged = {peer: mixing.merged(done - self._lacks_last_sync, peer) for peer in sorted(workers)}
+        if self.state.local and mixing.traits.replicas_equal:  # it has resumed
             merged = {peer: self.state.merged.get(peer, 0) for peer in merged}
         return replace(
             self.state,
             done=done,
             merged=merged,
-            rested=parts.trainer.skipped_steps,
-            met=tuple(self._shared_version(parts, block, done) for block in parts.blocks),
+            rested=participant.skipped_steps,
+            met=tuple(self._shared_version(mixing, block, done) for block in participant.blocks),
             drawn=drawn,
             first=self.first_steps,
-            undoable=undoable_rounds(self._world, parts) if self.state.local else -1,
-            hello={name: digest for name, digest in self._digests.items() if name != "weights" or self.is_new},
+            undoable=undoable_rounds(self._world, participant) if self.state.local else -1,
+            digests={name: digest for name, digest in self._digests.items() if name != "weights" or self.is_new},
         )
 
-    def shard_meta(self, report: MemberState) -> dict[str, Any]:
-        """This member's `report` as checkpoint metadata."""
-        return {KEY: asdict(replace(report, durations=self._durations(), near={}, hello={}))}
+    def addendum(self, reports: Mapping[Peer, MemberState]) -> MemberState | None:
+        """What the others need of this member's history after these `abridged` reports; None if nobody's is needed."""
+        merges = len(sides_of(reports)) > 1
+        senders = ancestry_senders(reports)
+        if not merges and not senders:
+            return None
+        addendum = MemberState(starts=self.state.starts if merges else {})
+        if self._world.me not in senders:
+            return addendum
+        return replace(addendum, lines=self.state.lines, durations=self.state.durations)
 
-    def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
+    def shard_meta(self, participant: Participant, done: int) -> dict[str, Any]:
+        """This member's `LineageRecord` as checkpoint metadata."""
+        values = asdict(replace(self.report(participant, done), durations=self._durations()))
+        return {KEY: {field.name: values[field.name] for field in fields(LineageRecord)}}
+
+    def resume(self, participant: Participant, done: int, meta: Mapping[str, Any]) -> None:
         """Restore the result of `shard_meta`. A fixed-membership checkpoint has none; all its samples count as done."""
         if KEY not in meta:
             size = self._job.batch.size
             shares = {self._world.me: size}
-            parts.trainer.drawn = Drawn(leases=Leases(done * size), since=done, shares=((done, shares),))
+            participant.draw(Drawn(leases=Leases(done * size), since=done, shares=((done, shares),)), {})
             self.state = MemberState(line=RESUMED, lines={RESUMED: 0}, trunk=RESUMED)
             return
-        self.state = state = _MEMBER_STATES.validate_python(meta[KEY])
-        assert state.drawn is not None
-        parts.trainer.drawn = state.drawn
-        self.first_steps = dict(state.first)
-        for block, version in zip(parts.blocks, state.met, strict=True):
+        record = _RECORDS.validate_python(meta[KEY])
+        self.state = MemberState(**{field.name: getattr(record, field.name) for field in fields(record)})
+        assert record.drawn is not None
+        participant.draw(record.drawn, {})
+        self.first_steps = dict(record.first)
+        for block, version in zip(participant.blocks, record.met, strict=True):
             block.shared_version = max(0, version)
 
     def _durations(self) -> Mapping[str, float]:
@@ -190,8 +199,8 @@ class Lineage:
             return durations
         return {**durations, line: durations.get(line, 0.0) + self._world.now() - self.clocked_at}
 
-    def _shared_version(self, parts: Parts, block: Block, done: int) -> int:
-        traits = mixing_of(parts.mixing, block).traits
+    def _shared_version(self, mixing: Mixing, block: Block, done: int) -> int:
+        traits = mixing_of(mixing, block).traits
         if self.state.local:
             return block.shared_version
         if traits.replicas_equal:

@@ -19,15 +19,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from shoal.cluster.pass_cost import PassCost
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
+from shoal.runtime.elastic.reports import UNMEASURED_LINK, Links
 from shoal.runtime.step.state_transfer import Move
 
 NEW = ""
 """Lineage ID of a member that has not trained yet. All such members have the same model."""
-UNMEASURED_LINK = (0.1, 1e6)
-"""Default (latency in s, bandwidth in B/s) for an unmeasured link."""
 FEW_STEPS = 2
 SMALL_SHARE = 0.1
 AWAKE_SHARE = 2 / 3
@@ -39,8 +37,8 @@ SampleRanges = tuple[tuple[int, int, int], ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MemberState:
-    """One member's report. The field names are sent and stored in checkpoints.
+class LineageRecord:
+    """What a member's model descends from, as its checkpoints store it. The field names are a stored format.
 
     Args:
         line: its lineage, or `NEW`.
@@ -50,32 +48,13 @@ class MemberState:
         starts: lineage → the samples done when it began, where known. Sent only when partitions merge.
         trunk: the lineage that began with the last merge, or the first lineage.
         local: whether this lineage takes local steps and streams deltas, in a run with adaptive synchronisation.
-        founder: whether this member began the run.
         done: completed steps.
-        ahead: by how much its clock for `World.regroup` is ahead of its steps.
-        seen_to: the last step whose reports, evaluation and checkpoint are complete.
-        unsaved: whether a checkpoint was interrupted.
-        baseline_batches: the batches of the initial model's evaluation that it has done, if that was cut short.
         rounded_at: the completed steps at which it last rounded its optimizer's moments for a joiner.
-        initial: before the first step, a digest of its buckets. Members with the same digest send each other none.
         merged: worker → how many of its steps this state contains, even if that worker fails.
         rested: ranges of steps that it has skipped since the last change.
         met: per bucket, the version of the shared state (see `Block.shared_version`); -1 if nothing is shared.
         drawn: the samples that its group has drawn since the last change.
         first: late joiner → its first step, where known.
-        speed: samples per second in full passes; 0.0 if unknown.
-        pass_cost: as it was when it was measured; None: its time is proportional to its samples.
-        micro: micro-batch size.
-        byte_s: the computing time that it loses for each byte that it sends or receives.
-        machine: the same for all workers of one machine.
-        near: peer → (latency in seconds, bytes per second).
-        distrusted: the members from which it takes state only if no other has it.
-        unmeasured: the members whose links it wants to measure.
-        survey: the links that it has measured before it joined; see `shoal.runtime.elastic.links`.
-        remeasures: it wants all members to measure their links again.
-        undoable: with `local`, the rounds that it can take back from its agreed weights; -1 if it has none.
-        snapshot: identifies the snapshot that it has taken or received; see `CatchUp`.
-        hello: name → digest of its job, data and model.
         alone, again, twice: as in `RecoveryPlan`.
     """
 
@@ -85,45 +64,33 @@ class MemberState:
     starts: Mapping[str, Leases] = field(default_factory=dict)
     trunk: str = NEW
     local: bool = False
-    founder: bool = False
     done: int = 0
-    ahead: int = 0
-    seen_to: int = 0
-    unsaved: bool = False
-    baseline_batches: int = 0
     rounded_at: int = -1
-    initial: str = ""
     merged: Mapping[Peer, int] = field(default_factory=dict)
     rested: tuple[tuple[int, int], ...] = ()
     met: tuple[int, ...] = ()
     drawn: Drawn | None = None
     first: Mapping[Peer, int] = field(default_factory=dict)
-    speed: float = 0.0
-    pass_cost: PassCost | None = None
-    micro: int = 1
-    byte_s: float = 0.0
-    machine: str = ""
-    near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict)
-    distrusted: tuple[Peer, ...] = ()
-    unmeasured: tuple[Peer, ...] = ()
-    survey: Mapping[Peer, tuple[float, float, float]] = field(default_factory=dict)
-    remeasures: bool = False
-    undoable: int = -1
-    snapshot: str = ""
-    hello: Mapping[str, str] = field(default_factory=dict)
     alone: Mapping[Peer, SampleRanges] = field(default_factory=dict)
     again: int = 0
     twice: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Addendum:
-    """The fields of a `MemberState` that follow in a second round, if the first shows that they are needed."""
+class MemberState(LineageRecord):
+    """The state that a replica reports: its lineage, and what it has only in memory.
 
-    near: Mapping[Peer, tuple[float, float]]
-    starts: Mapping[str, Leases] = field(default_factory=dict)
-    lines: Mapping[str, int] = field(default_factory=dict)
-    durations: Mapping[str, float] = field(default_factory=dict)
+    Args:
+        initial: before the first step, a digest of its buckets. Members with the same digest send each other none.
+        undoable: with `local`, the rounds that it can take back from its agreed weights; -1 if it has none.
+        snapshot: identifies the snapshot that it has taken or received; see `CatchUp`.
+        digests: name → digest of its job, data and model.
+    """
+
+    initial: str = ""
+    undoable: int = -1
+    snapshot: str = ""
+    digests: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -170,11 +137,17 @@ class RecoveryPlan:
     durations: Mapping[str, float] = field(default_factory=dict)
 
 
-def plan_recovery(reports: Mapping[Peer, MemberState], sizes: Sequence[int], *, local: bool = False) -> RecoveryPlan:
+def plan_recovery(
+    reports: Mapping[Peer, MemberState],
+    sizes: Sequence[int],
+    links: Mapping[Peer, Links] | None = None,
+    *,
+    local: bool = False,
+) -> RecoveryPlan:
     """The recovery plan that follows from all members' reports.
 
     Args:
-        sizes: bytes of each bucket, to estimate transfer times.
+        sizes, links: the bytes of each bucket and the members' links, by which the senders are chosen.
         local: whether the next epoch takes local steps. When local steps end, the members' models are averaged.
     """
     heads = heads_of(reports)
@@ -204,7 +177,7 @@ def plan_recovery(reports: Mapping[Peer, MemberState], sizes: Sequence[int], *, 
         leases |= each.leases
     continuing = [report for partition in partitions.values() for report in partition.values()]
     return RecoveryPlan(
-        transfers=tuple(_transfers(reports, partitions, weights, sizes, averaged)),
+        transfers=tuple(_transfers(reports, partitions, weights, sizes, links or {}, averaged)),
         leases=leases,
         lines={name: start for report in continuing for name, start in report.lines.items()},
         durations=_durations(continuing),
@@ -393,6 +366,7 @@ def _transfers(
     partitions: Mapping[str, Mapping[Peer, MemberState]],
     weights: Mapping[str, float],
     sizes: Sequence[int],
+    links: Mapping[Peer, Links],
     averaged: Collection[str],
 ) -> Iterator[BucketMove]:
     """The state transfers of a recovery plan.
@@ -406,10 +380,11 @@ def _transfers(
         """The holder whose copy would arrive first, given its queued transfers."""
         if to in holders:
             return to
-        holders = [peer for peer in holders if peer not in reports[to].distrusted] or holders
-        links = {peer: reports[to].near.get(peer, UNMEASURED_LINK) for peer in holders}
-        sender = min(holders, key=lambda peer: (links[peer][0] + busy[peer] + size / links[peer][1], peer))
-        busy[sender] += size / links[sender][1]
+        own = links.get(to, Links())
+        holders = [peer for peer in holders if peer not in own.distrusted] or holders
+        near = {peer: own.near.get(peer, UNMEASURED_LINK) for peer in holders}
+        sender = min(holders, key=lambda peer: (near[peer][0] + busy[peer] + size / near[peer][1], peer))
+        busy[sender] += size / near[sender][1]
         return sender
 
     counting = [line for line, weight in weights.items() if weight]

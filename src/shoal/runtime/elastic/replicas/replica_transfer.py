@@ -23,8 +23,8 @@ from shoal.core.world import Peer, Tag, Task, Work, World
 from shoal.errors import BadMessage, UserError
 from shoal.mixing import Traits, mixing_of, traits_of
 from shoal.mixing.federated import Federated
+from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.member_state import NEW, BucketMove, MemberState
-from shoal.runtime.step.setup import Parts
 from shoal.runtime.step.state_transfer import Progress, transfer
 
 STATE = "state"
@@ -48,11 +48,17 @@ class ReplicaTransfer:
     """
 
     def __init__(
-        self, world: World, parts: Parts, reports: Mapping[Peer, MemberState], folder: Path | None, *, compact: bool
+        self,
+        world: World,
+        participant: Participant,
+        reports: Mapping[Peer, MemberState],
+        folder: Path | None,
+        *,
+        compact: bool,
     ) -> None:
         self._compact = compact
         self._world = world
-        self._parts = parts
+        self._participant = participant
         self._reports = reports
         self._folder = folder
         self._tag = Tag(STATE, world.members.since, (world.members.epoch,))
@@ -69,7 +75,7 @@ class ReplicaTransfer:
         """
         world = self._world
         if self._compact:
-            touched = sum(block.update_bytes for block in self._parts.blocks)
+            touched = sum(block.update_bytes for block in self._participant.blocks)
             await world.run(self._round_moments, Work("copy", touched_bytes=touched, lane="update", slow=True))
         moves = [replace(move, nbytes=self._nbytes(move)) for move in moves]
         outgoing = [move for move in moves if world.me in move.senders and move.to != world.me]
@@ -109,10 +115,10 @@ class ReplicaTransfer:
 
     def _nbytes(self, move: BucketMove) -> int:
         vectors = COMPACT_STATE_VECTORS if self._compact else STATE_VECTORS
-        return 0 if move.block is None else vectors * self._parts.blocks[move.block].nbytes
+        return 0 if move.block is None else vectors * self._participant.blocks[move.block].nbytes
 
     def _round_moments(self) -> None:
-        for block in self._parts.blocks:
+        for block in self._participant.blocks:
             bucket_state.round_moments(block)
 
     def _snapshot(self, moves: Sequence[BucketMove]) -> dict[tuple[int | None, bool], Packed] | None:
@@ -125,13 +131,12 @@ class ReplicaTransfer:
             return None
 
     def _state(self, move: BucketMove) -> State:
-        parts = self._parts
+        participant = self._participant
         if move.block is None:
-            assert parts.loaded is not None
-            return {} if parts.mixing.traits.federated else bucket_state.buffers(parts.loaded.model)
-        block = parts.blocks[move.block]
-        if isinstance(parts.mixing, Federated):
-            return parts.mixing.public_state(block)
+            return {} if participant.mixing.traits.federated else participant.buffers()
+        block = participant.blocks[move.block]
+        if isinstance(participant.mixing, Federated):
+            return participant.mixing.public_state(block)
         traits = self._traits(block, move)
         state = bucket_state.export_state(block, traits.common, equal=traits.replicas_equal, whole=move.whole)
         return bucket_state.compacted(state) if self._compact else state
@@ -157,19 +162,20 @@ class ReplicaTransfer:
         self._spool = Spool(self._folder)  # frees the file while the tasks of other receivers go on
 
     def _install(self, move: BucketMove, state: State) -> None:
-        parts = self._parts
+        participant = self._participant
         if move.block is None:
-            assert parts.loaded is not None
-            bucket_state.take_buffers(parts.loaded.model, state)
+            participant.take_buffers(state)
             return
-        block = parts.blocks[move.block]
+        block = participant.blocks[move.block]
         bucket_state.take(block, state, self._traits(block, move).common, goes_on=move.to in move.senders)
         self._set_version(move)
 
     def _set_version(self, move: BucketMove) -> None:
         if move.block is not None:
             versions = [self._reports[sender].met[move.block] for sender in move.senders]
-            self._parts.blocks[move.block].shared_version = max(0, *versions)
+            self._participant.blocks[move.block].shared_version = max(0, *versions)
 
     def _traits(self, block: Block, move: BucketMove) -> Traits:
-        return mixing_of(self._parts.mixing, block).traits if move.mixing is None else traits_of(move.mixing, None)
+        return (
+            mixing_of(self._participant.mixing, block).traits if move.mixing is None else traits_of(move.mixing, None)
+        )

@@ -1,8 +1,8 @@
 """Chooses which members of an elastic run train, how they synchronise, and each one's share of the batch.
 
-A pure function of measured passes and links, so all members reach the same choice. It minimises the predicted time to
-a given loss: the time of a step, times the steps that an inexact method needs for one exact step, plus the transfers
-that must come first. One machine alone is always among the candidates.
+A pure function of measured passes and links. It minimises the predicted time to a given loss: the time of a step,
+times the steps that an inexact method needs for one exact step, plus the transfers that must come first. One machine
+alone is always among the candidates.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Choice:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Holdings:
+class Holders:
     """Which members have the run's state, and what that allows.
 
     Args:
@@ -104,7 +104,7 @@ class Tuner(StepTimes):
     fixed: Mapping[str, Any] | None
     steps: float = math.inf
     done: int = 0
-    holdings: Holdings = Holdings()
+    holders: Holders = Holders()
     everyone: bool = False
     dead_band: float = DEAD_BAND
 
@@ -134,8 +134,8 @@ class Tuner(StepTimes):
     def among(self, peers: Iterable[Peer]) -> Tuner:
         """For only these members."""
         kept = set(peers)
-        holdings = replace(self.holdings, required=self.holdings.required & kept)
-        return replace(self, speeds={p: speed for p, speed in self.speeds.items() if p in kept}, holdings=holdings)
+        holders = replace(self.holders, required=self.holders.required & kept)
+        return replace(self, speeds={p: speed for p, speed in self.speeds.items() if p in kept}, holders=holders)
 
     def planned(self, plan: Plan, choice: Choice) -> Plan:
         """`plan`, which is of the members of `choice`, with its shares and options."""
@@ -150,8 +150,8 @@ class Tuner(StepTimes):
     def sending_s(self, nbytes: float, receivers: Iterable[Peer]) -> float:
         """The time in which the best-placed member with the current model sends `nbytes` to each of `receivers`."""
         receivers = list(receivers)
-        holders = [peer for peer in self.speeds if peer not in self.holdings.lacking and peer not in receivers]
-        return nbytes * min((all_to_all_byte_s(self.links, [peer], receivers) for peer in holders), default=0.0)
+        sources = [peer for peer in self.speeds if peer not in self.holders.lacking and peer not in receivers]
+        return nbytes * min((all_to_all_byte_s(self.links, [peer], receivers) for peer in sources), default=0.0)
 
     # ------------------------------------------------------------------------------------------------------- shares
 
@@ -160,7 +160,7 @@ class Tuner(StepTimes):
         fastest one; the largest sets first."""
         fastest = sorted(self.speeds, key=lambda peer: -self.speed_of(peer))
         orders = [fastest]
-        for first in dict.fromkeys([fastest[0], *sorted(self.holdings.required)[:1]]):
+        for first in dict.fromkeys([fastest[0], *sorted(self.holders.required)[:1]]):
             links = {peer: self.links[first][peer] for peer in fastest if peer != first}
             orders.append([first, *sorted(links, key=lambda peer: links[peer][0])])
             orders.append([first, *sorted(links, key=lambda peer: -min(links[peer][1], self.links[peer][first][1]))])
@@ -203,7 +203,7 @@ class Tuner(StepTimes):
     def _with_workers(self, workers: Sequence[Peer]) -> Iterator[Choice]:
         """Each method that the job allows, if only `workers` get samples."""
         assert self.fixed is not None
-        required = set(self.speeds) if self.everyone else self.holdings.required
+        required = set(self.speeds) if self.everyone else self.holders.required
         shares = {peer: share for peer, share in self.shares_among(workers).items() if share or peer in required}
         can_stream = len(self.by_machine(shares)) > 1 and all(shares.values())
         period = self.fixed.get("period")
@@ -234,22 +234,22 @@ class Tuner(StepTimes):
         return min(self.seconds(peer, self.batch * self.speed_of(peer) / total) for peer in holders)
 
     def _priced(self, shares: Mapping[Peer, int], options: Mapping[str, Any]) -> Choice:
-        holdings = self.holdings
+        holders = self.holders
         workers = [peer for peer in shares if shares[peer]]
         steps = max(1.0, self.steps)
-        lacking = [peer for peer in shares if peer in holdings.lacking]
-        holders = [peer for peer in shares if peer not in lacking]
-        averaging_s = 3 * self.step_bytes("none") * all_to_all_byte_s(self.links, holders, holders)
-        setup_s = averaging_s if holdings.diverged else 0.0
+        lacking = [peer for peer in shares if peer in holders.lacking]
+        current = [peer for peer in shares if peer not in lacking]
+        averaging_s = 3 * self.step_bytes("none") * all_to_all_byte_s(self.links, current, current)
+        setup_s = averaging_s if holders.diverged else 0.0
         waiting_s = waiting_steps = 0.0  # while the others train, until a snapshot has arrived
         if period := options.get("period"):
             step_s = self.streaming_step_s(shares, period)
-            setup_s = 0.0 if holdings.streaming else setup_s
-            if behind := [peer for peer in lacking if peer not in holdings.caught_up]:
-                meanwhile_s = self._meanwhile_s(holders)
+            setup_s = 0.0 if holders.streaming else setup_s
+            if behind := [peer for peer in lacking if peer not in holders.caught_up]:
+                meanwhile_s = self._meanwhile_s(current)
                 waiting_steps = min(steps, self.sending_s(self.step_bytes(SNAPSHOT_CODEC), behind) / meanwhile_s)
                 waiting_s = waiting_steps * meanwhile_s
-            horizon = steps + self.done if holdings.streaming and not lacking else steps - waiting_steps
+            horizon = steps + self.done if holders.streaming and not lacking else steps - waiting_steps
         else:
             step_s = self.gradient_step_s(shares, options)
             vectors = 3 if options["codec"] == "none" else 2

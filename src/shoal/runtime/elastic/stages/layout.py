@@ -1,17 +1,10 @@
-"""Elastic runs whose members pool their memory: each membership epoch has a plan of its own.
+"""The layout in which members pool their memory: each membership epoch has a plan of its own.
 
-At each change the members
+The members report their devices and their shards of the training state. `StageRules` find the latest whole state and a
+plan, for which the members download and load their stages, and fetch their parameters' state from its holders.
 
-1. tell each other their devices, links and which shards of the training state they have;
-2. find the latest whole state, live or in a checkpoint (`stages.resharding`);
-3. get a plan from a member that knows the last one (`stages.pool_planner`), or wait for more members;
-4. download and load their stages, and fetch their parameters' state from its holders.
-
-A failure at any point starts this over. Samples and random numbers are functions of the step, so steps that were rolled
-back are repeated. Members outside the plan are spares: they keep copies of checkpoints and prefetch weights.
-
-Steps may go back, but `World.regroup` counts only forwards. It is therefore given a clock of its own: the epoch's
-`Members.since` plus the steps done in it.
+Samples and random numbers are functions of the step, so steps that were rolled back are repeated. Members outside the
+plan are reserves: they keep copies of checkpoints and prefetch weights.
 """
 
 from __future__ import annotations
@@ -24,22 +17,26 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from shoal.core import loading
-from shoal.core.decisions import LONG_WAIT_S, all_gather
+from shoal.core.decisions import LONG_WAIT_S, all_gather, checked
 from shoal.core.inputs import with_restored_model
 from shoal.core.plan import Plan
 from shoal.core.state.best import latest
-from shoal.core.world import Members, Peer, Tag, World
-from shoal.errors import FINISHED, LACKS_MEMBERS, NotAdmitted, PeerError, PeerLost, UserError
+from shoal.core.world import Peer, Tag, World
+from shoal.errors import FINISHED, BadMessage, NotAdmitted, PeerError, PeerLost, UserError
 from shoal.job import Job
+from shoal.planners._problem import has_flag
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.best_model import share_best, step_to_share
-from shoal.runtime.elastic.links import LinkMeter
-from shoal.runtime.elastic.spares import Notices, among
+from shoal.runtime.elastic.decision import Decision
+from shoal.runtime.elastic.layout import Idle, Layout, Member
+from shoal.runtime.elastic.notices import SHOWN, Notice
+from shoal.runtime.elastic.reports import Compute, MemberReport, Reports, servers
 from shoal.runtime.elastic.stages import replication, resharding
-from shoal.runtime.elastic.stages.local_state import Holdings
+from shoal.runtime.elastic.stages.local_state import LocalState
+from shoal.runtime.elastic.stages.messages import Loaded, Order, Shards, interrupted
 from shoal.runtime.elastic.stages.placement import (
     ANY,
     Machine,
@@ -50,20 +47,19 @@ from shoal.runtime.elastic.stages.placement import (
     parameters_of,
 )
 from shoal.runtime.elastic.stages.pool_compaction import ROUNDED_SHARE, exact_copy_s, is_slow_to_copy
-from shoal.runtime.elastic.stages.pool_messages import Loaded, Order, Status, Unmeasured, interrupted
-from shoal.runtime.elastic.stages.pool_planner import PoolPlanner
 from shoal.runtime.elastic.stages.pool_plans import free_link_share, waits_for_links
 from shoal.runtime.elastic.stages.replication import Replicator
 from shoal.runtime.elastic.stages.resharding import Shard, State, Version
+from shoal.runtime.elastic.stages.rules import StageRules, machines_of, newest_state, placement_of, without_checkpoint
+from shoal.runtime.elastic.stages.stage_speeds import StageSpeeds
 from shoal.runtime.elastic.stages.takeover import could_take_over
+from shoal.runtime.elastic.views import among
 from shoal.runtime.flows.flow_trainer import continue_step, unfinished_paths
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import Saver
-from shoal.runtime.loop.early_stopping import is_last_step
-from shoal.runtime.loop.epoch import Epoch, RunOptions
-from shoal.runtime.loop.history import History
+from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.log_exchange import receive_logs
-from shoal.runtime.loop.membership import LOAD, Membership
+from shoal.runtime.loop.membership import LOAD
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.resume_checks import manifest_meta
 from shoal.runtime.loop.stopping import Stopping
@@ -74,10 +70,7 @@ from shoal.runtime.step.state_transfer import ProgressText
 from shoal.utils.text import size
 from shoal.utils.transfer_rate import DownloadStatus
 
-T = TypeVar("T")
-
-WAIT_S = 24 * 3600.0
-"""How long to wait for more members: the default lifetime of an invitation."""
+LOADED = "loaded"
 PLANNER_BYTES = 250e6
 """An upper estimate of the memory that planning a published model takes: its skeleton, adapters and traces."""
 LARGE_MODEL = 4_000_000
@@ -90,16 +83,25 @@ SHARED_KEYS = {"steps", "seed", "log_every", "eval_every", "keep_best", "patienc
 """The keys of ``[run]`` on which all members must agree."""
 
 
-class Pool(Membership):
-    reshards = True
+class Stages(Layout[Shards, Order]):
+    """One member's stages."""
 
-    def __init__(self, world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> None:
-        super().__init__(world, job, plan, run_options, history)
+    held_type = Shards
+    order_type = Order
+    is_sharded = True
+    meeting_deadline_s = LONG_WAIT_S
+    forwarded = SHOWN
+
+    def __init__(self, member: Member) -> None:
+        super().__init__(member)
+        world = member.world
+        job = member.job
+        plan = member.plan
+        run_options = member.run_options
         if not world.numeric:
             raise UserError("a pooled elastic run cannot be simulated in timing mode", hint="leave out --timing")
         self._own = run_options.cluster or assumed({*plan.peers, world.me})
-        self._links = LinkMeter(world)
-        self._planner = PoolPlanner(world, job, self._make_room, estimated=run_options.local_workers is not None)
+        self._speeds = StageSpeeds(adapts=has_flag(job, "adapts"))
         traits = [traits_of(part) for part in job.by_mixing]
         self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
         """Whether the state between steps is only parameters and optimizer state, equal at all replicas."""
@@ -107,56 +109,33 @@ class Pool(Membership):
         self._placement = Placement(plan, self._own) if given else None
         self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
         self._sizes: dict[str, int] = {}  # of the parameters, where weights are downloaded
-        self._holdings = Holdings(
-            world,
-            job,
-            run_options.folder,
-            history.attendance,
-            lambda text: self._tell("waiting", text=text),
-            synchronous=self._synchronous,
+        self._local = LocalState(
+            world, job, run_options.folder, member.history.attendance, member.show_wait, synchronous=self._synchronous
         )
         self._version: Version | None = None  # of the epoch in which this worker trains
         self._replicator: Replicator | None = None
-        self._notices = Notices(world, world.me, ())
         self._upcoming: Collection[str] = ()  # parameters to download before asking for a new plan
-        self._offset = 0  # the clock less the step
-        self._confirmed = 0  # as in `Status`
+        self._confirmed = 0  # as in `Shards`
         self._move_s = 0.0
-        self._waiting_since = None
-        self._leaving = False
-        self._why = ""  # what the members wait for
-        self._servers = set[Peer]()  # the members that keep the run up
-        self._has_served = False
+        self._longest_move_s = 0.0  # of all members
         self._admitted = world.founder
         self._checkpoint_due = math.inf
-        self._reported_waiting = False  # the user sees the reason until another report replaces it
 
-    async def prepare(self) -> None:
-        if not isinstance(self._run_options.weights, LocalWeights):
+    async def prepare(self, *, measures: bool) -> None:
+        run_options = self._run_options
+        if not isinstance(run_options.weights, LocalWeights):
             self._sizes = await self._world.run(partial(_parameter_sizes, self._job), LOAD)
-        await self._holdings.open(resume=self._run_options.resume)
+        await self._local.open(resume=run_options.resume)
+        self.rules = StageRules(
+            self._job,
+            run_options.shared_code,
+            initial=self._placement,
+            parameters=[*self._sizes],
+            estimated=run_options.local_workers is not None,
+            before_planning=self._make_room,
+        )
 
     # ---------------------------------------------------------------------------------------------- while training
-
-    async def regroup(self, *, after_serving: bool = False) -> Members:
-        if after_serving:
-            self._has_served = True
-            self._offset += 1
-        if self._version is not None:
-            if self._run_options.should_stop() and not self._leaving:
-                self._leaving = True  # the next epoch saves this member's state, and then it departs
-                self._world.renew()
-            self._poll_downloads()
-        before = self._world.members
-        members = await self._world.regroup(self._clock)
-        if members == before and self._version is not None and self._admits_before_first_step():
-            self._offset += 1
-            return await self._world.regroup(self._clock)
-        return members
-
-    @property
-    def _clock(self) -> int:
-        return self._offset + self._history.done
 
     def saver(
         self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
@@ -174,7 +153,7 @@ class Pool(Membership):
 
     def _saving(self, step: int, began: float) -> None:
         self._saving_since = began
-        self._notices.tell(save=step)
+        self._member.notices.tell(save=step)
 
     def _saved(self, tell: Callable[[int, Any], None], step: int, result: Any) -> None:
         self._checkpoint_due = math.inf
@@ -202,36 +181,41 @@ class Pool(Membership):
         return ROUNDED_SHARE * exact_copy_s(self._placement.plan, self._placement.cluster)
 
     def reported(self, report: Report) -> None:
-        if report.kind == "step":
-            self._planner.time_stages(report.fields)
-        if report.kind in Notices.FORWARDED:
-            self._notices.forward(report)
+        """Ask for a new epoch if the times in a progress report call for other cuts. All stages see the same times."""
+        if report.kind != "step":
+            return
+        step = report.fields["step"]
+        computing_s = report.fields.get("computing_s", {})
+        if self._speeds.corrects(step, computing_s, steps_left=self._job.run.steps - step, move_s=self._longest_move_s):
+            self._world.renew()
 
-    def leader(self) -> tuple[Peer | None, str]:
-        if self._waiting_since is not None and self._why:
-            return None, f"{LACKS_MEMBERS}: {self._why}"
-        is_idle = self._waiting_since is not None
-        if is_idle or self._placement is None or not {*self._placement.plan.peers} <= {*self._world.peers}:
-            return None, "the members are loading their layers"
-        return self._placement.plan.peers[0], ""
+    def poll(self) -> None:
+        if self._upcoming and not self._run_options.weights.missing_bytes(self._upcoming):
+            self._upcoming = ()
+            self._world.renew()
+
+    def leader(self) -> Peer | None:
+        if self._placement is None or not {*self._placement.plan.peers} <= {*self._world.peers}:
+            return None
+        return self._placement.plan.peers[0]
 
     async def share_result(self) -> None:
         if (step := step_to_share(self._job, self._run_options, self._history)) is not None:
-            self._notices.tell(best=step)
+            self._member.notices.tell(best=step)
             await share_best(self._world, self._job, self._run_options, step)
 
-    async def leave(self, parts: Parts, *, over: bool) -> None:
-        self._holdings.parts = parts
-        self._keep_live()
-        await self._notices.end(self._clock, self._history.done, over=over)
+    def leave(self, parts: Parts | None, *, over: bool) -> None:
+        if parts is not None:
+            self._local.parts = parts
+            self._keep_live()
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         history = self._history
-        parts = self._holdings.parts
+        parts = self._local.parts
         if self._version is not None and parts is not None and self._synchronous:
             history.move_to(await parts.trainer.recover(history.done))
         self._keep_live()
-        if FINISHED in error.why and not self._holdings.held() and not self._world.founder:
+        if FINISHED in error.why and not self._local.held() and not self._world.founder:
             raise UserError(
                 "the other members have stopped or finished, and this machine has no checkpoint of the run",
                 hint="join again when one of them is running",
@@ -242,129 +226,101 @@ class Pool(Membership):
         version = self._version
         self._version = None
         if version is not None:
-            self._holdings.keep_live(version, self._history.done)
+            self._local.keep_live(version, self._history.done)
 
     # ---------------------------------------------------------------------------------------------- between epochs
 
-    async def enter(self, last: Parts | None) -> Epoch | None:
-        world = self._world
-        history = self._history
-        while world.me in (members := await world.regroup(world.members.since)).peers:
-            self._offset = members.since - history.done
-            if self._waiting_since is not None:
-                self._tell("waiting", text=f"measuring links and planning for {', '.join(members.peers)}")
-            reports = await self._meet()
-            state = resharding.newest({peer: status.held for peer, status in reports.items()})
-            self._confirmed = max(status.confirmed for status in reports.values())
-            self._servers = {peer for peer, status in reports.items() if status.serves and not status.leaving}
-            history.record_best(latest(status.best for status in reports.values()))
-            if state is not None and state.saved and is_last_step(self._job, state.step, history.best):
-                reports = await self._hand_over(reports, state)
-            order = await self._order(reports, state)
-            self._why = _with_absent(order.why, reports, state)
-            entered = await self._reshard(reports, state, order) if order.plan else self._why
-            if isinstance(entered, Epoch):
-                return entered
-            if entered is not None:
-                if state is not None:
-                    cluster = cluster_of({peer: status.machine for peer, status in reports.items()})
-                    if (saved := await self._holdings.save_live(state, cluster, history.best)) is not None:
-                        self._replicated(state.step, saved)
-                    history.move_to(state.step)
-                finished = history.is_at_end and entered != ""  # do not wait only to evaluate
-                if (finished and not self._servers) or all(status.leaving for status in reports.values()):
-                    return None
-                self._wait(entered)
-                if finished and self._run_options.serve:
-                    self._tell("serving", chat=False)
-            if await self._stand_by():
-                return None
-        return None
+    async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[Shards]:
+        weights = self._run_options.weights
+        machine = Machine.of(self._own, self._world.me, {})
+        shards = Shards(
+            states=self._local.held(),
+            confirmed=max(self._confirmed, self._local.confirmed),
+            number=self._number,
+            missing=tuple(weights.missing_bytes([name]) for name in self._sizes),
+            move_s=self._move_s,
+            ways=unfinished_paths(self._local.parts, self._history.done),
+            speeds=self._speeds.known,
+        )
+        progress = replace(
+            common.progress,
+            admitted=self._admitted or bool(shards.states),
+            best=latest([self._history.best, self._local.best]),
+        )
+        compute = Compute(machine=self._member.monitor.machine, device=machine.device, host=machine.host)
+        return replace(common, held=shards, compute=compute, progress=progress)
 
-    async def _order(self, reports: Mapping[Peer, Status], state: State | None) -> Order:
-        staying = [peer for peer, status in reports.items() if not status.leaving]
-        self._history.record_code_owners(peer for peer in staying if reports[peer].runs_shared_code)
-        has_steps_left = state is None or not is_last_step(self._job, state.step, self._history.best)
-        if self._missing_code and staying and has_steps_left:
-            return Order(why=self._missing_code)
-        return await self._planner.order(reports, state, self._placement, [*self._sizes])
+    def problem_with(self, last: Parts | None, report: MemberReport[Shards]) -> str:
+        return "no device" if report.compute.device is None or report.compute.host is None else ""
 
-    async def _hand_over(self, reports: Mapping[Peer, Status], state: State) -> dict[Peer, Status]:
-        """Copy the checkpoint of a finished run to the members that lack it. Returns the `reports`, in which those
-        members are leaving if another one keeps the run up."""
-        cluster = cluster_of({peer: status.machine for peer, status in reports.items()})
-        replicator = self._holdings.replicator(state.version, state.holders, cluster)
-        lacking = replication.lacking_members(state, {peer: status.held for peer, status in reports.items()})
+    async def move(
+        self, last: Parts | None, reports: Reports[Shards], decision: Decision[Order], decider: Peer
+    ) -> Epoch | Idle | None:
+        if not any(report.progress.admitted for report in reports.values()):
+            raise NotAdmitted  # they would begin another run from step 0
+        state = newest_state(reports)
+        self._confirmed = max(report.held.confirmed for report in reports.values())
+        self._longest_move_s = max(report.held.move_s for report in reports.values())
+        if state is not None and state.saved and decision.is_complete:
+            await self._hand_over(reports, state)
+        if decision.order is None or (decision.lacking and not decision.is_complete):
+            return await self._idle(reports, state, decision, decision.lacking)
+        tag = Tag("decision", decision.step)
+        placement = checked(decider, tag, partial(placement_of, decision.order))
+        if placement.plan.peers != decision.active:
+            raise BadMessage(decider, decision.step, "plan: it is for other members")
+        entry = await self._reshard(reports, state, placement, decision.order)
+        return await self._idle(reports, state, decision, entry) if isinstance(entry, str) else entry
+
+    async def _hand_over(self, reports: Reports[Shards], state: State) -> None:
+        """Copy the checkpoint of a finished run to the members that lack it."""
+        replicator = self._local.replicator(state.version, state.holders, cluster_of(machines_of(reports)))
         if replicator is None:
-            return dict(reports)
+            return
         self._history.move_to(state.step)
-        if lacking:
-            self._tell("waiting", text=f"copying the trained model to {', '.join(lacking)}")
+        if lacking := without_checkpoint(reports, state):
+            self._member.show_wait(f"copying the trained model to {', '.join(lacking)}")
         else:
-            self._tell("waiting", text="the run has finished, and all members that are present have its model")
+            self._member.show_wait("the run has finished, and all members that are present have its model")
         self._replicated(state.step, await replicator.hand_over(state, lacking))
         if (step := step_to_share(self._job, self._run_options, self._history)) is not None:
             await share_best(self._world, self._job, self._run_options, step)
-        leaving = {*lacking} - self._servers if self._servers else set[Peer]()
-        self._leaving = self._leaving or self._world.me in leaving
-        return {peer: replace(status, leaving=status.leaving or peer in leaving) for peer, status in reports.items()}
 
-    async def _meet(self) -> dict[Peer, Status]:
-        world = self._world
-        weights = self._run_options.weights
-        unmeasured = await self._gather("links", Unmeasured(tuple(self._links.unmeasured())))
-        await self._links.measure({peer: report.peers for peer, report in unmeasured.items()})
-        self._leaving = self._leaving or self._run_options.should_stop()
-        own_status = Status(
-            machine=Machine.of(self._own, world.me, self._links.links()),
-            admitted=self._admitted or bool(self._holdings.held()),
-            held=self._holdings.held(),
-            confirmed=max(self._confirmed, self._holdings.confirmed),
-            seen_to=self._history.reported_step,
-            epoch=self._number,
-            knows_plan=self._placement is not None,
-            missing=tuple(weights.missing_bytes([name]) for name in self._sizes),
-            move_s=self._move_s,
-            leaving=self._leaving,
-            serves=self._run_options.serve,
-            has_served=self._has_served,
-            runs_shared_code=self._run_options.runs_shared_code,
-            speeds=self._planner.speeds.known,
-            has_baseline=self._history.has_baseline,
-            baseline_batches=self._history.baseline.batches,
-            best=latest([self._history.best, self._holdings.best]),
-            ways=unfinished_paths(self._holdings.parts, self._history.done),
-        )
-        reports = await self._gather("status", own_status)
-        if not any(status.admitted for status in reports.values()):
-            raise NotAdmitted  # they would begin another run from step 0
-        return self._planner.with_agreed_speeds(reports)
-
-    async def _gather(self, subject: str, own: T) -> dict[Peer, T]:
-        return await all_gather(self._world, self._tag(subject), own, within=LONG_WAIT_S)
-
-    def _tag(self, subject: str) -> Tag:
-        return Tag(f"pool-{subject}", part=(self._world.members.epoch,))
+    async def _idle(
+        self, reports: Reports[Shards], state: State | None, decision: Decision[Order], lacking: str
+    ) -> Idle:
+        """Save `state`, since no member will train on."""
+        history = self._history
+        self._replicator = None
+        if state is not None:
+            saved = await self._local.save_live(state, cluster_of(machines_of(reports)), history.best)
+            if saved is not None:
+                self._replicated(state.step, saved)
+            history.move_to(state.step)
+        is_finished = history.is_at_end and bool(lacking)  # do not wait only to evaluate
+        is_over = (is_finished and not servers(reports)) or len(decision.leaving) == len(reports)
+        return Idle(lacking=lacking, is_over=is_over, is_finished=is_finished)
 
     def _make_room(self) -> None:
         """Free this member's stages if the planner would not fit beside them."""
-        if self._job.model.pretrained is None or self._placement is None or self._holdings.parts is None:
+        if self._job.model.pretrained is None or self._placement is None or self._local.parts is None:
             return
         if self._placement.free_bytes(self._world.me) < PLANNER_BYTES:
-            self._holdings.unload()
+            self._local.unload()
             gc.collect()  # modules and their hooks form reference cycles
 
-    async def _reshard(self, reports: Mapping[Peer, Status], state: State | None, order: Order) -> Epoch | str | None:
-        """Carry out `order`. Returns this worker's epoch, None for a spare, or the reason why training cannot start."""
+    async def _reshard(
+        self, reports: Reports[Shards], state: State | None, placement: Placement, order: Order
+    ) -> Epoch | str | None:
+        """Carry out `order`. Returns this worker's epoch, None for a reserve, or why training cannot start."""
         world = self._world
         history = self._history
-        plan = self._planner.plan_of(order, reports, state)
+        plan = placement.plan
         self._run_options.check_plan(plan)
-        placement = Placement(plan, cluster_of({peer: status.machine for peer, status in reports.items()}))
         step = 0 if state is None else state.step
         active = among(world, plan.peers)
-        current = await self._holdings.set_aside(plan, state)
-        shards = self._holdings.shards(state)
+        current = await self._local.set_aside(plan, state)
+        shards = self._local.shards(state)
         others = [] if state is None else [peer for peer in plan.peers if peer != world.me]
         rounded_from = self._rounded_from(placement, state)
         compact = rounded_from is not None and len(plan.routes) == 1 and not plan.splits
@@ -374,47 +330,51 @@ class Pool(Membership):
         if world.me in plan.peers:
             ways = interrupted(reports, state) if plan.flows else None
             loaded = await self._load(
-                active, plan, None if current else state, shards, reports[world.me].machine, step, ways
+                active, plan, None if current else state, shards, order.machines[world.me], step, ways
             )
             if state is not None and (current or loaded.problem):
                 await resharding.decline(world)
         for task in serving:
             await task
-        ready = await self._gather("loaded", loaded)
+        ready = await all_gather(world, Tag(LOADED, part=(world.members.epoch,)), loaded, within=LONG_WAIT_S)
         if any(result.problem for result in ready.values()):
             return next(result.problem for result in ready.values() if result.problem)
         example = min(plan.peers, key=lambda peer: state is None or peer not in state.holders)
         refuse_mismatch(loaded.hello or {}, ready[example].hello or {}, example)
-        if state is None and self._holdings.parts is not None:
-            await agree(active, hello(plan, self._holdings.parts, []))
+        if state is None and self._local.parts is not None:
+            await agree(active, hello(plan, self._local.parts, []))
         about = (world.members, order.plan, step, state and state.version.name)
         contents = {peer: ready[peer].contents for peer in plan.peers}
         equal = self._synchronous and not plan.splits
         version = Version.of(hashlib.sha256(repr(about).encode()).hexdigest()[:12], contents, equal=equal)
         version = replace(version, rounded_from=rounded_from)
-        self._number = 1 + max(status.epoch for status in reports.values())
+        self._number = 1 + max(report.held.number for report in reports.values())
         await self._begin(placement, version, step, order)
-        if self._holdings.parts is None:
+        if self._local.parts is None:
             return None
         self._version = version
+        progress = {peer: report.progress for peer, report in reports.items()}
         report_pending = (
-            state is not None and not state.saved and any(reports[peer].seen_to < step for peer in state.holders)
+            state is not None and not state.saved and any(progress[peer].seen_to < step for peer in state.holders)
         )
         history.record_reports(step - 1 if report_pending else step)
-        has_served = any(status.has_served for status in reports.values())
+        has_served = any(each.settled for each in progress.values())
+        kept_up_by = servers(reports)
         counts = {"again": 0, "twice": 0}
         return Epoch(
             world=active,
             plan=plan,
-            parts=self._holdings.parts,
+            parts=self._local.parts,
             report_pending=report_pending,
-            baseline=not any(status.has_baseline for status in reports.values()),
-            baseline_from=max(reports[peer].baseline_batches for peer in plan.peers),
+            baseline=not any(each.has_baseline for each in progress.values()),
+            baseline_from=max(progress[peer].baseline_batches for peer in plan.peers),
             saves_last=True,
             saves_on_change=not self._synchronous,
-            is_alone=self._is_alone,
-            is_settled=has_served and bool(self._servers) and history.is_at_end,
-            ends_serving=self._servers.issubset if self._servers else None,
+            is_alone=len(world.peers) == 1,
+            keeps_parts=False,
+            log_readers=world,
+            is_settled=has_served and bool(kept_up_by) and history.is_at_end,
+            ends_serving=kept_up_by.issubset if kept_up_by else None,
             fields=counts,
         )
 
@@ -441,24 +401,24 @@ class Pool(Membership):
         world = self._world
         job = self._job
         loaded = None
-        if self._holdings.parts is None and (problem := await self._download(plan)):
+        if self._local.parts is None and (problem := await self._download(plan)):
             return Loaded(problem=problem)
-        if self._reported_waiting:
-            self._tell("waiting", text="waiting for all members to download and load their layers")
+        if self._member.shows_wait:
+            self._member.show_wait("waiting for all members to download and load their layers")
         began = world.now()
         executor = self._run_options.executor(active, job, plan)
-        before = self._holdings.parts
+        before = self._local.parts
         if before is None:
             loaded = await world.run(partial(_load_part, executor), LOAD)
         parts = executor.assemble(before=before, preloaded=loaded)
         await continue_step(before, parts, step, ways)
-        self._holdings.parts = parts
+        self._local.parts = parts
         if state is not None:
             links = machine.links
             nearest = [world.me, *sorted(links, key=lambda peer: (-links[peer].bandwidth_bytes_per_s, peer))]
             await resharding.take(world, parts, state, resharding.sources(state, nearest), shards, self._progress())
         assert parts.loaded is not None
-        self._holdings.meta = manifest_meta(job, parts.corpus, parts.loaded.frozen)
+        self._local.meta = manifest_meta(job, parts.corpus, parts.loaded.frozen)
         self._move_s = self._move_s if loaded is None else world.now() - began
         compared = {name: digest for name, digest in brief(hello(plan, parts, [])).items() if name != "weights"}
         run = job.run.model_dump(include=SHARED_KEYS)
@@ -466,14 +426,14 @@ class Pool(Membership):
         return Loaded(contents=tuple(resharding.contents(resharding.live(parts))), hello=compared)
 
     def _progress(self) -> ProgressText:
-        return ProgressText(self._world, "the training state", lambda text: self._tell("waiting", text=text))
+        return ProgressText(self._world, "the training state", self._member.show_wait)
 
     def _expanded(self, parameters: Collection[str]) -> Collection[str]:
         return self._sizes if ANY in parameters else parameters
 
     async def _download(self, plan: Plan) -> str:
         def progress(status: DownloadStatus) -> None:
-            self._tell("waiting", text=f"downloading this member's layers: {status}")
+            self._member.show_wait(f"downloading this member's layers: {status}")
 
         run_options = self._run_options
         parameters = self._expanded(parameters_of(plan, self._world.me))
@@ -490,19 +450,16 @@ class Pool(Membership):
         history.restart_from(step)
         self._admitted = True
         self._placement = placement
-        self._planner.speeds.begin(placement)
-        self._waiting_since = None
-        self._offset = world.members.since - step
-        self._notices = Notices(world, plan.peers[0], spares)
-        self._replicator = self._holdings.replicator(version, plan.peers, placement.cluster)
+        self._speeds.begin(placement)
+        self._replicator = self._local.replicator(version, plan.peers, placement.cluster)
         if self._replicator is not None and self._job.compress.is_compact:
             self._replicator = replace(self._replicator, free_share=free_link_share(plan, world.me))
         layers = {peer: layers_of(plan, peer) for peer in plan.peers}
         world.event("epoch", number=self._number, step=step, peers=list(plan.peers), layers=layers.get(world.me, ""))
         fields = {"epoch": self._number, "layers": layers, "spares": spares, "rolled_back": rolled_back}
-        self._tell("plan", **fields)
+        self._member.tell("plan", steps=self._job.run.steps, **fields)
         self._prefetch(placement, order)
-        await self._holdings.drop_live()
+        await self._local.drop_live()
         if folder is not None:
             await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
 
@@ -518,77 +475,25 @@ class Pool(Membership):
             purpose = "could take over after a failure; `shoal join --no-prefetch` declines that"
         weights.prefetch(wanted)
         if nbytes := weights.missing_bytes(wanted):
-            self._tell("note", text=f"downloading {size(nbytes)} of layers that this member {purpose}")
+            self._member.tell("note", text=f"downloading {size(nbytes)} of layers that this member {purpose}")
 
     def _replicated(self, step: int, result: Path | str) -> None:
-        self._history.record_best(latest([self._history.best, self._holdings.best]))
+        self._history.record_best(latest([self._history.best, self._local.best]))
         self._history.record_checkpoint(step, result, self._run_options.tell)
 
-    def _wait(self, why: str) -> None:
-        """Begin an idle epoch, in which no member trains."""
-        world = self._world
-        self._notices = Notices(world, world.peers[0], world.peers[1:], idle=True)
-        self._replicator = None
-        self._waiting_since = self._waiting_since or world.now() or 1e-9
-        self._why = why
-        if why:
-            world.event("waiting", why=why)
-            self._tell("waiting", text=f"{LACKS_MEMBERS}: {why}")
-
-    async def _stand_by(self) -> bool:
-        """Be a spare, or wait, until the members change. Returns whether the run has ended instead."""
+    async def follow(self, last: Parts | None, notice: Notice) -> None:
         history = self._history
-        while True:
-            notice = await self._notices.next(self._poll)
-            if notice.save is not None and self._replicator is not None:
-                self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
-            elif notice.best is not None:
-                await share_best(self._world, self._job, self._run_options, notice.best)
-            elif notice.report is not None:
-                self._run_options.tell(self._with_own_traffic(notice.report))
-                if notice.report.kind == "eval":
-                    history.record_eval_loss(notice.report.fields["loss"])
-            if notice.step is not None:
-                history.move_to(notice.step)
-            if notice.over and self._placement is not None and (logs := self._run_options.logs) is not None:
-                with suppress(PeerLost):  # the run is complete without them
-                    await receive_logs(self._world, logs, self._placement.plan.peers)
-            if notice.last:
-                return notice.over
-
-    def _with_own_traffic(self, report: Report) -> Report:
-        if report.kind != "step" or self._run_options.local_workers is None:
-            return report
-        traffic = {"local_sent_bytes": self._world.sent_bytes, "local_received_bytes": self._world.received_bytes}
-        return replace(report, fields=report.fields | traffic)
-
-    def _poll(self) -> None:
-        if (self._leaving or self._run_options.should_stop()) and not self._departing:
-            self._departing = True
-            self._world.depart()
-        if self._waiting_since is not None and self._world.now() > self._waiting_since + WAIT_S:
-            hint = "add more members, and continue with --resume"
-            raise UserError(f"waited {WAIT_S / 3600:g} hours for more members: {self._why}", hint=hint)
-        self._poll_downloads()
-
-    def _poll_downloads(self) -> None:
-        if self._upcoming and not self._run_options.weights.missing_bytes(self._upcoming):
-            self._upcoming = ()
-            self._world.renew()
-
-    def _tell(self, kind: Any, **fields: Any) -> None:
-        self._reported_waiting = kind == "waiting"
-        self._run_options.tell(
-            Report(kind=kind, fields={"step": self._history.done, "steps": self._job.run.steps, **fields})
-        )
-
-
-def _with_absent(why: str, reports: Mapping[Peer, Status], state: State | None) -> str:
-    """`why` there is no plan, and which of the members that computed `state` have left."""
-    if not why or state is None:
-        return why
-    absent = [peer for peer in sorted(state.version.covers) if peer not in reports or reports[peer].leaving]
-    return f"{why}; absent: {', '.join(absent)}" if absent else why
+        if notice.save is not None and self._replicator is not None:
+            self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
+        elif notice.best is not None:
+            await share_best(self._world, self._job, self._run_options, notice.best)
+        elif notice.report is not None and notice.report.kind == "eval":
+            history.record_eval_loss(notice.report.fields["loss"])
+        if notice.step is not None:
+            history.move_to(notice.step)
+        if notice.over and self._placement is not None and (logs := self._run_options.logs) is not None:
+            with suppress(PeerLost):  # the run is complete without them
+                await receive_logs(self._world, logs, self._placement.plan.peers)
 
 
 def _parameter_sizes(job: Job) -> dict[str, int]:

@@ -22,7 +22,7 @@ from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.step.setup import Parts
 
 
-class Holdings:
+class LocalState:
     """Keeps a member's stages and state between epochs.
 
     Args:

@@ -29,10 +29,10 @@ from shoal.core.world import Payload, Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.models import weight_files
-from shoal.runtime.elastic.spares import among
 from shoal.runtime.elastic.stages.pool_compaction import deflated, inflated, rounded
 from shoal.runtime.elastic.stages.replica_store import Store, tensors_and_scalars
 from shoal.runtime.elastic.stages.resharding import Held, Shard, State, Version
+from shoal.runtime.elastic.views import among
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import Saver, cannot_write

@@ -29,16 +29,33 @@ MOST_CORRECTIONS = 2
 """For the same members."""
 
 
-class StageSpeeds:
-    """Every member keeps the same `known` speeds, which it exchanges with the others at each membership change.
+def with_agreed_speeds(
+    machines: Mapping[Peer, Machine], known: Mapping[Peer, float], *, estimated: bool
+) -> dict[Peer, Machine]:
+    """`machines` with the speeds to plan for.
 
     Args:
+        known: `StageSpeeds.known` of the member that plans.
         estimated: the members' devices state rough measurements, rather than the speeds of a cluster file.
+    """
+    speeds = {peer: flops for peer, flops in known.items() if peer in machines and 0 < flops < math.inf}
+    for peer in sorted(machines.keys() - speeds.keys()):
+        own = machines[peer].device.flops
+        alike = [other for other in speeds if 1 / ESTIMATE_ERROR < machines[other].device.flops / own < ESTIMATE_ERROR]
+        speeds[peer] = speeds[alike[0]] if estimated and alike else own
+    return {
+        peer: replace(machine, device=replace(machine.device, flops=speeds[peer])) for peer, machine in machines.items()
+    }
+
+
+class StageSpeeds:
+    """Every member of a plan keeps the same `known` speeds.
+
+    Args:
         adapts: correct the speeds under any kind of plan, and any number of times.
     """
 
-    def __init__(self, *, estimated: bool, adapts: bool = False) -> None:
-        self._estimated = estimated
+    def __init__(self, *, adapts: bool = False) -> None:
         self._adapts = adapts
         self.known: dict[Peer, float] = {}
         """Member → FLOP/s."""
@@ -48,28 +65,12 @@ class StageSpeeds:
         self._reported_step: int | None = None
         self._corrections = 0
 
-    def agree(self, machines: Mapping[Peer, Machine], known: Mapping[Peer, float]) -> dict[Peer, Machine]:
-        """`machines` with the speeds to plan for, given what the planning member has `known`."""
-        self.known = {peer: flops for peer, flops in known.items() if peer in machines and 0 < flops < float("inf")}
-        for peer in sorted(machines.keys() - self.known.keys()):
-            self.known[peer] = self._first_speed(peer, machines)
-        return {
-            peer: replace(machine, device=replace(machine.device, flops=self.known[peer]))
-            for peer, machine in machines.items()
-        }
-
-    def _first_speed(self, peer: Peer, machines: Mapping[Peer, Machine]) -> float:
-        own = machines[peer].device.flops
-        for other, flops in self.known.items():
-            if self._estimated and 1 / ESTIMATE_ERROR < machines[other].device.flops / own < ESTIMATE_ERROR:
-                return flops
-        return own
-
     def begin(self, placement: Placement) -> None:
         """An epoch begins."""
         if self._placement is None or self._placement.plan.peers != placement.plan.peers:
             self._corrections = 0
         self._placement = placement
+        self.known = {device.name: device.flops for device in placement.cluster.devices}
         self._seconds = {}
         self._steps = 0
         self._reported_step = None

@@ -18,9 +18,10 @@ from contextlib import contextmanager, suppress
 
 from shoal.core.world import Peer, Task, World
 from shoal.errors import Late, PeerLost
-from shoal.runtime.elastic.pings import CONTROL_BYTES, PING, Pings
-from shoal.runtime.elastic.replicas.member_state import UNMEASURED_LINK
+from shoal.runtime.elastic.monitor import Monitor
+from shoal.runtime.elastic.pings import CONTROL_BYTES, PING
 from shoal.runtime.elastic.replicas.tuning import Choice, Tuner
+from shoal.runtime.elastic.reports import UNMEASURED_LINK
 from shoal.runtime.step.trainer import StepHook
 
 OVERDUE_SHARE = 0.25
@@ -54,20 +55,17 @@ AGREEMENT_ECHOES = 8
 class LinkMonitor(StepHook):
     """One member's view of its links over all epochs. Only `host` may bypass other members."""
 
-    def __init__(self, world: World, host: Peer) -> None:
+    def __init__(self, world: World, monitor: Monitor, host: Peer) -> None:
         self._world = world
         self._host = host
-        self.pings = Pings(world)
+        self._monitor = monitor
         self._recovery: Task[None] | None = None
         self._can_bypass = False
-        self.is_outdated = False
-        """Whether this member wants all links measured when the next epoch begins."""
         self._choice: Choice | None = None
         self._links: dict[Peer, tuple[float, float]] = {}
         self._chosen: object = None
         self._active = asyncio.Event()
-        self._step_began = self._measured_at = 0.0
-        self._measuring_s = SHORTEST_MEASUREMENT_S
+        self._step_began = 0.0
         self._could_gain = self._was_slow = False
         self._delayed = deque[bool](maxlen=RECENT)
         self._steps = 0.0
@@ -75,21 +73,16 @@ class LinkMonitor(StepHook):
         self._caution = 1
         """Doubles with each measurement that changes nothing."""
 
-    def measured(self, seconds: float) -> None:
-        """The links have been measured, which has held training up for `seconds`."""
-        self._measured_at = self._world.now()
-        self._measuring_s = max(SHORTEST_MEASUREMENT_S, seconds)
-
     def begin(self, tuner: Tuner, choice: Choice, *, is_catching_up: bool) -> None:
         """An epoch begins, for which `tuner` has made `choice`. Whoever `is_catching_up` is not interrupted."""
         me = self._world.me
         chosen = choice.shares, choice.options
-        if self.is_outdated:
+        if self._monitor.is_outdated:
             self._caution = min(MOST_CAUTION, 2 * self._caution) if chosen == self._chosen else 1
         self._chosen = chosen
         self._steps = tuner.done + tuner.steps
         self._done = tuner.done
-        self.is_outdated = self._was_slow = False
+        self._monitor.is_outdated = self._was_slow = False
         self._delayed.clear()
         self._step_began = self._world.now()
         self._links = {peer: tuner.links[me][peer] for peer in choice.shares if peer != me}
@@ -104,7 +97,7 @@ class LinkMonitor(StepHook):
 
     def begin_bypassed(self) -> None:
         """An epoch begins that bypasses this member."""
-        self.is_outdated = True
+        self._monitor.is_outdated = True
         self._recovery = self._world.spawn(self._await_recovery(), PING)
 
     def end(self) -> None:
@@ -116,11 +109,10 @@ class LinkMonitor(StepHook):
 
     @contextmanager
     def watching(self) -> Generator[None]:
-        """Answer the others' bursts, and watch the steps."""
+        """Watch the steps."""
         watcher = self._world.spawn(self._watch(), PING)
         try:
-            with self.pings.answering():
-                yield
+            yield
         finally:
             self.end()
             watcher.cancel()
@@ -130,17 +122,18 @@ class LinkMonitor(StepHook):
         self._step_began = now
         self._done = t + 1
         choice = self._choice
-        if choice is None or self.is_outdated:
+        if choice is None or self._monitor.is_outdated:
             return
         waited_too_long = now - clock[-1] > (1 + OVERDUE_SHARE) * choice.step_s - choice.compute_s
         self._delayed.append(self._was_slow and waited_too_long)
         self._was_slow = False
-        measurements = (now - self._measured_at) / self._measuring_s
+        measuring_s = max(SHORTEST_MEASUREMENT_S, self._monitor.measuring_s)
+        measurements = (now - self._monitor.measured_at) / measuring_s
         is_slower = sum(self._delayed) >= SLOW_STEPS and measurements > self._caution**2 - 1
-        measurements_left = (self._steps - t) * choice.step_s / self._measuring_s
+        measurements_left = (self._steps - t) * choice.step_s / measuring_s
         may_be_faster = self._could_gain and measurements > self._caution * PATIENCE and measurements_left > PATIENCE
         if is_slower or may_be_faster:
-            self.is_outdated = True
+            self._monitor.is_outdated = True
             self._world.renew()
 
     async def _watch(self) -> None:
@@ -165,7 +158,7 @@ class LinkMonitor(StepHook):
     async def _test_links(self, choice: Choice) -> None:
         """If a link has stalled, end the attempt of all members: by a bypass, or by `PeerLost` of this member."""
         world = self._world
-        echoes = world.spawn(self.pings.unresponsive(self._echo_deadlines(choice)), PING)
+        echoes = world.spawn(self._monitor.pings.unresponsive(self._echo_deadlines(choice)), PING)
         try:
             stalled = await self._first_stalled(choice)
             unresponsive = await echoes
@@ -174,7 +167,7 @@ class LinkMonitor(StepHook):
         stalled = next(iter(unresponsive), stalled)
         if stalled is None or self._choice is not choice:
             return
-        self.is_outdated = True
+        self._monitor.is_outdated = True
         world.event("link-stalled", to=stalled)
         if not (unresponsive and world.me == self._host and world.bypass(unresponsive)):
             raise PeerLost(world.me, 0, "has a stalled link")
@@ -186,7 +179,9 @@ class LinkMonitor(StepHook):
             nbytes = max(1, min(MAX_PING_BYTES, int(PING_S * bandwidth)))
             expected_s = 2 * latency_s + nbytes / bandwidth
             try:
-                seconds = await self.pings.round_trip_s(peer, nbytes, within=expected_s + self._caution * stall_s)
+                seconds = await self._monitor.pings.round_trip_s(
+                    peer, nbytes, within=expected_s + self._caution * stall_s
+                )
             except Late:
                 return peer
             except PeerLost:  # the roster reports it, unless the peer has only finished
@@ -223,7 +218,7 @@ class LinkMonitor(StepHook):
         while True:
             seconds = LONGEST_STALL_S
             with suppress(Late, PeerLost):
-                seconds = await self.pings.echo_s(self._host, within=LONGEST_STALL_S)
+                seconds = await self._monitor.pings.echo_s(self._host, within=LONGEST_STALL_S)
             has_recovered = seconds < self._echo_s(self._host) + PING_S
             if has_recovered or world.now() - began > PATIENCE * AGREEMENT_ECHOES * seconds:
                 world.renew()

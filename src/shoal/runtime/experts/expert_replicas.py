@@ -1,4 +1,4 @@
-"""The replica group of an elastic run with distributed experts.
+"""The layout of an elastic run with distributed experts.
 
 After a membership change the experts are placed first (`shoal.runtime.experts.placement`). Replicated parameters are
 then transferred as in any elastic run.
@@ -16,51 +16,53 @@ from shoal.core.decisions import all_gather
 from shoal.core.plan import Plan
 from shoal.core.state.packing import Packed, pack
 from shoal.core.state.transfer import State
-from shoal.core.world import Peer, Tag, Task, Work
+from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import UserError
-from shoal.runtime.elastic.replicas.group import Group
-from shoal.runtime.elastic.replicas.member_state import RecoveryPlan
+from shoal.runtime.elastic.participant import Participant
+from shoal.runtime.elastic.replicas.layout import Replicas
+from shoal.runtime.elastic.replicas.recovery import Moves
 from shoal.runtime.experts.expert_trainer import expert_trainer
 from shoal.runtime.experts.local_experts import ExpertMove, LocalExperts
 from shoal.runtime.experts.placement import ExpertPlacement, Inventory, Name, homes
 from shoal.runtime.step.setup import Parts
-from shoal.runtime.step.state_transfer import ProgressText, transfer
+from shoal.runtime.step.state_transfer import transfer
 
 LODGING = "expert-lodging"
 MOVES = "expert-moves"
 
 
-class ExpertGroup(Group):
-    """A `Group` that also moves experts between members."""
+class ExpertReplicas(Replicas):
+    """`Replicas` that also move experts between members."""
 
-    _tunes = False  # remote experts do not answer a member that measures its speed before it has joined
+    tunes = False  # remote experts do not answer a member that measures its speed before it has joined
     _has_valid_experts = False
     """Whether the local experts are valid for this run, unlike those that a joiner has just initialised."""
 
-    async def enter(self, parts: Parts, done: int, **fields: Any) -> tuple[Parts, int]:
-        assert self._first_plan.experts is not None
-        local_experts = expert_trainer(parts).local_experts
+    async def _take_state(self, world: World, participant: Participant, moves: Moves) -> None:
+        experts = self._member.plan.experts
+        folder = self._run_options.folder
+        assert experts is not None
+        local_experts = expert_trainer(participant.parts).local_experts
         if not self._world.numeric:
             raise UserError("an elastic run with experts cannot be simulated in timing mode", hint="leave out --timing")
         if self._is_joiner and not self._has_valid_experts:
             local_experts.move_out([*local_experts.experts])
         self._has_valid_experts = True
-        self._training_on = False
-        local_experts.folder = self._folder
+        local_experts.folder = folder and folder.root
         placement = homes(
-            [(n, e) for n, layer in enumerate(self._first_plan.experts.layers) for e in range(len(layer.homes))],
-            await self._gather_holdings(local_experts, done),
+            [(n, e) for n, layer in enumerate(experts.layers) for e in range(len(layer.homes))],
+            await self._gather_holdings(local_experts, self._history.done),
         )
         await self._move(local_experts, placement)
         layers = tuple(
             replace(layer, homes=tuple(placement[n, e].peer for e in range(len(layer.homes))))
-            for n, layer in enumerate(self._first_plan.experts.layers)
+            for n, layer in enumerate(experts.layers)
         )
-        self._experts = replace(self._first_plan.experts, layers=layers)
-        return await super().enter(parts, done, **fields)
+        self._experts = replace(experts, layers=layers)
+        await super()._take_state(world, participant, moves)
 
-    def resume(self, parts: Parts, done: int, meta: Mapping[str, Any]) -> None:
-        super().resume(parts, done, meta)
+    def _resume(self, parts: Parts, meta: Mapping[str, Any]) -> None:
+        super()._resume(parts, meta)
         self._has_valid_experts = True
 
     def _remaining(self, speeds: Mapping[Peer, float]) -> Plan:
@@ -68,15 +70,15 @@ class ExpertGroup(Group):
         homes = {spec: (self._experts.home(name),) for spec in plan.blocks if (name := plan.expert_of(spec))}
         return replace(plan, blocks=tuple(replace(spec, owners=homes.get(spec, spec.owners)) for spec in plan.blocks))
 
-    async def _begin(self, parts: Parts, recovery: RecoveryPlan, receivers: Mapping[Peer, Task[None]]) -> int:
-        expert_trainer(parts).serve()
-        return await super()._begin(parts, recovery, receivers)
+    async def _first_step(self, participant: Participant, moves: Moves) -> int:
+        expert_trainer(participant.parts).serve()
+        return await super()._first_step(participant, moves)
 
     async def _gather_holdings(self, local_experts: LocalExperts, done: int) -> dict[Peer, Inventory]:
         members = self._world.members
         copies = tuple((name, backup.step) for name, backup in sorted(local_experts.copies.items()))
         inventory = Inventory(done=done, lives=tuple(sorted(local_experts.experts)), copies=copies)
-        return await all_gather(self.world, Tag(LODGING, members.since, (members.epoch,)), inventory)
+        return await all_gather(self.meeting_world, Tag(LODGING, members.since, (members.epoch,)), inventory)
 
     async def _move(self, local_experts: LocalExperts, placement: Mapping[Name, ExpertPlacement]) -> None:
         """Send and receive the experts that move. A sender keeps a backup of those that it hosted."""
@@ -104,7 +106,7 @@ class ExpertGroup(Group):
                 local_experts.move_in(move.expert, states[sender])
 
         tag = Tag(MOVES, members.since, (members.epoch,))
-        progress = ProgressText(world, "experts", self._show_waiting)
+        progress = self._recovery.progress("experts")
         await transfer(world, moves, source, install, tag=tag, watchers=world.peers, on_progress=progress)
         for move in moves:
             home = placement[move.expert]

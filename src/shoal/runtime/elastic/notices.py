@@ -1,73 +1,51 @@
-"""Spares are members outside the plan. They are hidden from the training members, whose leader sends them progress."""
+"""Members that take no steps are hidden from those that do, whose leader sends them notices of the progress."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, cast
+from dataclasses import dataclass
+from typing import Any
 
 from shoal.core.decisions import pack_object, unpack_object
 from shoal.core.world import Message, Peer, Tag, Task, World
 from shoal.errors import BadMessage, Late
-from shoal.runtime.loop.reporting import Report
+from shoal.runtime.loop.reporting import Kind, Report
 
-NOTICE = "pool-notice"
+NOTICE = "notice"
 LOCAL_FIELDS = ("alone_s", "local_sent_bytes", "local_received_bytes")
 """Fields of a report that are about the member that made it."""
 POLL_S = 0.5
 NOTICE_S = 48 * 3600.0
-"""Deadline for the next notice. It exceeds the time for which an idle leader waits for more members."""
-
-
-class _Among:
-    def __init__(self, world: World, peers: tuple[Peer, ...]) -> None:
-        self._world = world
-        self.peers = peers
-        self.members = replace(world.members, peers=peers)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._world, name)
-
-
-def among(world: World, peers: tuple[Peer, ...]) -> World:
-    """`world` as if only `peers` were its members."""
-    return cast(World, _Among(world, peers))
-
-
-def without_bypassed(world: World) -> World:
-    bypassed = world.members.bypassed
-    return among(world, tuple(peer for peer in world.peers if peer not in bypassed)) if bypassed else world
+"""Deadline for the next notice. It exceeds the time for which the leader waits for more members."""
+SHOWN: tuple[Kind, ...] = ("step", "eval", "sample", "serving")
+"""The kinds of report that a notice may carry."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Notice:
-    """A `report` to show, a checkpoint to `save`, the `best` step to share, or that the epoch's `last` `step` is done
-    and the run `over`."""
+    """A `report` to show, a checkpoint to `save`, the `best` step to share, or that the epoch has ended after `step`
+    at `clock`, perhaps because the run is `over`."""
 
     report: Report | None = None
     save: int | None = None
     best: int | None = None
     step: int | None = None
-    last: bool = False
+    clock: int | None = None
     over: bool = False
 
 
 class Notices:
-    """From `leader` to `spares`, during the world's present epoch.
+    """One member's end of the notices, over all epochs."""
 
-    Args:
-        leader: a bypassed member does not know it, and learns it from the first notice.
-        idle: no member trains, so the leader only advances the clock of `World.regroup`.
-    """
-
-    FORWARDED = ("step", "eval", "sample", "serving")
-
-    def __init__(self, world: World, leader: Peer, spares: Sequence[Peer], *, idle: bool = False) -> None:
+    def __init__(self, world: World) -> None:
         self._world = world
+        self.begin(world.me, ())
+
+    def begin(self, leader: Peer, followers: Sequence[Peer]) -> None:
+        """The world's present epoch begins. A bypassed member learns its true `leader` from the first notice."""
         self._leader = leader
-        self._members = world.members
-        self._idle = idle
-        self._spares = spares if world.me == leader else ()
+        self._members = self._world.members
+        self._followers = followers if self._world.me == leader else ()
         self._count = 0
         self._sends: list[Task[None]] = []
 
@@ -76,45 +54,30 @@ class Notices:
         world = self._world
         tag = self._next()
         self._sends = [task for task in self._sends if not task.done()]
-        for spare in self._spares:
-            self._sends.append(world.spawn(world.send(spare, tag, pack_object(world, notice, counted=False)), NOTICE))
+        for peer in self._followers:
+            self._sends.append(world.spawn(world.send(peer, tag, pack_object(world, notice, counted=False)), NOTICE))
 
     def forward(self, report: Report) -> None:
         """Tell `report`, without its fields about the leader itself."""
         self.tell(kind=report.kind, fields={k: v for k, v in report.fields.items() if k not in LOCAL_FIELDS})
 
-    async def end(self, clock: int, step: int | None, *, over: bool) -> None:
+    async def end(self, clock: int, step: int, *, over: bool) -> None:
         """The epoch has ended when `World.regroup` was given `clock`."""
         self.tell(clock=clock, step=step, over=over)
         for task in self._sends:
             await task
 
     async def next(self, poll: Callable[[], None]) -> Notice:
-        """After the `Notice.last` one the world has its next members. `poll` is called about every `POLL_S`."""
-        world = self._world
-        clock = self._members.since
-        if self._idle and world.me == self._leader:
-            while True:
-                poll()
-                clock += 1
-                if await world.regroup(clock) != self._members:
-                    break
-                await world.sleep(POLL_S)
-            await self.end(clock, None, over=False)
-            return Notice(last=True)
+        """`poll` is called about every `POLL_S`."""
         notice = await self._receive(poll)
         try:
             kind = notice.get("kind")
             numbers = [notice.get(key) for key in ("save", "best", "step", "clock")]
             save, best, step, end = (None if number is None else int(number) for number in numbers)
-            report = Report(kind=kind, fields=dict(notice["fields"])) if kind in self.FORWARDED else None
+            report = Report(kind=kind, fields=dict(notice["fields"])) if kind in SHOWN else None
         except (LookupError, TypeError, ValueError) as error:
             raise BadMessage(self._leader, 0, f"{NOTICE}: not readable") from error
-        if end is not None and not notice.get("over"):
-            await world.regroup(end)
-        return Notice(
-            report=report, save=save, best=best, step=step, last=end is not None, over=bool(notice.get("over"))
-        )
+        return Notice(report=report, save=save, best=best, step=step, clock=end, over=bool(notice.get("over")))
 
     async def _receive(self, poll: Callable[[], None]) -> dict[str, Any]:
         """The leader's next notice. Reports may be hours apart; the roster detects a leader that has failed."""

@@ -1,0 +1,411 @@
+"""The membership policy of every elastic run.
+
+Each membership epoch begins in the same way: the members report, one of them decides, the layout moves the training
+state, and each member acts in its role. It takes steps, follows those that do, or waits for further members. A failure
+at any point starts this over.
+
+`World.regroup` changes the members only from one number to the next, but they also come and go while no step is taken,
+and steps may be rolled back. It is therefore given a *clock*, which may be ahead of the step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Generic
+
+from shoal.core.world import Members, Peer
+from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
+from shoal.runtime.elastic.decision import Decision, OrderT, bypass_reason
+from shoal.runtime.elastic.layout import Idle, Layout, Member
+from shoal.runtime.elastic.meeting import Meeting
+from shoal.runtime.elastic.reports import (
+    HeldT,
+    MemberReport,
+    Progress,
+    Reports,
+    Wishes,
+    agreed_best,
+    have_assembled,
+)
+from shoal.runtime.hooks.federation import has_sites, members_needed
+from shoal.runtime.loop.checkpointing import Saver
+from shoal.runtime.loop.epoch import Epoch
+from shoal.runtime.loop.lifecycle import Phase
+from shoal.runtime.loop.membership import Membership
+from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.runtime.loop.stopping import Stopping
+from shoal.runtime.step.setup import Parts
+from shoal.utils.system import quoted
+
+MEMBERS_WAIT_S = 24 * 3600.0
+POLL_S = 0.2
+"""How long a run waits for more members, which is the default lifetime of an invitation, and how often it looks."""
+GRACE_SHARE = 1 / 3
+"""The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
+
+
+class Controller(Membership, Generic[HeldT, OrderT]):
+    """One worker's way from each membership epoch to the next."""
+
+    def __init__(self, member: Member, layout: Layout[HeldT, OrderT]) -> None:
+        self._member = member
+        self._layout = layout
+        self._world = member.world
+        self._history = member.history
+        self._run_options = member.run_options
+        self._ahead = 0
+        """The clock less the step."""
+        self._clock = 0
+        """What `World.regroup` was last given."""
+        self._previous: Decision[OrderT] | None = None
+        self._known_epoch = -1
+        """The last decision that was carried out, and its epoch."""
+        self._announced: object = None
+        """What the user was last told of the roles and the plan."""
+        self._assembled = False
+        self._has_served = False
+        self._is_training = False
+        self._lacking = ""
+        self._waiting_since: float | None = None
+        self._is_leaving = False
+        """Whether this member has asked for an epoch in which it hands its state over."""
+        self._has_departed = False
+
+    async def prepare(self) -> None:
+        world = self._world
+        measures = world.members.mark == 0 or len(world.present) > len(world.peers)
+        await self._layout.prepare(measures=measures)
+        if measures:
+            await self._member.monitor.survey()
+
+    # ------------------------------------------------------------------------------------------------- between epochs
+
+    async def enter(self, last: Parts | None) -> Epoch | None:
+        world = self._world
+        while world.me in world.peers:
+            match await self._begin(last):
+                case Epoch() as epoch:
+                    self._is_training = True
+                    return epoch
+                case Idle() as idle:
+                    goes_on = not idle.is_over and await self._stay_idle(idle)
+                case None:
+                    goes_on = await self._follow(last)
+            if not goes_on:
+                break
+        return None
+
+    async def _begin(self, last: Parts | None) -> Epoch | Idle | None:
+        """Report, decide and move. Returns as `Layout.move`."""
+        world = self._world
+        layout = self._layout
+        if world.me in world.members.bypassed:
+            self._begin_bypassed()
+            return None
+        meeting = Meeting(self._member, layout, last)
+        reports = await meeting.reports(await layout.report(last, self._report()))
+        self._learn_from(reports)
+        decider = layout.rules.decider(reports)
+        decision = await meeting.decision(reports, self._previous, decider)
+        self._is_leaving = self._is_leaving or world.me in decision.leaving
+        entry = await layout.move(last, reports, decision, decider)
+        self._align_clock()
+        if isinstance(entry, Idle):
+            self._lacking = entry.lacking
+            return entry
+        self._previous = decision
+        self._known_epoch = world.members.epoch
+        self._lacking = decision.lacking if entry is not None and entry.lacks_members else ""
+        if not self._lacking:
+            self._waiting_since = None
+        self._member.notices.begin(decision.active[0], decision.followers)
+        note = self._news(decision)
+        if entry is not None:
+            return replace(entry, note=note)
+        if note:
+            self._member.tell("note", step=decision.step, text=note)
+        return None
+
+    def _begin_bypassed(self) -> None:
+        member = self._member
+        self._layout.bypassed()
+        self._align_clock()
+        self._announced = None
+        member.notices.begin(member.plan.peers[0], ())
+        member.tell("note", text=bypass_reason([self._world.me]))
+
+    def _report(self) -> MemberReport[None]:
+        """The parts of this member's report that do not depend on the layout."""
+        history = self._history
+        run_options = self._run_options
+        history.attendance.add_members(self._world.peers)
+        if self._layout.is_sharded and run_options.should_stop():
+            self._is_leaving = True
+        progress = Progress(
+            known_epoch=self._known_epoch,
+            due=self._world.members.since - self._ahead,
+            seen_to=history.reported_step,
+            unsaved=history.save_was_interrupted,
+            has_baseline=history.has_baseline,
+            baseline_batches=history.baseline.batches,
+            best=history.best,
+            attendance=history.attendance,
+            assembled=self._assembled,
+            finished=history.has_final_model,
+            settled=self._has_served,
+        )
+        wishes = Wishes(
+            leaving=self._is_leaving,
+            serves=run_options.serve,
+            min_members=self._member.job.data.min_members,
+            runs_shared_code=run_options.runs_shared_code,
+        )
+        return MemberReport(held=None, links=self._member.monitor.report(), progress=progress, wishes=wishes)
+
+    def _learn_from(self, reports: Reports[HeldT]) -> None:
+        history = self._history
+        for report in reports.values():
+            history.attendance.merge(report.progress.attendance)
+        history.record_best(agreed_best(reports))
+        wishes = {peer: report.wishes for peer, report in reports.items()}
+        history.record_code_owners(peer for peer, each in wishes.items() if each.runs_shared_code and not each.leaving)
+        self._assembled = have_assembled(reports)
+
+    def _news(self, decision: Decision[OrderT]) -> str:
+        """The reason of `decision`, unless the user has heard it or nobody will train."""
+        assert decision.order is not None
+        outline = decision.roles, self._layout.rules.outline(decision.order), self._world.members.bypassed
+        if outline == self._announced or self._lacking or self._history.has_final_model:
+            return ""
+        self._announced = outline
+        return decision.reason
+
+    def _align_clock(self) -> None:
+        self._ahead = max(0, self._world.members.since - self._history.done)
+
+    # -------------------------------------------------------------------------------------------- without taking steps
+
+    async def _follow(self, last: Parts | None) -> bool:
+        """Show the others' progress until their epoch ends. Returns whether the run goes on."""
+        while True:
+            notice = await self._member.notices.next(self._poll)
+            if notice.clock is not None and not notice.over:
+                await self._regroup_at(notice.clock)
+            if notice.report is not None:
+                self._run_options.tell(self._with_own_traffic(notice.report))
+            await self._layout.follow(last, notice)
+            if notice.clock is not None:
+                self._layout.leave(None, over=notice.over)
+                self._align_clock()
+                return not notice.over
+
+    def _with_own_traffic(self, report: Report) -> Report:
+        if report.kind != "step" or self._run_options.local_workers is None:
+            return report
+        traffic = {"local_sent_bytes": self._world.sent_bytes, "local_received_bytes": self._world.received_bytes}
+        return replace(report, fields=report.fields | traffic)
+
+    async def _stay_idle(self, idle: Idle) -> bool:
+        """Wait for other members, in an epoch without a plan. Returns whether they have changed."""
+        self._member.notices.begin(self._world.me, ())
+        if idle.lacking:
+            self._world.event("waiting", why=idle.lacking)
+        self._begin_waiting()
+        if idle.is_finished and self._run_options.serve:
+            self._member.tell("serving", chat=False)
+        if not await self._await_members():
+            return False
+        if self._world.me in self._world.peers:
+            self._member.show_wait(f"measuring links and planning for {', '.join(self._world.peers)}")
+        return True
+
+    async def await_change(self, phase: Phase) -> bool:
+        world = self._world
+        match phase:
+            case Phase.WAITING:
+                self._begin_waiting()
+                with self._history.interval.untimed():
+                    has_changed = await self._await_members()
+                await self._end_epoch(None, over=not has_changed)
+                return has_changed
+            case Phase.HANDING_OVER:  # if no epoch with the members on standby is agreed in time, they are left out
+                deadline = world.now() + self._member.job.run.wait_deadline
+                world.renew()
+                return await self._await_change(lambda: world.now() > deadline)
+            case _:
+                return await self._await_change(self._run_options.should_stop)
+
+    def _begin_waiting(self) -> None:
+        if self._waiting_since is None:
+            self._waiting_since = self._world.now()
+        if self._lacking:
+            self._member.show_wait(f"{LACKS_MEMBERS}: {self._lacking}{self._advice()}")
+
+    async def _await_members(self) -> bool:
+        world = self._world
+        assert self._waiting_since is not None
+        deadline = self._waiting_since + MEMBERS_WAIT_S
+
+        def stopped() -> bool:
+            if world.now() > deadline:
+                problem = f"waited {MEMBERS_WAIT_S / 3600:g} hours for more members: {self._lacking}"
+                raise UserError(problem, hint="continue with --resume when more members are ready")
+            self._poll()
+            return self._run_options.should_stop() and len(world.peers) == 1
+
+        return await self._await_change(stopped)
+
+    def _advice(self) -> str:
+        """How to go on with the present members, if a run with private data can."""
+        job = self._member.job
+        folder = self._run_options.folder
+        count = len(self._world.peers)
+        is_possible = has_sites(job) and members_needed(job, 0, min_members=1, assembled=False) <= count
+        if not is_possible or folder is None or not self._history.done:
+            return ""
+        command = f"shoal join {quoted(str(folder.root))} --min-members {count}"
+        return f"; to go on without them, press Ctrl-C and run `{command}`"
+
+    async def _await_change(self, stopped: Callable[[], bool]) -> bool:
+        """Wait until the world has other members. False if `stopped` is true before."""
+        world = self._world
+        members = world.members
+        while not world.change_agreed():
+            if stopped():
+                return False
+            await world.sleep(POLL_S)
+        clock = max(self._clock, members.since)  # through every number, so that no member skips an epoch
+        while await self._regroup_at(clock) == members:
+            clock += 1
+        self._ahead = max(0, clock - self._history.done)
+        return True
+
+    def _poll(self) -> None:
+        self._depart_if_asked()
+        self._layout.poll()
+
+    # ------------------------------------------------------------------------------------------------- while training
+
+    async def regroup(self, *, after_serving: bool = False) -> Members:
+        if after_serving:
+            self._has_served = True
+            self._ahead += 1
+        if not self._layout.is_sharded:
+            self._poll()
+        elif self._is_training:
+            self._hand_over_if_asked()
+            self._layout.poll()
+        before = self._world.members
+        members = await self._regroup_at(self._history.done + self._ahead)
+        if members == before and self._admits_before_first_step():
+            self._ahead += 1
+            return await self._regroup_at(self._history.done + self._ahead)
+        return members
+
+    async def _regroup_at(self, clock: int) -> Members:
+        self._clock = clock
+        return await self._world.regroup(clock)
+
+    def _admits_before_first_step(self) -> bool:
+        """Whether members have asked to join while this one, alone, was evaluating the initial model. `World.regroup`
+        admits them with its next number, so the clock must advance for them to take part in the first step."""
+        history = self._history
+        is_evaluating = history.has_baseline or (history.done == 0 and history.baseline.batches > 0)
+        return is_evaluating and len(self._world.peers) == 1 and self._world.change_agreed()
+
+    async def before_step(self) -> None:
+        await self._layout.before_step()
+
+    def reported(self, report: Report) -> None:
+        self._layout.reported(report)
+        if report.kind in self._layout.forwarded:
+            self._member.notices.forward(report)
+
+    def saver(
+        self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
+    ) -> Saver | None:
+        return self._layout.saver(epoch, on_saved, on_failed)
+
+    def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
+        return self._layout.stopping(epoch, before)
+
+    def leader(self) -> tuple[Peer | None, str]:
+        if self._lacking:
+            return None, f"{LACKS_MEMBERS}: {self._lacking}"
+        leader = self._layout.leader() if self._waiting_since is None else None
+        return leader, "" if leader else "the members are loading their layers"
+
+    async def share_result(self) -> None:
+        await self._layout.share_result()
+
+    def outcome(self, outcome: Outcome) -> Outcome:
+        outcome = self._layout.outcome(outcome)
+        if not has_sites(self._member.job):
+            return outcome
+        record = self._history.attendance
+        return replace(outcome, rounds=record.rounds, member_rounds=dict(sorted(record.members.items())))
+
+    # -------------------------------------------------------------------------------------------- leaving and failing
+
+    async def leave(self, parts: Parts, *, over: bool) -> None:
+        await self._end_epoch(parts, over=over)
+
+    async def _end_epoch(self, parts: Parts | None, *, over: bool) -> None:
+        done = self._history.done
+        self._is_training = False
+        self._layout.leave(parts, over=over)
+        await self._member.notices.end(max(self._clock, done + self._ahead), done, over=over)
+
+    def _hand_over_if_asked(self) -> None:
+        """Ask for an epoch that saves this member's shard, after which it can depart."""
+        if self._run_options.should_stop() and not self._is_leaving:
+            self._is_leaving = True
+            self._world.renew()
+
+    def _depart_if_asked(self) -> None:
+        """The last member stops the run instead."""
+        if (self._is_leaving or self._run_options.should_stop()) and len(self._world.peers) > 1:
+            self._depart()
+
+    def _depart(self) -> None:
+        if not self._has_departed:
+            self._has_departed = True
+            self._world.depart()
+
+    def dropped(self) -> None:
+        if self._run_options.should_stop() and not self._layout.is_sharded:
+            self._depart()
+
+    @contextmanager
+    def watching(self) -> Generator[None]:
+        leaves_in_time = self._run_options.local_workers is not None and not self._layout.is_sharded
+        task = self._world.spawn(self._leave_in_time(), "leaving") if leaves_in_time else None
+        try:
+            with self._member.monitor.pings.answering(), self._layout.watching():
+                yield
+        finally:
+            if task is not None:
+                task.cancel()
+
+    async def _leave_in_time(self) -> None:
+        """Abort the attempt if this member was asked to stop but is kept from leaving, by a member that stalls or is
+        receiving the model."""
+        world = self._world
+        while not self._run_options.should_stop():
+            await world.sleep(POLL_S)
+        await world.sleep(GRACE_SHARE * self._member.job.run.stop_grace)
+        if len(world.peers) > 1 and world.me in world.peers:
+            self._depart()
+            raise PeerLost(world.me, self._history.done, "was stopped")
+
+    def may_repeat(self, error: PeerError) -> bool:
+        return self._layout.may_repeat(error)
+
+    async def recover(self, last: Parts | None, error: PeerError) -> None:
+        self._is_training = False
+        if not isinstance(error, PeerLost):
+            self._member.monitor.distrust(error.peer)
+        await self._layout.recover(last, error)

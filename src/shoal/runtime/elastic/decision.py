@@ -1,0 +1,148 @@
+"""Decides what each member of an elastic run does in a membership epoch, as a pure function of the members' reports.
+
+One member calls `decide` and sends the result to the others. ``shoal worth`` calls it with predicted reports.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Any, Generic, TypeVar
+
+from shoal.core.world import Peer
+from shoal.job import Job
+from shoal.runtime.elastic.reports import HeldT, Reports, have_assembled, min_members, staying
+from shoal.runtime.hooks.federation import members_needed
+
+OrderT = TypeVar("OrderT")
+
+
+class Role(StrEnum):
+    """What a member does in an epoch."""
+
+    WORKER = "worker"
+    """It computes samples."""
+    SPARE = "spare"
+    """It applies the workers' updates, and so holds the current model."""
+    RESERVE = "reserve"
+    """It keeps copies of the checkpoints, so that it can take a stage over."""
+    CATCHING_UP = "catching up"
+    """It receives the model while the others train."""
+    STANDBY = "standby"
+    """It gets only the workers' progress, and nobody waits for it."""
+
+    @property
+    def takes_steps(self) -> bool:
+        return self in (Role.WORKER, Role.SPARE)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Decision(Generic[OrderT]):
+    """What the members do in one epoch.
+
+    Args:
+        roles: of all members, in their order.
+        order: the plan and the moves that lead to it, in the terms of the run's layout; None if there is none.
+        step: the steps that are done when the epoch begins.
+        is_complete: no step is left.
+        leaving: the members that leave once the others have their state.
+        reason: for the user, why the roles and the plan are what they are; empty if that is plain.
+        lacking: why the members cannot train; empty if they can.
+    """
+
+    roles: Mapping[Peer, Role]
+    order: OrderT | None = None
+    step: int = 0
+    is_complete: bool = False
+    leaving: tuple[Peer, ...] = ()
+    reason: str = ""
+    lacking: str = ""
+
+    def with_role(self, role: Role) -> tuple[Peer, ...]:
+        return tuple(peer for peer, own in self.roles.items() if own is role)
+
+    @property
+    def active(self) -> tuple[Peer, ...]:
+        """The members that take steps. The others are hidden from them, and follow the first one's notices."""
+        return tuple(peer for peer, role in self.roles.items() if role.takes_steps)
+
+    @property
+    def followers(self) -> tuple[Peer, ...]:
+        return tuple(peer for peer, role in self.roles.items() if not role.takes_steps)
+
+
+class Rules(ABC, Generic[HeldT, OrderT]):
+    """The part of a layout that decides. It has no `World`, and its answers depend only on its arguments.
+
+    Args:
+        shared_code: as in `RunOptions`.
+    """
+
+    is_slow = False
+    """Whether `choose` may take seconds."""
+
+    def __init__(self, job: Job, shared_code: Sequence[str] = ()) -> None:
+        self.job = job
+        self.shared_code = shared_code
+
+    @abstractmethod
+    def choose(self, reports: Reports[HeldT], previous: Decision[OrderT] | None) -> Decision[OrderT]:
+        """The decision that is predicted to finish the run soonest, with a role for each member that has reported."""
+
+    @abstractmethod
+    def outline(self, order: OrderT) -> object:
+        """What a user would notice of `order`. A decision with the same roles and outline as the last is no news."""
+
+    def decider(self, reports: Reports[HeldT]) -> Peer:
+        """The member that decides: one that knows the latest decision."""
+        return max(reports, key=lambda peer: reports[peer].progress.known_epoch)
+
+
+def decide(
+    reports: Reports[HeldT],
+    previous: Decision[OrderT] | None,
+    rules: Rules[HeldT, OrderT],
+    bypassed: Collection[Peer] = (),
+) -> Decision[OrderT]:
+    """The decision for an epoch.
+
+    Args:
+        previous: the last one that was carried out.
+        bypassed: further members, whose links are too slow for a report.
+    """
+    decision = rules.choose(reports, previous)
+    if lacking := _missing_code(reports, rules.shared_code) or _missing_sites(reports, rules.job, decision.step):
+        decision = replace(decision, lacking=lacking)
+    if not bypassed:
+        return decision
+    roles = {**decision.roles, **dict.fromkeys(bypassed, Role.STANDBY)}
+    reason = "; ".join(filter(None, [decision.reason, bypass_reason(bypassed)]))
+    return replace(decision, roles=dict(sorted(roles.items())), reason=reason)
+
+
+def bypass_reason(peers: Collection[Peer]) -> str:
+    return f"no samples for {', '.join(peers)}, whose link has stalled; training goes on while it recovers"
+
+
+def _missing_code(reports: Reports[Any], names: Sequence[str]) -> str:
+    present = staying(reports)
+    if not names or not present or any(reports[peer].wishes.runs_shared_code for peer in present):
+        return ""
+    flags = " ".join(f"--allow {name}" for name in names)
+    return f"none of those present runs {', '.join(names)}; if you have that code, join again with {flags}"
+
+
+def _missing_sites(reports: Reports[Any], job: Job, step: int) -> str:
+    """Why a run with private data has too few members."""
+    needed = members_needed(job, step, min_members=min_members(reports), assembled=have_assembled(reports))
+    if len(reports) >= needed:
+        return ""
+    known = {peer for report in reports.values() for peer in report.progress.attendance.members}
+    return with_absent(f"{len(reports)} of {needed} are in the run", known - reports.keys())
+
+
+def with_absent(lacking: str, absent: Collection[Peer]) -> str:
+    """`Decision.lacking`, with the members whose return would help."""
+    return f"{lacking}; absent: {', '.join(sorted(absent))}" if absent else lacking

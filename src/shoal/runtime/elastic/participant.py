@@ -1,0 +1,126 @@
+"""What an elastic run needs from whatever trains a member's replica of the model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Protocol, cast
+
+from shoal.core.plan import Plan
+from shoal.core.state import Block
+from shoal.core.state import transfer as bucket_state
+from shoal.core.state.transfer import State
+from shoal.core.world import Peer, World
+from shoal.data import Drawn
+from shoal.mixing import Mixing
+from shoal.mixing.capabilities import Lagging
+from shoal.runtime.step.handshake import align_members, brief
+from shoal.runtime.step.setup import Executor, Parts, hello
+
+
+class Participant(Protocol):
+    """A replica's buckets and buffers, the samples that it has drawn, and the boundaries of its steps."""
+
+    @property
+    def parts(self) -> Parts:
+        """For the run loop, which takes the steps."""
+        ...
+
+    @property
+    def blocks(self) -> Sequence[Block]: ...
+
+    @property
+    def mixing(self) -> Mixing: ...
+
+    def buffers(self) -> State: ...
+
+    def take_buffers(self, state: State) -> None: ...
+
+    @property
+    def drawn(self) -> Drawn:
+        """The samples of its group's steps."""
+        ...
+
+    def draw(self, drawn: Drawn, speeds: Mapping[Peer, float]) -> None:
+        """Take the samples of the next steps from `drawn`. Records of unequal cost are divided by `speeds`."""
+        ...
+
+    @property
+    def skipped_steps(self) -> tuple[tuple[int, int], ...]:
+        """Ranges of the steps that it has left to the others."""
+        ...
+
+    async def recover(self, t: int) -> int:
+        """Complete or discard step `t`, whose tasks have ended. Returns the steps done."""
+        ...
+
+    def digests(self) -> dict[str, str]:
+        """Name → digest of what all members must share; empty in timing mode."""
+        ...
+
+    async def align(self, world: World, digests: Mapping[Peer, Mapping[str, str]], example: Peer) -> bool:
+        """As `align_members`."""
+        ...
+
+    def replanned(self, world: World, plan: Plan) -> Participant:
+        """The same model and buckets, for the peers of `world` and their `plan`."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class TrainerParticipant:
+    """Shoal's own trainer as a `Participant`.
+
+    Args:
+        first_plan: the run's initial plan.
+        executor: selects the executor of a plan.
+    """
+
+    parts: Parts
+    first_plan: Plan
+    executor: Callable[[World, Plan], Executor]
+
+    @property
+    def blocks(self) -> Sequence[Block]:
+        return self.parts.blocks
+
+    @property
+    def mixing(self) -> Mixing:
+        return self.parts.mixing
+
+    def buffers(self) -> State:
+        assert self.parts.loaded is not None
+        return bucket_state.buffers(self.parts.loaded.model)
+
+    def take_buffers(self, state: State) -> None:
+        assert self.parts.loaded is not None
+        bucket_state.take_buffers(self.parts.loaded.model, state)
+
+    @property
+    def drawn(self) -> Drawn:
+        return self.parts.trainer.drawn
+
+    def draw(self, drawn: Drawn, speeds: Mapping[Peer, float]) -> None:
+        self.parts.trainer.drawn = drawn
+        self.parts.trainer.speeds = dict(speeds)
+
+    @property
+    def skipped_steps(self) -> tuple[tuple[int, int], ...]:
+        return self.parts.trainer.skipped_steps
+
+    async def recover(self, t: int) -> int:
+        if self.mixing.traits.lags:
+            return await cast(Lagging, self.mixing).rewind(t)
+        return await self.parts.trainer.recover(t)
+
+    def digests(self) -> dict[str, str]:
+        if self.parts.loaded is None:
+            return {}
+        return brief(hello(self.first_plan.with_memory_settings(), self.parts, []))
+
+    async def align(self, world: World, digests: Mapping[Peer, Mapping[str, str]], example: Peer) -> bool:
+        return await align_members(world, digests, example, partial(hello, self.first_plan, self.parts, []))
+
+    def replanned(self, world: World, plan: Plan) -> TrainerParticipant:
+        return replace(self, parts=self.executor(world, plan).assemble(before=self.parts))

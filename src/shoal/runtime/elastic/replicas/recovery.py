@@ -1,0 +1,167 @@
+"""Makes the replicas' states fit each other after a membership change, as their `Assignment` prescribes.
+
+If the next step needs every member, all wait for the transfers. With local steps the others train on until their next
+exchange, so a joiner starts at the step that they have reached.
+
+**Failure during a step.** No bucket is updated before the `Gate` has checked the gradients of all buckets. After that
+check the step needs no more communication: the remaining buckets are updated, and the step counts. Before it nothing
+has changed: the gradients are discarded, and the step's samples are drawn again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from shoal.core.world import Peer, Task, World
+from shoal.mixing import mixing_of
+from shoal.runtime.elastic.layout import Member
+from shoal.runtime.elastic.participant import Participant
+from shoal.runtime.elastic.replicas.agreed_weights import begin_agreed_weights, return_to_common_round
+from shoal.runtime.elastic.replicas.assignment import Assignment
+from shoal.runtime.elastic.replicas.catch_up import CatchUp
+from shoal.runtime.elastic.replicas.late_joiners import first_step
+from shoal.runtime.elastic.replicas.lineage import Lineage
+from shoal.runtime.elastic.replicas.member_state import MemberState, RecoveryPlan
+from shoal.runtime.elastic.replicas.pending_transfers import PendingTransfers
+from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
+from shoal.runtime.elastic.replicas.tuning import is_adaptive
+from shoal.runtime.hooks.lora_phases import phases_of
+from shoal.runtime.step.state_transfer import ProgressText
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Moves:
+    """What the members of an epoch do before its first step.
+
+    Args:
+        step: as in `Decision`.
+        states: of the members in `Assignment.continuing`.
+    """
+
+    step: int
+    assignment: Assignment
+    states: Mapping[Peer, MemberState]
+    plan: RecoveryPlan
+
+
+class Recovery:
+    """One member's part in the `Moves` of all its epochs.
+
+    Args:
+        adaptive: the run chooses its own synchronisation.
+    """
+
+    def __init__(self, member: Member, lineage: Lineage, *, adaptive: bool) -> None:
+        self._member = member
+        self._world = member.world
+        self._lineage = lineage
+        self._adaptive = adaptive
+        self._catch_up = CatchUp(member.world)
+        self._pending = PendingTransfers(member.world)
+        self.world = self._pending.world
+        """The world of all members. Its deadlines allow for members that are still receiving their state."""
+        self._receivers: Mapping[Peer, Task[None]] = {}
+        """Other member → a task that ends when it has its state."""
+        self._step = 0
+        """The step in progress."""
+        self._needs_all_at = 0
+        """The first step that waits for pending transfers."""
+        self._training_on = False
+        """Whether this member trains while transfers are pending, so that the user need not hear of them."""
+
+    @property
+    def snapshot(self) -> str:
+        """As in `MemberState`."""
+        return self._catch_up.snapshot
+
+    def stop(self) -> None:
+        """The epoch has ended."""
+        self._catch_up.stop()
+        self._training_on = False
+
+    def progress(self, subject: str) -> ProgressText:
+        """Shows a transfer of `subject` that the user waits for."""
+        return ProgressText(self._world, subject, self._show_wait)
+
+    def _show_wait(self, text: str) -> None:
+        if not self._training_on:
+            self._member.show_wait(text, self._step)
+
+    def catch_up(self, participant: Participant, moves: Moves) -> None:
+        """Begin to receive the model in the background."""
+        self._step = moves.step
+        self._catch_up.receive(participant, moves.assignment.sender, self.progress("the model"))
+
+    async def take_state(self, world: World, participant: Participant, moves: Moves) -> None:
+        """Make this member's buckets fit those of the other peers of `world`."""
+        assignment = moves.assignment
+        self._step = moves.step
+        await return_to_common_round(world, participant, assignment)
+        await self._transfer(world, participant, moves)
+        for block in participant.blocks:
+            if assignment.version is None if self._adaptive else mixing_of(participant.mixing, block).traits.forgets:
+                block.mixing_state.clear()
+        if assignment.choice.period and (assignment.version is None or assignment.promoted):
+            await begin_agreed_weights(world, participant, assignment, moves.states, self._catch_up)
+        self._catch_up.discard()
+        if assignment.catching_up:
+            await self._catch_up.take(participant)
+            self._catch_up.send(participant, assignment.catching_up if world.me == assignment.sender else ())
+
+    async def _transfer(self, world: World, participant: Participant, moves: Moves) -> None:
+        mixing = participant.mixing
+        keep_training = mixing.traits.alone or mixing.awaited(moves.step) > moves.step
+        compact = _sends_compactly(moves)
+        if compact:
+            self._lineage.record_rounding(moves.step)
+        folder = self._member.run_options.folder
+        transfer = ReplicaTransfer(world, participant, moves.states, folder and folder.root, compact=compact)
+        self._receivers = await transfer.run(
+            moves.plan.transfers,
+            keep_training=keep_training and not self._adaptive,
+            on_progress=self.progress("the model"),
+        )
+        self._pending.add(self._receivers)
+
+    async def first_step(self, world: World, participant: Participant, moves: Moves) -> int:
+        """This worker's first step. The others may have advanced while a joiner waited for the model."""
+        job = self._member.job
+        mixing = participant.mixing
+        since = moves.step
+        self._lineage.first_steps = {}
+        ahead = mixing.awaited(since)
+        if (turns := phases_of(job, self._member.plan, mixing, adaptive=is_adaptive(job))) is not None:
+            ahead = min(ahead, turns.next(since))
+        # Where no step waits for another member, the rounds for a joiner would pile up without this limit.
+        period = getattr(getattr(mixing, "options", None), "period", 1)
+        self._needs_all_at = since + period if mixing.traits.alone else ahead
+        if ahead == since or not moves.plan.late or not world.numeric:
+            return since
+        return await first_step(
+            world,
+            moves.plan,
+            self._receivers,
+            since=since,
+            latest=ahead,
+            current_step=lambda: self._step,
+            first_steps=self._lineage.first_steps,
+        )
+
+    async def before_step(self, t: int) -> None:
+        """Wait for members that are still receiving their state, if step `t` needs them."""
+        self._step = t
+        if self._pending and t >= self._needs_all_at:
+            self._training_on = False
+            await self._pending.wait()
+        self._training_on = True
+
+
+def _sends_compactly(moves: Moves) -> bool:
+    """Whether the members round their optimizers' moments to send fewer bytes to a joiner. They do if their gradients
+    are lossy anyway, and if a failure may have left only some of them rounded."""
+    if any(state.rounded_at == state.done for state in moves.states.values()):
+        return True
+    options = moves.assignment.choice.options
+    is_lossy = options is not None and options.get("codec", "none") != "none"
+    return is_lossy and any(move.whole for move in moves.plan.transfers)

@@ -1,0 +1,103 @@
+"""The decision of an epoch of whole-model replicas: from the members' reports to their roles and their method."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from shoal.core.plan import Plan
+from shoal.core.world import Peer
+from shoal.job import Job
+from shoal.runtime.elastic.decision import Decision, Role, Rules
+from shoal.runtime.elastic.replicas.assignment import Assignment, assign, settled
+from shoal.runtime.elastic.replicas.choice_text import describe
+from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
+from shoal.runtime.elastic.reports import Reports, final_holders
+from shoal.runtime.hooks.federation import has_sites
+
+ROUGH_DEAD_BAND = 0.35
+"""The time for a prompt depends on its answers, and on how many are decoded together, so such speeds are rough."""
+
+
+class ReplicaRules(Rules[MemberState, Assignment]):
+    """Args:
+    plan: the run's initial plan, whose first peer is the host.
+    tunes: whether members measure their speeds, and choose shares and synchronisation from them.
+    """
+
+    def __init__(self, job: Job, plan: Plan, shared_code: Sequence[str] = (), *, tunes: bool = True) -> None:
+        super().__init__(job, shared_code)
+        self._plan = plan
+        self._tunes = tunes
+
+    def choose(self, reports: Reports[MemberState], previous: Decision[Assignment] | None) -> Decision[Assignment]:
+        states = states_of(reports)
+        finished = bool(final_holders(reports))
+        tuner = self.tuner(reports)
+        assignment = assign(states, tuner, steps=0 if finished else self.job.run.steps, host=self._plan.peers[0])
+        continuing = assignment.continuing
+        step = max(states[peer].done for peer in continuing)
+        if not finished and not has_sites(self.job) and len(continuing) == len(reports):
+            step = max(step, min(report.progress.due for report in reports.values()))
+        return Decision(
+            roles={peer: _role(peer, assignment) for peer in reports},
+            order=assignment,
+            step=step,
+            is_complete=finished or step >= self.job.run.steps,
+            reason=_reason(settled(tuner, assignment), assignment) if self._tunes else "",
+        )
+
+    def outline(self, order: Assignment) -> object:
+        return order.choice.shares, order.choice.options
+
+    def tuner(self, reports: Reports[MemberState]) -> Tuner:
+        """A tuner with the reported speeds and links."""
+        computes = {peer: report.compute for peer, report in reports.items()}
+        tuner = Tuner(
+            plan=self._plan,
+            micro=max(1, min(each.micro for each in computes.values())),
+            speeds={peer: each.speed for peer, each in computes.items()},
+            costs={peer: each.pass_cost for peer, each in computes.items() if each.pass_cost is not None},
+            links={peer: report.links.near for peer, report in reports.items()},
+            fixed=self.job.mixing.extra if self._tunes and is_adaptive(self.job) else None,
+            everyone=self.job.data.private,
+            machines={peer: each.machine for peer, each in computes.items()},
+            byte_s={peer: each.byte_s for peer, each in computes.items()},
+        )
+        return replace(tuner, dead_band=ROUGH_DEAD_BAND) if any(each.is_rough for each in computes.values()) else tuner
+
+
+def superseded(reports: Reports[MemberState]) -> list[Peer]:
+    """The members that lack the final model while another has it. They take it as it is. Whatever they have trained on
+    their own is not merged into it, since others may have exported it."""
+    holders = final_holders(reports)
+    return [peer for peer in reports if peer not in holders] if holders else []
+
+
+def states_of(reports: Reports[MemberState]) -> Mapping[Peer, MemberState]:
+    """The members' states, once the `superseded` ones have given theirs up, and all have ended their deltas."""
+    states = {peer: report.held for peer, report in reports.items()}
+    if not (lacking := superseded(reports)):
+        return states
+    return {
+        peer: MemberState(met=(0,) * len(state.met), digests=state.digests)
+        if peer in lacking
+        else replace(state, undoable=-1)
+        for peer, state in states.items()
+    }
+
+
+def _role(peer: Peer, assignment: Assignment) -> Role:
+    if peer in assignment.catching_up:
+        return Role.CATCHING_UP
+    if peer not in assignment.choice.shares:
+        return Role.STANDBY
+    return Role.WORKER if assignment.choice.shares[peer] else Role.SPARE
+
+
+def _reason(tuner: Tuner, assignment: Assignment) -> str:
+    reasons = [describe(tuner, assignment.choice)]
+    if assignment.catching_up:
+        reasons.append(f"training goes on while the model is sent to {', '.join(assignment.catching_up)}")
+    return "; ".join(filter(None, reasons))

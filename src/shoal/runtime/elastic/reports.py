@@ -1,0 +1,175 @@
+"""What each member of an elastic run tells all others when a membership epoch begins.
+
+The reports are the only input of the epoch's decision. Fields with their default value are not sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar
+
+from shoal.cluster import Device, Host
+from shoal.cluster.pass_cost import PassCost
+from shoal.core.state.best import Best, latest
+from shoal.core.world import Peer
+from shoal.runtime.loop.attendance import Attendance
+
+HeldT = TypeVar("HeldT")
+UNMEASURED_LINK = (0.1, 1e6)
+"""The latency in seconds and the bytes per second that are assumed for an unmeasured link."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Compute:
+    """A member's device and its speed.
+
+    Args:
+        machine: the same for all workers of one machine.
+        device, host: as a cluster file would describe them, if the layout plans from that.
+        speed: samples per second in full passes of the whole model; 0.0 if unknown.
+        is_rough: that speed varies with the samples, as when the model generates answers.
+        pass_cost: as it was when it was measured; None: its time is proportional to its samples.
+        micro: micro-batch size.
+        byte_s: the computing time that it loses for each byte that it sends or receives.
+    """
+
+    machine: str = ""
+    device: Device | None = None
+    host: Host | None = None
+    speed: float = 0.0
+    is_rough: bool = False
+    pass_cost: PassCost | None = None
+    micro: int = 1
+    byte_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Links:
+    """A member's links to the others.
+
+    Args:
+        near: peer → (latency in seconds, bytes per second).
+        distrusted: the members from which it takes state only if no other has it.
+        unmeasured: the members whose links it wants to measure.
+        survey: the links that it has measured before it joined; see `shoal.runtime.elastic.links`.
+        is_outdated: it wants all members to measure their links again.
+    """
+
+    near: Mapping[Peer, tuple[float, float]] = field(default_factory=dict[Peer, tuple[float, float]])
+    distrusted: tuple[Peer, ...] = ()
+    unmeasured: tuple[Peer, ...] = ()
+    survey: Mapping[Peer, tuple[float, float, float]] = field(default_factory=dict[Peer, tuple[float, float, float]])
+    is_outdated: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Progress:
+    """How far a member has come.
+
+    Args:
+        admitted: it may continue the run without any other member: it founded the run, or has some of its state.
+        known_epoch: the last membership epoch whose decision it has carried out; -1 if there is none.
+        due: the step at which this epoch begins by its clock.
+        seen_to: the last step whose reports, evaluation and checkpoint are complete.
+        unsaved: whether a checkpoint was interrupted.
+        has_baseline: it has just evaluated the initial model.
+        baseline_batches: the batches of that evaluation which it has done, if it was cut short.
+        best: the latest that it knows.
+        assembled: `Wishes.min_members` have been together since it started.
+        finished: it holds the final model by itself.
+        restored: that model is from its own checkpoint, which it may have finished without the others.
+        settled: the final model needs no further evaluation or checkpoint for its sake.
+    """
+
+    admitted: bool = False
+    known_epoch: int = -1
+    due: int = 0
+    seen_to: int = 0
+    unsaved: bool = False
+    has_baseline: bool = False
+    baseline_batches: int = 0
+    best: Best | None = None
+    attendance: Attendance = field(default_factory=Attendance)
+    assembled: bool = False
+    finished: bool = False
+    restored: bool = False
+    settled: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wishes:
+    """What a member's user wants.
+
+    Args:
+        leaving: to leave, once the others have what they need of its state.
+        serves: to keep the run up after the last step.
+        min_members: its ``data.min_members``. The lowest counts, since any member's user may lower it.
+        runs_shared_code: as in `RunOptions`.
+    """
+
+    leaving: bool = False
+    serves: bool = False
+    min_members: int = 1
+    runs_shared_code: bool = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class MemberReport(Generic[HeldT]):
+    """One member's report. `held` describes its training state, in the terms of the run's layout."""
+
+    held: HeldT
+    compute: Compute = Compute()
+    links: Links = Links()
+    progress: Progress = field(default_factory=Progress)
+    wishes: Wishes = Wishes()
+
+
+Reports = Mapping[Peer, MemberReport[HeldT]]
+
+
+def final_holders(reports: Reports[Any]) -> list[Peer]:
+    """The members that have the run's final model. A restored model gives way to one that is served."""
+    finished = {peer: report for peer, report in reports.items() if report.progress.finished}
+    is_served = any(report.wishes.serves for report in finished.values())
+    return [
+        peer
+        for peer, report in finished.items()
+        if report.wishes.serves or not (report.progress.restored and is_served)
+    ]
+
+
+def agreed_best(reports: Reports[Any]) -> Best | None:
+    """The best evaluation so far; that of the final model's history, once there is one."""
+    return latest(reports[peer].progress.best for peer in final_holders(reports) or reports)
+
+
+def min_members(reports: Reports[Any]) -> int:
+    return min(report.wishes.min_members for report in reports.values())
+
+
+def have_assembled(reports: Reports[Any]) -> bool:
+    """Whether `min_members` have been together."""
+    return len(reports) >= min_members(reports) or any(report.progress.assembled for report in reports.values())
+
+
+def staying(reports: Reports[Any]) -> list[Peer]:
+    return [peer for peer, report in reports.items() if not report.wishes.leaving]
+
+
+def servers(reports: Reports[Any]) -> set[Peer]:
+    """The members that keep the run up after the last step."""
+    return {peer for peer in staying(reports) if reports[peer].wishes.serves}
+
+
+def problem_with(report: MemberReport[Any], others: list[Peer]) -> str:
+    """Why no decision can be made from `report`; empty if one can. `others` are the members beside its sender."""
+    links = report.links
+    bandwidths = [links.near.get(other, (0.0, 0.0))[1] for other in others]
+    bandwidths += [min(upload, download) for _, upload, download in links.survey.values()]
+    if any(bandwidth <= 0 for bandwidth in bandwidths):
+        return "a link without bandwidth"
+    cost = report.compute.pass_cost
+    if cost is not None and not (cost.is_plausible and report.compute.speed > 0):
+        return "an impossible time of a pass"
+    return ""

@@ -1,0 +1,130 @@
+"""The decision of an epoch of a pool: the state to go on from, the plan, and who holds a stage in it."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+
+from shoal.core.plan import Plan
+from shoal.core.world import Link, Peer
+from shoal.job import Job
+from shoal.runtime.elastic.decision import Decision, Role, Rules, with_absent
+from shoal.runtime.elastic.reports import Reports, agreed_best, servers
+from shoal.runtime.elastic.stages import resharding
+from shoal.runtime.elastic.stages.messages import Order, Shards
+from shoal.runtime.elastic.stages.placement import ANY, Chooser, Machine, Placement, cluster_of, parameters_of
+from shoal.runtime.elastic.stages.replication import lacking_members
+from shoal.runtime.elastic.stages.resharding import State
+from shoal.runtime.elastic.stages.stage_speeds import with_agreed_speeds
+from shoal.runtime.loop.early_stopping import is_last_step
+
+
+class StageRules(Rules[Shards, Order]):
+    """Args:
+    initial: the placement to continue before the first decision, if any.
+    parameters: the names for `Shards.missing`.
+    estimated: as for `with_agreed_speeds`.
+    before_planning: as for `Chooser`.
+    """
+
+    is_slow = True
+
+    def __init__(
+        self,
+        job: Job,
+        shared_code: Sequence[str] = (),
+        *,
+        initial: Placement | None = None,
+        parameters: Sequence[str] = (),
+        estimated: bool = False,
+        before_planning: Callable[[], None] = lambda: None,
+    ) -> None:
+        super().__init__(job, shared_code)
+        self._initial = initial
+        self._parameters = parameters
+        self._estimated = estimated
+        self._chooser = Chooser(job, before_planning)
+
+    def decider(self, reports: Reports[Shards]) -> Peer:
+        """Of the members that know the latest decision, one that has some of the state."""
+        state = newest_state(reports)
+        holders = () if state is None else state.holders
+
+        def knowledge(peer: Peer) -> tuple[int, bool, bool, int]:
+            report = reports[peer]
+            return report.progress.known_epoch, report.progress.admitted, peer in holders, report.held.number
+
+        return max(reports, key=knowledge)
+
+    def choose(self, reports: Reports[Shards], previous: Decision[Order] | None) -> Decision[Order]:
+        state = newest_state(reports)
+        step = 0 if state is None else state.step
+        is_complete = state is not None and is_last_step(self.job, step, agreed_best(reports))
+        leaving = _leaving(reports, state if is_complete else None)
+        idle = Decision[Order](
+            roles=dict.fromkeys(reports, Role.RESERVE), step=step, is_complete=is_complete, leaving=leaving
+        )
+        if leaving:
+            return idle
+        absent = () if state is None else state.version.covers.keys() - reports.keys()
+        if step < (confirmed := max(report.held.confirmed for report in reports.values())):
+            lacking = f"no member has all of the checkpoint of step {confirmed}"
+            return replace(idle, lacking=with_absent(lacking, absent))
+
+        def missing(peer: Peer, parameters: Collection[str]) -> float:
+            sizes = zip(self._parameters, reports[peer].held.missing, strict=False)
+            return sum(nbytes for name, nbytes in sizes if name in parameters or ANY in parameters)
+
+        known = reports[self.decider(reports)].held.speeds
+        machines = with_agreed_speeds(machines_of(reports), known, estimated=self._estimated)
+        current = self._initial if previous is None or previous.order is None else placement_of(previous.order)
+        move_s = max(report.held.move_s for report in reports.values())
+        choice = self._chooser.choose(
+            machines, current, steps=self.job.run.steps - step, move_s=move_s, missing=missing
+        )
+        if self.job.model.pretrained:
+            gc.collect()  # the planner's skeleton of the model
+        if choice.plan is None:
+            return replace(idle, lacking=with_absent(choice.why, absent))
+        upcoming = choice.upcoming and {
+            peer: tuple(sorted(parameters_of(choice.upcoming, peer))) for peer in choice.upcoming.peers
+        }
+        roles = {peer: Role.WORKER if peer in choice.plan.peers else Role.RESERVE for peer in reports}
+        return replace(idle, roles=roles, order=Order(plan=choice.plan.to_json(), machines=machines, upcoming=upcoming))
+
+    def outline(self, order: Order) -> object:
+        return order.plan
+
+
+def newest_state(reports: Reports[Shards]) -> State | None:
+    """The latest whole state that the members have, live or in a checkpoint."""
+    return resharding.newest({peer: report.held.states for peer, report in reports.items()})
+
+
+def without_checkpoint(reports: Reports[Shards], state: State) -> list[Peer]:
+    """The members that have no complete checkpoint of the step of `state`."""
+    return lacking_members(state, {peer: report.held.states for peer, report in reports.items()})
+
+
+def machines_of(reports: Reports[Shards]) -> Mapping[Peer, Machine]:
+    machines: dict[Peer, Machine] = {}
+    for peer, report in reports.items():
+        device = report.compute.device
+        host = report.compute.host
+        assert device is not None
+        assert host is not None
+        links = {other: Link(*link) for other, link in report.links.near.items()}
+        machines[peer] = Machine(device=device, host=host, links=links)
+    return machines
+
+
+def placement_of(order: Order) -> Placement:
+    return Placement(Plan.from_json(order.plan), cluster_of(order.machines))
+
+
+def _leaving(reports: Reports[Shards], final: State | None) -> tuple[Peer, ...]:
+    """Those that wish to; and, while others keep a finished run up, those that have only come for its checkpoint."""
+    kept_up_by = servers(reports)
+    visitors = without_checkpoint(reports, final) if final is not None and final.saved and kept_up_by else ()
+    return tuple(peer for peer, report in reports.items() if report.wishes.leaving or peer in {*visitors} - kept_up_by)
