@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, cast
 
-from shoal.core.world import Peer, World
+from shoal.core.world import Members, Peer, World
+from shoal.core.world_view import WorldView
 
 
-class _Among:
+class _Among(WorldView):
     def __init__(self, world: World, peers: tuple[Peer, ...]) -> None:
-        self._world = world
-        self.peers = peers
-        self.members = replace(world.members, peers=peers)
+        super().__init__(world)
+        self._members = replace(world.members, peers=peers)
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._world, name)
+    @property
+    def members(self) -> Members:
+        return self._members
+
+    @property
+    def peers(self) -> tuple[Peer, ...]:
+        return self._members.peers
 
 
 def among(world: World, peers: tuple[Peer, ...]) -> World:
     """`world` as if only `peers` were its members."""
-    return cast(World, _Among(world, peers))
+    return _Among(world, peers)
 
 
 def without_bypassed(world: World) -> World:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Literal
 
-from shoal.core.world import Message, Payload, Peer, Tag, Task, World
+from torch import Tensor
+
+from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, World
+from shoal.core.world_view import WorldView
 from shoal.errors import Late
 
 
@@ -23,7 +26,7 @@ class PendingTransfers:
     def __init__(self, world: World) -> None:
         self._tasks: dict[Peer, Task[None]] = {}
         self._queues: defaultdict[Peer, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self.world = cast(World, _PatientWorld(world, self))
+        self.world: World = _PatientWorld(world, self)
 
     def __bool__(self) -> bool:
         return any(not task.done() for task in self._tasks.values())
@@ -44,13 +47,10 @@ class PendingTransfers:
                     await asyncio.shield(task)
 
 
-class _PatientWorld:
+class _PatientWorld(WorldView):
     def __init__(self, world: World, pending: PendingTransfers) -> None:
-        self._world = world
+        super().__init__(world)
         self._pending = pending
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._world, name)
 
     async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
         await self._pending.wait_for(to)
@@ -64,9 +64,18 @@ class _PatientWorld:
     ) -> Message:
         return await self._outlast(partial(self._world.recv_any, kind, match=match, within=within), within)
 
-    async def collective(self, *arguments: Any, **keywords: Any) -> None:
+    async def collective(
+        self,
+        op: Literal["sum"],
+        x: Tensor,
+        peers: Sequence[Peer],
+        tag: Tag,
+        *,
+        nbytes: int | None = None,
+        order: Sequence[Key] = (),
+    ) -> None:
         await self._pending.wait()  # it cannot be repeated
-        await self._world.collective(*arguments, **keywords)
+        await self._world.collective(op, x, peers, tag, nbytes=nbytes, order=order)
 
     async def _outlast(self, receive: Callable[[], Awaitable[Message]], within: float | None) -> Message:
         while True:
