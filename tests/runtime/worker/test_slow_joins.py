@@ -24,7 +24,7 @@ from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.elastic.links import LinkMeter
+from shoal.runtime.elastic.meeting import Meeting
 from shoal.runtime.elastic.replicas.layout import Replicas
 from shoal.runtime.elastic.stages import layout, replication
 from shoal.runtime.step import state_transfer
@@ -250,7 +250,7 @@ def test_a_joiner_that_loses_its_contacts_before_its_first_plan_makes_none_of_it
     make_job: MakeJob, tmp_path: Path
 ) -> None:
     job = make_job(*RUN, "run.steps=60", 'plan={name="even"}')
-    result = join(job, tmp_path, replace(slow_link(), seconds=1.0), Partition(((JOINER,),), 0.8, 0.6))
+    result = join(job, tmp_path, replace(slow_link(), seconds=1.0), Partition(((JOINER,),), 0.7, 0.7))
     plans = [report.fields for peer, _, report in result.reports if (peer, report.kind) == (JOINER, "plan")]
     assert plans
     assert all(FIRST in plan["layers"] for plan in plans)
@@ -280,12 +280,12 @@ def run_pool_until_one_stops(
     """The worker `stopping` ends without an error while the founder and a joiner make their first plan."""
     cluster = flat(2, latency=1e-3, bandwidth=1e7, flops=5e7, memory_bandwidth=2e8)
     plan = planning.plan(job, replace(cluster, devices=cluster.devices[:1]))
-    measure = LinkMeter.measure
+    decide = Meeting.decision
 
-    async def measure_or_stop(meter: LinkMeter, *arguments: Any) -> None:
+    async def decide_or_stop(meeting: Meeting, *arguments: Any) -> Any:
         if _owner.get() == stopping:
             raise Stopped
-        await measure(meter, *arguments)
+        return await decide(meeting, *arguments)
 
     async def program(world: World) -> Outcome | None:
         _owner.set(world.me)
@@ -295,7 +295,7 @@ def run_pool_until_one_stops(
             return await work(world, job, plan, folder=RunFolder(root / world.me).make(), cluster=cluster)
         return None
 
-    monkeypatch.setattr(LinkMeter, "measure", measure_or_stop)
+    monkeypatch.setattr(Meeting, "decision", decide_or_stop)
     simulation = Simulation(cluster, faults=(Arrive(SECOND, 0.0),), open=True, threads=1)
     return simulation.run(program, peers=(FIRST,))
 

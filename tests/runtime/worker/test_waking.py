@@ -76,7 +76,7 @@ def test_a_long_partition_is_still_averaged(make_job: Callable[..., Job], undist
 
 
 def test_a_woken_member_does_not_change_the_result_of_a_pool(make_job: Callable[..., Job], tmp_path: Path) -> None:
-    job = make_job(*pooled.RUN, "run.steps=20")
+    job = make_job(*pooled.RUN, "run.steps=30")
     expected = pooled.train(job, tmp_path / "undisturbed")
     faults = suspension(pooled.B, 0.25 * expected.seconds, 0.4 * expected.seconds, 0.1 * expected.seconds)
     ran = pooled.train(job, tmp_path / "suspended", *faults)
