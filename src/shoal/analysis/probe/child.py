@@ -32,9 +32,9 @@ def measure(spec_file: str, peer: str, say: Say) -> Outcome:
     from shoal.analysis.probe.one_peer import take_part
 
     spec = Spec.from_json(Path(spec_file).read_text(encoding="utf-8"))
-    found = take_part(peer, spec, lambda at: say(Report(kind="step", fields=asdict(at))))
+    found = take_part(peer, spec, lambda at: say(Report.unchecked("step", asdict(at))))
     if found is not None:
-        say(Report(kind="done", fields=found.to_json()))
+        say(Report.unchecked("done", found.to_json()))
     return Outcome(
         peer=peer,
         step=0,

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import cycle
 from pathlib import Path
-from typing import Any, cast
+from typing import Literal, cast
 
 from torch import Tensor
 
@@ -85,7 +85,7 @@ async def share_best(world: World, job: Job, run_options: RunOptions, step: int)
     assert run_options.folder is not None
     folder = run_options.folder.checkpoints
 
-    def tell(kind: Any, text: str) -> None:
+    def tell(kind: Literal["note", "waiting"], text: str) -> None:
         run_options.tell(Report(kind=kind, fields={"step": step, "steps": job.run.steps, "text": text}))
 
     stores = world.me == min({*(run_options.local_workers or ())} & {*world.peers}) and not run_options.should_stop()

@@ -126,7 +126,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if entry is not None:
             return replace(entry, note=note)
         if note:
-            self._member.tell("note", step=decision.step, text=note)
+            self._member.note(note, decision.step)
         return None
 
     def _begin_bypassed(self) -> None:
@@ -135,7 +135,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._align_clock()
         self._announced = None
         member.notices.begin(member.plan.peers[0], ())
-        member.tell("note", text=bypass_reason([self._world.me]))
+        member.note(bypass_reason([self._world.me]))
 
     def _report(self) -> MemberReport[None]:
         """The parts of this member's report that do not depend on the layout."""
@@ -206,7 +206,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if report.kind != "step" or self._run_options.local_workers is None:
             return report
         traffic = {"local_sent_bytes": self._world.sent_bytes, "local_received_bytes": self._world.received_bytes}
-        return replace(report, fields=report.fields | traffic)
+        return report.with_fields(traffic)
 
     async def _stay_idle(self, idle: Idle) -> bool:
         """Wait for other members, in an epoch without a plan. Returns whether they have changed."""
@@ -215,7 +215,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             self._world.event("waiting", why=idle.lacking)
         self._begin_waiting()
         if idle.is_finished and self._run_options.serve:
-            self._member.tell("serving", chat=False)
+            self._member.tell(Report(kind="serving", fields={"step": self._member.history.done, "chat": False}))
         if not await self._await_members():
             return False
         if self._world.me in self._world.peers:

@@ -55,13 +55,17 @@ class Member:
     notices: Notices
     shows_wait: bool = False
 
-    def tell(self, kind: Kind, **fields: Any) -> None:
-        """Report to the user. The step is this member's, unless `fields` has one."""
-        self.shows_wait = kind == "waiting"
-        self.run_options.tell(Report(kind=kind, fields={"step": self.history.done, **fields}))
+    def tell(self, report: Report) -> None:
+        self.shows_wait = report.kind == "waiting"
+        self.run_options.tell(report)
+
+    def note(self, text: str, step: int | None = None) -> None:
+        """Show a line to the user, by default at this member's step."""
+        self.tell(Report(kind="note", fields={"step": self.history.done if step is None else step, "text": text}))
 
     def show_wait(self, text: str, step: int | None = None) -> None:
-        self.tell("waiting", step=self.history.done if step is None else step, steps=self.job.run.steps, text=text)
+        step = self.history.done if step is None else step
+        self.tell(Report(kind="waiting", fields={"step": step, "steps": self.job.run.steps, "text": text}))
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,7 +74,7 @@ class Notices:
             kind = notice.get("kind")
             numbers = [notice.get(key) for key in ("save", "best", "step", "clock")]
             save, best, step, end = (None if number is None else int(number) for number in numbers)
-            report = Report(kind=kind, fields=dict(notice["fields"])) if kind in SHOWN else None
+            report = Report.unchecked(kind, notice["fields"]) if kind in SHOWN else None
         except (LookupError, TypeError, ValueError) as error:
             raise BadMessage(self._leader, 0, f"{NOTICE}: not readable") from error
         return Notice(report=report, save=save, best=best, step=step, clock=end, over=bool(notice.get("over")))

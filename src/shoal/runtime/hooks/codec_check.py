@@ -18,6 +18,7 @@ from shoal.core.link_codecs import WIDER, lossy_activation_codecs
 from shoal.core.world import Tag
 from shoal.job import Job
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
+from shoal.runtime.loop.report_fields import CompressionFields
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.evaluate import forward_loss
 from shoal.runtime.step.pipeline import Pipeline, Sending
@@ -219,8 +220,15 @@ def _report(training: Training, t: int, losses: Losses, codecs: Sequence[str], s
         text = f"warning: compression harms this model; {text}; {_remedy(training.job, codecs)}"
     elif training.job.compress.is_compact:
         text += ", which evaluations use too"
-    fields = {"exact": exact, "compressed": compressed, "codecs": [*codecs], "harmful": harmful, "text": text}
-    training.tell(Report(kind="compression", fields={"step": t, **fields}))
+    fields: CompressionFields = {
+        "step": t,
+        "exact": exact,
+        "compressed": compressed,
+        "codecs": [*codecs],
+        "harmful": harmful,
+        "text": text,
+    }
+    training.tell(Report(kind="compression", fields=fields))
 
 
 def _remedy(job: Job, codecs: Sequence[str]) -> str:

@@ -13,6 +13,7 @@ from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated, Options
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.lifecycle import BudgetChecked
+from shoal.runtime.loop.report_fields import PrivacyFields
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.trainer import StepHook
 from shoal.utils import registry
@@ -86,15 +87,25 @@ class Federation(LoopHook):
         rounds = 0 if done == steps else -(-steps // period) - done // period
         work = Work("budget", lane="update", slow=True)
         own, left = await mixing.world.run(lambda: (budget.spent, budget.releases_left(privacy.noise, rounds)), work)
-        fields = {"own": own, "limit": budget.limit, "delta": budget.delta, "rounds_left": left}
-        fields["exhausted"] = mixing.exhausted
+        exhausted = mixing.exhausted
         spent = [own]
         if mixing.options.secure:
             spent.append(await mixing.world.run(partial(budget.spent_towards_member, mixing.options.fewest), work))
 
         def then(rows: list[list[float]]) -> None:
-            most = dict(zip(("epsilon", "member_epsilon"), max(rows), strict=False))
-            training.tell(Report(kind="privacy", fields={"step": done, **most, **fields}))
+            epsilon, *towards_member = max(rows)
+            fields: PrivacyFields = {
+                "step": done,
+                "epsilon": epsilon,
+                "own": own,
+                "limit": budget.limit,
+                "delta": budget.delta,
+                "rounds_left": left,
+                "exhausted": exhausted,
+            }
+            if towards_member:
+                fields["member_epsilon"] = towards_member[0]
+            training.tell(Report(kind="privacy", fields=fields))
 
         training.meter.gather("privacy", done, spent, then)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
+from shoal.runtime.loop.report_fields import ContributionFields
 from shoal.runtime.step.evaluate import batch_count
 from shoal.runtime.step.meter import Tally
 from shoal.runtime.step.pipeline import Pipeline
@@ -17,13 +17,8 @@ def contribution(since: Tally) -> list[float]:
     return [since.flops, since.computing_s, since.seconds, since.extra_flops]
 
 
-def contribution_fields(rows: Mapping[Peer, Sequence[float]], me: Peer) -> dict[str, Any]:
-    """The fields of a progress report, from every member's `contribution`; none if no work was counted.
-
-    ``flops``, ``extra_flops`` and ``computing_s`` are those of each member's `Tally` since the last report, which took
-    ``together_s``. ``alone_s`` is the time that `me` would take for all ``flops`` at its measured speed; None if it has
-    computed nothing.
-    """
+def contribution_fields(rows: Mapping[Peer, Sequence[float]], me: Peer) -> ContributionFields:
+    """The fields of a progress report, from every member's `contribution`; none if no work was counted."""
     flops = {peer: max(0.0, row[0]) for peer, row in rows.items()}
     total = sum(flops.values())
     together_s = max(row[2] for row in rows.values())
@@ -41,7 +36,7 @@ def contribution_fields(rows: Mapping[Peer, Sequence[float]], me: Peer) -> dict[
     }
 
 
-def workload_fields(plan: Plan, pipeline: Pipeline) -> dict[str, Any]:
+def workload(plan: Plan, pipeline: Pipeline) -> dict[str, float]:
     """The field ``workload`` of a progress report: the FLOPs of an average step and of an evaluation, whoever computes
     them. A task that generates has none, since a larger batch decodes faster per token by an unknown factor."""
     if pipeline.generates:  # rollouts
@@ -50,7 +45,7 @@ def workload_fields(plan: Plan, pipeline: Pipeline) -> dict[str, Any]:
     forward_flops = sum(work.forward_flops for work in works)
     backward_flops = sum(work.backward_flops for work in works)
     step_flops = pipeline.job.batch.size * (forward_flops + backward_flops)
-    return {"workload": {"step": step_flops, "evaluation": _evaluated_amount(pipeline) * forward_flops}}
+    return {"step": step_flops, "evaluation": _evaluated_amount(pipeline) * forward_flops}
 
 
 def _evaluated_amount(pipeline: Pipeline) -> float:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any
 
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
@@ -15,6 +14,7 @@ from shoal.job import Job
 from shoal.runtime.loop.chat import Mailbox
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.log_exchange import SharedLogs
+from shoal.runtime.loop.report_fields import EpochFields
 from shoal.runtime.loop.reporting import Activity, Report
 from shoal.runtime.loop.weights import Weights
 from shoal.runtime.step.setup import Executor, Parts
@@ -99,4 +99,4 @@ class Epoch:
     ends_serving: Callable[[set[Peer]], bool] | None = None
     progress: float = 1.0
     note: str = ""
-    fields: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    fields: EpochFields = field(default_factory=EpochFields)

@@ -23,6 +23,7 @@ from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.history import Evaluated, History
 from shoal.runtime.loop.interludes import interlude
+from shoal.runtime.loop.report_fields import EvalFields
 from shoal.runtime.loop.reporting import Activity, Report
 from shoal.runtime.loop.revisions import revision_of
 from shoal.runtime.step.evaluate import OnBatch, batch_count, batches, compressed_loss
@@ -106,11 +107,9 @@ class Evaluator:
             if private and not weight:  # no member holds anything out
                 return
             self._history.record_eval_loss(loss / weight if weight else None)
-            fields = {
+            fields: EvalFields = {
                 "step": done,
                 "loss": self._history.eval_loss,
-                **counter.fields([sum(column) for column in predictions]),
-                **examples,
                 "consensus": consensus_distance(distances, len(self._epoch.plan.routes)) if agrees else None,
                 "drift": drift(distances, norms) if agrees else None,
                 "baselines": dict(loaded.corpus.baselines()),
@@ -123,7 +122,8 @@ class Evaluator:
                     for peer, row in zip(peers, rows, strict=True)
                     if row[1]
                 }
-            self._tell(Report(kind="eval", fields=fields))
+            metrics = counter.fields([sum(column) for column in predictions])
+            self._tell(Report(kind="eval", fields=fields).with_fields(metrics | examples))
             if fields["drift"] is not None:
                 self._warn_drift(done, fields["drift"], unlike)
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast, overload
+
+from shoal.runtime.loop import report_fields as schema
 
 Kind = Literal[
     "start",
@@ -31,48 +33,71 @@ Kind = Literal[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """A progress report from the leader (the first peer). `fields` is JSON-serialisable.
+    """A progress report from the leader (the first peer).
 
-    ============  ===================================================================================
-    kind          fields
-    ============  ===================================================================================
-    start         peers, steps, first_step, parameters, task, samples_per_step, tokens_per_step, baselines
-                  {"bigram": nats}, data (the corpus's accounting, or None);
-                  notes (warnings about the checkpoint that is resumed), if there are any
-    step          step, loss (mean over all workers' tokens since the last report), targets (their number),
-                  tokens_per_s, local_sent_bytes, local_received_bytes (this machine's, in a hosted run),
-                  sent_bytes, received_bytes (all workers, so far), seconds (world time); if the task reports it,
-                  accuracy (0 to 1) and its own metrics; if it judges whole samples, loss and tokens_per_s count those
-    eval          step, loss (held-out, nats per token), baselines, consensus (workers' distance from their mean),
-                  drift (the same, as a share of the mean's norm); accuracy as for step; with private data members
-                  {peer: {loss, weight, accuracy}}, of those that hold data out; the task's own metrics, and perhaps
-                  examples [{prompt, answer, score}]
-    compression   step, exact, compressed (loss of one micro-batch without and with lossy activations), codecs,
-                  harmful, text
-    drifting      step, drift, text (workers are further apart than the job's `drift_alarm`)
-    untrained     step, text (the model asks for gradients of what was frozen when the run was planned)
-    checkpoint    step, path
-    unsaved       step, text (a checkpoint could not be written, or will not fit, and why; training goes on)
-    refused       step, source, by, text (what `source` sent is excluded from a mean; each worker reports it once)
-    stopping      step (a peer was asked to stop; all stop after this step)
-    members       step, peers, came, left, again (samples so far whose work was lost, and which were drawn again), twice
-                  (samples that both sides of a network partition trained on); only in an elastic run
-    plan          step, steps, epoch, layers {peer: text}, spares, rolled_back (steps); only in a pooled run
-    waiting       step, steps, text (what this member of an elastic run waits for)
-    serving       step, chat (the run has finished; until they are stopped, the workers give its model to members that
-                  come late, and with `chat` they answer prompts)
-    sample        step, prompt, text (the prompt and what the model wrote after it)
-    privacy       step, epsilon (the most that any member has spent), own (this member's), limit, delta, rounds_left
-                  (that this member's budget allows, up to the run's end), exhausted (the run ends for lack of budget);
-                  with secure sums member_epsilon (epsilon in the view of a member, which knows its own noise)
-    note          step, text
-    activity      the fields of an `Activity`; launchers only show it, at most a few times a second
-    done          step, seconds, loss
-    ============  ===================================================================================
+    `fields` is a JSON-serialisable dict, whose keys for each `kind` are in `shoal.runtime.loop.report_fields`. Those of
+    ``"activity"`` are the fields of an `Activity`; launchers only show it, at most a few times a second.
     """
 
     kind: Kind
     fields: dict[str, Any] = field(default_factory=dict)
+
+    if TYPE_CHECKING:
+
+        @overload
+        def __init__(self, *, kind: Literal["start"], fields: schema.StartFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["step"], fields: schema.StepFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["eval"], fields: schema.EvalFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["note", "unsaved", "untrained"], fields: schema.TextFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["waiting"], fields: schema.WaitingFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["compression"], fields: schema.CompressionFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["drifting"], fields: schema.DriftingFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["refused"], fields: schema.RefusedFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["sample"], fields: schema.SampleFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["checkpoint"], fields: schema.CheckpointFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["stopping"], fields: schema.StoppingFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["members"], fields: schema.MembersFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["plan"], fields: schema.PlanFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["serving"], fields: schema.ServingFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["privacy"], fields: schema.PrivacyFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["done"], fields: schema.DoneFields) -> None: ...
+        @overload
+        def __init__(self, *, kind: Literal["activity"], fields: dict[str, Any]) -> None: ...
+        def __init__(self, *, kind: Kind, fields: Any) -> None: ...
+
+    @classmethod
+    def unchecked(cls, kind: Kind, fields: Mapping[str, Any]) -> Report:
+        """A report whose kind or keys are known only at run time, such as one from a file or a message."""
+        return cls(kind=cast(Any, kind), fields=cast(Any, dict(fields)))
+
+    def with_fields(self, fields: Mapping[str, Any]) -> Report:
+        """This report with further keys, such as the metrics of a task."""
+        return self.unchecked(self.kind, {**self.fields, **fields})
+
+    @property
+    def step_fields(self) -> schema.StepFields | None:
+        """The `fields`, if this is the report of a step."""
+        return cast(schema.StepFields, self.fields) if self.kind == "step" else None
+
+    @property
+    def eval_fields(self) -> schema.EvalFields | None:
+        """The `fields`, if this is the report of an evaluation."""
+        return cast(schema.EvalFields, self.fields) if self.kind == "eval" else None
 
 
 @dataclass(frozen=True, slots=True)

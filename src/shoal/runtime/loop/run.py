@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from typing import Any, assert_never
+from typing import assert_never
 
 from shoal.core.state import checkpoint
 from shoal.core.world import Members, World
@@ -27,6 +27,7 @@ from shoal.runtime.loop.interludes import interlude
 from shoal.runtime.loop.lifecycle import Duties, EpochBegun, Event, Model, Phase, Signal
 from shoal.runtime.loop.log_exchange import exchange_results, receive_logs, send_logs
 from shoal.runtime.loop.membership import Membership
+from shoal.runtime.loop.report_fields import DoneFields, MembersFields, WaitingFields
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.served_model import served_model
 from shoal.runtime.loop.step_reports import start_fields
@@ -333,7 +334,7 @@ class Run:
     # -------------------------------------------------------------------------------------------------------- reports
 
     def _tell_waiting(self, text: str) -> None:
-        fields = {"step": self._history.done, "steps": self._job.run.steps, "text": text}
+        fields: WaitingFields = {"step": self._history.done, "steps": self._job.run.steps, "text": text}
         self._run_options.tell(Report(kind="waiting", fields=fields))
 
     def _note_unused_serve(self) -> None:
@@ -350,16 +351,14 @@ class Run:
         if previous is None:
             self._history.record_start()
             world.event("start", step=done)
-            training.tell(Report(kind="start", fields=start_fields(self._job, epoch, done) | dict(epoch.fields)))
+            training.tell(Report(kind="start", fields=start_fields(self._job, epoch, done)))
             return
-        fields: dict[str, Any] = {"step": done, "peers": list(world.peers)}
+        fields: MembersFields = {"step": done, "peers": list(world.peers), **epoch.fields}
         if world.open:  # only an elastic run tells its user
-            fields |= {
-                "came": sorted({*world.peers} - {*previous.peers}),
-                "left": sorted({*previous.peers} - {*world.peers}),
-            }
-            training.tell(Report(kind="members", fields=fields | dict(epoch.fields)))
-        world.event("members", **fields, **epoch.fields)
+            fields["came"] = sorted({*world.peers} - {*previous.peers})
+            fields["left"] = sorted({*previous.peers} - {*world.peers})
+            training.tell(Report(kind="members", fields=fields))
+        world.event("members", **fields)
 
     async def _report_departure(self) -> Outcome:
         """Finish after leaving the run. A replica saves if it holds the whole model or was the last."""
@@ -398,7 +397,7 @@ class Run:
         training = self._training
         digest = "" if training is None else await training.digest(history.done)
         if world.open or world.me == world.members.leader:  # every elastic member has a user
-            fields = {"step": history.done, "seconds": world.now(), "loss": history.eval_loss}
+            fields: DoneFields = {"step": history.done, "seconds": world.now(), "loss": history.eval_loss}
             self._run_options.tell(Report(kind="done", fields=fields))
         outcome = Outcome(
             peer=world.me,

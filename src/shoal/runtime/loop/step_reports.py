@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from shoal.core.tasks import task_of
 from shoal.core.world import Peer
 from shoal.data.accounting import accounting_of
 from shoal.job import Job
-from shoal.runtime.loop.contributions import contribution, contribution_fields, workload_fields
+from shoal.runtime.loop.contributions import contribution, contribution_fields, workload
 from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.history import History
+from shoal.runtime.loop.report_fields import RefusedFields, StartFields, StepFields
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.step.meter import Meter
 from shoal.runtime.step.setup import Parts
 
 
-def start_fields(job: Job, epoch: Epoch, first_step: int) -> dict[str, Any]:
+def start_fields(job: Job, epoch: Epoch, first_step: int) -> StartFields:
     """The fields of the report that announces a worker's first epoch."""
     plan = epoch.plan
     loaded = epoch.parts.loaded
@@ -36,6 +36,7 @@ def start_fields(job: Job, epoch: Epoch, first_step: int) -> dict[str, Any]:
         "samples_per_step": job.batch.size,
         "baselines": {} if loaded is None else dict(loaded.corpus.baselines()),
         "data": None if accounting is None else accounting.to_json(lengths=False),
+        **epoch.fields,
     }
 
 
@@ -77,10 +78,9 @@ class StepReporter:
             loss, weight, sent, received, *rate = sums[: len(values)]
             seconds = world.now() - began
             mean_rate = weight / seconds if seconds > 0 else None
-            fields: dict[str, Any] = {
+            fields: StepFields = {
                 "step": done,
                 "loss": loss / weight if weight else None,
-                **counter.fields(sums[len(values) :]),
                 "targets": weight,
                 "tokens_per_s": rate[0] if rate else mean_rate,
                 "sent_bytes": int(sent),
@@ -93,13 +93,15 @@ class StepReporter:
                 if shares and pipeline.generates:  # rollouts
                     shares["alone_s"] = None  # a larger batch decodes faster per token, by an unknown factor
                 world.event("contributions", step=done, own_flops=tally.flops, **shares)
-                fields |= shares | workload_fields(self._epoch.plan, pipeline)
+                fields = {**fields, **shares}
+                if flops := workload(self._epoch.plan, pipeline):
+                    fields["workload"] = flops
                 fields["progress"] = self._epoch.progress
             if (local_workers := self._run_options.local_workers) is not None:
                 local_rows = [row for peer, row in zip(peers, rows, strict=True) if peer in local_workers]
                 fields["local_sent_bytes"] = int(sum(row[2] for row in local_rows))
                 fields["local_received_bytes"] = int(sum(row[3] for row in local_rows))
-            self._tell(Report(kind="step", fields=fields))
+            self._tell(Report(kind="step", fields=fields).with_fields(counter.fields(sums[len(values) :])))
 
         self._meter.gather("metric", done, [*values, *predictions], report_sums, spares=self._spares)
         self._spares = self._epoch.plan.idle
@@ -110,7 +112,7 @@ class StepReporter:
         for peer, reason in parts.gate.refused.items():
             if self._history.is_new_warning("refused", peer):
                 text = f"{peer} sent what cannot be averaged, and is left out whenever it does: {reason}"
-                fields = {"step": done, "source": peer, "by": self._world.me, "text": text}
+                fields: RefusedFields = {"step": done, "source": peer, "by": self._world.me, "text": text}
                 self._run_options.tell(Report(kind="refused", fields=fields))
 
     def _warn_unfrozen(self, done: int, parts: Parts) -> None:

@@ -12,7 +12,6 @@ import warnings
 import zlib
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -226,7 +225,7 @@ def _with_paths(report: Report, paths: str) -> Report:
     if report.kind != "start" or not paths:
         return report
     notes = [f"links: {paths}", *report.fields.get("notes", ())]
-    return replace(report, fields={**report.fields, "links": paths, "notes": notes})
+    return report.with_fields({"links": paths, "notes": notes})
 
 
 def within_plan(plan: Plan, peer: str, device: torch.device) -> AbstractContextManager[object]:

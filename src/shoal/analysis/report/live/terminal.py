@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, cast, get_args
+from typing import get_args
 
 from rich.console import Console, Group
 from rich.text import Text
@@ -16,6 +16,7 @@ from shoal.analysis.report.page.content import Epochs, Told
 from shoal.analysis.report.progress import Display, JsonLines, Live, Plain, Progress
 from shoal.analysis.report.summary import Summary
 from shoal.analysis.report.tables import cause_table, layer_table
+from shoal.runtime.loop.report_fields import PlanFields, StartFields
 from shoal.runtime.loop.reporting import Kind
 from shoal.runtime.processes.log_reader import Tail
 from shoal.runtime.worker import Report
@@ -82,12 +83,20 @@ def _details(told: Told) -> Iterator[str]:
 
 def _placement(epochs: Epochs, progress: Progress) -> Report | None:
     """The present plan of a pooled run, or why it waits, as the run itself reports it."""
-    epoch, fields = epochs.current, {"step": progress.step, "steps": progress.steps}
+    epoch = epochs.current
     if epochs.waiting:
-        return Report(kind="waiting", fields={**fields, "text": f"waiting for members: {epochs.waiting}"})
+        text = f"waiting for members: {epochs.waiting}"
+        return Report(kind="waiting", fields={"step": progress.step, "steps": progress.steps, "text": text})
     if epoch is None or not epoch.layers:
         return None
-    return Report(kind="plan", fields={**fields, "epoch": epoch.number, "layers": epoch.layers, "spares": epoch.spares})
+    fields: PlanFields = {
+        "step": progress.step,
+        "steps": progress.steps,
+        "epoch": epoch.number,
+        "layers": epoch.layers,
+        "spares": epoch.spares,
+    }
+    return Report(kind="plan", fields=fields)
 
 
 def _differs(a: Report | None, b: Report | None) -> bool:
@@ -104,13 +113,13 @@ def _tell(report: Report | None, progress: Progress, shown: Callable[[Report], N
 def _new(reports: Tail) -> Iterator[Report]:
     for line in reports.read()[0]:
         if line.get("kind") in get_args(Kind):
-            yield Report(kind=cast(Kind, line.pop("kind")), fields=line)
+            yield Report.unchecked(line.pop("kind"), line)
 
 
 def _start(told: Told, step: int) -> Report:
     """The run's start report, as if the run began at `step`."""
     prepared, epoch = told.prepared, told.epochs.current
-    fields: Mapping[str, Any] = {
+    fields: StartFields = {
         "peers": list(told.measured.peers if epoch is None else epoch.members),
         "steps": prepared.job.run.steps,
         "first_step": step,
@@ -118,4 +127,4 @@ def _start(told: Told, step: int) -> Report:
         "samples_per_step": prepared.job.batch.size,
         "tokens_per_step": prepared.job.batch.size * prepared.plan.tokens_per_sample,
     }
-    return Report(kind="start", fields=dict(fields))
+    return Report(kind="start", fields=fields)

@@ -43,6 +43,7 @@ from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.lifecycle import FinalModelShared, Signal
 from shoal.runtime.loop.membership import LOAD, agreed_stopping, preloaded
 from shoal.runtime.loop.replanning import remaining
+from shoal.runtime.loop.report_fields import EpochFields
 from shoal.runtime.loop.reporting import Outcome
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.handshake import refuse_mismatch
@@ -213,7 +214,7 @@ class Replicas(Layout[MemberState, Assignment]):
         self._lineage.start(world.members, moves.step, moves.plan, local=bool(assignment.choice.period))
         self._arrive_at(moves.step, finished=bool(final_holders(reports)))
         epoch = self._epoch(participant.parts, plan, reports, decision, moves)
-        fields = {} if last is None else {"kept": dict(moves.plan.kept), **self._repeated_samples()}
+        fields: EpochFields = {} if last is None else {"kept": dict(moves.plan.kept), **self._repeated_samples()}
         return replace(epoch, first_step=first_step, fields=fields)
 
     def _moves(
@@ -311,7 +312,7 @@ class Replicas(Layout[MemberState, Assignment]):
             checkpoint_pending=owed([progress[peer].unsaved for peer in side] for side in sides),
         )
 
-    def _repeated_samples(self) -> dict[str, int]:
+    def _repeated_samples(self) -> EpochFields:
         """`Outcome.again` and `Outcome.twice`."""
         state = self._lineage.state
         return {"again": 0, "twice": 0} if self._job.data.private else {"again": state.again, "twice": state.twice}
@@ -332,7 +333,7 @@ class Replicas(Layout[MemberState, Assignment]):
             trainer = self._participant(last).parts.trainer
             await self._pace.probe_on_standby(trainer, notice.report.fields.get("step", 0))
         if notice.over:
-            self._member.tell("note", step=notice.step, text=LEFT_OUT)
+            self._member.note(LEFT_OUT, notice.step)
 
     # ------------------------------------------------------------------------------------------------- while training
 

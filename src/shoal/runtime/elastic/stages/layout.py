@@ -60,6 +60,7 @@ from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.log_exchange import receive_logs
 from shoal.runtime.loop.membership import LOAD
+from shoal.runtime.loop.report_fields import PlanFields
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.resume_checks import manifest_meta
 from shoal.runtime.loop.stopping import Stopping
@@ -182,10 +183,10 @@ class Stages(Layout[Shards, Order]):
 
     def reported(self, report: Report) -> None:
         """Ask for a new epoch if the times in a progress report call for other cuts. All stages see the same times."""
-        if report.kind != "step":
+        if (fields := report.step_fields) is None:
             return
-        step = report.fields["step"]
-        computing_s = report.fields.get("computing_s", {})
+        step = fields["step"]
+        computing_s = fields.get("computing_s", {})
         if self._speeds.corrects(step, computing_s, steps_left=self._job.run.steps - step, move_s=self._longest_move_s):
             self._world.renew()
 
@@ -360,7 +361,6 @@ class Stages(Layout[Shards, Order]):
         history.record_reports(step - 1 if report_pending else step)
         has_served = any(each.settled for each in progress.values())
         kept_up_by = servers(reports)
-        counts = {"again": 0, "twice": 0}
         return Epoch(
             world=active,
             plan=plan,
@@ -375,7 +375,7 @@ class Stages(Layout[Shards, Order]):
             log_readers=world,
             is_settled=has_served and bool(kept_up_by) and history.is_at_end,
             ends_serving=kept_up_by.issubset if kept_up_by else None,
-            fields=counts,
+            fields={"again": 0, "twice": 0},
         )
 
     def _rounded_from(self, placement: Placement, state: State | None) -> int | None:
@@ -456,8 +456,15 @@ class Stages(Layout[Shards, Order]):
             self._replicator = replace(self._replicator, free_share=free_link_share(plan, world.me))
         layers = {peer: layers_of(plan, peer) for peer in plan.peers}
         world.event("epoch", number=self._number, step=step, peers=list(plan.peers), layers=layers.get(world.me, ""))
-        fields = {"epoch": self._number, "layers": layers, "spares": spares, "rolled_back": rolled_back}
-        self._member.tell("plan", steps=self._job.run.steps, **fields)
+        fields: PlanFields = {
+            "step": self._member.history.done,
+            "steps": self._job.run.steps,
+            "epoch": self._number,
+            "layers": layers,
+            "spares": spares,
+            "rolled_back": rolled_back,
+        }
+        self._member.tell(Report(kind="plan", fields=fields))
         self._prefetch(placement, order)
         await self._local.drop_live()
         if folder is not None:
@@ -475,7 +482,7 @@ class Stages(Layout[Shards, Order]):
             purpose = "could take over after a failure; `shoal join --no-prefetch` declines that"
         weights.prefetch(wanted)
         if nbytes := weights.missing_bytes(wanted):
-            self._member.tell("note", text=f"downloading {size(nbytes)} of layers that this member {purpose}")
+            self._member.note(f"downloading {size(nbytes)} of layers that this member {purpose}")
 
     def _replicated(self, step: int, result: Path | str) -> None:
         self._history.record_best(latest([self._history.best, self._local.best]))
@@ -487,8 +494,8 @@ class Stages(Layout[Shards, Order]):
             self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
         elif notice.best is not None:
             await share_best(self._world, self._job, self._run_options, notice.best)
-        elif notice.report is not None and notice.report.kind == "eval":
-            history.record_eval_loss(notice.report.fields["loss"])
+        elif notice.report is not None and (fields := notice.report.eval_fields) is not None:
+            history.record_eval_loss(fields["loss"])
         if notice.step is not None:
             history.move_to(notice.step)
         if notice.over and self._placement is not None and (logs := self._run_options.logs) is not None:
