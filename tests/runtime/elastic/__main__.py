@@ -29,7 +29,7 @@ from runtime.elastic.playing import Played, play
 from runtime.elastic.schedules import STEP_S, Schedule, draw
 
 COMMAND = "python -m tests.runtime.elastic"
-SHOWN_EVENTS = ("synchronisation", "epoch", "standby", "broken-off", "link-stalled", "refused")
+SHOWN_EVENTS = ("roles", "synchronisation", "epoch", "standby", "broken-off", "link-stalled", "refused")
 
 
 def seeds_of(word: str) -> range:

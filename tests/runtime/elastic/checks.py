@@ -19,8 +19,9 @@ EXACT = ("all-reduce", "direct")
 EQUAL = (ADAPTIVE, "all-reduce", "coded", "direct", "power", "shards", "integers")
 """Algorithms whose members hold the same parameters. Those that are not `APART` either share DiLoCo's outer state."""
 APART = ("gossip", "local", "rounds", "estimates", "squeeze")
-UNCOMPRESSED = ("all-reduce", "direct", "gossip", "local", "rounds", "diloco", "streaming", "decoupled")
-"""Algorithms under which the mark of a sample changes only if that sample counts."""
+GOSSIP = ("gossip", "rounds")
+UNCOMPRESSED = ("all-reduce", "direct", "local", "diloco", "streaming", "decoupled")
+"""These and `GOSSIP` are the algorithms under which the mark of a sample changes only if that sample counts."""
 TOLERANCE = 1e-9
 """In float64, which no lost or repeated sample passes."""
 
@@ -74,8 +75,22 @@ def _is_owed_the_model(played: Played, member: str) -> bool:
 
 def last_step_at(played: Played) -> float:
     """When the last step was first done; infinite if it never was."""
-    last = played.schedule.steps - 1
-    return next((event.at for event in played.events_of("step") if event.fields["step"] == last), float("inf"))
+    return min(_last_steps(played).values(), default=float("inf"))
+
+
+def _last_steps(played: Played) -> dict[str, float]:
+    """Member → when it first completed the last step."""
+    counted = [event for event in played.events_of("broken-off") if event.fields["counts"]]
+    events = [e for e in (*played.events_of("step"), *counted) if e.fields["step"] == played.schedule.steps - 1]
+    return {event.peer: event.at for event in sorted(events, key=lambda event: -event.at)}
+
+
+def _together(played: Played) -> list[str]:
+    """The members that have finished, except friends that missed the end and did the remaining steps once more."""
+    end = last_step_at(played) + played.schedule.step_s
+    repeaters = {member for member, at in _last_steps(played).items() if at > end and not _is_in_time(played, member)}
+    repeaters -= {played.schedule.anchor}
+    return [member for member in played.finishers if member not in repeaters or _is_owed_the_model(played, member)]
 
 
 # ------------------------------------------------------------------------------------------------------------ the model
@@ -109,19 +124,16 @@ def _distance(one: materials.Weights, other: materials.Weights) -> float:
 
 
 def _same_model(played: Played) -> Iterator[str]:
-    """The sides of a pool that were apart at the end may differ by the rounding of their different cuts."""
-    schedule = played.schedule
-    (first, model), *others = played.exports.items()
-    was_apart = any(event.until > last_step_at(played) for event in schedule.events if event.seconds)
-    allowed = TOLERANCE if schedule.layout == "pool" and was_apart else 0.0
-    for member, other in others:
-        if not (distance := _distance(model, other)) <= allowed:
+    first, *others = _together(played)
+    for member in others:
+        if (distance := _distance(played.exports[first], played.exports[member])) != 0:
             yield f"model: the exports of {first} and {member} differ by {distance:.2g}"
     if not is_exact(played):
         return
-    alone = materials.alone(schedule)
-    if not (distance := _distance(model, alone.weights)) <= TOLERANCE:
-        yield f"exactness: the export of {first} differs from a single process's by {distance:.2g}"
+    alone = materials.alone(played.schedule)
+    for member, model in played.exports.items():
+        if not (distance := _distance(model, alone.weights)) <= TOLERANCE:
+            yield f"exactness: the export of {member} differs from a single process's by {distance:.2g}"
     losses = [launch.outcome.eval_loss for launch in played.finishers.values() if launch.outcome.eval_loss]
     if not losses or not all(abs(loss - alone.loss) <= TOLERANCE for loss in losses):
         yield f"exactness: the held-out losses are {losses}, and a single process's is {alone.loss}"
@@ -136,7 +148,7 @@ def _shared_state(played: Played) -> Iterator[str]:
     if schedule.method == ADAPTIVE and not _summed_exact_gradients(played):
         prefixes = ("model/",)  # local steps have an optimizer each
     shards = {}
-    for member in played.finishers:
+    for member in _together(played):
         stored = checkpoint.find(played.root / member / "checkpoints", schedule.steps)
         if member not in stored.shards:
             yield f"state: the last checkpoint of {member} lacks its shard"
@@ -156,25 +168,30 @@ def _shared_state(played: Played) -> Iterator[str]:
 
 def handed_over(played: Played) -> list[str]:
     """The members that have the final model although they did not take the last step."""
-    last = played.schedule.steps - 1
-    workers = {event.peer for event in played.events_of("step") if event.fields["step"] == last}
-    return [member for member in played.finishers if member not in workers]
+    return [member for member in played.finishers if member not in _last_steps(played)]
 
 
 def _samples(played: Played) -> Iterator[str]:
     """The model has learnt from at least as many samples as its steps had, less those that it reports as drawn again."""
     schedule = played.schedule
     total = schedule.steps * materials.BATCH
-    again = max(launch.outcome.again for launch in played.finishers.values())
+    again = max(played.finishers[member].outcome.again for member in _together(played))
     if len(played.drawn) < total - again or max(played.drawn) >= total:
         yield f"samples: {len(played.drawn)} were read, up to number {max(played.drawn)}, of {total} less {again}"
-    is_uncompressed = (
-        _summed_exact_gradients(played) if schedule.method == ADAPTIVE else schedule.method in UNCOMPRESSED
-    )
-    if is_uncompressed:
-        marked = int(next(iter(played.exports.values()))[materials.MARKS].count_nonzero())
+    if _marks_are_reliable(played):
+        marked = int(played.exports[_together(played)[0]][materials.MARKS].count_nonzero())
         if marked < total - again:
             yield f"samples: the model has learnt from {marked}, and not from {total} less {again}"
+
+
+def _marks_are_reliable(played: Played) -> bool:
+    """Gossip counts work as kept once a neighbour has it, so it may be lost unnoticed if two members go."""
+    schedule = played.schedule
+    if schedule.method == ADAPTIVE:
+        return _summed_exact_gradients(played)
+    if schedule.method in GOSSIP:
+        return sum(not schedule.stays(member) for member in schedule.speeds) <= 1
+    return schedule.method in UNCOMPRESSED
 
 
 def _no_setback(played: Played) -> Iterator[str]:
@@ -212,11 +229,12 @@ def _time(played: Played) -> Iterator[str]:
         yield f"time: the last step is done at {last_step_at(played):.0f} s, and {member} allows {bound_s:.0f} s"
         return
     transfers_s = max(1, len(handed_over(played))) * materials.transfer_s(schedule)
-    for member, launch in played.finishers.items():
+    for member in _together(played):
+        launch = played.finishers[member]
         returns_at = schedule.returns_at(member) or 0.0
         due = max(bound_s, returns_at + schedule.step_s + 2 * DETECTION_S) + transfers_s
         saved_at = min(at for at, report in launch.reports if _shows_result(report.kind, report.fields, schedule))
-        if saved_at > due and (member == schedule.host or returns_at < last_step_at(played)):
+        if saved_at > due:
             yield f"time: {member} has the result at {saved_at:.0f} s instead of {due:.0f} s"
 
 
