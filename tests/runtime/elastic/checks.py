@@ -85,7 +85,7 @@ def _last_steps(played: Played) -> dict[str, float]:
     return {event.peer: event.at for event in sorted(events, key=lambda event: -event.at)}
 
 
-def _together(played: Played) -> list[str]:
+def together(played: Played) -> list[str]:
     """The members that have finished, except friends that missed the end and did the remaining steps once more."""
     end = last_step_at(played) + played.schedule.step_s
     repeaters = {member for member, at in _last_steps(played).items() if at > end and not _is_in_time(played, member)}
@@ -124,7 +124,7 @@ def _distance(one: materials.Weights, other: materials.Weights) -> float:
 
 
 def _same_model(played: Played) -> Iterator[str]:
-    first, *others = _together(played)
+    first, *others = together(played)
     for member in others:
         if (distance := _distance(played.exports[first], played.exports[member])) != 0:
             yield f"model: the exports of {first} and {member} differ by {distance:.2g}"
@@ -148,7 +148,7 @@ def _shared_state(played: Played) -> Iterator[str]:
     if schedule.method == ADAPTIVE and not _summed_exact_gradients(played):
         prefixes = ("model/",)  # local steps have an optimizer each
     shards = {}
-    for member in _together(played):
+    for member in together(played):
         stored = checkpoint.find(played.root / member / "checkpoints", schedule.steps)
         if member not in stored.shards:
             yield f"state: the last checkpoint of {member} lacks its shard"
@@ -172,14 +172,14 @@ def handed_over(played: Played) -> list[str]:
 
 
 def _samples(played: Played) -> Iterator[str]:
-    """The model has learnt from at least as many samples as its steps had, less those that it reports as drawn again."""
+    """The model has learnt from as many samples as its steps had, less those that it reports as drawn again."""
     schedule = played.schedule
     total = schedule.steps * materials.BATCH
-    again = max(played.finishers[member].outcome.again for member in _together(played))
+    again = max(played.finishers[member].outcome.again for member in together(played))
     if len(played.drawn) < total - again or max(played.drawn) >= total:
         yield f"samples: {len(played.drawn)} were read, up to number {max(played.drawn)}, of {total} less {again}"
     if _marks_are_reliable(played):
-        marked = int(played.exports[_together(played)[0]][materials.MARKS].count_nonzero())
+        marked = int(played.exports[together(played)[0]][materials.MARKS].count_nonzero())
         if marked < total - again:
             yield f"samples: the model has learnt from {marked}, and not from {total} less {again}"
 
@@ -229,7 +229,7 @@ def _time(played: Played) -> Iterator[str]:
         yield f"time: the last step is done at {last_step_at(played):.0f} s, and {member} allows {bound_s:.0f} s"
         return
     transfers_s = max(1, len(handed_over(played))) * materials.transfer_s(schedule)
-    for member in _together(played):
+    for member in together(played):
         launch = played.finishers[member]
         returns_at = schedule.returns_at(member) or 0.0
         due = max(bound_s, returns_at + schedule.step_s + 2 * DETECTION_S) + transfers_s

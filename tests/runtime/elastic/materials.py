@@ -130,7 +130,7 @@ def job_of(schedule: Schedule) -> Job:
     elif schedule.method == ADAPTIVE:
         method = (f'mixing={{name="{ADAPTIVE}", bucket="128 KiB"}}',)
     else:
-        method = (MIXINGS[schedule.method],)
+        method = (MIXINGS[schedule.method], "run.checkpoint_every=3")
     return _job((*_task(schedule), *method))
 
 

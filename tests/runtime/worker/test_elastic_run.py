@@ -14,6 +14,8 @@ from typing import Any, cast
 import pytest
 import torch
 
+from runtime.elastic.checks import EQUAL
+from runtime.elastic.schedules import MIXINGS
 from runtime.worker.networks import bigram
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
@@ -45,26 +47,7 @@ RUN = (
 )
 WITH_GPT = ("model={args={layers=1, width=16, heads=2}}", "data.sequence=16", "batch.micro=2")
 """For tests whose faults are timed for this model."""
-ALL_REDUCE = 'mixing={name="all-reduce", bucket="4 KiB"}'
-MIXINGS = {
-    "all-reduce": ALL_REDUCE,
-    "coded": 'mixing={name="all-reduce", codec="int4", bucket="4 KiB"}',
-    "decoupled": 'mixing={name="decoupled-diloco", period=4, bucket="4 KiB"}',
-    "direct": 'mixing={name="direct-all-reduce", bucket="4 KiB"}',
-    "gossip": 'mixing={name="gossip", topology="ring", bucket="4 KiB"}',
-    "local": 'mixing={name="local-sgd", period=4, bucket="4 KiB"}',
-    "diloco": 'mixing={name="diloco", period=4, bucket="4 KiB"}',
-    "streaming": 'mixing={name="diloco", period=4, fragments=2, overlap=1, bucket="4 KiB"}',
-    "sparse": 'mixing={name="sparse-loco", period=4, bucket="4 KiB"}',
-    "power": 'mixing={name="power-sgd", rank=1, bucket="4 KiB"}',
-    "rounds": 'mixing={name="oldsgd", topology="ring", period=3, bucket="4 KiB"}',
-    "estimates": 'mixing={name="choco", topology="ring", codec="top-k/0.2", bucket="4 KiB"}',
-    "squeeze": 'mixing={name="deep-squeeze", topology="ring", codec="int8", bucket="4 KiB"}',
-    "shards": 'mixing={name="hi-top-k-comm", bucket="4 KiB"}',
-    "integers": 'mixing={name="homomorphic", bucket="4 KiB"}',
-}
-EQUAL = ("all-reduce", "coded", "direct", "power", "shards", "integers")
-APART = ("gossip", "local", "rounds", "estimates", "squeeze")
+ALL_REDUCE = MIXINGS["all-reduce"]
 PLANS: dict[str, Plan] = {}
 Reports = list[tuple[Peer, Report]]
 
@@ -130,50 +113,14 @@ def test_a_joiner_gets_the_state_of_the_others(make_job: Callable[..., Job], und
     assert (came["came"], came["left"], came["again"]) == (["p0002"], [], 0)
 
 
-def storm(seed: int) -> tuple[int, int, list[Fault]]:
-    """Workers, how many of them begin, and what happens. The first one always stays."""
-    random = Random(seed)
-    n = random.randint(3, 5)
-    first = random.randint(2, n)
-    faults = list[Fault]()
-    for k in range(1, n):
-        at = 0.0
-        peer = f"p{k:04d}"
-        if k >= first:
-            at = random.uniform(0, 0.6 * RUN_S)
-            faults.append(Arrive(peer, at))
-        end = random.choice([None, None, Crash, Crash, Part])
-        if end is not None:
-            faults.append(end(peer, random.uniform(at, 0.8 * RUN_S)))
-    return n, first, faults
-
-
-@pytest.mark.parametrize(("seed", "mixing"), some([(seed, name) for seed in range(40) for name in MIXINGS], 7))
-def test_shared_state_stays_equal_under_random_faults(
-    make_job: Callable[..., Job], tmp_path: Path, seed: int, mixing: str
-) -> None:
-    """Also in the midst of an evaluation or a checkpoint. Whatever a mixing's workers hold alike they hold alike."""
-    job = make_job(*RUN, "run.checkpoint_every=3", "run.eval_every=5", MIXINGS[mixing])
-    n, first, faults = storm(seed)
-    outcomes, _ = train(job, n, *faults, first=first, seed=seed, folder=tmp_path)
-    assert {outcome.step for outcome in outcomes.values() if not outcome.stopped} == {STEPS}
-    stored = checkpoint.find(tmp_path / "checkpoints", STEPS)
-    assert {peer for peer, outcome in outcomes.items() if not outcome.stopped} <= set(stored.shards)
-    first_shard, *others = [checkpoint.read_shard(stored, peer).tensors for peer in sorted(stored.shards)]
-    held = "mixing.diloco." if mixing not in EQUAL else ("model/", "optimizer.")
-    alike = [key for key in first_shard if key.startswith(held)]
-    assert bool(alike) == (mixing not in APART)
-    for shard in others:
-        assert all(torch.equal(shard[key], first_shard[key]) for key in alike)
-
-
 def test_a_member_that_leaves_between_the_last_step_and_the_final_model_has_stopped(
     make_job: Callable[..., Job], tmp_path: Path
 ) -> None:
     periodic = ("run.checkpoint_every=3", "run.eval_every=5", "run.eval_batches=8")
     job = make_job(*RUN, *WITH_GPT, "run.steps=20", *periodic, MIXINGS["gossip"])
-    n, first, faults = storm(20)
-    outcomes, _ = train(job, n, *faults, first=first, seed=20, folder=tmp_path)
+    arrivals = Arrive("p0004", 0.0194), Arrive("p0003", 0.6279)
+    ends = Crash("p0001", 0.647), Part("p0003", 0.9286), Crash("p0004", 0.9542)
+    outcomes, _ = train(job, 5, *arrivals, *ends, first=3, seed=20, folder=tmp_path)
     assert (outcomes["p0003"].step, outcomes["p0003"].stopped) == (20, True)
     assert (outcomes["p0000"].step, outcomes["p0000"].stopped) == (20, False)
 

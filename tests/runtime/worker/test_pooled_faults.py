@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
-from random import Random
 from statistics import median
 from typing import Any, cast
 
@@ -24,9 +23,8 @@ from shoal.runtime.elastic import controller
 from shoal.runtime.elastic.stages import placement, replication
 from shoal.runtime.elastic.stages.layout import Stages
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
-from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition
+from shoal.simulation.virtual.faults import Arrive, Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
-from soak import some
 
 pytestmark = pytest.mark.system
 
@@ -137,46 +135,6 @@ def check(ran: Ran, loss: float) -> None:
     """In float64 to 1e-9, which no lost or repeated sample passes."""
     losses = [outcome.eval_loss for outcome in ran.outcomes.values() if not outcome.stopped and outcome.eval_loss]
     assert losses and losses == pytest.approx([loss] * len(losses), abs=1e-9)
-
-
-def storm(seed: int, seconds: float) -> tuple[list[Fault], dict[Peer, float]]:
-    """A member fails, sleeps, is cut off or leaves; often a second event follows within its recovery."""
-    random = Random(seed)
-    faults = list[Fault]()
-    leaves = dict[Peer, float]()
-    at = random.uniform(0, seconds)
-    stays = random.choice([A, B, C])
-    for peer in random.sample([peer for peer in (A, B, C) if peer != stays], random.randint(1, 2)):
-        match random.choice(["crash", "silent", "freeze", "partition", "leave"]):
-            case "crash" | "silent" as kind:
-                faults.append(Crash(peer, at=at, silent=kind == "silent"))
-            case "freeze":
-                faults.append(Freeze(peer, at, random.uniform(0.02, 0.3)))
-            case "partition":
-                faults.append(Partition(((peer,),), at, random.uniform(0.02, 0.3)))
-            case _:
-                leaves[peer] = at
-        at += random.expovariate(1 / 0.06)
-    faults += [Arrive(peer, random.uniform(0.001, at)) for peer in (D, E) if random.random() < 0.4]
-    if random.random() < 0.3:
-        faults.append(Delay(0.003, seed))
-    return faults, leaves
-
-
-@pytest.mark.parametrize("seed", sorted({*some(range(2000), 10), 734}))
-def test_every_sample_counts_once_under_random_faults(
-    make_job: Callable[..., Job],
-    job: Job,
-    undisturbed: Ran,
-    loss: float,
-    tmp_path: Path,
-    seed: int,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Every member gets all shards here, as of an adapter: with one copy, two failures may lose a stage for good."""
-    monkeypatch.setattr("shoal.runtime.elastic.stages.replication.to_all", lambda job, step, best: True)
-    faults, leaves = storm(seed, undisturbed.seconds)
-    check(train(job, tmp_path, *faults, leaves=leaves, seed=seed), loss)
 
 
 @pytest.mark.parametrize(("peer", "steps"), [(A, (2, 4)), (B, (2, 4)), (C, (2, 4))])

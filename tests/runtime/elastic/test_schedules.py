@@ -1,0 +1,71 @@
+"""Seeded fault schedules end well and in time, with replicas and with pools. `__main__.py` plays further seeds."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from runtime.elastic import checks, materials
+from runtime.elastic.playing import Played, play
+from runtime.elastic.schedules import STEP_S, draw
+
+pytestmark = pytest.mark.system
+
+COVERED = {
+    5: {"slow links", "streamed deltas", "staggered arrivals", "power-cut", "relaunch"},
+    7: {"ctrl-c"},
+    31: {"200 epochs or more", "sleep", "equal to one process"},
+    35: {"6 members", "crash", "host asleep at the end"},
+    121: {"4 members"},
+    132: {"weak host"},
+    362: {"partition", "latecomer", "hand-over"},
+    19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
+    9: {"sleep", "host asleep at the end"},
+    85: {"weak host", "staggered arrivals", "power-cut"},
+    235: {"relaunch", "latecomer", "hand-over"},
+}
+"""Seed → what it is played for."""
+IN_BOTH_LAYOUTS = {
+    *("crash", "power-cut", "ctrl-c", "relaunch", "partition", "sleep", "host asleep at the end", "latecomer"),
+    *("6 members", "weak host", "staggered arrivals", "hand-over", "equal to one process"),
+}
+FURTHER = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(300) if seed not in COVERED]
+"""Among them is a pool with 200 epochs, which takes half a minute."""
+
+
+@pytest.mark.parametrize("seed", [*COVERED, *FURTHER])
+def test_a_run_ends_well_and_in_time(tmp_path: Path, seed: int) -> None:
+    played = play(draw(seed), tmp_path)
+    assert checks.problems(played) == [], f"\n{played.schedule}"
+    assert COVERED.get(seed, set()) <= checks.ingredients(played)
+
+
+@pytest.mark.parametrize("layout", STEP_S)
+def test_the_chosen_seeds_have_each_ingredient(layout: str) -> None:
+    covered = {name for seed, names in COVERED.items() if draw(seed).layout == layout for name in names}
+    assert covered >= IN_BOTH_LAYOUTS
+
+
+@pytest.fixture
+def calm(tmp_path: Path) -> Played:
+    """Three replicas that sum exact gradients, without a fault."""
+    played = play(replace(draw(31), steps=8, events=()), tmp_path)
+    assert checks.problems(played) == []
+    return played
+
+
+def kinds_of_problems(played: Played) -> set[str]:
+    return {problem.partition(":")[0] for problem in checks.problems(played)}
+
+
+def test_the_checks_notice_a_lost_sample(calm: Played) -> None:
+    calm.exports[checks.together(calm)[0]][materials.MARKS][40] = 0.0
+    assert kinds_of_problems(calm) == {"model", "exactness", "samples"}
+
+
+def test_the_checks_notice_a_slow_run(calm: Played) -> None:
+    delay_s = checks.SLOWDOWN * materials.alone(calm.schedule).seconds - checks.last_step_at(calm) + 1
+    calm.events = [replace(event, at=event.at + delay_s) for event in calm.events]
+    assert kinds_of_problems(calm) == {"time"}
