@@ -148,7 +148,8 @@ format: $(READY) ## apply ruff's fixes and formatting
 docs: $(READY) ## regenerate the reference and the generated parts of the guides
 	@$(BIN)/python docs/reference/generate.py
 	@SHOAL_WRITE_DOCS=1 $(BIN)/python -m pytest -n 0 -m 'not gpu' tests/cli/test_feature_matrix.py \
-		tests/house/test_snippets.py::test_the_example_plan_is_current
+		tests/house/test_snippets.py::test_the_example_plan_is_current \
+		tests/gpu/test_typical_plans.py::test_the_guide_has_the_plans
 
 ON_RECORDS := $(addprefix benchmarks/,batched_answers.py capped_stages.py finetune_defaults.py large_data.py lean_step.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py with_a_friend.py)
 # These need projects that `make setup` does not install, or further data; each script says how to run it.

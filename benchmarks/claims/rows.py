@@ -30,7 +30,6 @@ from shoal.errors import ShoalError
 from shoal.job import Job, recipes
 from shoal.planners import planning
 from shoal.runtime.export.export import export, newest
-from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.worker import Report, RunFolder
 from shoal.simulation.jobs import rehearse
 from shoal.simulation.virtual.faults import Freeze
@@ -114,7 +113,7 @@ class Row:
     `near` and `far` are the links within and between islands, among which the workers are divided.
     `cluster`: the text of a cluster file, instead of those.
     `after`: the folder of a run that it goes on from. `timing`: nothing is computed, so there are no losses.
-    `elastic`: it has the defaults of `shoal host`. `faults` are simulated.
+    `faults` are simulated.
     `accuracy`: computes it from the exported weights, instead of the run's last evaluation.
     `recipe`: the recipe that it stands for; see `with_recipe`.
     `trainer`: a cheaper equivalent of `run`, for comparisons of quality.
@@ -135,7 +134,6 @@ class Row:
     cluster: str = ""
     after: Path | None = None
     timing: bool = False
-    elastic: bool = False
     faults: tuple[Freeze, ...] = ()
     accuracy: Callable[[Mapping[str, Tensor]], float] | None = None
     recipe: str = ""
@@ -261,7 +259,7 @@ def run(row: Row, *, seed: int = SEED, folder: Path | None = None) -> Result:
         file.write_text(cluster_of(row), encoding="utf-8")
         cluster = clusters.load(file)
         kept = None if folder is None else RunFolder(folder).make()
-        job = open_defaults(job) if row.elastic else settle(job, cluster)
+        job = settle(job, cluster)
         plan = planning.plan(job, cluster)
         done = rehearse(
             job,
@@ -271,7 +269,6 @@ def run(row: Row, *, seed: int = SEED, folder: Path | None = None) -> Result:
             folder=kept,
             resume=bool(row.after),
             tell=said.append,
-            open=row.elastic,
             faults=row.faults,
         ).or_raise()
         scored = {}

@@ -1,4 +1,4 @@
-"""Tests the claims of published systems, and stores the results from which docs/systems.md is generated.
+"""Tests the claims of published systems, and stores the results from which the manual's verdicts are generated.
 
     python benchmarks/claims/run.py poseidon caramel    these claims; a few minutes each
     python benchmarks/claims/run.py                     all of them
@@ -103,7 +103,7 @@ def main() -> None:
         print(f"  {result['verdict']} ({time.monotonic() - began:.0f} s)", flush=True)
         text = json.dumps([*load_attempts(name), result], indent=1, ensure_ascii=False)
         (RESULTS / f"{name}.json").write_text(text + "\n", encoding="utf-8")
-    print("Run `make docs` to update docs/systems.md.", file=sys.stderr)
+    print("Run `make docs` to update the manual.", file=sys.stderr)
 
 
 if __name__ == "__main__":

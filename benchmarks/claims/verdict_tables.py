@@ -11,9 +11,12 @@ SIGNS = str.maketrans({">": "≥", "<": "≤", "=": ""})
 
 
 def counts() -> str:
-    figures = ((claim, current_figures(claim, load_attempts(name))) for name, claim in load_claims().items())
-    labels = Counter(verdict(claim, own).label for claim, own in figures)
-    return ", ".join(f"{count} *{label}*" for label, count in labels.most_common()) + "."
+    labels = Counter(label(name, claim) for name, claim in load_claims().items())
+    return ", ".join(f"{count} *{each}*" for each, count in labels.most_common()) + "."
+
+
+def label(name: str, claim: Claim) -> str:
+    return verdict(claim, current_figures(claim, load_attempts(name))).label
 
 
 def row(name: str, claim: Claim) -> list[str]:

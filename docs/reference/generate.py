@@ -33,7 +33,7 @@ from shoal.utils.units import Quantity
 sys.path.append(str(Path(__file__).parents[2] / "benchmarks" / "claims"))
 
 import verdict_tables
-from verdicts import TITLE_PAPERS, load_claims
+from verdicts import TITLE_PAPERS, Claim, load_claims
 
 FOLDER = Path(__file__).parent
 MARKER = "<!-- The rest of this page is generated from the code by `make docs`. -->\n"
@@ -224,16 +224,33 @@ def recipe_table() -> Iterator[str]:
     yield table(["recipe", "method", "the paper's claim"], map(row, recipes.names()))
 
 
-def verdicts(paper: str | None = None) -> Iterator[str]:
+def claims_of(paper: str | None) -> dict[str, Claim]:
     """The claims of one of `TITLE_PAPERS`, or all the others."""
 
-    def paper_of(claim: Mapping[str, Any]) -> str | None:
+    def paper_of(claim: Claim) -> str | None:
         return next((name for name in TITLE_PAPERS if name in claim["recipes"]), None)
 
-    if paper is None:
-        yield verdict_tables.counts()
-    rows = (verdict_tables.row(name, claim) for name, claim in load_claims().items() if paper_of(claim) == paper)
-    yield table(verdict_tables.HEADER, rows)
+    return {name: claim for name, claim in load_claims().items() if paper_of(claim) == paper}
+
+
+def paper_verdicts(paper: str) -> Iterator[str]:
+    yield table(verdict_tables.HEADER, (verdict_tables.row(*each) for each in claims_of(paper).items()))
+
+
+def short_verdicts() -> Iterator[str]:
+    yield verdict_tables.counts()
+    rows = [
+        (f"[{claim['system']}](reference/verdicts.md#{name})", claim["claim"], verdict_tables.label(name, claim))
+        for name, claim in claims_of(None).items()
+    ]
+    yield table(["system", "the paper's claim", "verdict"], rows)
+
+
+def experiments() -> Iterator[str]:
+    for name, claim in claims_of(None).items():
+        yield f"## `{name}`"
+        _, *details = zip(verdict_tables.HEADER, verdict_tables.row(name, claim), strict=True)
+        yield "\n".join(f"* **{title.capitalize()}:** {text}" for title, text in details if text)
 
 
 def codecs() -> Iterator[str]:
@@ -317,8 +334,9 @@ SECTIONS: dict[str, Callable[[], Iterator[str]]] = {
     "job": partial(file_keys, Job),
     "cluster": partial(file_keys, ClusterFile),
     "recipes": recipe_table,
-    "../systems": verdicts,
-    **{f"../{paper}": partial(verdicts, paper) for paper in TITLE_PAPERS},
+    "verdicts": experiments,
+    "../systems": short_verdicts,
+    **{f"../{paper}": partial(paper_verdicts, paper) for paper in TITLE_PAPERS},
     **{kind: partial(strategies, kind) for kind in registry.SEAMS},
     "compress": codecs,
     "schedule": schedules,

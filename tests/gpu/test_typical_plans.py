@@ -27,7 +27,7 @@ from shoal.utils.devices import GpuInfo
 
 pytestmark = [pytest.mark.system, pytest.mark.xdist_group("typical plans")]
 
-GUIDE = Path(__file__).parents[2] / "docs/fine-tuning.md"
+GUIDE = Path(__file__).parents[2] / "docs/reference/platforms.md"
 CASES = [*((name, False) for name in typical.MACHINES), ("3060-32", True)]
 
 

@@ -16,8 +16,8 @@ import pytest
 import forks
 
 ROOT = Path(__file__).parent.parent.parent
-GUIDES = "fine-tuning elastic machines large-models slow-links wrapper profiling troubleshooting limits design"
-GUIDES += " federated reinforcement python lending fusionllm promise-to-practice"
+GUIDES = "fine-tuning jobs elastic pools machines large-models slow-links wrapper profiling troubleshooting limits"
+GUIDES += " design federated reinforcement python lending fusionllm promise-to-practice"
 PAGES = {
     name: (ROOT / name).read_text(encoding="utf-8")
     for name in ("README.md", *(f"docs/{guide}.md" for guide in GUIDES.split()))
@@ -37,6 +37,7 @@ SITES = "cli/test_private_sites.py::test_three_sites_fine_tune_and_one_is_killed
 ADAPTER = "cli/test_chat.py::test_an_adapter_with_a_template_file_and_a_new_end_token"
 USED = "cli/test_serve.py::test_a_published_model_improves_and_is_served"
 REWARDED = "cli/test_rewards.py::test_a_model_learns_and_the_run_is_reported_and_exported"
+COMMAND = "cli/test_finetune_command.py::test_the_command_trains_resumes_and_its_job_file_gives_the_same_run"
 HOMES = "cli/test_two_homes.py"
 LENT = "cli/test_lending.py::test_a_lent_machine_serves_three_runs_of_its_host_and_no_other_key"
 CACHE = "cli/test_cache.py::test_the_cache_is_listed_limited_and_cleared"
@@ -44,7 +45,6 @@ ELSEWHERE = {
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --host --relay public": (
         f"{HOMES}::test_a_public_relay_introduces_two_homes_again_after_an_address_change"
     ),
-    "shoal host my-job/job.toml --relay public": f"{HOMES}::test_all_weights_are_not_trained_through_a_public_relay",
     "shoal borrow --relay public": LENT,
     'shoal lend INVITATION --memory "6 GB" --disk "30 GB"': LENT,
     "shoal simulate examples/fusionllm/job.toml --recipe fusionllm": (
@@ -69,8 +69,10 @@ ELSEWHERE = {
     "shoal join runs/private-open/1": (
         "cli/test_private_sites.py::test_a_member_returns_with_its_data_and_keeps_the_text_of_its_error"
     ),
-    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl": (
-        "cli/test_finetune_command.py::test_the_command_trains_resumes_and_its_job_file_gives_the_same_run"
+    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl": COMMAND,
+    "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl --resume": COMMAND,
+    "shoal data HuggingFaceTB/SmolLM2-135M-Instruct examples/finetune/bookings.jsonl": (
+        "cli/test_interpretation.py::test_data_command_takes_a_model_and_its_data"
     ),
     'shoal chat runs/bookings "A table for two on Friday at 8 pm"': ADAPTER,
     "shoal finetune HuggingFaceTB/SmolLM2-135M-Instruct openai/gsm8k:main:train:1000"
@@ -83,19 +85,19 @@ ELSEWHERE = {
     "shoal evaluate runs/bookings": USED,
     "shoal serve runs/bookings": USED,
     "shoal train examples/finetune/job.toml": FINETUNE,
-    "shoal export runs/finetune": FINETUNE,
-    "shoal export runs/finetune --merge --out merged": ADAPTER,
+    "shoal export runs/bookings --out adapter": ADAPTER,
+    "shoal export runs/bookings --merge --out merged": ADAPTER,
     'shoal host examples/finetune/job.toml --memory "800 MB"': POOL,
     'shoal join INVITATION --memory "800 MB"': POOL,
-    "shoal chat runs/finetune": "cli/test_chat.py::test_a_conversation_has_a_history_without_interrupted_answers",
-    'shoal chat runs/finetune "A table for two on Friday at 8 pm" --compare': ADAPTER,
-    "shoal export runs/finetune --gguf": "cli/test_gguf.py::test_llama_cpp_gives_the_learned_answer_and_stops",
+    "shoal chat runs/bookings": "cli/test_chat.py::test_a_conversation_has_a_history_without_interrupted_answers",
+    'shoal chat runs/bookings "A table for two on Friday at 8 pm" --compare': ADAPTER,
+    "shoal export runs/bookings --gguf": "cli/test_gguf.py::test_llama_cpp_gives_the_learned_answer_and_stops",
     "shoal host examples/finetune/job.toml --resume --serve": (
         "cli/test_chat_with_friends.py::test_members_chat_while_they_train_and_after_resuming_to_serve"
     ),
     "shoal invite": POOL,
-    "shoal join runs/job-open/1": POOL,
-    "shoal join runs/job-open/1 --serve": (
+    "shoal join runs/bookings-open/1": POOL,
+    "shoal join runs/bookings-open/1 --serve": (
         "cli/test_results.py::test_friend_with_a_full_disk_fails_alone_and_fetches_the_model_later"
     ),
     "shoal host my-job/job.toml": JOIN,
@@ -103,7 +105,6 @@ ELSEWHERE = {
     "shoal peers": JOIN,
     "shoal leave": JOIN,
     "shoal host my-job/job.toml --relay RELAY": f"{JOINING}::test_a_relay_introduces_who_comes",
-    "shoal host my-job/job.toml --resume": f"{JOINING}::test_after_all_have_crashed_they_return_in_any_order",
     "shoal expel NAME": f"{JOINING}::test_who_is_expelled_is_told_why_and_let_in_no_more",
     "shoal doctor": DOCTOR,
     "shoal doctor --train": "gpu/test_recovery.py::test_doctor_trains_and_its_report_names_nothing_personal",
@@ -253,7 +254,7 @@ def test_command(folder: Path, page: str, command: str) -> None:
 def test_the_job_of_init_trains_and_its_summary_has_the_lines_that_the_guide_shows(tmp_path: Path) -> None:
     output_of("shoal init my-job", tmp_path)
     output = output_of("shoal train my-job/job.toml --steps 2", tmp_path)
-    (shown,) = re.findall(r"^```\n(done .*?)^```$", PAGES["docs/fine-tuning.md"], re.MULTILINE | re.DOTALL)
+    (shown,) = re.findall(r"^```\n(done .*?)^```$", PAGES["docs/jobs.md"], re.MULTILINE | re.DOTALL)
     labels = [line.split()[0] for line in shown.splitlines() if line[:1].strip()]
     assert labels and [label for label in labels if not re.search(rf"^{label} ", output, re.MULTILINE)] == []
 
