@@ -130,7 +130,7 @@ def job_of(schedule: Schedule) -> Job:
     elif schedule.method == ADAPTIVE:
         method = (f'mixing={{name="{ADAPTIVE}", bucket="128 KiB"}}',)
     else:
-        method = (MIXINGS[schedule.method], "run.checkpoint_every=3")
+        method = (MIXINGS[schedule.method], f"run.checkpoint_every={schedule.steps // 5}")
     return _job((*_task(schedule), *method))
 
 

@@ -54,7 +54,7 @@ class Event:
     Args:
         seconds: how long they sleep or are cut off; for lapses, each time.
         redial_s: for how long a sleeper is alone after it wakes.
-        count, period_s: of lapses, in each of which the member is suspended just long enough to be dropped.
+        count, period_s: of lapses, in each of which the member is suspended and dropped.
     """
 
     at: float
@@ -272,11 +272,11 @@ def _with_churn(random: Random, schedule: Schedule) -> Schedule:
     flapper, sleeper = random.sample(_fallible(schedule), 2)
     speeds = {**schedule.speeds, schedule.anchor: 1.0, flapper: min(0.5, schedule.speeds[flapper])}
     is_pool = schedule.layout == "pool"
-    count = 70 if is_pool else 101  # a pool needs three epochs for each lapse, and replicas two
+    count = 70 if is_pool else 105  # a pool needs three epochs for each lapse, and replicas two
     schedule = replace(schedule, steps=3 * count, adapter=is_pool, speeds=speeds)
     step_s = schedule.step_s
     period_s = random.uniform(1.7, 1.9) * step_s
-    lapses = Event(2 * step_s, "lapses", (flapper,), 1.25 * DETECTION_S, count=count, period_s=period_s)
+    lapses = Event(2 * step_s, "lapses", (flapper,), 2 * DETECTION_S, count=count, period_s=period_s)
     sleep = Event(3.5 * step_s, "sleep", (sleeper,), (count - 3) * period_s, redial_s=step_s)
     return schedule.with_events(lapses, sleep)
 
