@@ -305,9 +305,10 @@ class World(Protocol):
         epoch once the members have agreed on one."""
         ...
 
-    def bypass(self, peers: Sequence[Peer]) -> bool:
+    def bypass(self, peers: Sequence[Peer], voters: Sequence[Peer]) -> bool:
         """Abort all members' attempts, and begin an epoch in which `peers` are `Members.bypassed`, without waiting for
-        any message. Only one member of a run may call it. False if another change is under way."""
+        any message of theirs. That happens once more than half of `voters` back this peer, or half of them including
+        the first; all members must name the same. False if that is impossible, or another change is under way."""
         ...
 
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:

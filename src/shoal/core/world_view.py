@@ -77,8 +77,8 @@ class WorldView:
     def renew(self) -> int | None:
         return self._world.renew()
 
-    def bypass(self, peers: Sequence[Peer]) -> bool:
-        return self._world.bypass(peers)
+    def bypass(self, peers: Sequence[Peer], voters: Sequence[Peer]) -> bool:
+        return self._world.bypass(peers, voters)
 
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
         return await self._world.attempt(coro, lasting=lasting)

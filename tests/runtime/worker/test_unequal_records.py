@@ -30,9 +30,10 @@ from shoal.core.world import Link, Peer, World
 from shoal.job import Job
 from shoal.models.stored import Stored
 from shoal.planners import _estimate, planning
-from shoal.runtime.elastic.replicas import layout, pace
+from shoal.runtime.elastic import monitor, timing
+from shoal.runtime.elastic.replicas import layout
 from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
-from shoal.runtime.elastic.stages import placement, pool_plans, stage_speeds
+from shoal.runtime.elastic.stages import forecast, placement, pool_plans
 from shoal.runtime.elastic.stages.placement import Chooser, Machine, Placement
 from shoal.runtime.elastic.stages.pool_plans import planned
 from shoal.runtime.loop import samples
@@ -61,7 +62,7 @@ def short_records_fill_a_pass(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def brief_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     """A joiner times single records, as with a published model, so it is ready before the first evaluation ends."""
-    monkeypatch.setattr(pace, "CPU_PROBE_FLOPS", 1.0)
+    monkeypatch.setattr(timing, "CPU_PROBE_FLOPS", 1.0)
 
 
 @pytest.fixture
@@ -293,10 +294,10 @@ def test_a_pool_joins_records_into_micro_batches_that_grow_and_shrink(
 def test_a_pool_moves_its_cut_when_a_stage_is_slower_than_estimated(
     records: MakeJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stage_speeds, "PLANNING_S", 0.1)
+    monkeypatch.setattr(forecast, "PLANNING_S", 0.1)
     job = records(*POOLED, "run.steps=14", "run.log_every=2", layers=4)
     corrected = train(job, homes(2), slower=3.0)
-    monkeypatch.setattr(stage_speeds, "MOST_CORRECTIONS", 0)
+    monkeypatch.setattr(monitor, "SPEED_GAIN", float("inf"))
     estimated = train(job, homes(2), slower=3.0)
     assert len(estimated.reports("plan")) == 1
     assert steady_s(corrected, 4) < 0.8 * steady_s(estimated, 4)

@@ -30,6 +30,7 @@ from shoal.runtime.elastic.reports import (
     agreed_best,
     have_assembled,
 )
+from shoal.runtime.elastic.views import without_bypassed
 from shoal.runtime.hooks.federation import has_sites, members_needed
 from shoal.runtime.loop.checkpointing import Saver
 from shoal.runtime.loop.epoch import Epoch
@@ -79,7 +80,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         measures = world.members.mark == 0 or len(world.present) > len(world.peers)
         await self._layout.prepare(measures=measures)
         if measures:
-            await self._member.monitor.survey()
+            await self._member.monitor.links.survey()
 
     # ------------------------------------------------------------------------------------------------- between epochs
 
@@ -105,17 +106,22 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if world.me in world.members.bypassed:
             self._begin_bypassed()
             return None
+        monitor = self._member.monitor
+        monitor.meet()
         meeting = Meeting(self._member, layout, last)
         reports = await meeting.reports(await layout.report(last, self._report()))
         self._learn_from(reports)
         decider = layout.rules.decider(reports)
         decision = await meeting.decision(reports, self._previous, decider)
         self._is_leaving = self._is_leaving or world.me in decision.leaving
+        monitor.decided(decision, reports)
         entry = await layout.move(last, reports, decision, decider)
         self._align_clock()
         if isinstance(entry, Idle):
+            monitor.stop()
             self._lacking = entry.lacking
             return entry
+        monitor.begin(layout.forecast(reports, decision), self._outline(decision))
         self._previous = decision
         self._known_epoch = world.members.epoch
         self._lacking = decision.lacking if entry is not None and entry.lacks_members else ""
@@ -132,6 +138,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     def _begin_bypassed(self) -> None:
         member = self._member
         self._layout.bypassed()
+        member.monitor.begin_bypassed()
         self._align_clock()
         self._announced = None
         member.notices.begin(member.plan.peers[0], ())
@@ -163,7 +170,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             min_members=self._member.job.data.min_members,
             runs_shared_code=run_options.runs_shared_code,
         )
-        return MemberReport(held=None, links=self._member.monitor.report(), progress=progress, wishes=wishes)
+        return MemberReport(held=None, links=self._member.monitor.links.report(), progress=progress, wishes=wishes)
 
     def _learn_from(self, reports: Reports[HeldT]) -> None:
         history = self._history
@@ -176,12 +183,15 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     def _news(self, decision: Decision[OrderT]) -> str:
         """The reason of `decision`, unless the user has heard it or nobody will train."""
-        assert decision.order is not None
-        outline = decision.roles, self._layout.rules.outline(decision.order), self._world.members.bypassed
+        outline = self._outline(decision), self._world.members.bypassed
         if outline == self._announced or self._lacking or self._history.has_final_model:
             return ""
         self._announced = outline
         return decision.reason
+
+    def _outline(self, decision: Decision[OrderT]) -> object:
+        assert decision.order is not None
+        return decision.roles, self._layout.rules.outline(decision.order)
 
     def _align_clock(self) -> None:
         self._ahead = max(0, self._world.members.since - self._history.done)
@@ -210,7 +220,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     async def _stay_idle(self, idle: Idle) -> bool:
         """Wait for other members, in an epoch without a plan. Returns whether they have changed."""
-        self._member.notices.begin(self._world.me, ())
+        members = self._world.members
+        self._member.notices.begin(without_bypassed(self._world).members.leader, members.bypassed)
         if idle.lacking:
             self._world.event("waiting", why=idle.lacking)
         self._begin_waiting()
@@ -218,6 +229,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             self._member.tell(Report(kind="serving", fields={"step": self._member.history.done, "chat": False}))
         if not await self._await_members():
             return False
+        await self._member.notices.end(self._clock, self._history.done, over=False)
         if self._world.me in self._world.peers:
             self._member.show_wait(f"measuring links and planning for {', '.join(self._world.peers)}")
         return True
@@ -233,7 +245,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
                 return has_changed
             case Phase.HANDING_OVER:  # if no epoch with the members on standby is agreed in time, they are left out
                 deadline = world.now() + self._member.job.run.wait_deadline
-                world.renew()
+                self._member.monitor.renew("members on standby lack the final model")
                 return await self._await_change(lambda: world.now() > deadline)
             case _:
                 return await self._await_change(self._run_options.should_stop)
@@ -357,13 +369,14 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         done = self._history.done
         self._is_training = False
         self._layout.leave(parts, over=over)
+        self._member.monitor.meet()
         await self._member.notices.end(max(self._clock, done + self._ahead), done, over=over)
 
     def _hand_over_if_asked(self) -> None:
         """Ask for an epoch that saves this member's shard, after which it can depart."""
         if self._run_options.should_stop() and not self._is_leaving:
             self._is_leaving = True
-            self._world.renew()
+            self._member.monitor.renew("this member leaves, and hands its state over")
 
     def _depart_if_asked(self) -> None:
         """The last member stops the run instead."""
@@ -384,7 +397,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         leaves_in_time = self._run_options.local_workers is not None and not self._layout.is_sharded
         task = self._world.spawn(self._leave_in_time(), "leaving") if leaves_in_time else None
         try:
-            with self._member.monitor.pings.answering(), self._layout.watching():
+            with self._member.monitor.watching(), self._layout.watching():
                 yield
         finally:
             if task is not None:
@@ -407,5 +420,5 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         self._is_training = False
         if not isinstance(error, PeerLost):
-            self._member.monitor.distrust(error.peer)
+            self._member.monitor.links.distrust(error.peer)
         await self._layout.recover(last, error)

@@ -18,6 +18,7 @@ from shoal.errors import PeerError
 from shoal.job import Job
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.decision import Decision, OrderT, Rules
+from shoal.runtime.elastic.forecast import Forecast
 from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.notices import Notice, Notices
 from shoal.runtime.elastic.reports import HeldT, MemberReport, Reports
@@ -140,6 +141,10 @@ class Layout(ABC, Generic[HeldT, OrderT]):
             NotAdmitted: no present member has the model.
             BadMessage: the decision of `decider` does not fit the reports.
         """
+
+    @abstractmethod
+    def forecast(self, reports: Reports[HeldT], decision: Decision[OrderT]) -> Forecast | None:
+        """For the epoch that `move` has begun; None if neither speeds nor links could change `decision`."""
 
     def bypassed(self) -> None:
         """An epoch begins that bypasses this member."""

@@ -41,7 +41,7 @@ class Meeting(Generic[HeldT, OrderT]):
     """
 
     def __init__(self, member: Member, layout: Layout[HeldT, OrderT], last: Parts | None) -> None:
-        self._monitor = member.monitor
+        self._links = member.monitor.links
         self._layout = layout
         self._last = last
         self._members = member.world.members
@@ -52,13 +52,13 @@ class Meeting(Generic[HeldT, OrderT]):
         layout = self._layout
         began = self._world.now()
         reports = self._checked(await self._exchange(own, 0))
-        has_measured = await self._monitor.measure(reports)
+        has_measured = await self._links.measure(reports)
         addendum = layout.addendum(reports)
         if not has_measured and addendum is None:
             return reports
         held = layout.held_type() if addendum is None else addendum
-        addenda = await self._exchange(MemberReport(held=held, links=self._monitor.links()), 1)
-        self._monitor.measured(began)
+        addenda = await self._exchange(MemberReport(held=held, links=self._links.latest()), 1)
+        self._links.measured(began)
         if addendum is not None:
             reports = layout.completed(reports, addenda)
         return self._checked({peer: replace(report, links=addenda[peer].links) for peer, report in reports.items()})

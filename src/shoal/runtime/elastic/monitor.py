@@ -1,85 +1,367 @@
-"""One member's measurements of its links, over all epochs."""
+"""The one judge of whether a new membership epoch would pay, for every layout.
+
+Shares, cuts and codecs are fixed for an epoch. The monitor compares what it sees with the epoch's `Forecast`:
+
+* **Speeds.** It asks for an epoch at once if a step takes several times too long, and otherwise when the rest of the
+  run repays it. A member without samples computes a few now and then, to notice that it has become faster.
+* **Links.** They are measured again if they delay step after step. No wait shows that a link has become faster, so a
+  run that would gain from that tests it now and then. `Stalls` ends waits that cannot be afforded.
+
+Whenever an epoch changes nothing, the monitor waits longer before it asks for another.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import deque
+from collections.abc import Coroutine, Generator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
-from shoal.core.world import Peer, World
-from shoal.runtime.elastic.links import LinkMeter, Survey, survey
-from shoal.runtime.elastic.pings import Pings
-from shoal.runtime.elastic.reports import Links, Reports
+from shoal.core.world import Peer, Task, World
+from shoal.runtime.elastic.decision import Decision, Role
+from shoal.runtime.elastic.forecast import Forecast
+from shoal.runtime.elastic.known_links import KnownLinks
+from shoal.runtime.elastic.link_tests import MAX_PING_BYTES, LinkTests
+from shoal.runtime.elastic.links import ROUNDS
+from shoal.runtime.elastic.reports import Reports
+from shoal.runtime.elastic.speed import SUDDEN, Speed
+from shoal.runtime.elastic.stalls import LONGEST_STALL_S, STALL_S, Limits, Stalls
+
+PATIENCE = 50
+"""An epoch lasts this many times as long as agreeing on it or measuring its links takes, unless something is sudden."""
+MOST_CAUTION = 16
+"""The most by which epochs that change nothing multiply that."""
+AGREEMENT_S = 0.15
+AGREEMENT_LATENCIES = 6
+"""Agreeing on an epoch takes about `AGREEMENT_S` seconds plus this many link latencies."""
+AGREEMENT_ECHOES = 8
+"""Together with measuring a very slow link, it takes about as long as these echoes."""
+SHORTEST_MEASUREMENT_S = 1.0
+
+SPEED_GAIN = 1.1
+"""The least speed-up for which new speeds justify an epoch."""
+PAYBACK = 1.5
+"""The remaining steps must save this multiple of `Forecast.move_s`."""
+PROBE_EVERY = 20
+PROBE_STEPS = 1.5
+"""A spare spends 1 / `PROBE_EVERY` of its time on probes, each about `PROBE_STEPS` steps long."""
+
+OVERDUE_SHARE = 0.25
+OVERDUE_S = 0.25
+"""A step is overdue after its usual time, this share of it, and these seconds."""
+RECENT = 4
+SLOW_STEPS = 2
+"""The links are measured again if they have delayed this many of the `RECENT` steps."""
+FASTER = 50.0
+LINK_GAIN = 1.25
+"""Links are tested for a higher bandwidth if `FASTER` times as much would bring this gain."""
+RUN_SHARE = 0.01
+DONE_SHARE = 0.1
+SHORTEST_STALL_S = 0.5
+"""A link has stalled after the time of a step, but a short run cannot afford that until its members have saved some
+time. Where an interrupted step still counts, it waits for only these shares of all its steps and of those whose updates
+have arrived, but for at least these seconds."""
 
 
 class Monitor:
-    """Args:
-    local_workers: those of this member's machine.
-    measures: whether decisions depend on the links.
+    """One member's judge, over all epochs.
+
+    Args:
+        steps: the length of the run.
     """
 
-    def __init__(self, world: World, local_workers: Collection[Peer], *, measures: bool) -> None:
+    def __init__(self, world: World, links: KnownLinks, steps: int) -> None:
         self._world = world
-        self._local_workers = local_workers
-        self._measures = measures
-        self._meter = LinkMeter(world)
-        self._survey: Survey = {}
-        self._distrusted: set[Peer] = set()
-        self.pings = Pings(world)
-        self.is_outdated = False
-        """Whether this member wants all links measured when the next epoch begins."""
-        self.measured_at = 0.0
-        self.measuring_s = 0.0
-        """For how long the last measurement has held training up."""
+        self._steps = steps
+        self.links = links
+        self.speed = Speed()
+        self._tests = LinkTests(world, links.pings)
+        self._stalls = Stalls(world, links, self._tests)
+        self._task: Task[None] | None = None
+        """Waits for a link to recover, or tests whether it has."""
+        self._decision: Decision[Any] | None = None
+        self._outline: object = None
+        self._forecast: Forecast | None = None
+        """That of the last epoch in which this member had a role."""
+        self._is_judging = False
+        self._done = 0
+        self._began = 0.0
+        self._probe_at = 0.0
+        self._tested_at = 0.0
+        self._could_gain: bool | None = None
+        self._delayed = deque[bool](maxlen=RECENT)
+        self._durations = deque[float](maxlen=SLOW_STEPS)
+        """Of the latest steps, unless a link has delayed them."""
+        self._speed_caution = 1
+        self._link_caution = 1
+        self._alarm_caution = 1
+
+    def renew(self, reason: str) -> None:
+        """Ask for a new epoch, and log why. The monitor then leaves this one alone."""
+        self._is_judging = False
+        self._world.event("renewal", step=self._done, reason=reason)
+        self._world.renew()
+
+    @contextmanager
+    def watching(self) -> Generator[None]:
+        """Entered for each attempt."""
+        try:
+            with self.links.pings.answering():
+                yield
+        finally:
+            self.stop()
+
+    # ------------------------------------------------------------------------------------------------- between epochs
+
+    def stop(self) -> None:
+        """Nothing more is waited for."""
+        self._is_judging = False
+        self._stalls.stop()
+        if self._task is not None:
+            self._task.cancel()
+
+    def meet(self) -> None:
+        """The epoch has ended, and the members wait for each other to begin the next."""
+        self.stop()
+        self._stalls.watch(self._limits_between_epochs)
+
+    def decided(self, decision: Decision[Any], reports: Reports[Any]) -> None:
+        """The members move their state for `decision`."""
+        me = self._world.me
+        self._decision = decision
+        self._done = self._steps if decision.is_complete else decision.step
+        self._tests.near = reports[me].links.near
+        self._tests.inbound = {peer: report.links.near[me] for peer, report in reports.items() if peer != me}
+        self.meet()
+
+    def begin(self, forecast: Forecast | None, outline: object) -> None:
+        """The decision has been carried out.
+
+        Args:
+            forecast: None if no other decision is possible for these members.
+            outline: equal for decisions that are alike.
+        """
+        self.stop()
+        self._adapt_caution(is_futile=outline == self._outline)
+        self._outline = outline
+        self._forecast = forecast
+        self._is_judging = forecast is not None
+        self._began = self._probe_at = self._world.now()
+        self._could_gain = None
+        self.links.is_outdated = self._tests.was_slow = False
+        self._delayed.clear()
+        self._durations.clear()
+        if forecast is not None and self._follows_links:
+            self._stalls.watch(lambda: self._limits_in_steps(forecast))
+
+    def begin_bypassed(self) -> None:
+        """An epoch begins that bypasses this member. It asks for another once that would hardly delay the others."""
+        members = self._world.members
+        self.stop()
+        self._forecast = None
+        self.links.is_outdated = True
+        leader = next(peer for peer in (*self._workers, *members.peers) if peer not in members.bypassed)
+        self._decision = None
+        self._spawn(self._await_recovery(leader))
+
+    def _adapt_caution(self, *, is_futile: bool) -> None:
+        speed = self.speed
+        if speed.has_dropped:
+            speed.forget(keep_last=True)
+        elif speed.is_overdue:
+            self._alarm_caution *= 2
+        speed.is_overdue = False
+        self._speed_caution = min(MOST_CAUTION, 2 * self._speed_caution) if is_futile else 1
+        if self.links.is_outdated:
+            self._link_caution = min(MOST_CAUTION, 2 * self._link_caution) if is_futile else 1
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        self._task = self._world.spawn(work, "monitor")
 
     @property
-    def machine(self) -> str:
-        return min(self._local_workers)
+    def _workers(self) -> tuple[Peer, ...]:
+        """Those of the last decision that are still members."""
+        workers = () if self._decision is None else self._decision.with_role(Role.WORKER)
+        return tuple(peer for peer in workers if peer in self._world.peers)
 
-    async def survey(self) -> None:
-        """Before this member asks to join, so that nobody waits: measure its machine's links."""
-        world = self._world
-        if self._measures and world.me == self.machine:
-            others = [peer for peer in world.present if peer not in self._local_workers]
-            self._survey = await survey(world, self.pings, others)
+    @property
+    def _follows_links(self) -> bool:
+        return self.links.measures and self._world.me in self._workers
 
-    def distrust(self, peer: Peer) -> None:
-        """Take state from `peer` only if no other member has it. If it was late, its link may be the cause."""
-        self._distrusted.add(peer)
-        self.is_outdated = self._measures
+    @property
+    def _agreement_s(self) -> float:
+        latency_s = max((latency_s for latency_s, _ in self._tests.near.values()), default=0.0)
+        return AGREEMENT_S + AGREEMENT_LATENCIES * latency_s
 
-    def links(self) -> Links:
-        """As they are known."""
-        near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in self._meter.links().items()}
-        return Links(near=near, distrusted=tuple(sorted(self._distrusted & near.keys())))
+    # --------------------------------------------------------------------------------------------------------- speeds
 
-    def report(self) -> Links:
-        """`links`, and which of them this member wants measured."""
-        unmeasured = tuple(self._meter.unmeasured()) if self._measures else ()
-        known = self.links()
-        if self._world.members.bypassed:
-            return known
-        return Links(
-            near=known.near,
-            distrusted=known.distrusted,
-            unmeasured=unmeasured,
-            survey=self._survey,
-            is_outdated=self.is_outdated,
+    def after_step(self, done: int, *, waiting_s: float) -> None:
+        """This member has taken a step, in which it has not computed for `waiting_s`."""
+        now = self._world.now()
+        self._durations.append(0.0 if self._tests.was_slow else now - self._stalls.progress_at)
+        self._stalls.progress_at = now
+        self._done = done
+        if (forecast := self._judged) is not None and forecast.is_provisional and self.speed.samples_per_s:
+            self.renew("this member's speed is known")
+        if done % 3 == 1:
+            self.judge_own_speed(done)
+        if (forecast := self._judged) is not None and self._follows_links:
+            self._judge_links(forecast, waiting_s)
+        self._tests.was_slow = False
+
+    @property
+    def _judged(self) -> Forecast | None:
+        """The forecast, unless the epoch is about to end."""
+        return self._forecast if self._is_judging else None
+
+    @property
+    def _compared(self) -> Forecast | None:
+        """The same, if this member's own timings count."""
+        forecast = self._judged
+        return forecast if forecast is not None and forecast.is_compared else None
+
+    def judge_own_speed(self, done: int) -> None:
+        if self._compared is not None and self.speed.samples_per_s:
+            self.judge_speeds(done, {self._world.me: self.speed.samples_per_s})
+
+    def judge_speeds(self, done: int, speeds: Mapping[Peer, float]) -> None:
+        """Ask for an epoch if these `speeds` have already cost as much as moving, and the rest of the run repays it."""
+        forecast = self._judged
+        elapsed_s = (self._world.now() - self._began) / self._speed_caution
+        if forecast is None or elapsed_s < PATIENCE * self._agreement_s:
+            return
+        gain = forecast.gain_with_speeds(speeds)
+        lost_share = 1 - 1 / gain
+        saved_s = lost_share * (self._steps - done) * forecast.step_s
+        is_repaid = saved_s > SUDDEN * self._agreement_s + PAYBACK * forecast.move_s
+        if gain > SPEED_GAIN and is_repaid and lost_share * elapsed_s >= forecast.move_s:
+            self._done = done
+            self.renew(f"speeds have changed, so that steps could be {gain:.2f} times as fast")
+
+    @contextmanager
+    def computing(self, samples: float) -> Generator[None]:
+        """Asks for a new epoch if the samples take far too long."""
+        forecast = self._compared
+        if forecast is None or not samples or not self.speed.samples_per_s:
+            yield
+            return
+        allowed_s = max(SUDDEN * self.speed.seconds(samples), forecast.step_s) + self._alarm_caution * self._agreement_s
+        alarm = self._world.spawn(self._alarm(allowed_s), "pace")
+        try:
+            yield
+        finally:
+            alarm.cancel()
+
+    async def _alarm(self, seconds: float) -> None:
+        await self._world.sleep(seconds)
+        self.speed.is_overdue = True
+        self.renew("this member has slowed down suddenly")
+
+    def excused_until(self) -> int:
+        """After a sudden slowdown, the first step of the next epoch, if the members have agreed on it; else 0."""
+        return (self._world.renew() or 0) if self.speed.has_dropped else 0
+
+    @property
+    def wants_probe(self) -> bool:
+        """Whether this member, which has no samples, should time a few."""
+        return self._compared is not None and self._world.now() >= self._probe_at
+
+    def samples_to_probe(self) -> int:
+        """Those that a spare should compute before its next step; mostly none."""
+        forecast = self._compared
+        if forecast is None or not self.wants_probe or not (slack_s := forecast.slack_s()):
+            return 0
+        if not self.speed.samples_per_s:
+            return 1
+        if slack_s < self.speed.seconds(1):
+            return 0
+        return max(1, int(PROBE_STEPS * forecast.step_s * self.speed.samples_per_s))
+
+    def probed(self, seconds: float) -> None:
+        self._probe_at = self._world.now() + PROBE_EVERY * max(seconds, self._agreement_s)
+
+    # ---------------------------------------------------------------------------------------------------------- links
+
+    def _judge_links(self, forecast: Forecast, waiting_s: float) -> None:
+        now = self._world.now()
+        links = self.links
+        waited_too_long = waiting_s > (1 + OVERDUE_SHARE) * forecast.step_s - forecast.compute_s
+        self._delayed.append(self._tests.was_slow and waited_too_long)
+        measuring_s = max(SHORTEST_MEASUREMENT_S, links.measuring_s)
+        if sum(self._delayed) >= SLOW_STEPS and now - links.measured_at > (self._link_caution**2 - 1) * measuring_s:
+            self._measure_again("a link is slower than it was")
+            return
+        patience_s = PATIENCE * measuring_s
+        is_due = now - max(links.measured_at, self._tested_at) > self._link_caution * patience_s
+        is_repaid = (self._steps - self._done) * forecast.step_s > patience_s
+        if is_due and is_repaid and forecast.can_measure and self._tests.near and not self._world.members.bypassed:
+            self._tested_at = now
+            if self._could_gain is None:
+                self._could_gain = forecast.gain_with_links(FASTER) > LINK_GAIN
+            if self._could_gain and (self._task is None or self._task.done()):
+                self._spawn(self._look_for_faster_links())
+
+    async def _look_for_faster_links(self) -> None:
+        peers = sorted(self._tests.near)
+        first = int(self._tested_at) % len(peers)  # a large group's links are tested in turn
+        for peer in (peers[first:] + peers[:first])[:ROUNDS]:
+            if await self._tests.is_faster(peer):
+                self._measure_again(f"the link to {peer} is faster than it was")
+                return
+
+    async def _await_recovery(self, leader: Peer) -> None:
+        patience = PATIENCE * AGREEMENT_ECHOES
+        await self._tests.recovery(leader, within=LONGEST_STALL_S, patience=patience, pause_s=STALL_S)
+        self.renew("this member's link answers again")
+
+    def _measure_again(self, reason: str) -> None:
+        self.links.is_outdated = True
+        self.renew(reason)
+
+    def _limits_in_steps(self, forecast: Forecast) -> Limits:
+        assert self._decision is not None
+        me = self._world.me
+        active = self._decision.active
+        affordable_s = self._affordable_s(forecast)
+        stall_s = min(max(STALL_S, forecast.step_s), affordable_s)
+        is_over = self._done >= self._steps
+        echoes: dict[Peer, float] = {}
+        for peer in forecast.dispensable:
+            if peer not in active:
+                echoes[peer] = self._follower_deadline_s(peer, LONGEST_STALL_S if is_over else stall_s)
+            elif peer != me and not is_over:
+                echoes[peer] = self._tests.echo_s(peer) + self._link_caution * affordable_s
+        usual_s = max(forecast.step_s, min(self._durations, default=0.0))
+        return Limits(
+            overdue_s=(1 + OVERDUE_SHARE) * usual_s + OVERDUE_S,
+            workers=self._workers,
+            bursts=tuple(peer for peer in active if peer != me),
+            burst_s=self._link_caution * stall_s if forecast.can_abort else LONGEST_STALL_S * self._link_caution,
+            queued_bytes=forecast.queued_bytes,
+            echoes=echoes,
+            bypass_s=STALL_S + 2 * forecast.step_s,
         )
 
-    async def measure(self, reports: Reports[Any]) -> bool:
-        """With all members: measure the links that their `reports` ask for. Returns whether there were any."""
-        self._survey = {}
-        wanted = {peer: report.links.unmeasured for peer, report in reports.items() if report.links.unmeasured}
-        again = any(report.links.is_outdated for report in reports.values())
-        if not wanted and not again:
-            return False
-        surveys = {peer: report.links.survey for peer, report in reports.items()}
-        machines = {peer: report.compute.machine for peer, report in reports.items()}
-        left = self._meter.adopt(wanted, surveys, machines)
-        await self._meter.measure(dict.fromkeys(reports, tuple(reports)) if again else left, again=again)
-        return True
+    def _limits_between_epochs(self) -> Limits:
+        """Only members without steps are bypassed: others may be waiting for their state, or have the only copy."""
+        members = self._world.members
+        if self._decision is None or not self._follows_links or self._done >= self._steps:
+            return Limits(overdue_s=STALL_S, workers=())
+        followers = self._decision.followers
+        others = [peer for peer in members.peers if peer not in (*self._decision.active, *members.bypassed)]
+        echoes = {
+            peer: self._follower_deadline_s(peer, STALL_S if peer in followers else LONGEST_STALL_S) for peer in others
+        }
+        return Limits(overdue_s=STALL_S, workers=self._workers, echoes=echoes)
 
-    def measured(self, began: float) -> None:
-        """The members have agreed on their links, which has held training up since `began`."""
-        self.measured_at = self._world.now()
-        self.measuring_s = self.measured_at - began
+    def _follower_deadline_s(self, peer: Peer, stall_s: float) -> float:
+        """Its echo may follow a piece of a transfer."""
+        return self._tests.seconds(peer, MAX_PING_BYTES) + self._link_caution * stall_s
+
+    def _affordable_s(self, forecast: Forecast) -> float:
+        """For how long the run can afford to wait for a stalled link."""
+        if not forecast.lag:
+            return LONGEST_STALL_S
+        delivered = max(0, self._done - forecast.lag)
+        seconds = (RUN_SHARE * self._steps + DONE_SHARE * delivered) * forecast.step_s
+        return min(max(SHORTEST_STALL_S, seconds), LONGEST_STALL_S)

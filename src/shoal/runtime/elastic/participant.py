@@ -15,12 +15,18 @@ from shoal.core.world import Peer, World
 from shoal.data import Drawn
 from shoal.mixing import Mixing
 from shoal.mixing.capabilities import Lagging
+from shoal.runtime.elastic.reports import Compute
+from shoal.runtime.elastic.speed import Speed
+from shoal.runtime.elastic.timing import Probes
 from shoal.runtime.step.handshake import align_members, brief
 from shoal.runtime.step.setup import Executor, Parts, hello
 
 
 class Participant(Protocol):
-    """A replica's buckets and buffers, the samples that it has drawn, and the boundaries of its steps."""
+    """A replica's buckets and buffers, its speed, the samples that it has drawn, and the boundaries of its steps.
+
+    It also tells the member's `Monitor` of each step that it takes.
+    """
 
     @property
     def parts(self) -> Parts:
@@ -33,9 +39,26 @@ class Participant(Protocol):
     @property
     def mixing(self) -> Mixing: ...
 
+    @property
+    def holds_whole_model(self) -> bool:
+        """False if other members hold some of its experts."""
+        ...
+
     def buffers(self) -> State: ...
 
     def take_buffers(self, state: State) -> None: ...
+
+    async def measure(self, speed: Speed, *, waiting: int) -> None:
+        """Time passes for whatever `speed` lacks, the more briefly the more other members are `waiting`."""
+        ...
+
+    async def measure_again(self, speed: Speed) -> float:
+        """Replace the timings of `speed` by that of one short pass. Returns its seconds."""
+        ...
+
+    def compute(self, speed: Speed) -> Compute:
+        """What it reports of its passes."""
+        ...
 
     @property
     def drawn(self) -> Drawn:
@@ -96,6 +119,23 @@ class TrainerParticipant:
     def take_buffers(self, state: State) -> None:
         assert self.parts.loaded is not None
         bucket_state.take_buffers(self.parts.loaded.model, state)
+
+    async def measure(self, speed: Speed, *, waiting: int) -> None:
+        probes = Probes(self.parts.trainer, speed)
+        await (probes.measure_briefly(1 + waiting) if waiting else probes.measure_alone())
+
+    async def measure_again(self, speed: Speed) -> float:
+        return await Probes(self.parts.trainer, speed).measure_again()
+
+    def compute(self, speed: Speed) -> Compute:
+        pipeline = self.parts.trainer.pipeline
+        return Compute(
+            speed=speed.samples_per_s, is_rough=pipeline.generates, pass_cost=speed.pass_cost, micro=pipeline.micro
+        )
+
+    @property
+    def holds_whole_model(self) -> bool:
+        return self.parts.trainer.holds_whole_model
 
     @property
     def drawn(self) -> Drawn:

@@ -6,7 +6,7 @@ them only as `Membership`, `Executor`, `LoopHook` and `StepHook`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from functools import cache, partial
 from typing import Any
 
@@ -20,15 +20,15 @@ from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated
 from shoal.planners.sync import has_common_count
 from shoal.runtime.elastic.controller import Controller
+from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.layout import Member, is_pooled
 from shoal.runtime.elastic.monitor import Monitor
 from shoal.runtime.elastic.notices import Notices
 from shoal.runtime.elastic.rebalancing import Rebalancing, rebalances
 from shoal.runtime.elastic.replicas.layout import Replicas
-from shoal.runtime.elastic.replicas.link_monitor import LinkMonitor
-from shoal.runtime.elastic.replicas.pace import SpeedMonitor
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
 from shoal.runtime.elastic.stages.layout import Stages
+from shoal.runtime.elastic.timing import StepBoundaries
 from shoal.runtime.experts.expert_replicas import ExpertReplicas
 from shoal.runtime.experts.expert_trainer import ExpertExecutor
 from shoal.runtime.flows.flow_trainer import FlowExecutor
@@ -108,15 +108,13 @@ async def work(
     pooled = world.open and is_pooled(job)
     refuse_unfederated_plan(job, plan, pooled=pooled)
     machine = _workers_of_machine(world.me, cluster) if local_workers is None else local_workers
-    monitor = Monitor(world, machine, measures=pooled or (is_adaptive(job) and plan.experts is None))
-    monitors = None
-    if world.open and not pooled:
-        monitors = SpeedMonitor(world, job.run.steps), LinkMonitor(world, monitor, host=plan.peers[0])
+    links = KnownLinks(world, machine, measures=pooled or (is_adaptive(job) and plan.experts is None))
+    monitor = Monitor(world, links, job.run.steps)
     history = History(world, job)
     float16 = None if pooled else own_float16.Float16State(tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
     run_options = RunOptions(
-        executor=partial(select_executor, monitors=monitors or (), float16=float16, scoring=scoring),
+        executor=partial(select_executor, monitor=monitor if world.open else None, float16=float16, scoring=scoring),
         folder=folder,
         resume=resume,
         tell=tell,
@@ -136,9 +134,9 @@ async def work(
         drops_steps=drops_steps,
     )
     if scoring is None:
-        return await _run(world, job, plan, run_options, history, monitor, monitors)
+        return await _run(world, job, plan, run_options, history, monitor)
     supervision = Supervision(job, scoring, run_options)
-    return await supervision.outcome_of(_run(world, job, plan, supervision.run_options, history, monitor, monitors))
+    return await supervision.outcome_of(_run(world, job, plan, supervision.run_options, history, monitor))
 
 
 async def _run(
@@ -148,7 +146,6 @@ async def _run(
     run_options: RunOptions,
     history: History,
     monitor: Monitor,
-    monitors: tuple[SpeedMonitor, LinkMonitor] | None,
 ) -> Outcome:
     membership: Membership = Fixed(world, job, plan, run_options, history)
     if world.open:
@@ -162,7 +159,7 @@ async def _run(
             notices=Notices(world),
         )
         replicas = Replicas if plan.experts is None else ExpertReplicas
-        layout = Stages(member) if monitors is None else replicas(member, *monitors)
+        layout = Stages(member) if is_pooled(job) else replicas(member)
         membership = Controller[Any, Any](member, layout)
     open_budget = cache(partial(Budget, ledger=run_options.ledger))
     hooks = partial(_loop_hooks, open_budget=open_budget)
@@ -186,12 +183,12 @@ def select_executor(
     job: Job,
     plan: Plan,
     *,
-    monitors: Sequence[StepHook] = (),
+    monitor: Monitor | None = None,
     float16: own_float16.Float16State | None = None,
     scoring: Scoring | None = None,
 ) -> Executor:
-    """The executor of `plan`, with the job's step hooks. `monitors` and `float16` are those of a member that holds
-    the whole model."""
+    """The executor of `plan`, with the job's step hooks. `monitor` and `float16` are those of a member of an elastic
+    run."""
     traits = [traits_of(registry.split(sync.mixing)[0], mixing_options(job, sync)) for sync in plan.sync]
     if plan.flows:
         executor_class = FlowExecutor
@@ -207,13 +204,13 @@ def select_executor(
         executor_class = partial(own_float16.Float16Executor, state=float16)
     else:
         executor_class = Executor
-    step_hooks = partial(_step_hooks, monitors=monitors, scoring=scoring)
+    step_hooks = partial(_step_hooks, monitor=monitor, scoring=scoring)
     return executor_class(world, job, plan, step_hooks, with_transfer_order)
 
 
-def _step_hooks(trainer: Trainer, *, monitors: Sequence[StepHook], scoring: Scoring | None) -> list[StepHook]:
+def _step_hooks(trainer: Trainer, *, monitor: Monitor | None, scoring: Scoring | None) -> list[StepHook]:
     job = trainer.pipeline.job
-    hooks = list(monitors)
+    hooks: list[StepHook] = [] if monitor is None else [StepBoundaries(trainer, monitor)]
     if trainer.pipeline.generates and job.grpo.rewards:
         hooks.append(Rollouts(trainer, scoring or Scoring(trainer.world, job)))
     elif trainer.pipeline.generates:

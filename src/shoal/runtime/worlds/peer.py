@@ -118,8 +118,8 @@ class PeerWorld(ABC):
     def renew(self) -> int | None:
         return None if self.roster is None else self.roster.renew()
 
-    def bypass(self, peers: Sequence[Peer]) -> bool:
-        return self.roster is not None and self.roster.bypass(peers)
+    def bypass(self, peers: Sequence[Peer], voters: Sequence[Peer]) -> bool:
+        return self.roster is not None and self.roster.bypass(peers, voters)
 
     def change_agreed(self) -> bool:
         return self.roster is not None and self.roster.change_agreed()

@@ -6,7 +6,7 @@ Members report their `Lineage`, from which `ReplicaRules` decide and `Recovery` 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -26,15 +26,14 @@ from shoal.runtime.elastic.layout import Layout, Member
 from shoal.runtime.elastic.notices import Notice
 from shoal.runtime.elastic.participant import Participant, TrainerParticipant
 from shoal.runtime.elastic.replicas.assignment import Assignment, recovery_of, settled
+from shoal.runtime.elastic.replicas.forecast import ReplicaForecast
 from shoal.runtime.elastic.replicas.lineage import Lineage, abridged, completed
-from shoal.runtime.elastic.replicas.link_monitor import LinkMonitor
 from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, owed
-from shoal.runtime.elastic.replicas.pace import SpeedMonitor
 from shoal.runtime.elastic.replicas.recovery import Moves, Recovery
 from shoal.runtime.elastic.replicas.replica_transfer import state_digest
 from shoal.runtime.elastic.replicas.rules import ReplicaRules, states_of, superseded
 from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
-from shoal.runtime.elastic.reports import Compute, MemberReport, Reports, final_holders
+from shoal.runtime.elastic.reports import MemberReport, Reports, final_holders
 from shoal.runtime.elastic.views import among, without_bypassed
 from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop import attendance
@@ -59,9 +58,6 @@ LEFT_OUT = (
 class Replicas(Layout[MemberState, Assignment]):
     """One member's replica.
 
-    Args:
-        pace, link_monitor: hooks of all this member's trainers.
-
     Raises:
         UserError: the job uses a feature that cannot survive a failure.
     """
@@ -71,11 +67,10 @@ class Replicas(Layout[MemberState, Assignment]):
     tunes = True
     """As for `ReplicaRules`."""
 
-    def __init__(self, member: Member, pace: SpeedMonitor, link_monitor: LinkMonitor) -> None:
+    def __init__(self, member: Member) -> None:
         super().__init__(member)
         _refuse_inelastic(member.job, member.plan)
-        self._pace = pace
-        self._link_monitor = link_monitor
+        self._monitor = member.monitor
         self._adaptive = is_adaptive(member.job) and self.tunes
         self._lineage = Lineage(member.world, member.job, member.plan)
         self._recovery = Recovery(member, self._lineage, adaptive=self._adaptive)
@@ -102,7 +97,7 @@ class Replicas(Layout[MemberState, Assignment]):
             self._resume(parts, meta)
             world.event("resume", step=step)
         if measures and self.tunes:
-            await self._pace.measure_alone(parts.trainer)
+            await self._participant(parts).measure(self._monitor.speed, waiting=0)
 
     def _executor(self, world: World, plan: Plan) -> Executor:
         return self._run_options.executor(world, self._job, plan)
@@ -115,7 +110,7 @@ class Replicas(Layout[MemberState, Assignment]):
         history = self._history
         self._lineage.resume(self._participant(parts), history.done, meta)
         history.attendance.restore(meta)
-        if self._run_options.local_workers is not None and parts.trainer.holds_whole_model:
+        if self._run_options.local_workers is not None and self._participant(parts).holds_whole_model:
             serves_exhausted = self._run_options.serve and bool(meta.get("exhausted"))
             if history.is_at_end or serves_exhausted:
                 history.record(Signal.MODEL_FINALISED)
@@ -131,20 +126,13 @@ class Replicas(Layout[MemberState, Assignment]):
 
     async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[MemberState]:
         participant = self._participant(last)
-        trainer = participant.parts.trainer
         if self.tunes and len(self._world.peers) > 1:
-            await self._pace.measure_briefly(trainer)
+            await participant.measure(self._monitor.speed, waiting=len(self._world.peers) - 1)
         initial = await self._initial_digest(participant)
         self._lineage.update_durations()
         state = self._lineage.report(participant, self._history.done)
-        compute = Compute(
-            machine=self._member.monitor.machine,
-            speed=self._pace.speed or trainer.speed,
-            is_rough=trainer.pipeline.generates,
-            pass_cost=self._pace.pass_cost,
-            micro=trainer.pipeline.micro,
-            byte_s=self._run_options.byte_s,
-        )
+        compute = participant.compute(self._monitor.speed)
+        compute = replace(compute, machine=self._monitor.links.machine, byte_s=self._run_options.byte_s)
         progress = replace(
             common.progress,
             admitted=not self._is_joiner,
@@ -192,8 +180,6 @@ class Replicas(Layout[MemberState, Assignment]):
         tuner = settled(self._rules.tuner(reports), assignment)
         if world.me in decision.followers:
             self._stand_by(decision.step)
-            self._member.monitor.is_outdated = False
-            self._pace.begin(tuner, assignment.choice)
             if decision.roles[world.me] is Role.CATCHING_UP:
                 self._recovery.catch_up(participant, moves)
             return None
@@ -202,7 +188,7 @@ class Replicas(Layout[MemberState, Assignment]):
         plan = self._remaining({peer: each.compute.speed for peer, each in reports.items() if each.compute.speed})
         if self.tunes:
             plan = tuner.planned(plan, assignment.choice)
-            self._watch(participant, tuner, decision, plan)
+            self._log_choice(tuner, decision, plan)
         participant = participant.replanned(self._training_world, plan)
         shares = {route.name: route.share for route in plan.routes}
         drawn = Drawn(leases=moves.plan.leases, since=moves.step, shares=((moves.step, shares),))
@@ -263,14 +249,17 @@ class Replicas(Layout[MemberState, Assignment]):
     async def _first_step(self, participant: Participant, moves: Moves) -> int:
         return await self._recovery.first_step(self._training_world, participant, moves)
 
-    def _watch(self, participant: Participant, tuner: Tuner, decision: Decision[Assignment], plan: Plan) -> None:
+    def forecast(self, reports: Reports[MemberState], decision: Decision[Assignment]) -> ReplicaForecast | None:
+        assert decision.order is not None
+        if not self.tunes:
+            return None
+        me = self._world.me
+        tuner = settled(self._rules.tuner(reports), decision.order)
+        return ReplicaForecast.of(tuner, decision.order, me, reports[me].compute)
+
+    def _log_choice(self, tuner: Tuner, decision: Decision[Assignment], plan: Plan) -> None:
         assert decision.order is not None
         choice = decision.order.choice
-        pipeline = participant.parts.trainer.pipeline
-        provisional = pipeline.generates and not self._pace.speed
-        self._pace.begin(tuner, choice, learns=pipeline.costs is not None or provisional, provisional=provisional)
-        if self._adaptive:
-            self._link_monitor.begin(tuner, choice, is_catching_up=bool(decision.order.catching_up))
         fields = {"mixing": plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
         if costs := {peer: asdict(cost) for peer, cost in tuner.costs.items() if isinstance(cost, PassCost)}:
             fields["pass_costs"] = costs
@@ -326,12 +315,12 @@ class Replicas(Layout[MemberState, Assignment]):
 
     def bypassed(self) -> None:
         self._stand_by(self._history.done)
-        self._link_monitor.begin_bypassed()
 
     async def follow(self, last: Parts | None, notice: Notice) -> None:
-        if notice.report is not None:
-            trainer = self._participant(last).parts.trainer
-            await self._pace.probe_on_standby(trainer, notice.report.fields.get("step", 0))
+        monitor = self._monitor
+        if notice.report is not None and (fields := notice.report.step_fields) is not None and monitor.wants_probe:
+            monitor.probed(await self._participant(last).measure_again(monitor.speed))
+            monitor.judge_own_speed(fields["step"])
         if notice.over:
             self._member.note(LEFT_OUT, notice.step)
 
@@ -339,11 +328,10 @@ class Replicas(Layout[MemberState, Assignment]):
 
     @contextmanager
     def watching(self) -> Generator[None]:
-        with self._link_monitor.watching() if self._adaptive else nullcontext():
-            try:
-                yield
-            finally:
-                self._recovery.stop()
+        try:
+            yield
+        finally:
+            self._recovery.stop()
 
     async def before_step(self) -> None:
         await self._recovery.before_step(self._history.done)
@@ -358,9 +346,9 @@ class Replicas(Layout[MemberState, Assignment]):
     ) -> Saver | None:
         folder = self._run_options.folder
         local = self._run_options.local_workers
-        if folder is None or parts.loaded is None:
+        if folder is None or not world.numeric:
             return None
-        kind = ReplicaSaver if parts.trainer.holds_whole_model else Saver
+        kind = ReplicaSaver if self._participant(parts).holds_whole_model else Saver
         saver = kind(world, self._job, parts, folder.checkpoints, on_saved, on_failed)
         saver.extra_meta = partial(self._shard_meta, parts)
         saver.settles = not parts.mixing.traits.alone
@@ -383,7 +371,6 @@ class Replicas(Layout[MemberState, Assignment]):
     def leave(self, parts: Parts | None, *, over: bool) -> None:
         if parts is not None and over and self._history.has_final_model:
             self._finished_with = self._training_world.peers
-        self._link_monitor.end()
         self._recovery.stop()
 
     def may_repeat(self, error: PeerError) -> bool:

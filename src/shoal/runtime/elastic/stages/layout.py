@@ -35,6 +35,7 @@ from shoal.runtime.elastic.layout import Idle, Layout, Member
 from shoal.runtime.elastic.notices import SHOWN, Notice
 from shoal.runtime.elastic.reports import Compute, MemberReport, Reports, servers
 from shoal.runtime.elastic.stages import replication, resharding
+from shoal.runtime.elastic.stages.forecast import StageForecast
 from shoal.runtime.elastic.stages.local_state import LocalState
 from shoal.runtime.elastic.stages.messages import Loaded, Order, Shards, interrupted
 from shoal.runtime.elastic.stages.placement import (
@@ -51,9 +52,9 @@ from shoal.runtime.elastic.stages.pool_plans import free_link_share, waits_for_l
 from shoal.runtime.elastic.stages.replication import Replicator
 from shoal.runtime.elastic.stages.resharding import Shard, State, Version
 from shoal.runtime.elastic.stages.rules import StageRules, machines_of, newest_state, placement_of, without_checkpoint
-from shoal.runtime.elastic.stages.stage_speeds import StageSpeeds
+from shoal.runtime.elastic.stages.stage_speeds import StageTimes
 from shoal.runtime.elastic.stages.takeover import could_take_over
-from shoal.runtime.elastic.views import among
+from shoal.runtime.elastic.views import among, without_bypassed
 from shoal.runtime.flows.flow_trainer import continue_step, unfinished_paths
 from shoal.runtime.flows.stage_replicas import FlowPaths
 from shoal.runtime.loop.checkpointing import Saver
@@ -102,7 +103,7 @@ class Stages(Layout[Shards, Order]):
         if not world.numeric:
             raise UserError("a pooled elastic run cannot be simulated in timing mode", hint="leave out --timing")
         self._own = run_options.cluster or assumed({*plan.peers, world.me})
-        self._speeds = StageSpeeds(adapts=has_flag(job, "adapts"))
+        self._times: StageTimes | None = None
         traits = [traits_of(part) for part in job.by_mixing]
         self._synchronous = all(t.replicas_equal and t.gradients and t.reforms and not t.lags for t in traits)
         """Whether the state between steps is only parameters and optimizer state, equal at all replicas."""
@@ -118,7 +119,6 @@ class Stages(Layout[Shards, Order]):
         self._upcoming: Collection[str] = ()  # parameters to download before asking for a new plan
         self._confirmed = 0  # as in `Shards`
         self._move_s = 0.0
-        self._longest_move_s = 0.0  # of all members
         self._admitted = world.founder
         self._checkpoint_due = math.inf
 
@@ -182,18 +182,14 @@ class Stages(Layout[Shards, Order]):
         return ROUNDED_SHARE * exact_copy_s(self._placement.plan, self._placement.cluster)
 
     def reported(self, report: Report) -> None:
-        """Ask for a new epoch if the times in a progress report call for other cuts. All stages see the same times."""
-        if (fields := report.step_fields) is None:
-            return
-        step = fields["step"]
-        computing_s = fields.get("computing_s", {})
-        if self._speeds.corrects(step, computing_s, steps_left=self._job.run.steps - step, move_s=self._longest_move_s):
-            self._world.renew()
+        if self._times is not None and (fields := report.step_fields) is not None:
+            self._times.add(fields["step"], fields.get("computing_s", {}))
+            self._member.monitor.judge_speeds(fields["step"], self._times.speeds)
 
     def poll(self) -> None:
         if self._upcoming and not self._run_options.weights.missing_bytes(self._upcoming):
             self._upcoming = ()
-            self._world.renew()
+            self._member.monitor.renew("this member has downloaded its layers of a better plan")
 
     def leader(self) -> Peer | None:
         if self._placement is None or not {*self._placement.plan.peers} <= {*self._world.peers}:
@@ -203,7 +199,7 @@ class Stages(Layout[Shards, Order]):
     async def share_result(self) -> None:
         if (step := step_to_share(self._job, self._run_options, self._history)) is not None:
             self._member.notices.tell(best=step)
-            await share_best(self._world, self._job, self._run_options, step)
+            await share_best(without_bypassed(self._world), self._job, self._run_options, step)
 
     def leave(self, parts: Parts | None, *, over: bool) -> None:
         if parts is not None:
@@ -241,14 +237,14 @@ class Stages(Layout[Shards, Order]):
             missing=tuple(weights.missing_bytes([name]) for name in self._sizes),
             move_s=self._move_s,
             ways=unfinished_paths(self._local.parts, self._history.done),
-            speeds=self._speeds.known,
+            speeds={} if self._times is None else self._times.speeds,
         )
         progress = replace(
             common.progress,
             admitted=self._admitted or bool(shards.states),
             best=latest([self._history.best, self._local.best]),
         )
-        compute = Compute(machine=self._member.monitor.machine, device=machine.device, host=machine.host)
+        compute = Compute(machine=self._member.monitor.links.machine, device=machine.device, host=machine.host)
         return replace(common, held=shards, compute=compute, progress=progress)
 
     def problem_with(self, last: Parts | None, report: MemberReport[Shards]) -> str:
@@ -261,7 +257,6 @@ class Stages(Layout[Shards, Order]):
             raise NotAdmitted  # they would begin another run from step 0
         state = newest_state(reports)
         self._confirmed = max(report.held.confirmed for report in reports.values())
-        self._longest_move_s = max(report.held.move_s for report in reports.values())
         if state is not None and state.saved and decision.is_complete:
             await self._hand_over(reports, state)
         if decision.order is None or (decision.lacking and not decision.is_complete):
@@ -272,6 +267,15 @@ class Stages(Layout[Shards, Order]):
             raise BadMessage(decider, decision.step, "plan: it is for other members")
         entry = await self._reshard(reports, state, placement, decision.order)
         return await self._idle(reports, state, decision, entry) if isinstance(entry, str) else entry
+
+    def forecast(self, reports: Reports[Shards], decision: Decision[Order]) -> StageForecast:
+        assert self._placement is not None
+        move_s = max(report.held.move_s for report in reports.values())
+        return StageForecast.of(self._placement, self._world.me, move_s=move_s, synchronous=self._synchronous)
+
+    def bypassed(self) -> None:
+        self._placement = self._replicator = None
+        self._member.show_wait("on standby")
 
     async def _hand_over(self, reports: Reports[Shards], state: State) -> None:
         """Copy the checkpoint of a finished run to the members that lack it."""
@@ -285,7 +289,7 @@ class Stages(Layout[Shards, Order]):
             self._member.show_wait("the run has finished, and all members that are present have its model")
         self._replicated(state.step, await replicator.hand_over(state, lacking))
         if (step := step_to_share(self._job, self._run_options, self._history)) is not None:
-            await share_best(self._world, self._job, self._run_options, step)
+            await share_best(without_bypassed(self._world), self._job, self._run_options, step)
 
     async def _idle(
         self, reports: Reports[Shards], state: State | None, decision: Decision[Order], lacking: str
@@ -314,7 +318,7 @@ class Stages(Layout[Shards, Order]):
         self, reports: Reports[Shards], state: State | None, placement: Placement, order: Order
     ) -> Epoch | str | None:
         """Carry out `order`. Returns this worker's epoch, None for a reserve, or why training cannot start."""
-        world = self._world
+        world = without_bypassed(self._world)
         history = self._history
         plan = placement.plan
         self._run_options.check_plan(plan)
@@ -370,7 +374,7 @@ class Stages(Layout[Shards, Order]):
             baseline_from=max(progress[peer].baseline_batches for peer in plan.peers),
             saves_last=True,
             saves_on_change=not self._synchronous,
-            is_alone=len(world.peers) == 1,
+            is_alone=len(self._world.peers) == 1,
             keeps_parts=False,
             log_readers=world,
             is_settled=has_served and bool(kept_up_by) and history.is_at_end,
@@ -398,7 +402,7 @@ class Stages(Layout[Shards, Order]):
         ways: FlowPaths | None,
     ) -> Loaded:
         """Build this worker's part of `plan`, with the values of `state` if there is one."""
-        world = self._world
+        world = without_bypassed(self._world)
         job = self._job
         loaded = None
         if self._local.parts is None and (problem := await self._download(plan)):
@@ -450,7 +454,7 @@ class Stages(Layout[Shards, Order]):
         history.restart_from(step)
         self._admitted = True
         self._placement = placement
-        self._speeds.begin(placement)
+        self._times = StageTimes(placement, adapts=has_flag(self._job, "adapts"))
         self._replicator = self._local.replicator(version, plan.peers, placement.cluster)
         if self._replicator is not None and self._job.compress.is_compact:
             self._replicator = replace(self._replicator, free_share=free_link_share(plan, world.me))
@@ -492,8 +496,8 @@ class Stages(Layout[Shards, Order]):
         history = self._history
         if notice.save is not None and self._replicator is not None:
             self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
-        elif notice.best is not None:
-            await share_best(self._world, self._job, self._run_options, notice.best)
+        elif notice.best is not None and self._placement is not None:
+            await share_best(without_bypassed(self._world), self._job, self._run_options, notice.best)
         elif notice.report is not None and (fields := notice.report.eval_fields) is not None:
             history.record_eval_loss(fields["loss"])
         if notice.step is not None:

@@ -22,7 +22,7 @@ class Shards:
         missing: bytes that it would have to download, for each parameter of the model.
         move_s: how long it last took to load a stage and take its state.
         ways: the micro-batch paths of an interrupted flow-routed step.
-        speeds: its `StageSpeeds.known`.
+        speeds: its `StageTimes.speeds`.
     """
 
     states: tuple[Held, ...] = ()

@@ -7,26 +7,26 @@ about its layers, such as an output head that is more efficient than the blocks.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
-from statistics import geometric_mean
+from statistics import geometric_mean, median
+from typing import NamedTuple
 
 from shoal.core.world import Peer
+from shoal.runtime.elastic.speed import RECENT
 from shoal.runtime.elastic.stages.placement import Machine, Placement
+from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 ESTIMATE_ERROR = 1.6
 """Estimates within this factor of each other are taken to be of equal machines. Those of one core differ by as much
 when another thread shares its execution units."""
 LEAST_STEPS = 3
-LEAST_SPREAD = 0.12
+LEAST_REPORTS = 3
+"""A speed is the median of the reports of the last `RECENT` steps, or else of this many."""
 NOISE = 0.36
-"""Stages are replanned if their errors differ by `LEAST_SPREAD`, and by more than the noise of their mean. A single
+"""Speeds are corrected if the stages' errors differ by `DEAD_BAND`, and by more than the noise of their mean. A single
 step's is `NOISE`."""
-PLANNING_S = 5.0
-PAYBACK = 1.5
-"""The remaining steps must save this multiple of the time to plan and move layers."""
-MOST_CORRECTIONS = 2
-"""For the same members."""
 
 
 def with_agreed_speeds(
@@ -35,7 +35,7 @@ def with_agreed_speeds(
     """`machines` with the speeds to plan for.
 
     Args:
-        known: `StageSpeeds.known` of the member that plans.
+        known: `StageTimes.speeds` of the member that plans.
         estimated: the members' devices state rough measurements, rather than the speeds of a cluster file.
     """
     speeds = {peer: flops for peer, flops in known.items() if peer in machines and 0 < flops < math.inf}
@@ -48,70 +48,55 @@ def with_agreed_speeds(
     }
 
 
-class StageSpeeds:
-    """Every member of a plan keeps the same `known` speeds.
+class _Interval(NamedTuple):
+    """The `steps` between two progress reports, and how many times faster than predicted each stage has computed."""
+
+    steps: int
+    factors: Mapping[Peer, float]
+
+
+class StageTimes:
+    """The timings of the stages in one epoch. They come with the progress reports, so all stages have the same.
 
     Args:
-        adapts: correct the speeds under any kind of plan, and any number of times.
+        adapts: correct the speeds under any kind of plan, not only if it has cuts.
     """
 
-    def __init__(self, *, adapts: bool = False) -> None:
-        self._adapts = adapts
-        self.known: dict[Peer, float] = {}
-        """Member → FLOP/s."""
-        self._placement: Placement | None = None
-        self._seconds: dict[Peer, float] = {}
-        self._steps = 0
+    def __init__(self, placement: Placement, *, adapts: bool) -> None:
+        plan = placement.plan
+        self._planned = {device.name: device.flops for device in placement.cluster.devices}
+        has_cuts = not plan.pooled and len(plan.routes) < len(plan.peers)
+        loads = plan.prediction.loads if plan.prediction is not None and (adapts or has_cuts) else {}
+        self._predicted_s = {peer: loads[peer].compute_s for peer in plan.peers if peer in loads}
+        self._intervals = deque[_Interval]()
         self._reported_step: int | None = None
-        self._corrections = 0
 
-    def begin(self, placement: Placement) -> None:
-        """An epoch begins."""
-        if self._placement is None or self._placement.plan.peers != placement.plan.peers:
-            self._corrections = 0
-        self._placement = placement
-        self.known = {device.name: device.flops for device in placement.cluster.devices}
-        self._seconds = {}
-        self._steps = 0
-        self._reported_step = None
-
-    def corrects(self, step: int, computing_s: Mapping[Peer, float], *, steps_left: int, move_s: float) -> bool:
-        """Add the members' computing times since the last report. True if `known` has changed enough for a new plan.
-
-        An epoch's first report is left out, since it includes warm-up and earlier plans.
-        """
+    def add(self, step: int, computing_s: Mapping[Peer, float]) -> None:
+        """The members' computing times since the last report. The first is left out, since it includes warm-up and
+        earlier plans."""
         before = self._reported_step
         self._reported_step = step
-        if before is None or (self._corrections >= MOST_CORRECTIONS and not self._adapts):
-            return False
-        self._steps += step - before
-        for peer, seconds in computing_s.items():
-            self._seconds[peer] = self._seconds.get(peer, 0.0) + seconds
-        factors = self._factors()
-        if self._steps < LEAST_STEPS or not factors:
-            return False
-        spread = max(factors.values()) / min(factors.values()) - 1.0
-        if spread < max(LEAST_SPREAD, NOISE / math.sqrt(self._steps)):
-            return False
-        busy_s = [self._seconds[peer] / self._steps for peer in factors]
-        saved_s = steps_left * (max(busy_s) - sum(busy_s) / len(busy_s))
-        if saved_s < PAYBACK * (PLANNING_S + move_s):
-            return False
+        predicted_s = self._predicted_s
+        are_valid = all(predicted_s[peer] > 0 and 0 < computing_s.get(peer, 0.0) < math.inf for peer in predicted_s)
+        if before is None or step <= before or not predicted_s or not are_valid:
+            return
+        factors = {peer: seconds / computing_s[peer] for peer, seconds in predicted_s.items()}
         usual = geometric_mean(factors.values())  # so that speeds stay comparable with a newcomer's estimate
-        self.known |= {peer: self.known[peer] * factor / usual for peer, factor in factors.items()}
-        self._corrections += 1
-        self._seconds = {}
-        self._steps = 0
-        return True
+        self._intervals.append(_Interval(step - before, {peer: factor / usual for peer, factor in factors.items()}))
+        while len(self._intervals) > LEAST_REPORTS and self._steps - self._intervals[0].steps >= RECENT:
+            self._intervals.popleft()
 
-    def _factors(self) -> dict[Peer, float]:
-        """How many times faster than predicted each stage has computed; empty if cuts cannot be moved."""
-        plan = None if self._placement is None else self._placement.plan
-        if plan is None or plan.prediction is None:
-            return {}
-        if not self._adapts and (plan.pooled or len(plan.routes) == len(plan.peers)):
-            return {}
-        predicted = {peer: plan.prediction.loads[peer].compute_s for peer in plan.peers}
-        if not all(predicted[peer] > 0 and 0 < self._seconds.get(peer, 0.0) < float("inf") for peer in plan.peers):
-            return {}
-        return {peer: predicted[peer] * self._steps / self._seconds[peer] for peer in plan.peers}
+    @property
+    def speeds(self) -> dict[Peer, float]:
+        """Member → FLOP/s: those of the plan, unless the timings clearly differ."""
+        if self._steps < LEAST_STEPS:
+            return self._planned
+        factors = {peer: median(each.factors[peer] for each in self._intervals) for peer in self._predicted_s}
+        spread = max(factors.values()) / min(factors.values()) - 1.0
+        if spread < max(DEAD_BAND, NOISE / math.sqrt(self._steps)):
+            return self._planned
+        return self._planned | {peer: self._planned[peer] * factor for peer, factor in factors.items()}
+
+    @property
+    def _steps(self) -> int:
+        return sum(each.steps for each in self._intervals)

@@ -19,6 +19,8 @@ EMPTY_NOTE: Mapping[str, Any] = {
     "torn": {},
     "leavers": [],
     "renew": False,
+    "bypasses": False,
+    "backs": False,
     "where": {},
     "ask": None,
     "here": None,

@@ -11,7 +11,8 @@ starts at the largest answer. If the coordinator fails, the next member starts a
 * **Partition**: each side treats the other as failed and continues. When they reconnect, they see that their
   memberships differ, and the peers of the smaller side join the larger one as newcomers.
 * **Stalled link**: a ballot would wait for that link, so one member decides on an epoch that *bypasses* the peers
-  behind it. No ballot can be decided meanwhile, since it would need that member's answer.
+  behind it. No ballot can be decided meanwhile, since it would need that member's answer, and `BypassVotes` keep any
+  other member from doing the same.
 
 A newcomer is admitted once it is ready for its first step and connected to all members, so nobody waits while it loads.
 Every message carries the sender's newest membership, so a decision spreads even if its coordinator failed after telling
@@ -24,7 +25,7 @@ This is a state machine without I/O: the world reports events to it and sends it
 from __future__ import annotations
 
 from asyncio import AbstractEventLoop
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -40,6 +41,7 @@ from shoal.runtime.worlds.membership.ballot import (
     members_of,
     without,
 )
+from shoal.runtime.worlds.membership.bypass_votes import BypassVotes
 from shoal.runtime.worlds.membership.peer_view import NoteChannel, PeerView, read_note
 
 NOBODY = ""
@@ -118,6 +120,7 @@ class Roster:
         self._proposals: dict[Peer, Proposal] = {}
         self._promised: Peer | None = None  # the coordinator that this peer has answered
         self._renewing = False  # a peer has requested a new epoch, even with the same members
+        self._votes = BypassVotes()
         self._alone_s = 0.0  # for how long this newcomer has been connected to no member
 
     # ------------------------------------------------------------------------------------- called for the worker
@@ -203,14 +206,26 @@ class Roster:
             self._consider()
         return self._coming[0].since if self._coming else None
 
-    def bypass(self, peers: Iterable[Peer]) -> bool:
+    def bypass(self, peers: Collection[Peer], voters: Sequence[Peer]) -> bool:
         """As `World.bypass`."""
+        if not self._may_bypass(peers) or not self._votes.propose(self._me, peers, voters):
+            return False
+        if not self._bypass_if_carried():
+            for voter in filter(self._votes.asks, voters):
+                self._notify(voter)
+        return True
+
+    def _may_bypass(self, peers: Collection[Peer]) -> bool:
         members = self.members
         if members is None or self._coming or self._interrupted or self._promised not in (None, self._me):
             return False
-        bypassed = {*members.bypassed, *peers}
-        if not {self._me, *bypassed} <= {*members.peers}:
+        return {self._me, *peers} <= {*members.peers}
+
+    def _bypass_if_carried(self) -> bool:
+        members = self.members
+        if members is None or not self._votes.is_carried or not self._may_bypass(self._votes.peers):
             return False
+        bypassed = {*members.bypassed, *self._votes.peers}
         epoch = members.epoch + 1
         since = max(members.since, self._begun - 1)
         mark = mark_of(epoch, members.peers, since, self._me)
@@ -311,7 +326,18 @@ class Roster:
         if (answer := note["here"]) is not None:
             epoch = 0 if reported is None else reported.epoch
             self._answered(peer, answer["number"], answer["step"], answer["missing"], epoch)
+        if reported is not None and reported == self.members:
+            self._vote(peer, is_asking=bool(note["bypasses"]), is_backing=bool(note["backs"]))
         self._consider()
+
+    def _vote(self, peer: Peer, *, is_asking: bool, is_backing: bool) -> None:
+        """Handle the request of `peer` for this member's vote on a bypass, or its own vote."""
+        if is_asking and self._votes.backed is None:
+            self._votes.backed = peer
+            self._notify(peer)
+        if is_backing and peer not in self._votes.supporters:
+            self._votes.supporters.add(peer)
+            self._bypass_if_carried()
 
     # -------------------------------------------------------------------------------------------------- agreeing
 
@@ -467,6 +493,7 @@ class Roster:
         self._torn = {}
         self._torn_reminders = 0
         self._renewing = False
+        self._votes = BypassVotes()
         self._proposals = {}
         self._promised = None
         if self._current is not None and members.mark != self._current.mark:
@@ -579,6 +606,8 @@ class Roster:
             "torn": self._torn,
             "leavers": sorted(self._view.leavers),
             "renew": self._renewing,
+            "bypasses": self._votes.asks(to),
+            "backs": self._votes.backed == to,
             "where": self._notes.where(self._view.unknown_to(to)),
             "ask": asdict(ballot.proposal) if ballot is not None and ballot.asks(to) else None,
             "here": here,

@@ -1,0 +1,50 @@
+"""What the monitor asks a layout about an epoch: what its decision has assumed, and what another one would gain."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from shoal.core.world import Peer
+
+
+@dataclass(frozen=True, kw_only=True)
+class Forecast(ABC):
+    """The predictions for one epoch, as one member needs them.
+
+    Args:
+        step_s, compute_s: a step, and the part of it that is not a wait for the network.
+        move_s: for how long new shares or cuts would stop training, apart from the members' agreement.
+        is_compared: this member's own passes are weighed against those of others.
+        is_provisional: the decision has lacked this member's speed, and is made again once that is known.
+        lag: the steps whose updates may be under way. If there are any, an interrupted step still counts.
+        queued_bytes: what a link may have to deliver before a further message.
+        can_abort: a step may be given up without losing earlier ones.
+        can_measure: measuring the links would interrupt no transfer.
+        dispensable: the members that steps or checkpoints wait for, although the run could go on without them at once.
+    """
+
+    step_s: float
+    compute_s: float
+    move_s: float = 0.0
+    is_compared: bool = False
+    is_provisional: bool = False
+    lag: int = 0
+    queued_bytes: float = 0.0
+    can_abort: bool = True
+    can_measure: bool = True
+    dispensable: tuple[Peer, ...] = ()
+
+    @abstractmethod
+    def gain_with_speeds(self, speeds: Mapping[Peer, float]) -> float:
+        """How many times faster a new decision would be than the present one, if these members have these speeds.
+        Within the noise of a measurement, that is 1."""
+
+    @abstractmethod
+    def gain_with_links(self, factor: float) -> float:
+        """How many times faster the run could be on links that are `factor` times as fast."""
+
+    def slack_s(self) -> float:
+        """For how long this member, as a spare, may compute without delaying a step."""
+        return 0.0

@@ -1,0 +1,85 @@
+"""One member's measurements of its links, over all epochs."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from shoal.core.world import Peer, World
+from shoal.runtime.elastic.links import LinkMeter, Survey, survey
+from shoal.runtime.elastic.pings import Pings
+from shoal.runtime.elastic.reports import Links, Reports
+
+
+class KnownLinks:
+    """Args:
+    local_workers: those of this member's machine.
+    measures: whether decisions depend on the links.
+    """
+
+    def __init__(self, world: World, local_workers: Collection[Peer], *, measures: bool) -> None:
+        self._world = world
+        self._local_workers = local_workers
+        self.measures = measures
+        self._meter = LinkMeter(world)
+        self._survey: Survey = {}
+        self._distrusted: set[Peer] = set()
+        self.pings = Pings(world)
+        self.is_outdated = False
+        """Whether this member wants all links measured when the next epoch begins."""
+        self.measured_at = 0.0
+        self.measuring_s = 0.0
+        """For how long the last measurement has held training up."""
+
+    @property
+    def machine(self) -> str:
+        return min(self._local_workers)
+
+    async def survey(self) -> None:
+        """Before this member asks to join, so that nobody waits: measure its machine's links."""
+        world = self._world
+        if self.measures and world.me == self.machine:
+            others = [peer for peer in world.present if peer not in self._local_workers]
+            self._survey = await survey(world, self.pings, others)
+
+    def distrust(self, peer: Peer) -> None:
+        """Take state from `peer` only if no other member has it. If it was late, its link may be the cause."""
+        self._distrusted.add(peer)
+        self.is_outdated = self.measures
+
+    def latest(self) -> Links:
+        """As they are known."""
+        near = {peer: (link.latency_s, link.bandwidth_bytes_per_s) for peer, link in self._meter.links().items()}
+        return Links(near=near, distrusted=tuple(sorted(self._distrusted & near.keys())))
+
+    def report(self) -> Links:
+        """`latest`, and which of them this member wants measured."""
+        unmeasured = tuple(self._meter.unmeasured()) if self.measures else ()
+        known = self.latest()
+        if self._world.members.bypassed:
+            return known
+        return Links(
+            near=known.near,
+            distrusted=known.distrusted,
+            unmeasured=unmeasured,
+            survey=self._survey,
+            is_outdated=self.is_outdated,
+        )
+
+    async def measure(self, reports: Reports[Any]) -> bool:
+        """With all members: measure the links that their `reports` ask for. Returns whether there were any."""
+        self._survey = {}
+        wanted = {peer: report.links.unmeasured for peer, report in reports.items() if report.links.unmeasured}
+        again = any(report.links.is_outdated for report in reports.values())
+        if not wanted and not again:
+            return False
+        surveys = {peer: report.links.survey for peer, report in reports.items()}
+        machines = {peer: report.compute.machine for peer, report in reports.items()}
+        left = self._meter.adopt(wanted, surveys, machines)
+        await self._meter.measure(dict.fromkeys(reports, tuple(reports)) if again else left, again=again)
+        return True
+
+    def measured(self, began: float) -> None:
+        """The members have agreed on their links, which has held training up since `began`."""
+        self.measured_at = self._world.now()
+        self.measuring_s = self.measured_at - began

@@ -1,0 +1,83 @@
+"""Short tests of a member's links, which run beside training: whether a link has stalled, is slow, or is faster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+
+from shoal.core.world import Peer, World
+from shoal.errors import Late, PeerLost
+from shoal.runtime.elastic.pings import CONTROL_BYTES, LARGEST_REPLY_BYTES, Pings
+from shoal.runtime.elastic.reports import UNMEASURED_LINK
+
+PING_S = 0.1
+MAX_PING_BYTES = 1 << 18
+"""A burst should take `PING_S`."""
+LONG_PING_S = 0.4
+"""One that may show a link to be faster takes this long, since a shorter time would be lost in the jitter."""
+CHANGED = 2.0
+"""A link has changed if a burst takes this many times as long as expected, or as short."""
+
+
+class LinkTests:
+    """Compares links with what the last decision has assumed."""
+
+    def __init__(self, world: World, pings: Pings) -> None:
+        self._world = world
+        self._pings = pings
+        self.near: Mapping[Peer, tuple[float, float]] = {}
+        """This member's `Links.near`."""
+        self.inbound: Mapping[Peer, tuple[float, float]] = {}
+        """The same for the links towards it."""
+        self.was_slow = False
+        """Set by `first_stalled` if a link has answered late."""
+
+    def seconds(self, peer: Peer, nbytes: float) -> float:
+        """The expected time of a round trip that carries `nbytes`."""
+        latency_s, bandwidth = self.near.get(peer, UNMEASURED_LINK)
+        return 2 * latency_s + nbytes / bandwidth
+
+    def echo_s(self, peer: Peer) -> float:
+        """The longest that an echo should take on an idle link."""
+        return max(self.seconds(peer, 0) + PING_S, self.seconds(peer, 2 * CONTROL_BYTES))
+
+    async def first_stalled(self, peers: Sequence[Peer], *, within: float, queued_bytes: float) -> Peer | None:
+        """Send a burst to each of `peers` in turn, until one is `within` seconds late, even behind `queued_bytes`."""
+        for peer in peers:
+            nbytes = max(1, min(MAX_PING_BYTES, int(PING_S * self.near[peer][1])))
+            deadline_s = self.seconds(peer, nbytes + queued_bytes) + within
+            try:
+                seconds = await self._pings.round_trip_s(peer, nbytes, within=deadline_s)
+            except Late:
+                return peer
+            except PeerLost:  # the roster reports it, unless the peer has only finished
+                continue
+            self.was_slow |= seconds > CHANGED * self.seconds(peer, nbytes) + PING_S / 2
+        return None
+
+    async def is_faster(self, peer: Peer) -> bool:
+        """Whether either direction of the link to `peer` is clearly faster than it was."""
+        ping = partial(self._pings.round_trip_s, peer, within=self.echo_s(peer) + CHANGED * LONG_PING_S)
+        with suppress(Late, PeerLost):
+            empty_s = await ping(0)
+            for is_inbound, (_, bandwidth) in enumerate((self.near[peer], self.inbound[peer])):
+                nbytes = min(LARGEST_REPLY_BYTES, int(LONG_PING_S * bandwidth))
+                if nbytes / bandwidth < PING_S:
+                    continue
+                seconds = await (ping(0, reply_bytes=nbytes) if is_inbound else ping(nbytes))
+                if CHANGED * (seconds - empty_s) < nbytes / bandwidth:
+                    return True
+        return False
+
+    async def recovery(self, peer: Peer, *, within: float, patience: float, pause_s: float) -> None:
+        """Wait until an echo of `peer` is as quick as it was, but at most for the time of `patience` echoes."""
+        world = self._world
+        began = world.now()
+        while True:
+            seconds = within
+            with suppress(Late, PeerLost):
+                seconds = await self._pings.echo_s(peer, within=within)
+            if seconds < self.echo_s(peer) + PING_S or world.now() - began > patience * seconds:
+                return
+            await world.sleep(min(seconds, pause_s))

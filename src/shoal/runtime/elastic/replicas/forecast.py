@@ -1,0 +1,54 @@
+"""The predictions for an epoch of whole-model replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from shoal.core.world import Peer
+from shoal.mixing._spares import window_of
+from shoal.runtime.elastic.forecast import Forecast
+from shoal.runtime.elastic.replicas.assignment import Assignment
+from shoal.runtime.elastic.replicas.tuning import Choice, Tuner
+from shoal.runtime.elastic.reports import Compute
+from shoal.runtime.hooks.omnilearn import DEAD_BAND
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplicaForecast(Forecast):
+    """`tuner` has made `choice`."""
+
+    tuner: Tuner
+    choice: Choice
+
+    @classmethod
+    def of(cls, tuner: Tuner, assignment: Assignment, me: Peer, compute: Compute) -> ReplicaForecast:
+        """For the member `me`, which has reported `compute`."""
+        choice = assignment.choice
+        is_compared = len(tuner.speeds) > 1 and me in tuner.speeds
+        return cls(
+            tuner=tuner,
+            choice=choice,
+            step_s=choice.step_s,
+            compute_s=choice.compute_s,
+            is_compared=is_compared,
+            is_provisional=is_compared and compute.is_rough and not compute.speed,
+            lag=choice.period,
+            can_measure=not assignment.catching_up,
+            dispensable=tuple(choice.shares) if choice.period and not tuner.everyone else (),
+        )
+
+    def gain_with_speeds(self, speeds: Mapping[Peer, float]) -> float:
+        known = self.tuner.speeds
+        changed = [peer for peer, speed in speeds.items() if abs(speed - known[peer]) > DEAD_BAND * known[peer]]
+        return max((self.tuner.gain(self.choice, peer, speeds[peer]) for peer in changed), default=1.0)
+
+    def gain_with_links(self, factor: float) -> float:
+        return self.choice.cost_s / self.tuner.with_bandwidths(factor).choose().cost_s
+
+    def slack_s(self) -> float:
+        choice = self.choice
+        if choice.options is None or choice.period:
+            return 0.0
+        received = self.tuner.step_bytes(choice.options["codec"]) * len(choice.shares)
+        return window_of(received) * choice.step_s

@@ -1,0 +1,118 @@
+"""Ends a wait for a link that has stalled.
+
+A step that is overdue may be waiting for a link or for a member, so a short burst tests the links. If it stalls, the
+step is given up at once: a transfer that was planned for a link fifty times as fast must not be waited for.
+
+A link may even be too slow for the members to agree on that. The first worker that still answers then *bypasses* the
+members behind it, with the votes of the other workers, and those members stand by until their links have recovered.
+Members without samples are bypassed in the same way if they hold up a checkpoint or the beginning of an epoch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from shoal.core.world import Peer, Task, World
+from shoal.errors import PeerLost
+from shoal.runtime.elastic.known_links import KnownLinks
+from shoal.runtime.elastic.link_tests import LinkTests
+from shoal.runtime.elastic.pings import PING
+
+STALL_S = 2.0
+LONGEST_STALL_S = 30.0
+"""The usual bounds of the time after which a link has stalled."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """What a member tests if it has waited for `overdue_s`.
+
+    Args:
+        workers: those of the last decision, in the order in which they may bypass others.
+        bursts: the members whose links carry this member's steps.
+        burst_s, queued_bytes: as for `LinkTests.first_stalled`.
+        echoes: the members that may be bypassed → the deadline of their echo.
+        bypass_s: for how long this member waits for a bypass before it asks all for a ballot.
+    """
+
+    overdue_s: float
+    workers: tuple[Peer, ...]
+    bursts: tuple[Peer, ...] = ()
+    burst_s: float = LONGEST_STALL_S
+    queued_bytes: float = 0.0
+    echoes: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
+    bypass_s: float = STALL_S
+
+
+class Stalls:
+    """One member's watch for stalled links."""
+
+    def __init__(self, world: World, links: KnownLinks, tests: LinkTests) -> None:
+        self._world = world
+        self._links = links
+        self._tests = tests
+        self._task: Task[None] | None = None
+        self.progress_at = 0.0
+        """When the wait in progress began."""
+
+    def watch(self, limits: Callable[[], Limits]) -> None:
+        """From now on, and instead of any earlier watch."""
+        self.stop()
+        self.progress_at = self._world.now()
+        first = limits()
+        if first.bursts or first.echoes:
+            self._task = self._world.spawn(self._watch(limits), PING)
+
+    def stop(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    async def _watch(self, limits: Callable[[], Limits]) -> None:
+        world = self._world
+        while True:
+            began = self.progress_at
+            overdue_s = limits().overdue_s
+            await world.sleep(max(0.0, began + overdue_s - world.now()))
+            while self.progress_at == began:
+                current = limits()
+                await self._test(current)
+                waited_s = world.now() - began
+                until = world.now() + (waited_s if current.bursts else min(waited_s, LONGEST_STALL_S))
+                while self.progress_at == began and world.now() < until:
+                    await world.sleep(overdue_s)
+
+    async def _test(self, limits: Limits) -> None:
+        """If a link has stalled, end the attempt of all members: by a bypass, or by `PeerLost` of this member."""
+        world = self._world
+        echoes = world.spawn(self._unresponsive(limits), PING)
+        try:
+            stalled = await self._tests.first_stalled(
+                limits.bursts, within=limits.burst_s, queued_bytes=limits.queued_bytes
+            )
+            unresponsive = await echoes
+        finally:
+            echoes.cancel()
+        stalled = next((peer for peer in unresponsive if peer in limits.bursts), stalled)
+        if stalled is not None:
+            self._note(stalled)
+            raise PeerLost(world.me, 0, "has a stalled link")
+
+    async def _unresponsive(self, limits: Limits) -> list[Peer]:
+        """The members that do not answer, if no bypass of them has ended the attempt."""
+        world = self._world
+        unresponsive = self._links.pings.unresponsive
+        silent = await unresponsive(limits.echoes)
+        if not silent:
+            return []
+        if world.me == next(peer for peer in limits.workers if peer not in silent):
+            if world.bypass(silent, limits.workers):
+                self._note(silent[0])
+            elif world.me == limits.workers[0] and len(silent) == 1:  # no other member will try
+                return silent
+        return await unresponsive(dict.fromkeys(silent, limits.bypass_s))
+
+    def _note(self, stalled: Peer) -> None:
+        self._links.is_outdated = True
+        self._world.event("link-stalled", to=stalled)
