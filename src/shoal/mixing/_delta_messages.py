@@ -90,13 +90,22 @@ class Delta:
             return ()
         return self.raw.tensor_split(max(1, min(MOST_FRAMES, len(self.raw) // FRAME_BYTES)))
 
+    @property
+    def bodies(self) -> list[Payload]:
+        """The messages that carry it, in their order."""
+        return [_header(self.samples), *map(dense, self.frames)]
+
 
 def dense_bytes(pieces: Iterable[Piece]) -> int:
     return sum(piece.numel * piece.block.g.element_size() for piece in pieces)
 
 
+def _header(samples: int) -> Payload:
+    return Payload((), 0, str(samples))
+
+
 async def send_samples(world: World, to: Peer, tag: Tag, samples: int) -> None:
-    await world.send(to, tag, Payload((), 0, str(samples)))
+    await world.send(to, tag, _header(samples))
 
 
 async def receive_samples(world: World, source: Peer, tag: Tag) -> int:
@@ -107,9 +116,8 @@ async def receive_samples(world: World, source: Peer, tag: Tag) -> int:
 
 
 async def send_delta(world: World, to: Peer, tag: Tag, delta: Delta) -> None:
-    await send_samples(world, to, tag, delta.samples)
-    for frame in delta.frames:
-        await world.send(to, tag, dense(frame))
+    for body in delta.bodies:
+        await world.send(to, tag, body)
 
 
 async def receive_delta(world: World, source: Peer, tag: Tag, pieces: Sequence[Piece]) -> Delta:

@@ -4,7 +4,7 @@ The only state besides the parameters is the agreed weights. A member's differen
 and its compression error, so a message in flight can be abandoned at any time without losing anything.
 
 The devices of one machine count as one member. They average each piece exactly, and only the first of them, its *head*,
-exchanges deltas with other machines.
+exchanges deltas with other machines. A spare gets the deltas of all heads and sends none.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from shoal.errors import UserError
 from shoal.mixing._base import Base
 from shoal.mixing._delta_messages import (
     AGREED,
+    SIGNS,
     Delta,
     Piece,
     dense_bytes,
@@ -33,6 +34,7 @@ from shoal.mixing._delta_messages import (
     send_samples,
 )
 from shoal.mixing._protocol import Context, Traits
+from shoal.mixing._spares import Spares, window_of
 
 DELTAS = "deltas"
 WITHIN_MACHINE = "deltas-within-machine"
@@ -80,12 +82,17 @@ class StreamedDeltas(Base):
             problem = "the pipeline replicas are split differently, so their deltas would not match"
             raise UserError(problem, key="mixing.period", value=period, hint="write 0")
         (peers,) = owners
+        me = self.world.me
         machines: dict[object, list[Peer]] = {}
         for peer in peers:
-            machines.setdefault(context.machines.get(peer, peer), []).append(peer)
+            if peer not in context.idle:
+                machines.setdefault(context.machines.get(peer, peer), []).append(peer)
         self._heads = [devices[0] for devices in machines.values()]
-        self._devices = machines[context.machines.get(self.world.me, self.world.me)]
-        """Those of this machine."""
+        self._is_spare = me in context.idle
+        self._devices = [me] if self._is_spare else machines[context.machines.get(me, me)]
+        """The workers of this machine; a spare is by itself."""
+        round_bytes = sum(SIGNS.nbytes(block.numel, block.g.element_size()) for block in self.blocks) / period
+        self._spares = Spares(self.world, context.idle, window=window_of(round_bytes * len(self._heads)))
         self._period = period
         self._in_flight = deque[_Round]()
         self._applied = deque[_Round](maxlen=OVERLAP)
@@ -104,12 +111,17 @@ class StreamedDeltas(Base):
         return t
 
     async def update(self, block: Block, t: int) -> None:
-        await self.clip_and_step(block, t)
+        if self._is_spare:
+            await self.compute(DELTAS, block.drop, block.wire_nbytes)
+        else:
+            await self.clip_and_step(block, t)
 
     async def end(self, t: int) -> None:
+        await self._spares.keep_pace(t)
         if len(self._in_flight) == OVERLAP:
             await self._complete()
         await self._start(t)
+        await self._spares.end(t)
 
     async def settle(self) -> None:
         """A checkpoint needs nothing that is in flight: a resumed run sends it again."""
@@ -117,6 +129,7 @@ class StreamedDeltas(Base):
     async def leave(self) -> None:
         while self._in_flight:
             await self._complete()
+        await self._spares.leave()
 
     def merged(self, done: int, peer: Peer) -> int:
         return max(0, self._applied[-1].step + 2 - self._period) if self._applied else 0
@@ -157,6 +170,9 @@ class StreamedDeltas(Base):
         world = self.world
         pieces = [Piece(block, chunks(block.numel, self._period)[t % self._period]) for block in self.blocks]
         pieces = [piece for piece in pieces if piece.numel]
+        if self._is_spare:
+            self._in_flight.append(_Round(t, pieces, Delta.empty(world, pieces, 0)))
+            return
         samples = 0 if self._held_back else self.context.batch
         self._held_back = max(0, self._held_back - 1)
         if len(self._devices) > 1:
@@ -171,6 +187,7 @@ class StreamedDeltas(Base):
             await self.compute(DELTAS, partial(self._encode, pieces, own), 4.0 * dense_bytes(pieces))
         receivers = [*others, *(peer for peer in self._heads if peer != head)]
         sends = [world.spawn(send_delta(world, peer, tag, own), DELTAS) for peer in receivers]
+        self._spares.forward_to_all(tag, own.bodies)
         self._in_flight.append(_Round(t, pieces, own, sends))
 
     async def _average_devices(self, t: int, pieces: Sequence[Piece], samples: int) -> int:

@@ -22,9 +22,10 @@ difference from them. Two steps later the messages are applied, weighted by the 
 
     s_i = sign(x_i - a);  m = sum_i (b_i / B) s_i;  a <- a + m;  x_i <- x_i + m - s_i
 
-What the signs miss stays in x_i - a, and is sent later. Each member keeps its own optimizer state. Adam divides by the
-gradient's magnitude, which has more noise on b_i samples than on all B. Its learning rate is therefore multiplied by
-√(1/3 + 2/3 B / b_i), but at most by 2. SGD needs no such correction.
+What the signs miss stays in x_i - a, and is sent later. A member without samples only applies the messages. Each
+member keeps its own optimizer state. Adam divides by the gradient's magnitude, which has more noise on b_i samples than
+on all B. Its learning rate is therefore multiplied by √(1/3 + 2/3 B / b_i), but at most by 2. SGD needs no such
+correction.
 """
 
 from __future__ import annotations

@@ -234,7 +234,7 @@ def test_progress_reports_do_not_wait_for_a_spare(make_job: MakeJob) -> None:
 
 
 def two_machines() -> Cluster:
-    return flat(3, flops=FLOPS, hosts=[0, 1, 1], link=lambda a, b: FAST if a == b else FAR)
+    return flat(3, flops=FLOPS, hosts=[0, 1, 1], link=lambda a, b: FAST if a == b else (0.01, 2e6))
 
 
 @pytest.mark.parametrize("hops", [1, 2])

@@ -33,7 +33,7 @@ class Assignment:
         catching_up: members on standby that receive a snapshot from `sender`.
         hands_over: the members on standby get the final model, because that is quick or the host is among them.
         candidates: the members among which `choice` was made, if not all.
-        required, steps, done: as in `Holders` and `Tuner`.
+        required, host, steps, done: as in `Holders` and `Tuner`.
     """
 
     choice: Choice
@@ -44,6 +44,7 @@ class Assignment:
     hands_over: bool = False
     candidates: tuple[Peer, ...] = ()
     required: tuple[Peer, ...] = ()
+    host: Peer | None = None
     steps: int = 0
     done: int = 0
 
@@ -55,7 +56,14 @@ class Assignment:
     def fits(self, active: Sequence[Peer], members: Collection[Peer]) -> bool:
         """Whether it can be carried out by these `members`, of which the `active` ones take steps."""
         shares = self.choice.shares
-        named = {*shares, *self.promoted, *self.catching_up, *self.candidates, *self.required}
+        named = {
+            *shares,
+            *self.promoted,
+            *self.catching_up,
+            *self.candidates,
+            *self.required,
+            *filter(None, [self.host]),
+        }
         has_sender = not self.catching_up or self.sender in shares
         has_work = bool(self.continuing) and bool(self.choice.workers) and min(shares.values()) >= 0
         return [*shares] == [*active] and named <= {*members} and has_sender and has_work
@@ -66,7 +74,7 @@ def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignme
 
     Args:
         steps: the length of the run; 0 once it has finished.
-        host: its user waits for the result, so it is on standby only while it catches up.
+        host: its user waits for the result.
     """
     if tuner.fixed is None:
         return Assignment(choice=tuner.choose())
@@ -100,6 +108,7 @@ def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignme
         hands_over=host in standby or handover_s <= max(HANDOVER_S, HANDOVER_SHARE * steps * choice.step_s),
         candidates=candidates,
         required=tuple(sorted(tuner.holders.required)),
+        host=tuner.holders.host,
         steps=int(tuner.steps),
         done=tuner.done,
     )
@@ -133,11 +142,12 @@ def _tuner_from(heads: Collection[str], reports: States, tuner: Tuner, *, steps:
     snapshots = {report.snapshot for report in holders.values()}
     done = max(report.done for report in holders.values())
     trained = [peer for peer, report in holders.items() if report.line != NEW] or [*holders]
-    required = {host if host in trained else trained[0], *({host} & reports.keys())}
     holding = Holders(
         lacking=lacking,
         caught_up=frozenset(p for p in lacking if reports[p].snapshot and snapshots == {reports[p].snapshot}),
-        required=frozenset(required if done < steps else reports),
+        required=frozenset(() if done < steps else reports),
+        sources=tuple(sorted(trained, key=lambda peer: peer != host)),
+        host=host if host in reports else None,
         diverged=diverged,
         streaming=streaming,
     )
@@ -162,6 +172,8 @@ def settled(tuner: Tuner, assignment: Assignment) -> Tuner:
     holders = Holders(
         lacking=frozenset(tuner.speeds.keys() - choice.shares.keys()),
         required=frozenset(assignment.required),
+        sources=tuple(choice.shares),
+        host=assignment.host,
         diverged=bool(choice.period),
         streaming=bool(choice.period),
     )

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 
 from shoal.core.world import Peer
-from shoal.planners._collectives import all_to_all_byte_s
 from shoal.runtime.elastic.replicas.tuning import EXACT, MEMBER, Choice, Tuner, is_exact
 from shoal.utils.text import plural
 from shoal.utils.units import show_seconds
+
+ONE_SIDED = 2.0
+"""A link is slow in only one direction if the other is this many times as fast."""
 
 
 def describe(tuner: Tuner, choice: Choice) -> str:
@@ -33,9 +36,24 @@ def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
         one_s = show_seconds(tuner.seconds(idle, 1))
         return f"{idle} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
     if idle in replace(tuner, steps=math.inf).choose().workers:
-        return f"the last {plural(int(tuner.steps), 'step')} would not repay sending it the model"
-    megabits = 8e-6 / all_to_all_byte_s(tuner.links, [workers[0], idle], [workers[0], idle])
-    return f"{idle} would save {show_seconds(saved_s)} of a step, and its link of {megabits:.3g} Mbit/s costs more"
+        return f"the last {plural(int(tuner.steps), 'step')} would not repay adding it"
+    return f"{idle} would save {show_seconds(saved_s)} of a step, and {_slow_link(tuner, workers, idle)} costs more"
+
+
+def _slow_link(tuner: Tuner, workers: Sequence[Peer], idle: Peer) -> str:
+    """What keeps `idle` from working with `workers`. If only one direction is slow, that is its sender's uplink."""
+    outgoing = max(tuner.links[idle][peer][1] for peer in workers)
+    incoming = max(tuner.links[peer][idle][1] for peer in workers)
+    speed = f"{8e-6 * min(outgoing, incoming):.3g} Mbit/s"
+    if ONE_SIDED * outgoing < incoming:
+        return f"{_owner(tuner, idle)} uplink of {speed}"
+    if ONE_SIDED * incoming < outgoing and len(workers) == 1:
+        return f"{_owner(tuner, workers[0])} uplink of {speed}"
+    return f"its link of {speed}"
+
+
+def _owner(tuner: Tuner, peer: Peer) -> str:
+    return "the host's" if peer == tuner.holders.host else f"{peer}'s"
 
 
 def _method(tuner: Tuner, choice: Choice) -> str:

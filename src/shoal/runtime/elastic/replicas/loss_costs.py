@@ -25,13 +25,13 @@ def steps_per_exact_step(options: Mapping[str, Any], *, members: int, steps: flo
     """For `members` that train with these options for `steps`.
 
     The agreed weights lag by half a period and the overlap. That counts for more in a shorter run than was measured. It
-    should count for less in a longer one, but is not assumed to.
+    should count for less in a longer one, but is not assumed to. A single member is charged as two are.
     """
     if not (period := options.get("period")):
         return gradient_steps(options["codec"], late=options["late"])
     lag = (period / 2 + OVERLAP) * max(1.0, MEASURED_STEPS / max(1.0, steps))
     extra_steps = _period_cost(2 * (lag - OVERLAP)) - 1
-    return 1 + extra_steps * sqrt(members - 1)  # sqrt has the same bits everywhere
+    return 1 + extra_steps * sqrt(max(1, members - 1))
 
 
 def _period_cost(period: float) -> float:

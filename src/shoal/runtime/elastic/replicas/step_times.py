@@ -76,11 +76,12 @@ class StepTimes:
         return max(self.seconds(peer, share) for peer, share in shares.items())
 
     def streaming_step_s(self, shares: Mapping[Peer, int], period: int) -> float:
-        machines = self.by_machine(shares)
+        machines = self.by_machine(peer for peer in shares if shares[peer])
         heads = [devices[0] for devices in machines]
+        spares = [peer for peer in shares if not shares[peer]]
         between = DirectAllReduce.measured(self.links, heads)
         nbytes = self.step_bytes(SIGNS.name) / period
-        busy_s = nbytes * between.hop_byte_s / LINK_LOAD
+        busy_s = nbytes * all_to_all_byte_s(self.links, heads, [*heads, *spares]) / LINK_LOAD
         within = [DirectAllReduce.measured(self.links, devices) for devices in machines]
         averaging_s = max(each.latency_s + each.sending_s(self.step_bytes("none") / period) for each in within)
         slowed_s = self.compute_s(shares) + averaging_s + self._handling_s(heads, nbytes, 1)

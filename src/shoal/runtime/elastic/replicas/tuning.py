@@ -1,8 +1,8 @@
 """Chooses which members of an elastic run train, how they synchronise, and each one's share of the batch.
 
 A pure function of measured passes and links. It minimises the predicted time to a given loss: the time of a step,
-times the steps that an inexact method needs for one exact step, plus the transfers that must come first. One machine
-alone is always among the candidates.
+times the steps that an inexact method needs for one exact step, plus the transfers that must come first, and that of
+the final model to a host on standby. One machine alone is always among the candidates.
 """
 
 from __future__ import annotations
@@ -79,6 +79,8 @@ class Holders:
         lacking: members without the current model.
         caught_up: those of them that have a snapshot, from which they can take local steps.
         required: members that must not be put on standby.
+        sources: of these members one must take part, because it has the run's history; preferably the first.
+        host: it wants the final model, so that is sent to it if it is on standby.
         diverged: the others' models differ, so they must be averaged before gradients can be summed.
         streaming: they have agreed weights nevertheless, from which deltas can go on.
     """
@@ -86,6 +88,8 @@ class Holders:
     lacking: frozenset[Peer] = frozenset()
     caught_up: frozenset[Peer] = frozenset()
     required: frozenset[Peer] = frozenset()
+    sources: tuple[Peer, ...] = ()
+    host: Peer | None = None
     diverged: bool = False
     streaming: bool = False
 
@@ -113,8 +117,12 @@ class Tuner(StepTimes):
             shares = self.shares_among(list(self.speeds))
             compute_s = self.compute_s(shares)
             return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=compute_s)
-        best = min((choice for peers in self._subsets() for choice in self._with_workers(peers)), key=_rank)
-        return best if best.period else self._with_spares(best)
+        best: Choice | None = None
+        for shares in self._divisions():
+            if best is None or self.compute_s(shares) < _rank(best):
+                best = min([*filter(None, [best]), *self._methods(shares)], key=_rank)
+        assert best is not None
+        return self._with_spares(best)
 
     def gain(self, current: Choice, peer: Peer, speed: float) -> float:
         """How many times faster a new choice would be than `current`, now that `peer` has this speed."""
@@ -134,7 +142,12 @@ class Tuner(StepTimes):
     def among(self, peers: Iterable[Peer]) -> Tuner:
         """For only these members."""
         kept = set(peers)
-        holders = replace(self.holders, required=self.holders.required & kept)
+        holders = replace(
+            self.holders,
+            required=self.holders.required & kept,
+            sources=tuple(peer for peer in self.holders.sources if peer in kept),
+            host=self.holders.host if self.holders.host in kept else None,
+        )
         return replace(self, speeds={p: speed for p, speed in self.speeds.items() if p in kept}, holders=holders)
 
     def planned(self, plan: Plan, choice: Choice) -> Plan:
@@ -153,20 +166,45 @@ class Tuner(StepTimes):
         sources = [peer for peer in self.speeds if peer not in self.holders.lacking and peer not in receivers]
         return nbytes * min((all_to_all_byte_s(self.links, [peer], receivers) for peer in sources), default=0.0)
 
+    def handover_s(self, shares: Mapping[Peer, int]) -> float:
+        """The time in which the host gets the final weights from one of these members; none if it is among them."""
+        host = self.holders.host
+        if host is None or host in shares:
+            return 0.0
+        return self.step_bytes("none") / max(self.links[peer][host][1] for peer in shares)
+
     # ------------------------------------------------------------------------------------------------------- shares
 
+    def _divisions(self) -> Iterator[dict[Peer, int]]:
+        """The shares that are tried. Where the host gets no samples, it is tried both as a spare and on standby."""
+        holders = self.holders
+        for workers in self._subsets():
+            kept = {*workers, *(self.speeds if self.everyone else holders.required)}
+            if kept.isdisjoint(holders.sources):
+                kept.update(holders.sources[:1])
+            shares = self.shares_among(workers)
+            yield {peer: share for peer, share in shares.items() if peer in kept}
+            if holders.host is not None and holders.host not in kept:
+                yield {peer: share for peer, share in shares.items() if peer in kept or peer == holders.host}
+
     def _subsets(self) -> list[tuple[Peer, ...]]:
-        """The k fastest members, and the k with the nearest and the widest links to the first required or else the
-        fastest one; the largest sets first."""
+        """The first k members in each of `_orders`, with and without the host; the largest sets first."""
+        host = self.holders.host
         fastest = sorted(self.speeds, key=lambda peer: -self.speed_of(peer))
-        orders = [fastest]
-        for first in dict.fromkeys([fastest[0], *sorted(self.holders.required)[:1]]):
-            links = {peer: self.links[first][peer] for peer in fastest if peer != first}
-            orders.append([first, *sorted(links, key=lambda peer: links[peer][0])])
-            orders.append([first, *sorted(links, key=lambda peer: -min(links[peer][1], self.links[peer][first][1]))])
+        friends = [peer for peer in fastest if peer != host]
+        orders = [fastest, *self._orders(fastest, host or fastest[0]), *self._orders(fastest, fastest[0])]
+        if friends:
+            orders += [friends, *self._orders(friends, friends[0])]
         count = min(len(fastest), self.batch)
         sizes = sorted({1, *range(count, 0, -math.ceil(count / SIZES))}, reverse=True)
         return list(dict.fromkeys(tuple(sorted(order[:k])) for k in sizes for order in orders))
+
+    def _orders(self, peers: Sequence[Peer], first: Peer) -> list[list[Peer]]:
+        """`first`, followed by the other `peers`: by the latency of their links to it, and by their bandwidth."""
+        links = {peer: self.links[first][peer] for peer in peers if peer != first}
+        nearest = sorted(links, key=lambda peer: links[peer][0])
+        widest = sorted(links, key=lambda peer: -min(links[peer][1], self.links[peer][first][1]))
+        return [[first, *nearest], [first, *widest]]
 
     @property
     def batch(self) -> int:
@@ -200,12 +238,11 @@ class Tuner(StepTimes):
 
     # --------------------------------------------------------------------------------------------------- candidates
 
-    def _with_workers(self, workers: Sequence[Peer]) -> Iterator[Choice]:
-        """Each method that the job allows, if only `workers` get samples."""
+    def _methods(self, shares: Mapping[Peer, int]) -> Iterator[Choice]:
+        """Each method that the job allows, with these `shares`."""
         assert self.fixed is not None
-        required = set(self.speeds) if self.everyone else self.holders.required
-        shares = {peer: share for peer, share in self.shares_among(workers).items() if share or peer in required}
-        can_stream = len(self.by_machine(shares)) > 1 and all(shares.values())
+        workers = [peer for peer in shares if shares[peer]]
+        can_stream = len(self.by_machine(shares)) > 1 and (all(shares.values()) or not self.everyone)
         period = self.fixed.get("period")
         if can_stream and (period or not self.fixed):
             yield from (self._priced(shares, {"period": each}) for each in ([period] if period else PERIODS))
@@ -217,14 +254,15 @@ class Tuner(StepTimes):
             yield self._priced(shares, {"codec": codec, "hops": hops, "late": late})
 
     def _with_spares(self, choice: Choice) -> Choice:
-        """`choice`, with those of the other members as spares that slow nobody."""
+        """`choice`, with those of the other members as spares that slow nobody. Deltas are sent only to the host,
+        since a spare takes as much of each uplink as a worker does."""
         assert choice.options is not None
         allowed_s = SPARE * choice.cost_s
         for peer in self.speeds:
-            if peer not in choice.shares:
+            if peer not in choice.shares and (not choice.period or peer == self.holders.host):
                 shares = {each: choice.shares.get(each, 0) for each in self.speeds if each in {*choice.shares, peer}}
                 candidate = self._priced(shares, choice.options or EXACT)
-                if candidate.cost_s <= allowed_s + FREE_S / max(1.0, self.steps):
+                if candidate.cost_s <= allowed_s + (0.0 if choice.period else FREE_S / max(1.0, self.steps)):
                     choice = candidate
         return choice
 
@@ -257,7 +295,7 @@ class Tuner(StepTimes):
             horizon = steps
         factor = steps_per_exact_step(options, members=len(workers), steps=horizon)
         cost_s = step_s * factor * (1 + (MEMBER - 1) * len(workers)) * (1 - waiting_steps / steps)
-        cost_s += (waiting_s + max(0.0, setup_s - FREE_S)) / steps
+        cost_s += (waiting_s + max(0.0, setup_s - FREE_S) + self.handover_s(shares)) / steps
         return Choice(
             shares=shares,
             options=options,
