@@ -16,6 +16,8 @@ from shoal.runtime.elastic.reports import Links
 States = Mapping[Peer, MemberState]
 MERGE_STEPS = 3
 """Lineages that have diverged are merged if that takes no longer than these steps. Otherwise one of them goes on."""
+EQUAL_SHARE = 0.02
+"""Sides are equal if their remaining times differ by no more than this share and `MERGE_STEPS`."""
 CATCH_UP_SHARE = 0.5
 """The share of their links that workers count on while a snapshot is sent."""
 HANDOVER_S = 30.0
@@ -83,7 +85,7 @@ def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignme
     choice = tuner.choose()
     if len(heads) > 1 and tuner.steps > 0 and not _merges_quickly(tuner):
         sides = [_tuner_from([line], reports, tuner, steps=steps, host=host) for line in heads]
-        tuner = min(sides, key=lambda side: side.choose().cost_s * side.steps)
+        tuner = min(sides, key=_remaining_s)
         choice = tuner.choose()
     for_all = tuner
     holders = tuner.holders
@@ -154,6 +156,12 @@ def _tuner_from(heads: Collection[str], reports: States, tuner: Tuner, *, steps:
     if done >= steps and lacking:  # a snapshot is not the final model
         tuner = replace(tuner, fixed={"codec": "none", "late": False})
     return replace(tuner, steps=steps - done, done=done, holders=holding)
+
+
+def _remaining_s(side: Tuner) -> float:
+    """For the run that goes on from one side of a partition. Between about equal sides, the host's does."""
+    steps = side.steps if side.holders.host in side.holders.sources else (1 + EQUAL_SHARE) * side.steps + MERGE_STEPS
+    return steps * side.choose().cost_s
 
 
 def _merges_quickly(tuner: Tuner) -> bool:
