@@ -170,6 +170,7 @@ def join(
     data: Data | None = None,
     min_members: int | None = None,
     prefetch: bool = True,
+    keep_for: str | None = None,
     name: str | None = None,
     port: int | None = None,
     address: str | None = None,
@@ -187,6 +188,7 @@ def join(
         invitation: or the folder of a run that this machine has been in.
         data: this member's own, in a run with private data.
         prefetch: False is ``--no-prefetch``.
+        keep_for: such as ``"24h"``. By default the run returns at its end, even if the host lacks the result.
 
     Raises:
         UserError: the invitation is invalid, no member answers, or this machine cannot take part.
@@ -203,6 +205,7 @@ def join(
             data=tuple(paths),
             min_members=min_members,
             prefetch=prefetch,
+            keep_for=keep_for,
         ),
         placement=Elastic(name=name, port=port, address=address),
         resources=_resources(workers, memory, threads, device),

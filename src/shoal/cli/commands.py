@@ -19,7 +19,7 @@ FIRST = (
 GROUPS = {
     "Start": ("finetune", "init", "doctor", "data", "train"),
     "Use the result": ("evaluate", "chat", "serve", "export"),
-    "Elastic runs": ("worth", "host", "join", "leave", "peers", "invite", "expel", "relay", "borrow", "lend"),
+    "Elastic runs": ("worth", "host", "join", "leave", "end", "peers", "invite", "expel", "relay", "borrow", "lend"),
     "Measure and predict": ("probe", "plan", "simulate"),
     "Inspect a run": ("watch", "report", "explain", "compare", "replay"),
     "Look up": ("list", "show", "cache"),

@@ -31,6 +31,7 @@ from shoal.cli.options import (
 )
 from shoal.errors import UserError
 from shoal.launcher.spec import (
+    KEEP_FOR,
     RUNS,
     Elastic,
     JobSource,
@@ -95,8 +96,8 @@ def host(
 ) -> None:
     """Start training a job on this machine, and print an invitation with which other machines join.
 
-    Any member, including this one, may leave at any time, and the others continue. Ctrl-C leaves the run; a second
-    Ctrl-C stops at once.
+    Any member, including this one, may leave or sleep at any time. The others continue, and keep the result for this
+    machine. Ctrl-C leaves the run; a second Ctrl-C stops at once. `shoal end` stops all members.
     """
     spec = LaunchSpec(
         source=JobSource(path=job, recipe=recipe),
@@ -136,6 +137,14 @@ def join(
     no_prefetch: Annotated[
         bool, typer.Option("--no-prefetch", help="In a pool, download no layers in advance for the case of a failure.")
     ] = False,
+    keep_for: Annotated[
+        str | None,
+        typer.Option(
+            "--keep-for",
+            metavar="TIME",
+            help=f"How long to keep the result for an absent host (default: {KEEP_FOR}; 0 with --json).",
+        ),
+    ] = None,
     serve: Serve = False,
     workers: LocalWorkers = None,
     memory: Memory = None,
@@ -162,6 +171,7 @@ def join(
         data=tuple(data or ()),
         min_members=min_members,
         prefetch=not no_prefetch,
+        keep_for=KEEP_FOR if keep_for is None and not as_json else keep_for,
     )
     spec = LaunchSpec(
         source=source,

@@ -56,7 +56,7 @@ def lend(
     runs: Runs = RUNS,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines, also those of each run.")] = False,
 ) -> None:
-    """Lend this machine to one host: join each of its runs, and leave when the host does.
+    """Lend this machine to one host: join each of its runs, and stay until it ends, even while the host is away.
 
     Between runs the device is free. Only that host can start work, and never on this machine's data. `shoal leave`
     leaves the current run, and Ctrl-C ends the loan.

@@ -1,4 +1,4 @@
-"""``shoal leave``, ``peers``, ``invite`` and ``expel``: manage the elastic run that is active on this machine."""
+"""``shoal leave``, ``end``, ``peers``, ``invite`` and ``expel``: manage an elastic run on this machine."""
 
 from __future__ import annotations
 
@@ -12,12 +12,15 @@ from typing import Annotated
 import typer
 
 from shoal.cli.completion import complete_run
-from shoal.cli.options import AsJson
+from shoal.cli.launching import launch_and_exit
+from shoal.cli.options import AsJson, JsonLines
 from shoal.errors import UserError
+from shoal.launcher.spec import Elastic, JoinSource, LaunchSpec
 from shoal.utils.units import parse_option, seconds
 from shoal.utils.waiting import waiting
 
 LEAVE_EXAMPLES = "\b\nExample:\n  shoal leave"
+END_EXAMPLES = "\b\nExamples:\n  shoal end\n  shoal end runs/job-open/1   after you have left it"
 PEERS_EXAMPLES = "\b\nExample:\n  shoal peers"
 INVITE_EXAMPLES = """\
 \b
@@ -41,6 +44,7 @@ ElasticRun = Annotated[
 
 def add_to(app: typer.Typer) -> None:
     app.command(epilog=LEAVE_EXAMPLES, short_help="Leave the run; the other members continue.")(leave)
+    app.command(epilog=END_EXAMPLES, short_help="As the host, stop the run for all members.")(end)
     app.command(epilog=PEERS_EXAMPLES, short_help="List the members with their state, speed and latency.")(peers)
     app.command(epilog=INVITE_EXAMPLES, short_help="Create, list or revoke invitations.")(invite)
     app.command(epilog=EXPEL_EXAMPLES, short_help="Remove a member from the run permanently.")(expel)
@@ -56,6 +60,35 @@ def leave(run: ElasticRun = None) -> None:
         while is_going_on(there.folder):
             time.sleep(0.1)
     typer.echo(f"left {there.folder}")
+
+
+def end(
+    run: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="[RUN]", help="The run's folder, unless it is the one active here.", autocompletion=complete_run
+        ),
+    ] = None,
+    as_json: JsonLines = False,
+) -> None:
+    """Stop an elastic run that this machine has hosted, for all its members. They save, and the run can be resumed.
+
+    If this machine has left the run, it returns to tell them. If they have finished, it gets their model instead.
+    """
+    from shoal.runtime.roster.credentials import NetworkFolder, active_run, find, is_going_on
+
+    folder = find(None).folder if run is None else run
+    network = NetworkFolder(folder)
+    identity = network.charter.run
+    network.refuse_unless_host()
+    if (active := active_run(identity)) is None:
+        source = JoinSource(invitation=str(folder), ends=True)
+        launch_and_exit(LaunchSpec(source=source, placement=Elastic()), as_json=as_json)
+    NetworkFolder(active.folder).request_ending()
+    with waiting("ending the run", silent=as_json):
+        while is_going_on(active.folder):
+            time.sleep(0.1)
+    typer.echo(json.dumps({"kind": "ended", "folder": str(active.folder)}) if as_json else f"ended {active.folder}")
 
 
 def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:

@@ -1,4 +1,4 @@
-"""Lends this machine to one host (`shoal lend`): joins each run that it orders, and leaves when the host does."""
+"""Lends this machine to one host (`shoal lend`): joins each run that it orders, and stays until that ends."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from shoal.errors import PeerError, UserError
@@ -27,8 +28,10 @@ from shoal.utils.devices import parse_device
 from shoal.utils.signals import StopSignals
 from shoal.utils.text import printable, size
 
-ABSENCE_S = 30.0
-"""How long a lent machine stays in a run whose host has vanished."""
+REUNION_S = 30.0
+"""How long a lent machine's workers have to find a host that has restarted their run."""
+KEEP_FOR = "7d"
+"""How long it keeps the result for a host that is absent at the end."""
 DISK_EVERY_S = 5.0
 DISK_SHARE = 0.02
 """With very many files, the disk is measured less often, so that this takes at most this share of a core."""
@@ -90,14 +93,18 @@ class _Engagement:
     """This machine's part in one session of the host. Times are monotonic.
 
     Args:
-        wanted_at: when the host last asked for the machine, or was seen in the run.
+        restarted_at: when the host was first heard to have restarted the run, unless the workers have met it since.
+        folder: of the run, if the last attempt has crashed. The next one needs no order then.
+        is_unordered: the present attempt is such a one.
         join_at: the earliest time of the next attempt.
         problem: why the last attempt has failed.
     """
 
     session: str
     invitation: Invitation
-    wanted_at: float = 0.0
+    restarted_at: float = math.inf
+    folder: Path | None = None
+    is_unordered: bool = False
     join_at: float = 0.0
     pause_s: float = FIRST_RETRY_S
     problem: str = ""
@@ -147,23 +154,28 @@ class Lender:
                 invitation = Invitation.find(order.invitation)
         if self._run is None:
             if invitation is not None and invitation.contacts:
-                self._join(order, invitation, now)
+                if self._engagement is None or self._engagement.session != order.session:
+                    self._engagement = _Engagement(session=order.session, invitation=invitation)
+                self._join(str(invitation), now)
+            elif order.state == "idle" and self._engagement is not None and self._engagement.folder is not None:
+                self._join(str(self._engagement.folder), now)
         elif (status := self._run.poll()) is not None:
             self._conclude(status, now)
         elif not self._run.is_leaving and (reason := self._reason_to_leave(order, invitation, now)):
             self.announce("leaving", f"leaving the run: {reason}")
             self._run.leave()
 
-    def _join(self, order: Order, invitation: Invitation, now: float) -> None:
-        if self._engagement is None or self._engagement.session != order.session:
-            self._engagement = _Engagement(session=order.session, invitation=invitation)
+    def _join(self, invitation_or_folder: str, now: float) -> None:
+        assert self._engagement is not None
         if now < self._engagement.join_at:
             return
-        self._engagement.wanted_at = now
+        self._engagement.is_unordered = invitation_or_folder == str(self._engagement.folder)
+        self._engagement.restarted_at = math.inf
         self._engagement.problem = ""
         self.announce("joining", f"joining a run of {self._host}")
         assert isinstance(self._spec.source, JoinSource)
-        source = JoinSource(invitation=str(invitation), allow=self._spec.source.allow, lent=True)
+        allowed = self._spec.source.allow
+        source = JoinSource(invitation=invitation_or_folder, allow=allowed, lent=True, keep_for=KEEP_FOR)
         spec = replace(self._spec, source=source)
         self._run = LentRun(spec, self._disk_bytes, self._on_report if self._as_json else None)
 
@@ -171,22 +183,32 @@ class Lender:
         engagement = self._engagement
         assert engagement is not None
         if order.state == "stopped" and order.session == engagement.session:
-            return "its host has stopped"
-        if invitation is not None and invitation.admits.run == engagement.invitation.admits.run:
-            if order.session != engagement.session and not self._sees_host():
-                return "its host has restarted it"  # perhaps with other settings, or at another address
-            engagement.session = order.session
-            engagement.wanted_at = now
-        elif self._sees_host():
-            engagement.wanted_at = now
-        elif invitation is not None:
+            return "its host has ended it"
+        is_same_run = invitation is not None and invitation.admits.run == engagement.invitation.admits.run
+        if self._sees_host():
+            engagement.session = order.session if is_same_run else engagement.session
+            engagement.restarted_at = math.inf
+        elif invitation is not None and not is_same_run:
             return "its host has started another"
-        elif now > engagement.wanted_at + ABSENCE_S:
-            return "its host has gone"
+        elif (
+            invitation is not None and order.session != engagement.session and not self._may_find_host(invitation, now)
+        ):
+            return "its host has restarted it"  # perhaps with other settings
         if problem := self._disk_problem(now):
             engagement.problem = problem
             engagement.join_at = math.inf
         return problem
+
+    def _may_find_host(self, invitation: Invitation, now: float) -> bool:
+        """Have the workers dial the restarted host, which may have another address. False once that takes too long."""
+        assert self._run is not None and self._engagement is not None
+        if self._run.folder is None:
+            return False
+        if self._engagement.restarted_at == math.inf:
+            self._engagement.restarted_at = now
+            with suppress(OSError):
+                NetworkFolder(self._run.folder).request_dial(invitation.contacts)
+        return now < self._engagement.restarted_at + REUNION_S
 
     def _sees_host(self) -> bool:
         """Whether this machine's workers are connected to the host's."""
@@ -214,10 +236,15 @@ class Lender:
         engagement = self._engagement
         assert run is not None and engagement is not None
         self._run = None
-        if not run.is_leaving:
+        engagement.folder = None
+        if run.was_ended:
+            engagement.join_at = math.inf
+        elif not run.is_leaving:
             is_unreachable = run.error is not None and run.error.get("type") == UnreachableError.__name__
+            may_await_host = engagement.is_unordered and status == UserError.exit_status  # it has what is missing
             is_final = status in (0, LEFT, UserError.exit_status) and not is_unreachable
-            engagement.join_at = math.inf if is_final else now + engagement.pause_s
+            engagement.join_at = math.inf if is_final and not may_await_host else now + engagement.pause_s
+            engagement.folder = None if is_final else run.folder
             engagement.pause_s = min(2 * engagement.pause_s, LONGEST_RETRY_S)
             if status:
                 engagement.problem = _problem_for_host(run.error, status)[:PROBLEM_LETTERS]

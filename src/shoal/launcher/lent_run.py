@@ -45,11 +45,13 @@ class LentRun:
 
     Attributes:
         folder: the run's, once its workers start.
+        was_ended: the host has ended the run for all members.
         error: what ended the launch; see `shoal.launcher.child.error_from`.
     """
 
     def __init__(self, spec: LaunchSpec, quota_bytes: int, on_report: Callable[[dict[str, Any]], None] | None) -> None:
         self.folder: Path | None = None
+        self.was_ended = False
         self.error: Mapping[str, Any] | None = None
         self._on_report = on_report
         self._stopped_at = list[float]()
@@ -105,5 +107,7 @@ class LentRun:
             self.folder = Path(message["folder"])
         elif "error" in message:
             self.error = message["error"]
-        elif "report" in message and self._on_report is not None:
-            self._on_report(message["report"])
+        elif "report" in message:
+            self.was_ended = self.was_ended or bool(message["report"].get("ended_by"))
+            if self._on_report is not None:
+                self._on_report(message["report"])

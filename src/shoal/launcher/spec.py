@@ -19,6 +19,7 @@ from shoal.utils.units import byte_count, parse_option, seconds
 
 RUNS = Path("runs")
 INVITE_FOR = "24h"
+KEEP_FOR = "24h"
 LAST_PORT = 65535
 _URL_SCHEMES = ("https://", "http://")
 
@@ -61,6 +62,8 @@ class JoinSource:
         invitation: text that contains one, or the folder of a run that this machine has been in. None reads the text
             from standard input.
         lent: the host has started this launch, not this machine's user.
+        keep_for: how long the result is kept for a host that is absent at the end. None exits at once.
+        ends: this machine is the run's host, and returns only to end it for all members.
     """
 
     invitation: str | None = field(repr=False)
@@ -69,9 +72,16 @@ class JoinSource:
     min_members: int | None = None
     lent: bool = False
     prefetch: bool = True
+    keep_for: str | None = None
+    ends: bool = False
 
     def __post_init__(self) -> None:
         _check_count("--min-members", self.min_members, limits.DEVICES)
+        _duration_s("--keep-for", self.keep_for)
+
+    @property
+    def keep_s(self) -> float:
+        return _duration_s("--keep-for", self.keep_for)
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +232,10 @@ class LaunchSpec:
         """This machine's options for ``shoal join``, when it returns to an elastic run."""
         allowed = self.source.allow if isinstance(self.source, JoinSource) else ()
         no_prefetch = isinstance(self.source, JoinSource) and not self.source.prefetch
-        return [*self.resources.words(), *option_words(serve=serves, allow=allowed, no_prefetch=no_prefetch)]
+        keep_for = self.source.keep_for if isinstance(self.source, JoinSource) and not self.source.lent else None
+        keep_for = None if keep_for == KEEP_FOR else keep_for
+        options = option_words(serve=serves, allow=allowed, no_prefetch=no_prefetch, keep_for=keep_for)
+        return [*self.resources.words(), *options]
 
     def typed_words(self) -> list[str]:
         """The words after ``shoal`` that start a job with fixed membership, without ``--resume`` and ``--steps``."""
@@ -305,6 +318,10 @@ def placement_of(
 
 def _needs_host(flag: str) -> UserError:
     return UserError("only used when other machines join", key=flag, hint="add --host")
+
+
+def _duration_s(flag: str, text: str | None) -> float:
+    return 0.0 if text in (None, "0") else parse_option(flag, text, seconds)
 
 
 def _check_count(flag: str, value: object, most: int) -> None:

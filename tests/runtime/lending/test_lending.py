@@ -17,6 +17,7 @@ from shoal.runtime.lending.listener import HostDoor
 from shoal.runtime.lending.loans import Loans
 from shoal.runtime.lending.protocol import STANDING, Order
 from shoal.runtime.members.visit import UnreachableError
+from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.transport.peering import Admitted, Refused
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.invitation import Contact, RunCredentials
@@ -36,6 +37,7 @@ class FakeRun:
         self.error = None
         self.status = None
         self.is_leaving = False
+        self.was_ended = False
 
     def leave(self) -> None:
         self.is_leaving = True
@@ -85,18 +87,61 @@ def test_each_side_admits_only_the_other() -> None:
         assert isinstance(host.admit(FRIEND_KEY, HostDoor(FRIEND, wrong).greeting(HOST_KEY)), Refused)
 
 
-def test_the_machine_leaves_a_vanished_host_and_follows_it_back(lender: lending.Lender, runs: list[FakeRun]) -> None:
-    order = new_order()
-    lender.follow(order, 0.0)
-    lender.follow(order, 100.0)
-    lender.follow(Order(), 99.0 + lending.ABSENCE_S)
+def test_the_machine_stays_without_its_host_until_that_starts_another_run(lender, runs: list[FakeRun]) -> None:
+    lender.follow(new_order(), 0.0)
+    assert runs[0].spec.source.keep_s == 7 * 24 * 3600
+    lender.follow(Order(), 1e6)
     assert not runs[0].is_leaving
-    lender.follow(Order(), 101.0 + lending.ABSENCE_S)
+    another = new_order("second")
+    lender.follow(another, 1e6 + 1)
     assert runs[0].is_leaving
     runs[0].status = 130
-    lender.follow(Order(), 200.0)
-    lender.follow(order, 201.0)
+    lender.follow(another, 1e6 + 2)
+    lender.follow(another, 1e6 + 3)
+    assert runs[1].spec.source.invitation == another.invitation
+
+
+def test_the_machine_dials_a_restarted_host_before_it_joins_anew(lender, runs: list[FakeRun], tmp_path: Path) -> None:
+    order = new_order()
+    lender.follow(order, 0.0)
+    runs[0].folder = tmp_path
+    network = NetworkFolder(tmp_path).make(RunCredentials.new())
+    restarted = order.model_copy(update={"session": "second"})
+    lender.follow(restarted, 100.0)
+    lender.follow(restarted, 99.0 + lending.REUNION_S)
+    assert network.dial_requests() == [HOST]
+    assert not runs[0].is_leaving
+    lender.follow(restarted, 101.0 + lending.REUNION_S)
+    assert runs[0].is_leaving
+
+
+def test_the_machine_returns_to_its_run_after_a_crash_while_the_host_is_away(lender, runs, tmp_path: Path) -> None:
+    """If its folder does not suffice, it waits for the host."""
+    order = new_order()
+    lender.follow(order, 0.0)
+    runs[0].folder = tmp_path
+    runs[0].status = -9
+    for second in (1.0, 10.0):
+        lender.follow(Order(), second)
+    assert runs[1].spec.source.invitation == str(tmp_path)
+    runs[1].status = 2
+    for second in (11.0, 100.0):
+        lender.follow(Order(), second)
     assert len(runs) == 2
+    lender.follow(order, 101.0)
+    assert runs[2].spec.source.invitation == order.invitation
+
+
+def test_the_machine_does_not_return_to_a_run_that_its_host_has_ended(lender, runs, tmp_path: Path) -> None:
+    order = new_order()
+    lender.follow(order, 0.0)
+    runs[0].folder = tmp_path
+    runs[0].was_ended = True
+    runs[0].status = lending.LEFT
+    for second, heard in enumerate((order, order, Order())):
+        lender.follow(heard, 100.0 * second)
+    assert len(runs) == 1
+    assert not lender._engagement.problem
 
 
 @pytest.mark.parametrize(

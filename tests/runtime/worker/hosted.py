@@ -48,11 +48,15 @@ class NoPrompts:
 
 @dataclass
 class Members:
+    """The first peer of `cluster` is the host."""
+
     job: Job
     plan: Plan
     cluster: Cluster
     root: Path
     own_jobs: Mapping[Peer, Job] = field(default_factory=dict)
+    drops_steps: bool = False
+    on_report: Callable[[Peer, Report], None] = lambda peer, report: None
 
     def run(
         self,
@@ -61,13 +65,24 @@ class Members:
         leaves: Mapping[Peer, float] | None = None,
         serving: Collection[Peer] = (),
         hosted: bool = True,
+        keep_s: float = 0.0,
+        ends: Mapping[Peer, float] | None = None,
     ) -> Session:
-        """Start or resume the run. Without `hosted` the members do not know that their folders are separate."""
+        """Start or resume the run. Without `hosted` the members do not know that their folders are separate.
+
+        Args:
+            leaves, ends: when a member's user presses Ctrl-C, and types `shoal end`.
+        """
         session = Session()
 
         async def program(world: World) -> None:
             me = world.me
             options: dict[str, Any] = {"local_workers": (me,)} if hosted else {}
+
+            def tell(report: Report) -> None:
+                session.reports.append((me, report))
+                self.on_report(me, report)
+
             try:
                 session.outcomes[me] = await work(
                     world,
@@ -76,9 +91,13 @@ class Members:
                     folder=RunFolder(self.root / me).make(),
                     resume=True,
                     cluster=self.cluster,
-                    tell=lambda report: session.reports.append((me, report)),
+                    tell=tell,
                     should_stop=lambda: world.now() >= (leaves or {}).get(me, 1e9),
                     serve=me in serving,
+                    is_host=me == self.cluster.peers[0],
+                    keep_s=keep_s,
+                    ends_run=lambda: world.now() >= (ends or {}).get(me, 1e9),
+                    drops_steps=self.drops_steps,
                     mailbox=cast(Any, NoPrompts()) if serving and is_pooled(self.job) else None,
                     **options,
                 )

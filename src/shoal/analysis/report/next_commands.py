@@ -21,6 +21,7 @@ class Commands:
         can_evaluate: `shoal evaluate` has held-out questions or labels.
         may_train_longer: the held-out loss has not stopped falling.
         can_replay: `shoal replay` accepts the run as it has just ended.
+        is_host: this machine has begun the elastic run.
         expelled: the members of the elastic run refuse this machine.
     """
 
@@ -31,6 +32,7 @@ class Commands:
     can_evaluate: bool = False
     may_train_longer: bool = True
     can_replay: bool = True
+    is_host: bool = False
     expelled: bool = False
 
 
@@ -74,6 +76,11 @@ def after_elastic_run(
     if is_over:
         return ()
     return (resume,) if hosted and alone else (rejoin,)
+
+
+def end(commands: Commands, folder: RunFolder) -> str:
+    """The command that stops an elastic run which this machine has left; empty unless it is the host."""
+    return command_line(["shoal", "end", str(folder.root)]) if commands.is_host and not commands.expelled else ""
 
 
 def export(commands: Commands, folder: RunFolder, checkpoint: str) -> str:

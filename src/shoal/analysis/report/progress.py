@@ -111,6 +111,8 @@ class Progress:
     """What the reporting worker has last begun."""
     first_step_s: float | None = None
     """The wall-clock time of the first step since the run started or resumed."""
+    _workers_left_s: float | None = field(default=None, init=False)
+    """The workers' estimate in the last step report, if this member takes no steps."""
     _doing_since: float = field(default=0.0, init=False)
     _serving_since: float | None = field(default=None, init=False)
     _first_step_began: tuple[int, float] | None = field(default=None, init=False)
@@ -122,6 +124,8 @@ class Progress:
         fields = report.fields
         if report.kind in ("start", "members", "plan", "waiting"):
             self._timed_from = None
+        if report.kind in ("start", "members", "plan", "step"):
+            self._workers_left_s = fields.get("left_s")
         if report.kind in ("start", "step", "members", "plan", "checkpoint", "done"):
             self.waiting = ""
         match report.kind:
@@ -145,7 +149,8 @@ class Progress:
                 self.recent.add(fields)
                 self.overall.add(fields)
                 self.speed_up.add_steps(fields)
-                self._timed_from = self._timed_from or (self.step, self.clock())
+                self.started = self.started or self.clock()
+                self._timed_from = None if "left_s" in fields else self._timed_from or (self.step, self.clock())
             case "eval":
                 self.held_out, self.held_out_step = fields["loss"], fields["step"]
                 self.held_out_compressed = fields.get("compressed_loss")
@@ -188,7 +193,7 @@ class Progress:
                 self.privacy = {key: value for key, value in fields.items() if key != "step"} | most
             case "serving":
                 self.doing = None
-                self.waiting = SERVING if fields.get("chat", True) else HANDING_OVER
+                self.waiting = _serving_text(fields)
                 if self._serving_since is None:
                     self._serving_since = self.clock()
             case "activity":
@@ -243,7 +248,7 @@ class Progress:
     def time_left(self) -> float | None:
         """Wall-clock seconds to the last step. None until the second step report: the first one includes start-up."""
         if self._timed_from is None or self.step <= self._timed_from[0]:
-            return None
+            return self._workers_left_s
         step, at = self._timed_from
         return (self.clock() - at) / (self.step - step) * (self.steps - self.step)
 
@@ -373,6 +378,17 @@ def display(progress: Progress, *, as_json: bool = False, console: Console | Non
 def epsilon_text(privacy: Mapping[str, Any]) -> str:
     """The largest ε of any member, from a report on the privacy budget."""
     return f"ε {privacy['epsilon']:.3g} of {privacy['limit']:g}"
+
+
+def _serving_text(fields: Mapping[str, Any]) -> str:
+    if "host" not in fields:
+        return SERVING if fields.get("chat", True) else HANDING_OVER
+    seconds = fields["keep_s"]
+    limit = plural(round(seconds / 3600), "hour") if seconds >= 7200 else stopwatch(seconds)
+    return (
+        f"the run has finished, and `shoal export` can use its model here; keeping it for {fields['host']} with the"
+        f" device free, for up to {limit} or until Ctrl-C"
+    )
 
 
 def _activity_text(activity: Activity, steps: int) -> str:

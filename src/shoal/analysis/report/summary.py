@@ -9,11 +9,11 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 from typing import Any, Literal
 
-from shoal.analysis.report.contributions import shares_text
+from shoal.analysis.report.contributions import Contributions, shares_text
 from shoal.analysis.report.members import Results, result_lines, round_lines
 from shoal.analysis.report.memory import Excess, excess_lines
 from shoal.analysis.report.metrics import reported
-from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, export
+from shoal.analysis.report.next_commands import Commands, after_elastic_run, after_fixed_run, end, export
 from shoal.analysis.report.overfitting import Lowest, earlier_lowest, overfitting_lines
 from shoal.analysis.report.progress import Progress, epsilon_text
 from shoal.analysis.report.speed_up import speed_up_text
@@ -54,7 +54,9 @@ class Summary:
         rounds, member_rounds: of an elastic run with private data, the rounds over all its sessions, and how many of
             them had each member's update.
         missing: the members of a finished elastic run that are not known to have its model.
-        work_shares: member of an elastic run → its fraction of the computation.
+        ended_by: the host, if it has ended the elastic run for all members.
+        end_command: does that, if this machine is the host and has left the others in the run.
+        work_shares: member of an elastic run → its fraction of the computation that is in the model.
         speed_up: of an elastic run over this machine alone; see `shoal.analysis.report.speed_up`.
         lowest: the lowest held-out loss, unless the last evaluation had it.
         best_checkpoint: of that step, if it was kept.
@@ -110,6 +112,8 @@ class Summary:
     targets_per_s: float | None = None
     sample_name: str = ""
     held_out_compressed_loss: float | None = None
+    ended_by: str = ""
+    end_command: str = ""
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -128,7 +132,7 @@ class Summary:
     def lines(self) -> list[str]:
         """The summary for a terminal: a label and a text per line."""
         rows = [*self._ending(), *self._data(), *self._learned(), *self._speed(), *self._memory(), *self._files()]
-        rows += [*self._samples(), *self._missing()]
+        rows += [*self._samples(), *self._missing(), *self._others()]
         rows += [("next" if n == 0 else "", command) for n, command in enumerate(self.next)]
         return [f"{label:<12}{text}".rstrip() for label, text in rows]
 
@@ -204,6 +208,16 @@ class Summary:
             ("", f"while you run: shoal join {quoted(self.folder)} --serve"),
         ]
 
+    def _others(self) -> list[tuple[str, str]]:
+        if self.ended_by:
+            return [("ended", f"by {self.ended_by}, for all members")]
+        if not self.end_command:
+            return []
+        return [
+            ("others", "they go on; come back with the command below, also to get the model once they have finished"),
+            ("", f"to stop them too: {self.end_command}"),
+        ]
+
     def _samples(self) -> list[tuple[str, str]]:
         """With samples from before and after training, their common prompt is shown once."""
         texts = {"sample": self.sample} if self.sample else {}
@@ -277,9 +291,9 @@ def summarize(
     """
     ends = [outcomes[peer] for peer in sorted(outcomes)]
     status: Literal["done", "stopped", "failed"] = "done"
-    finished = bool(ends) and not failures and not any(end.stopped for end in ends)  # a signal may end its serving
+    finished = bool(ends) and not failures and not any(e.stopped for e in ends)  # a signal may end its serving
     if exit_status != 0 and not finished:
-        stopped = any(end.stopped for end in ends) and not any(f.cause for f in failures)
+        stopped = any(e.stopped for e in ends) and not any(f.cause for f in failures)
         status = "stopped" if stopped or exit_status > 128 else "failed"
     held_out = next((e.eval_loss for e in ends if e.eval_loss is not None), progress.held_out)
     own_losses = [e.train_loss for e in ends if e.train_loss is not None]  # each over one worker's samples
@@ -304,6 +318,10 @@ def summarize(
     is_over = status == "done"
     if status == "stopped" and world not in ("open", "joined") and lowest is not None and lowest.overfitted:
         is_over = True  # resuming it would not help
+    goes_on = status == "stopped" and any(e.goes_on for e in ends)
+    ended_by = next((e.ended_by for e in ends if e.ended_by), "")
+    alone = bool(ended_by) or (not goes_on and len(progress.peers) <= max(1, len(ends)))
+    work = next((dict(e.work) for e in ends if e.work), progress.overall.flops)
     prompt, sample_before = _sample_before(progress, folder)
     task_metrics = {
         "before": metrics_in(metrics.fields["eval"].get(0, {}), progress.task),
@@ -346,13 +364,15 @@ def summarize(
         failures=tuple(failures),
         privacy=progress.privacy,
         held_out_members={} if only_baseline else progress.held_out_members,
-        next=_next(commands, folder, world, progress, kept, done=is_over, workers_here=len(ends)),
+        next=_next(commands, folder, world, progress, kept, done=is_over, alone=alone),
         pace_debt=pace_debt or {},
         memory_above_plan=memory_above_plan or {},
         rounds=max([0, *(e.rounds for e in ends)]),
         member_rounds=next((e.member_rounds for e in ends), {}),
-        missing=sorted({progress.overall.machines.get(peer, peer) for end in ends[:1] for peer in end.missing}),
-        work_shares=progress.overall.shares,
+        missing=sorted({progress.overall.machines.get(peer, peer) for e in ends[:1] for peer in e.missing}),
+        ended_by=progress.overall.machines.get(ended_by, ended_by),
+        end_command=end(commands, folder) if goes_on else "",
+        work_shares=Contributions(flops=work, machines=progress.overall.machines).shares,
         lowest=lowest,
         task_metrics={label: values for label, values in task_metrics.items() if values},
         best_checkpoint=best_checkpoint,
@@ -408,7 +428,7 @@ def _next(
     checkpoint: str | None,
     *,
     done: bool,
-    workers_here: int,
+    alone: bool,
 ) -> tuple[str, ...]:
     if world == "timing":
         return (commands.start.replace(" --timing", ""),)
@@ -416,7 +436,6 @@ def _next(
         return (export(commands, folder, checkpoint),) if checkpoint else ()
     state: dict[str, Any] = {"done": done, "steps": progress.steps, "checkpoint": checkpoint}
     if world in ("open", "joined"):
-        alone = len(progress.peers) <= max(1, workers_here)
         return after_elastic_run(commands, folder, **state, hosted=world == "open", alone=alone)
     return after_fixed_run(commands, folder, **state, pretrained=progress.pretrained)
 

@@ -27,9 +27,9 @@ from shoal.runtime.members import hosting, joining, known_runs
 from shoal.runtime.members.member import may_train_alone
 from shoal.runtime.members.reachability import Reach
 from shoal.runtime.members.visit import REPLY_WAIT_S
-from shoal.runtime.preparation.prepare import Prepared
+from shoal.runtime.preparation.prepare import Prepared, cannot_write
 from shoal.runtime.processes.forkserver import ForkServer
-from shoal.runtime.processes.processes import Ending
+from shoal.runtime.processes.processes import STOPPED, Ending
 from shoal.runtime.roster.credentials import NetworkFolder, noted
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import Invitation
@@ -82,17 +82,29 @@ def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
             warnings.warn(f"this machine has been in that run: returning to {folder.root}", Notice, stacklevel=1)
     with phase(emit, "looking for a member of the run") as tell:
         prepared = _prepare_member(spec, invitation, folder, tell, emit)
+    if prepared is None:
+        emit(Note("no other member answers, so there is nothing to end", {"kind": "unanswered"}))
+        return 0
     if spec.source.lent and prepared.job.data.private:
         raise UserError("a lent machine offers no private data", hint="to take part, use `shoal join`")
     command = spec.resume_command(prepared.folder.root, serves=spec.serve)
     session = Session(emit=emit, world="joined", command=command, options=tuple(spec.member_words(serves=spec.serve)))
-    return in_open_run(prepared, session, server=server)
+    network = NetworkFolder(prepared.folder.root)
+    try:
+        network.note_keeping(spec.source.keep_s)
+    except OSError as error:
+        raise cannot_write(error, network.root) from error
+    if spec.source.ends:
+        network.request_ending()
+    status = in_open_run(prepared, session, server=server)
+    return 0 if spec.source.ends and status == STOPPED else status
 
 
 def _prepare_member(
     spec: LaunchSpec, invitation: Invitation | None, folder: RunFolder | None, tell: Tell, emit: Emit
-) -> Prepared:
-    """`folder` is this machine's folder of the run, if it has been a member."""
+) -> Prepared | None:
+    """`folder` is this machine's folder of the run, if it has been a member. None if it came to end a run in which no
+    member answers."""
     source = spec.source
     placement = spec.placement
     assert isinstance(source, JoinSource) and isinstance(placement, Elastic)
@@ -117,6 +129,8 @@ def _prepare_member(
     if folder is not None:
         options = {"label": placement.name, **machine, **member, **inputs}
         rejoined = joining.prepare_rejoin(folder, invitation=invitation, **download, **options)
+        if source.ends:
+            return rejoined
         return rejoined or joining.prepare_alone(folder, **options)
     assert invitation is not None
     label = placement.name or joining.this_machine()
@@ -153,19 +167,23 @@ def in_open_run(
         network = NetworkFolder(prepared.folder.root)
         if _continues_alone(prepared) and network.contacts():
             recorder.note("no other member answers: continuing alone, and merging with members that appear")
+            if network.is_host and network.former_members():
+                recorder.note(
+                    "if they have finished the run, one of them can give you its model with `shoal join RUN --serve`"
+                )
         dispatcher = Dispatcher(
             network,
             lambda text: recorder.note(text, {"kind": "borrowing", "text": text}),
             serve=prepared.job.run.serve and is_pooled(prepared.job),
         )
-        borrows = not network.came_with and not prepared.job.data.private
+        borrows = network.is_host and not (prepared.job.data.private or network.is_ending())
         with (
             noted(prepared.folder.root),
             MembershipNotifier(network, recorder, invite_for, joined=prepared.joined),
             dispatcher if borrows else nullcontext(),
         ):
             ending = running.launch_workers(prepared, recorder.tell, server, open_run=True, as_one=prepared.as_one)
-            dispatcher.has_finished = ending.exit_status == 0
+            dispatcher.has_ended = any(outcome.ended_by for outcome in ending.outcomes.values())
             return ending
 
     return running.until_it_fits(attempt, prepared, session, server)

@@ -183,6 +183,7 @@ class Recorder:
             can_chat=can_chat,
             can_evaluate=self._progress.held_out is not None and _has_answers(job),
             can_replay=_can_replay(self._prepared, logs),
+            is_host=self._prepared.open and NetworkFolder(self._prepared.folder.root).is_host,
             expelled=any(expelled_text("") in each.text for each in failures),
         )
 

@@ -18,6 +18,7 @@ from typing import Generic
 
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
+from shoal.runtime.elastic.closing import Closing
 from shoal.runtime.elastic.decision import Decision, OrderT, bypass_reason
 from shoal.runtime.elastic.layout import Idle, Layout, Member
 from shoal.runtime.elastic.meeting import Meeting
@@ -57,6 +58,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._world = member.world
         self._history = member.history
         self._run_options = member.run_options
+        self._closing = Closing(member)
         self._ahead = 0
         """The clock less the step."""
         self._clock = 0
@@ -77,7 +79,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     async def prepare(self) -> None:
         world = self._world
-        measures = world.members.mark == 0 or len(world.present) > len(world.peers)
+        will_train = not (self._run_options.is_kept or self._run_options.ends_run())
+        measures = will_train and (world.members.mark == 0 or len(world.present) > len(world.peers))
         await self._layout.prepare(measures=measures)
         if measures:
             await self._member.monitor.links.survey()
@@ -114,9 +117,13 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         decider = layout.rules.decider(reports)
         decision = await meeting.decision(reports, self._previous, decider)
         self._is_leaving = self._is_leaving or world.me in decision.leaving
+        if decision.ended_by:
+            await self._end_for_all(last, reports, decision, decider)
+            return Idle(is_over=True)
         monitor.decided(decision, reports)
         entry = await layout.move(last, reports, decision, decider)
         self._align_clock()
+        self._closing.adopt_evaluation(reports)
         if isinstance(entry, Idle):
             monitor.stop()
             self._lacking = entry.lacking
@@ -134,6 +141,15 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         if note:
             self._member.note(note, decision.step)
         return None
+
+    async def _end_for_all(
+        self, last: Parts | None, reports: Reports[HeldT], decision: Decision[OrderT], decider: Peer
+    ) -> None:
+        """Shards are saved together. A replica is saved as its member leaves."""
+        if self._layout.is_sharded:
+            await self._layout.move(last, reports, decision, decider)
+        self._history.record_ending(decision.ended_by)
+        self._member.note(f"{decision.ended_by} has ended the run for all members", decision.step)
 
     def _begin_bypassed(self) -> None:
         member = self._member
@@ -162,11 +178,16 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             attendance=history.attendance,
             assembled=self._assembled,
             finished=history.has_final_model,
+            is_kept=run_options.is_kept,
+            evaluation=history.evaluation if history.has_final_model or run_options.is_kept else {},
             settled=self._has_served,
         )
         wishes = Wishes(
             leaving=self._is_leaving,
             serves=run_options.serve,
+            keeps=run_options.keep_s > 0,
+            is_host=run_options.is_host,
+            ends=self._closing.wishes_to_end(),
             min_members=self._member.job.data.min_members,
             runs_shared_code=run_options.runs_shared_code,
         )
@@ -174,8 +195,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     def _learn_from(self, reports: Reports[HeldT]) -> None:
         history = self._history
-        for report in reports.values():
-            history.attendance.merge(report.progress.attendance)
+        self._closing.learn_from(reports)
         history.record_best(agreed_best(reports))
         wishes = {peer: report.wishes for peer, report in reports.items()}
         history.record_code_owners(peer for peer, each in wishes.items() if each.runs_shared_code and not each.leaving)
@@ -206,11 +226,13 @@ class Controller(Membership, Generic[HeldT, OrderT]):
                 await self._regroup_at(notice.clock)
             if notice.report is not None:
                 self._run_options.tell(self._with_own_traffic(notice.report))
-            await self._layout.follow(last, notice)
+                self._closing.observe(notice.report)
+            fetches_result = notice.over and not self._layout.is_sharded and self._closing.can_fetch_result
+            await self._layout.follow(last, replace(notice, over=False) if fetches_result else notice)
             if notice.clock is not None:
                 self._layout.leave(None, over=notice.over)
                 self._align_clock()
-                return not notice.over
+                return await self._ask_for_epoch() if fetches_result else not notice.over
 
     def _with_own_traffic(self, report: Report) -> Report:
         if report.kind != "step" or self._run_options.local_workers is None:
@@ -235,7 +257,6 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         return True
 
     async def await_change(self, phase: Phase) -> bool:
-        world = self._world
         match phase:
             case Phase.WAITING:
                 self._begin_waiting()
@@ -244,11 +265,22 @@ class Controller(Membership, Generic[HeldT, OrderT]):
                 await self._end_epoch(None, over=not has_changed)
                 return has_changed
             case Phase.HANDING_OVER:  # if no epoch with the members on standby is agreed in time, they are left out
-                deadline = world.now() + self._member.job.run.wait_deadline
-                self._member.monitor.renew("members on standby lack the final model")
-                return await self._await_change(lambda: world.now() > deadline)
+                return await self._ask_for_epoch()
             case _:
                 return await self._await_change(self._run_options.should_stop)
+
+    async def _ask_for_epoch(self) -> bool:
+        """False if none is agreed in time."""
+        world = self._world
+        deadline = world.now() + self._member.job.run.wait_deadline
+        self._member.monitor.renew("members on standby lack the final model")
+        return await self._await_change(lambda: world.now() > deadline)
+
+    async def postpones_end(self) -> bool:
+        if not self._closing.expects_others:
+            return False
+        self._member.show_wait("looking for the other members, which may have finished the run")
+        return await self._await_change(lambda: not self._closing.expects_others)
 
     def _begin_waiting(self) -> None:
         if self._waiting_since is None:
@@ -297,6 +329,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     def _poll(self) -> None:
         self._depart_if_asked()
+        self._closing.poll()
         self._layout.poll()
 
     # ------------------------------------------------------------------------------------------------- while training
@@ -309,6 +342,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             self._poll()
         elif self._is_training:
             self._hand_over_if_asked()
+            self._closing.poll()
             self._layout.poll()
         before = self._world.members
         members = await self._regroup_at(self._history.done + self._ahead)
@@ -333,8 +367,9 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     def reported(self, report: Report) -> None:
         self._layout.reported(report)
+        self._closing.observe(report)
         if report.kind in self._layout.forwarded:
-            self._member.notices.forward(report)
+            self._member.notices.forward(report, self._member.job.run.steps)
 
     def saver(
         self, epoch: Epoch, on_saved: Callable[[int, Path], None], on_failed: Callable[[int, str], None]
@@ -354,10 +389,13 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         await self._layout.share_result()
 
     def outcome(self, outcome: Outcome) -> Outcome:
+        world = self._world
+        record = self._history.attendance
+        goes_on = world.me not in world.peers and bool({*world.peers} - {*(self._run_options.local_workers or ())})
+        outcome = replace(outcome, work=dict(record.work), ended_by=self._history.ended_by, goes_on=goes_on)
         outcome = self._layout.outcome(outcome)
         if not has_sites(self._member.job):
             return outcome
-        record = self._history.attendance
         return replace(outcome, rounds=record.rounds, member_rounds=dict(sorted(record.members.items())))
 
     # -------------------------------------------------------------------------------------------- leaving and failing
@@ -419,6 +457,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
 
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         self._is_training = False
+        self._closing.failed()
         if not isinstance(error, PeerLost):
             self._member.monitor.links.distrust(error.peer)
         await self._layout.recover(last, error)

@@ -48,6 +48,7 @@ class Decision(Generic[OrderT]):
         step: the steps that are done when the epoch begins.
         is_complete: no step is left.
         leaving: the members that leave once the others have their state.
+        ended_by: the host, if it ends the run for all members.
         reason: for the user, why the roles and the plan are what they are; empty if that is plain.
         lacking: why the members cannot train; empty if they can.
     """
@@ -57,6 +58,7 @@ class Decision(Generic[OrderT]):
     step: int = 0
     is_complete: bool = False
     leaving: tuple[Peer, ...] = ()
+    ended_by: Peer = ""
     reason: str = ""
     lacking: str = ""
 
@@ -112,7 +114,10 @@ def decide(
         previous: the last one that was carried out.
         bypassed: further members, whose links are too slow for a report.
     """
-    decision = rules.choose(reports, previous)
+    host = next((peer for peer, report in reports.items() if report.wishes.is_host and report.wishes.ends), "")
+    decision = rules.choose(_with_departures(reports, is_ended=bool(host)), previous)
+    if not decision.is_complete:
+        decision = replace(decision, ended_by=host)
     if lacking := _missing_code(reports, rules.shared_code) or _missing_sites(reports, rules.job, decision.step):
         decision = replace(decision, lacking=lacking)
     if not bypassed:
@@ -120,6 +125,17 @@ def decide(
     roles = {**decision.roles, **dict.fromkeys(bypassed, Role.STANDBY)}
     reason = "; ".join(filter(None, [decision.reason, bypass_reason(bypassed)]))
     return replace(decision, roles=dict(sorted(roles.items())), reason=reason)
+
+
+def _with_departures(reports: Reports[HeldT], *, is_ended: bool) -> Reports[HeldT]:
+    """All members leave a run that the host ends. Those that do not serve also leave once a kept result is theirs."""
+    is_kept = any(report.progress.is_kept for report in reports.values())
+    return {
+        peer: replace(report, wishes=replace(report.wishes, leaving=True))
+        if is_ended or (is_kept and not report.wishes.serves)
+        else report
+        for peer, report in reports.items()
+    }
 
 
 def bypass_reason(peers: Collection[Peer]) -> str:

@@ -98,7 +98,7 @@ class Layout(ABC, Generic[HeldT, OrderT]):
     """Whether a worker may hold state that no other has, so that it must hand it over before it leaves."""
     meeting_deadline_s: float | None = None
     """For a report or a decision; by default ``run.wait_deadline``."""
-    forwarded: tuple[Kind, ...] = ("step", "eval")
+    forwarded: tuple[Kind, ...] = ("step", "eval", "sample")
     """The leader's reports that the members without steps are sent."""
 
     def __init__(self, member: Member) -> None:

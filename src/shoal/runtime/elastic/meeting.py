@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Generic
 
 from shoal.core.decisions import all_gather, as_object, pack_object, unpack_object, validated, with_retries
-from shoal.core.world import Peer, Tag, Work
+from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage
 from shoal.runtime.elastic.decision import Decision, OrderT, decide
 from shoal.runtime.elastic.layout import Layout, Member
@@ -31,6 +31,11 @@ ROLES = "roles"
 def digest(decision: Decision[Any] | None) -> str:
     """Names `decision` in the log."""
     return "" if decision is None else hashlib.sha256(json.dumps(as_object(decision)).encode()).hexdigest()[:12]
+
+
+def has_begun(world: World) -> bool:
+    """Whether another member has sent its report for the world's present epoch."""
+    return any(message.tag.part[:1] == (world.members.epoch,) for message in world.inbox(REPORT))
 
 
 class Meeting(Generic[HeldT, OrderT]):

@@ -48,6 +48,8 @@ class Notices:
         self._followers = followers if self._world.me == leader else ()
         self._count = 0
         self._sends: list[Task[None]] = []
+        self._timed_from: tuple[int, float] | None = None
+        """The step and the time of the epoch's first progress report."""
 
     def tell(self, **notice: Any) -> None:
         """Does nothing except at the leader."""
@@ -57,9 +59,19 @@ class Notices:
         for peer in self._followers:
             self._sends.append(world.spawn(world.send(peer, tag, pack_object(world, notice, counted=False)), NOTICE))
 
-    def forward(self, report: Report) -> None:
-        """Tell `report`, without its fields about the leader itself."""
-        self.tell(kind=report.kind, fields={k: v for k, v in report.fields.items() if k not in LOCAL_FIELDS})
+    def forward(self, report: Report, steps: int) -> None:
+        """Tell `report` of a run of so many `steps`, without its fields about the leader itself."""
+        fields = {key: value for key, value in report.fields.items() if key not in LOCAL_FIELDS}
+        if report.kind == "step":
+            fields["left_s"] = self._left_s(fields["step"], steps)
+        self.tell(kind=report.kind, fields=fields)
+
+    def _left_s(self, done: int, steps: int) -> float | None:
+        """A follower cannot time the steps itself, because notices queue behind a transfer and arrive together."""
+        now = self._world.now()
+        self._timed_from = self._timed_from or (done, now)
+        first, began = self._timed_from
+        return (now - began) / (done - first) * (steps - done) if done > first else None
 
     async def end(self, clock: int, step: int, *, over: bool) -> None:
         """The epoch has ended when `World.regroup` was given `clock`."""

@@ -79,6 +79,8 @@ class Progress:
         assembled: `Wishes.min_members` have been together since it started.
         finished: it holds the final model by itself.
         restored: that model is from its own checkpoint, which it may have finished without the others.
+        is_kept: as in `RunOptions`.
+        evaluation: the fields of the final model's ``eval`` report, if it has that model and knows them.
         settled: the final model needs no further evaluation or checkpoint for its sake.
     """
 
@@ -94,6 +96,8 @@ class Progress:
     assembled: bool = False
     finished: bool = False
     restored: bool = False
+    is_kept: bool = False
+    evaluation: Mapping[str, Any] = field(default_factory=dict[str, Any])
     settled: bool = False
 
 
@@ -104,12 +108,18 @@ class Wishes:
     Args:
         leaving: to leave, once the others have what they need of its state.
         serves: to keep the run up after the last step.
+        keeps: to keep the result for the host, if that is absent then.
+        is_host: it has begun the run, and wants its result.
+        ends: that all members save and stop. Only the host's wish counts.
         min_members: its ``data.min_members``. The lowest counts, since any member's user may lower it.
         runs_shared_code: as in `RunOptions`.
     """
 
     leaving: bool = False
     serves: bool = False
+    keeps: bool = False
+    is_host: bool = False
+    ends: bool = False
     min_members: int = 1
     runs_shared_code: bool = True
 
@@ -129,8 +139,11 @@ Reports = Mapping[Peer, MemberReport[HeldT]]
 
 
 def final_holders(reports: Reports[Any]) -> list[Peer]:
-    """The members that have the run's final model. A restored model gives way to one that is served."""
+    """The members that have the run's final model. A restored model gives way to one that is served, and any other
+    to one that was kept, since that is older."""
     finished = {peer: report for peer, report in reports.items() if report.progress.finished}
+    if any(report.progress.is_kept for report in finished.values()):
+        return [peer for peer, report in finished.items() if report.progress.is_kept or report.wishes.serves]
     is_served = any(report.wishes.serves for report in finished.values())
     return [
         peer

@@ -63,7 +63,7 @@ class Dispatcher:
         serve: the run needs the machines' layers after its last step.
 
     Attributes:
-        has_finished: set it before the exit if the run has reached its end, so that the machines save their models.
+        has_ended: set it before the exit if the host has ended the run for all. Otherwise the machines stay in it.
         error: why it has given up.
     """
 
@@ -79,7 +79,7 @@ class Dispatcher:
         self._noted: dict[str, str] = {}
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._work, name="dispatcher", daemon=True)
-        self.has_finished = False
+        self.has_ended = False
         self.error: UserError | None = None
 
     def __enter__(self) -> Dispatcher:
@@ -175,10 +175,10 @@ class Dispatcher:
     def _order_for(self, peer: Peer) -> Order:
         """Each machine has an invitation of its own, because expelling a member revokes its invitation."""
         run = self._run
-        if run is None or self.has_finished or not self._needs_machines():
-            return Order()
-        if self._over.is_set():
+        if self.has_ended:
             return Order(state="stopped", session=self._session)
+        if run is None or self._over.is_set() or not self._needs_machines():
+            return Order()
         try:
             if peer not in self._invitations or run.now() > self._invitations[peer].admits.expires - INVITE_S / 2:
                 self._invitations[peer] = run.charter.invite(expires=run.now() + INVITE_S, contacts=())

@@ -24,12 +24,17 @@ class Attendance:
         rounds: in a run with private data, the rounds that have changed the global model.
         members: everybody who has been in the run → the number of those rounds that had its update.
         complete: the members that have the model after `complete_at` steps, when the run finished.
+        hosts: the workers of the machine that has begun the run, whose user wants its result.
+        work: member → its FLOPs in the first `work_to` steps of this member's model.
     """
 
     rounds: int = 0
     members: dict[Peer, int] = field(default_factory=dict[Peer, int])
     complete: tuple[Peer, ...] = ()
     complete_at: int = -1
+    hosts: tuple[Peer, ...] = ()
+    work: dict[Peer, float] = field(default_factory=dict[Peer, float])
+    work_to: int = 0
 
     def add_members(self, peers: Iterable[Peer]) -> None:
         self.members = dict.fromkeys(peers, 0) | self.members
@@ -45,6 +50,22 @@ class Attendance:
         self.complete = tuple(sorted({*earlier, *saved} - {*unsaved}))
         self.complete_at = step
 
+    def add_work(self, step: int, flops: Mapping[Peer, float]) -> None:
+        """The members have computed `flops` since their last report. Steps that are repeated count once."""
+        if step > self.work_to:
+            self.work_to = step
+            for peer, amount in flops.items():
+                self.work[peer] = self.work.get(peer, 0.0) + amount
+
+    def adopt_work(self, other: Attendance) -> None:
+        """The model of the member with the record `other` replaces this one's."""
+        self.work = dict(other.work)
+        self.work_to = other.work_to
+
+    def is_owed(self, step: int) -> bool:
+        """Whether the run has finished after `step` steps, and the host is not known to have its model."""
+        return step == self.complete_at and bool(self.hosts) and {*self.hosts}.isdisjoint(self.complete)
+
     def missing(self, step: int) -> tuple[Peer, ...]:
         """The members that are not known to have the model, if the run has finished after `step` steps."""
         return tuple(sorted(self.members.keys() - {*self.complete})) if step == self.complete_at else ()
@@ -52,6 +73,9 @@ class Attendance:
     def merge(self, other: Attendance) -> None:
         """A member that was away has lower counts than those who stayed."""
         self.rounds = max(self.rounds, other.rounds)
+        self.hosts = self.hosts or other.hosts
+        if other.work_to > self.work_to:
+            self.adopt_work(other)
         for peer, rounds in other.members.items():
             self.members[peer] = max(rounds, self.members.get(peer, 0))
         if other.complete_at >= self.complete_at:

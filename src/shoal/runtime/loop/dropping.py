@@ -1,4 +1,5 @@
-"""Drops a long step or evaluation of a worker that is asked to stop, so that it can save at once.
+"""Drops a long step or evaluation of a worker that is asked to stop, so that it can save at once. A very long step is
+also dropped if its only worker keeps other members waiting, or if the host ends the run.
 
 No update begins before the `Gate` has the gradients of all buckets. A worker that still lacks one can therefore give up
 its step, and if the replicas are equal, no other worker can complete that step either. It tells them, and they give it
@@ -8,6 +9,7 @@ up too. An elastic run then continues as after a failure. Workers with fixed mem
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import cached_property
@@ -28,6 +30,8 @@ T = TypeVar("T")
 DROP = "stop-drop"
 DROP_AFTER_S = 5.0
 """Shorter work is completed."""
+YIELD_AFTER_S = 30.0
+"""A shorter step is completed although a meeting waits for it."""
 POLL_S = 0.2
 MOST_BUFFER_BYTES = 16e6
 """Running statistics are copied before each step. A model with more of them completes its steps."""
@@ -48,6 +52,7 @@ class Dropping:
         self._world = world
         self._parts = parts
         self._should_stop = run_options.should_stop
+        self._ends_run = run_options.ends_run
         self._others = [peer for peer in world.peers if peer != world.me]
         self._leaves_alone = leaves_alone
         self._is_allowed = run_options.drops_steps and parts.loaded is not None
@@ -77,7 +82,7 @@ class Dropping:
             return await work
         buffers = {name: self._model.get_buffer(name).detach().clone() for name in self._buffer_names}
         try:
-            return await self._run(t, work, self._can_give_up_step)
+            return await self._run(t, work, self._can_give_up_step, YIELD_AFTER_S)
         except Dropped:
             self._restore(buffers)
             if self._parts.mixing.traits.lags:  # adaptive's late updates
@@ -102,19 +107,28 @@ class Dropping:
         has_state = any(block.mixing_state for block in trainer.blocks)
         return trainer.has_pending_gradients and (self._world.open or not has_state)
 
+    def _delays_meeting(self) -> bool:
+        return self._ends_run() or (not self._others and self._world.change_agreed())
+
     def _is_dropped_elsewhere(self, t: int) -> bool:
         return any(message.tag.step == t for message in self._world.inbox(DROP))
 
-    async def _run(self, t: int, work: Awaitable[T], can_give_up: Callable[[], bool]) -> T:
+    async def _run(
+        self, t: int, work: Awaitable[T], can_give_up: Callable[[], bool], yield_after_s: float = math.inf
+    ) -> T:
         world = self._world
         task = asyncio.current_task()
         assert task is not None
         is_dropped = False
+        yields_at = world.now() + yield_after_s
+
+        def is_unwanted() -> bool:
+            return self._should_stop() or (world.now() >= yields_at and self._delays_meeting())
 
         async def watch(hooks: ExitStack) -> None:
             nonlocal is_dropped
             await world.sleep(DROP_AFTER_S)
-            while not (self._is_dropped_elsewhere(t) or (self._should_stop() and can_give_up())):
+            while not (self._is_dropped_elsewhere(t) or (is_unwanted() and can_give_up())):
                 await world.sleep(POLL_S)
             is_dropped = True
             task.cancel()  # from now on it starts no update

@@ -29,6 +29,7 @@ class RunOptions:
         shared_code: names of the user's code that one member can run for all: the reward functions of `rollouts`.
             Without such a member they wait.
         runs_shared_code: this member can.
+        is_kept: this worker has finished the run before, and resumes only to hand the result over.
     """
 
     executor: Callable[[World, Job, Plan], Executor]
@@ -49,6 +50,10 @@ class RunOptions:
     local_workers: Collection[Peer] | None
     byte_s: float
     drops_steps: bool = False
+    is_host: bool = False
+    keep_s: float = 0.0
+    ends_run: Callable[[], bool] = lambda: False
+    is_kept: bool = False
     background: Callable[[], AbstractContextManager[object]] = nullcontext
     shared_code: tuple[str, ...] = ()
     runs_shared_code: bool = True

@@ -196,6 +196,7 @@ class Training:
         """The run is over, or stopped: evaluate, save, and leave nothing in flight."""
         done = self.history.done
         stopped = not self.history.is_complete
+        was_assessed = self.history.has_final_model and self.history.is_evaluated(done)  # by those who have trained it
         if stops_early(self.job, done, self.history.best):
             text = "stopping early: the held-out loss has not fallen for run.patience evaluations"
             self.tell(Report(kind="note", fields={"step": done, "text": text}))
@@ -217,7 +218,7 @@ class Training:
         await self.flush()
         if self.saver is not None and self.saver.problem and self.saver.all_or_nothing:
             await self._retry_save(self.saver, done)
-        if not stopped and (sampler := self._sampler()) is not None:
+        if not (stopped or was_assessed) and (sampler := self._sampler()) is not None:
             self._show_activity(Activity("sampling", done))
             with interlude(self.world, "samples"):
                 await sampler.after_training(done)

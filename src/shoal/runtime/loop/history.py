@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
+from typing import Any
 
 from shoal.core.state.best import Best
 from shoal.core.world import Peer, World
@@ -104,6 +105,10 @@ class History:
         self.baseline = Evaluated()
         """The part of the initial model's evaluation that this worker did before others joined it."""
         self.eval_loss: float | None = None
+        self.evaluation: Mapping[str, Any] = {}
+        """In an elastic run, the fields of the last report of an evaluation."""
+        self.ended_by = ""
+        """The host, if it has ended the elastic run for all members."""
         self.best: Best | None = None
         """With ``run.keep_best``; all members of an epoch have the same."""
         self.checkpoint: str | None = None
@@ -142,6 +147,9 @@ class History:
         self.outdate_evaluation()
         self.outdate_checkpoint()
         self.interval.reopen()
+
+    def record_ending(self, host: Peer) -> None:
+        self.ended_by = host
 
     def record_code_owners(self, peers: Iterable[Peer]) -> None:
         self.code_owners = tuple(peers)
@@ -203,6 +211,9 @@ class History:
 
     def record_eval_loss(self, loss: float | None) -> None:
         self.eval_loss = loss
+
+    def record_evaluation_report(self, fields: Mapping[str, Any]) -> None:
+        self.evaluation = fields
 
     def record_best(self, best: Best | None) -> None:
         """The members have agreed on `best`."""

@@ -60,6 +60,10 @@ class Membership(ABC):
     async def before_step(self) -> None:  # noqa: B027 - optional
         """Wait for whatever the next step needs."""
 
+    async def postpones_end(self) -> bool:
+        """Called after the last step. Whether the members have changed, so that the run ends in a further epoch."""
+        return False
+
     def dropped(self) -> None:  # noqa: B027 - optional
         """This worker has dropped its step, because it or another was asked to stop. `recover` follows."""
 

@@ -57,6 +57,7 @@ class StepFields(ContributionFields):
     local_received_bytes: NotRequired[int]
     workload: NotRequired[Mapping[str, float]]  # in an elastic run: the FLOPs of a "step" and an "evaluation"
     progress: NotRequired[float]  # in an elastic run: `Epoch.progress`
+    left_s: NotRequired[float | None]  # at a member that takes no steps: the workers' estimate of the time left
 
 
 class EvalFields(TypedDict):
@@ -158,6 +159,8 @@ class ServingFields(TypedDict):
     step: int
     steps: NotRequired[int]
     chat: bool  # they also answer prompts
+    host: NotRequired[str]  # they stay only until this member has the model
+    keep_s: NotRequired[float]  # and for at most so long
 
 
 class PrivacyFields(TypedDict):

@@ -121,6 +121,9 @@ class Outcome:
         rounds: of an elastic run with private data, the rounds that have changed the global model, in all sessions.
         member_rounds: member → how many of those had its update.
         missing: the members of a finished elastic run that are not known to have its last checkpoint.
+        work: member of an elastic run → its FLOPs in the model that this worker has ended with.
+        ended_by: the host, if it has ended the elastic run for all members.
+        goes_on: this worker has left an elastic run in which other machines remain.
     """
 
     peer: str
@@ -138,6 +141,9 @@ class Outcome:
     rounds: int = 0
     member_rounds: Mapping[str, int] = field(default_factory=dict[str, int])
     missing: Sequence[str] = ()
+    work: Mapping[str, float] = field(default_factory=dict[str, float])
+    ended_by: str = ""
+    goes_on: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "missing", tuple(self.missing))  # it is a list after JSON

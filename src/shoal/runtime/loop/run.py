@@ -129,6 +129,8 @@ class Run:
                 world.rejoin()
             except PeerError as error:
                 self._interrupt_chat(error)
+                if self._phase is Phase.ENDING and history.has_final_model:  # nobody has said yet that it has saved
+                    history.attendance.add_results(history.done, (), unsaved={*world.peers} - {world.me})
                 history.record(Signal.FAILED)
                 if self._phase is Phase.FINISHED:
                     return await self._report_outcome()
@@ -222,7 +224,7 @@ class Run:
         with interlude(self._world, "membership"):
             epoch = await self._membership.enter(self._parts)
         if epoch is None:
-            return Signal.STOPPED
+            return Signal.DEPARTED if history.ended_by else Signal.STOPPED
         self._training = Training(
             self._job, epoch, self._membership, self._run_options, history, self._stopping, self._hooks
         )
@@ -266,6 +268,9 @@ class Run:
                     await training.finish_updates()
                     await self._chat.answer_all(training.parts.trainer.pipeline, history.done)
             await training.advance()
+        if history.is_complete and await self._membership.postpones_end():
+            await training.pause(save=training.epoch.saves_on_change)
+            return await self._leave_epoch()
         return Signal.COMPLETED
 
     async def _hand_over(self) -> Event:

@@ -34,6 +34,7 @@ class Member:
         founder: whether it continues alone if none of them answers.
         host: as for `run_open`; None if it is its machine's only worker, or must reach the others over iroh.
         ledger: its spent privacy budget.
+        is_host, keep_s, ends_run: as for `work`.
     """
 
     def __init__(self, prepared: Prepared, peer: str) -> None:
@@ -45,6 +46,9 @@ class Member:
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
         self.ledger = ledger_of(prepared.folder, peer)
+        self.is_host = network.is_host
+        self.keep_s = network.keep_s
+        self.ends_run = network.is_ending
         self.founder = may_train_alone(prepared.folder)
         self.known: dict[str, str] = {}
         if prepared.joined or not self.founder:
@@ -89,7 +93,7 @@ class Member:
 
 def may_train_alone(folder: RunFolder) -> bool:
     """Whether this machine began the run or has a checkpoint of it. Any other would train a model of its own."""
-    if not NetworkFolder(folder.root).came_with:
+    if NetworkFolder(folder.root).is_host:
         return True
     return any(folder.checkpoints.glob(f"*/{MANIFEST}")) or any(folder.replicas("").rglob(MANIFEST))
 

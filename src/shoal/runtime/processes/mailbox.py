@@ -52,6 +52,9 @@ class FolderMailbox:
         return self
 
     def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         with suppress(OSError):  # a command may still be reading its replies
             self._root.rmdir()
 

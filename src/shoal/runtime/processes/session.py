@@ -137,13 +137,19 @@ def run_session(
         if member is not None:
             member.attach(world)
         paths = _paths(world, prepared, hosted=member is not None)
+
+        def pass_on(report: Report) -> None:
+            if mailbox is not None and report.kind == "serving" and "host" in report.fields:
+                mailbox.close()  # the stages are freed
+            tell(_with_paths(report, paths))
+
         return await work(
             world,
             job,
             plan,
             folder=prepared.folder,
             resume=prepared.resume,
-            tell=lambda report: tell(_with_paths(report, paths)),
+            tell=pass_on,
             show_activity=ActivityReports(tell),
             should_stop=lambda: should_stop() or bool(member and member.turned_away),
             cluster=cluster,
@@ -157,6 +163,9 @@ def run_session(
             serve=job.run.serve,
             byte_s=0.0 if member is None else traffic_byte_s(job, plan, device),
             drops_steps=world.can_abandon_transfers,
+            is_host=member is not None and member.is_host,
+            keep_s=0.0 if member is None else member.keep_s,
+            ends_run=lambda: member is not None and member.ends_run(),
         )
 
     offer = own_device if member is None else less_launcher(prepared.cluster).device(peer)

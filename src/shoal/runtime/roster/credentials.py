@@ -7,6 +7,8 @@
       contacts.json    last known addresses of members and relays, including former ones
       dial             contacts from newer invitations, which the running workers are to dial
       joined           present if this machine's workers last entered a run in progress, absent if they began alone
+      keep             seconds for which they keep the result for a host that is absent at the end; 0 if absent
+      ending           present if the host's workers are to end the run for all members
       clock            seconds by which the run's clock is ahead of this machine's
       needs            a line on the memory that a friend needs, if that is much
       revoked          names of invitations revoked by any member
@@ -167,8 +169,40 @@ class NetworkFolder:
             write_whole(self.root / "joined", "")
         else:
             (self.root / "joined").unlink(missing_ok=True)
-        for path in (self.root / "dial", *self._views.glob("*.json")):
+        for path in (self.root / "dial", self.root / "ending", *self._views.glob("*.json")):
             path.unlink(missing_ok=True)
+
+    @property
+    def is_host(self) -> bool:
+        """Whether this machine has begun the run."""
+        return not self.came_with
+
+    @property
+    def keep_s(self) -> float:
+        return float("".join(self._lines("keep")) or 0)
+
+    def note_keeping(self, seconds: float) -> None:
+        write_whole(self.root / "keep", f"{seconds:g}\n")
+
+    def is_ending(self) -> bool:
+        return (self.root / "ending").exists()
+
+    def request_ending(self) -> None:
+        """Have the workers end the run for all members.
+
+        Raises:
+            UserError: this machine is not the host, or cannot write.
+        """
+        self.refuse_unless_host()
+        try:
+            (self.root / "ending").touch()
+        except OSError as error:
+            raise UserError(f"cannot be written: {error.strerror}", file=str(self.root)) from None
+
+    def refuse_unless_host(self) -> None:
+        if not self.is_host:
+            hint = "to leave it, type: shoal leave"
+            raise UserError("only its host can end this run for all", file=str(self.root.parent), hint=hint)
 
     @property
     def clock_offset(self) -> float:

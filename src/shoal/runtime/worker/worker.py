@@ -7,6 +7,7 @@ them only as `Membership`, `Executor`, `LoopHook` and `StepHook`.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
@@ -20,6 +21,7 @@ from shoal.mixing import traits_of
 from shoal.mixing.federated import Federated
 from shoal.planners.sync import has_common_count
 from shoal.runtime.elastic.controller import Controller
+from shoal.runtime.elastic.keeping import Keeper
 from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.layout import Member, is_pooled
 from shoal.runtime.elastic.monitor import Monitor
@@ -50,6 +52,7 @@ from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.epoch_loop import LoopHook, Training
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.history import History
+from shoal.runtime.loop.lifecycle import Phase
 from shoal.runtime.loop.log_exchange import SharedLogs
 from shoal.runtime.loop.membership import Fixed, Membership
 from shoal.runtime.loop.reporting import Activity, Outcome, Report
@@ -85,6 +88,9 @@ async def work(
     local_workers: Collection[Peer] | None = None,
     byte_s: float = 0.0,
     drops_steps: bool = False,
+    is_host: bool = False,
+    keep_s: float = 0.0,
+    ends_run: Callable[[], bool] = lambda: False,
 ) -> Outcome:
     """Train as one peer of a run.
 
@@ -103,23 +109,23 @@ async def work(
     last step, until this peer is stopped. With `serve` and `local_workers`, members that come after the last step are
     given the final model meanwhile.
 
+    The workers that have begun an elastic run pass `is_host`. When `ends_run` is true at one of them, all members save
+    and stop. A member that finishes without them frees its device, and keeps the result for them for up to `keep_s`.
+
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
-    pooled = world.open and is_pooled(job)
-    refuse_unfederated_plan(job, plan, pooled=pooled)
-    machine = _workers_of_machine(world.me, cluster) if local_workers is None else local_workers
-    links = KnownLinks(world, machine, measures=pooled or (is_adaptive(job) and plan.experts is None))
-    monitor = Monitor(world, links, job.run.steps)
     history = History(world, job)
-    float16 = None if pooled else own_float16.Float16State(tell)
-    scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
+
+    def is_stopped() -> bool:
+        return should_stop() or (history.lifecycle.phase in (Phase.SERVING, Phase.STAYING) and ends_run())
+
     run_options = RunOptions(
-        executor=partial(select_executor, monitor=monitor if world.open else None, float16=float16, scoring=scoring),
+        executor=select_executor,
         folder=folder,
         resume=resume,
         tell=tell,
         show_activity=show_activity,
-        should_stop=should_stop,
+        should_stop=is_stopped,
         last_step=last_step,
         saves=saves,
         cluster=cluster,
@@ -132,7 +138,27 @@ async def work(
         local_workers=local_workers,
         byte_s=byte_s,
         drops_steps=drops_steps,
+        is_host=is_host,
+        keep_s=keep_s,
+        ends_run=ends_run,
     )
+    take_part = partial(_take_part, world, job, plan)
+    outcome = await take_part(run_options, history)
+    return await Keeper(world, job, run_options, take_part, history).keep(outcome)
+
+
+async def _take_part(world: World, job: Job, plan: Plan, run_options: RunOptions, history: History) -> Outcome:
+    """From loading the model to the outcome. Nothing that refers to the model outlives this call."""
+    pooled = world.open and is_pooled(job)
+    refuse_unfederated_plan(job, plan, pooled=pooled)
+    local_workers = run_options.local_workers
+    machine = _workers_of_machine(world.me, run_options.cluster) if local_workers is None else local_workers
+    links = KnownLinks(world, machine, measures=pooled or (is_adaptive(job) and plan.experts is None))
+    monitor = Monitor(world, links, job.run.steps)
+    float16 = None if pooled else own_float16.Float16State(run_options.tell)
+    scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
+    executor = partial(select_executor, monitor=monitor if world.open else None, float16=float16, scoring=scoring)
+    run_options = replace(run_options, executor=executor)
     if scoring is None:
         return await _run(world, job, plan, run_options, history, monitor)
     supervision = Supervision(job, scoring, run_options)

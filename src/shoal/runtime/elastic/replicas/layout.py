@@ -111,7 +111,7 @@ class Replicas(Layout[MemberState, Assignment]):
         self._lineage.resume(self._participant(parts), history.done, meta)
         history.attendance.restore(meta)
         if self._run_options.local_workers is not None and self._participant(parts).holds_whole_model:
-            serves_exhausted = self._run_options.serve and bool(meta.get("exhausted"))
+            serves_exhausted = (self._run_options.serve or self._run_options.is_kept) and bool(meta.get("exhausted"))
             if history.is_at_end or serves_exhausted:
                 history.record(Signal.MODEL_FINALISED)
                 self._restored = True

@@ -1,0 +1,106 @@
+"""One member's part in the end of an elastic run: who is owed the result, whose work it is, and the host's wish to end
+the run early."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from shoal.core.world import Peer
+from shoal.runtime.elastic.layout import Member
+from shoal.runtime.elastic.reports import Reports, final_holders, servers
+from shoal.runtime.loop.reporting import Report
+
+RECONNECT_DEADLINES = 5
+"""Peer deadlines after losing the others, within which a host that has woken is connected to them again."""
+MAY_HAVE_FINISHED = "the other members do not answer, and may have finished the run; training on until they do"
+
+
+class Closing:
+    """What the controller of one worker remembers for the end of the run."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._world = member.world
+        self._history = member.history
+        self._run_options = member.run_options
+        self._has_reported_ending = False
+        self._serving: set[Peer] = set()
+        """The others of the last meeting that would give this member the model after the last step."""
+        self._has_failed = False
+        """Whether a failure has ended the epoch since that meeting."""
+        self._expects_until = 0.0
+        """Until when a host that has lost all others expects to meet them again."""
+
+    def wishes_to_end(self) -> bool:
+        """For this member's report."""
+        self._has_reported_ending = self._run_options.ends_run()
+        return self._has_reported_ending
+
+    def poll(self) -> None:
+        """Ask for a meeting if the host wishes to end the run."""
+        if not self._has_reported_ending and self._run_options.ends_run():
+            self._member.monitor.renew("the host ends the run")
+
+    def failed(self) -> None:
+        self._has_failed = True
+
+    def learn_from(self, reports: Reports[Any]) -> None:
+        attendance = self._history.attendance
+        for report in reports.values():
+            attendance.merge(report.progress.attendance)
+        if hosts := tuple(peer for peer, report in reports.items() if report.wishes.is_host):
+            attendance.hosts = hosts
+        if holders := _result_holders(reports):
+            final = reports[holders[0]].progress.attendance
+            attendance.adopt_work(final)
+            attendance.add_results(attendance.complete_at, (), unsaved=reports.keys() - {*holders})
+        self._note_others(reports)
+
+    def _note_others(self, reports: Reports[Any]) -> None:
+        world = self._world
+        run_options = self._run_options
+        others = reports.keys() - {world.me, *(run_options.local_workers or ())}
+        if others:
+            self._expects_until = 0.0
+        elif run_options.is_host and self._has_failed and self._serving:
+            self._expects_until = world.now() + RECONNECT_DEADLINES * self._member.job.run.peer_deadline
+            self._member.note(MAY_HAVE_FINISHED)
+        keepers = {peer for peer in others if reports[peer].wishes.keeps and run_options.is_host}
+        self._serving = keepers | (servers(reports) & others)
+        self._has_failed = False
+
+    @property
+    def expects_others(self) -> bool:
+        """Whether this host should not yet finish alone, since the others may have finished with another model."""
+        return self._world.now() < self._expects_until and not self._run_options.should_stop()
+
+    @property
+    def can_fetch_result(self) -> bool:
+        """Whether the run has ended without giving this member its model, which another one will hand over."""
+        has_result = self._world.me in self._history.attendance.complete and self._history.is_at_end
+        return bool(self._serving) and not has_result and not self._run_options.should_stop()
+
+    def observe(self, report: Report) -> None:
+        """`report` has been shown to the user."""
+        if (fields := report.step_fields) is not None:
+            self._history.attendance.add_work(fields["step"], fields.get("flops", {}))
+        elif report.kind == "eval":
+            self._history.record_evaluation_report(report.fields)
+
+    def adopt_evaluation(self, reports: Reports[Any]) -> None:
+        """Take the final model's evaluation along with the model, since this member's device may be very slow."""
+        history = self._history
+        evaluations = (reports[peer].progress.evaluation for peer in _result_holders(reports))
+        evaluation = next((each for each in evaluations if each.get("step") == history.done), None)
+        if evaluation is None or not isinstance(loss := evaluation.get("loss"), float):
+            return
+        history.record_evaluation(history.done)
+        history.record_eval_loss(loss)
+        if evaluation != history.evaluation:
+            history.record_evaluation_report(evaluation)
+            self._member.tell(Report.unchecked("eval", evaluation))
+
+
+def _result_holders(reports: Reports[Any]) -> list[Peer]:
+    """Those that hold the final model, or have kept a pool's last checkpoint."""
+    return final_holders(reports) or [peer for peer, report in reports.items() if report.progress.is_kept]

@@ -1,0 +1,153 @@
+"""A member that has finished an elastic run without the host keeps the result for it.
+
+Meanwhile it holds no model and takes no step: it only stays a member. When another member begins a meeting, it resumes
+from its last checkpoint, as ``shoal join --serve`` would, and finishes the run again with that member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import replace
+
+from shoal.core.world import Members, Peer, Work, World
+from shoal.errors import PeerLost
+from shoal.job import Job
+from shoal.runtime.elastic.layout import is_pooled
+from shoal.runtime.elastic.meeting import has_begun
+from shoal.runtime.loop.epoch import RunOptions
+from shoal.runtime.loop.history import History
+from shoal.runtime.loop.report_fields import ServingFields
+from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.utils import heap
+from shoal.utils.gpu import release_cache
+
+POLL_S = 0.2
+TakePart = Callable[[RunOptions, History], Awaitable[Outcome]]
+
+
+class Keeper:
+    """One worker after its run.
+
+    Args:
+        take_part: runs the worker from loading its model to its outcome, and keeps no reference to that model.
+        history: of the run that has ended.
+    """
+
+    def __init__(self, world: World, job: Job, run_options: RunOptions, take_part: TakePart, history: History) -> None:
+        self._world = world
+        self._job = job
+        self._run_options = run_options
+        self._take_part = take_part
+        self._history = history
+        self._deadline = world.now() + run_options.keep_s
+
+    async def keep(self, outcome: Outcome) -> Outcome:
+        """Stay while the result is owed to somebody. Returns the run's `outcome`, with those who still lack it."""
+        world = self._world
+        if not world.open or outcome.stopped or outcome.checkpoint is None or self._run_options.should_stop():
+            return outcome
+        if is_pooled(self._job) and not self._is_owed_to_host and await self._has_admitted_latecomer():
+            await self._hand_over()
+        while self._is_owed_to_host and world.me in world.peers and not self._has_given_up():
+            await world.run(_free_memory, Work("unload", slow=True))
+            self._announce()
+            if await self._await_meeting():
+                await self._hand_over()
+        if self._is_owed_to_host and world.now() >= self._deadline:
+            self._note(f"{self._history.attendance.hosts[0]} has not returned")
+        return replace(outcome, missing=self._history.attendance.missing(outcome.step))
+
+    @property
+    def _lacking(self) -> set[Peer]:
+        """The present members that are not known to have the result."""
+        return {*self._world.peers} - {*self._history.attendance.complete}
+
+    @property
+    def _is_owed_to_host(self) -> bool:
+        run_options = self._run_options
+        attendance = self._history.attendance
+        return bool(run_options.keep_s) and not run_options.is_host and attendance.is_owed(self._history.done)
+
+    def _has_given_up(self) -> bool:
+        return self._run_options.should_stop() or self._world.now() >= self._deadline
+
+    async def _has_admitted_latecomer(self) -> bool:
+        """Whether the members agreed to admit another during the last step. A pool's member has no use for its part of
+        the state, so it would wait for them in vain."""
+        world = self._world
+        before = world.peers
+        if world.me not in before or not world.change_agreed():
+            return False
+        await self._enter_next_epoch()
+        return world.me in world.peers and bool(self._lacking - {*before})
+
+    async def _enter_next_epoch(self) -> None:
+        members = self._world.members
+        clock = members.since
+        while await self._world.regroup(clock) == members:
+            clock += 1
+
+    async def _await_meeting(self) -> bool:
+        """False if this member gives up first."""
+        world = self._world
+        finished_with = world.members
+        while world.me in (await world.regroup(world.members.since)).peers:
+            with suppress(PeerLost):
+                return await world.attempt(self._watch(finished_with))
+        return False
+
+    async def _watch(self, finished_with: Members) -> bool:
+        world = self._world
+        while not self._has_given_up():
+            if world.members != finished_with and (self._lacking or has_begun(world)):
+                return True
+            if world.change_agreed():
+                await self._enter_next_epoch()
+            else:
+                await world.sleep(POLL_S)
+        return False
+
+    async def _hand_over(self) -> None:
+        lacking = self._lacking
+        history = History(self._world, self._job)
+        history.attendance = deepcopy(self._history.attendance)
+        history.record_evaluation_report(self._history.evaluation)
+        if lacking:
+            self._note(f"loading the final model for {', '.join(sorted(lacking))}")
+        run_options = replace(
+            self._run_options,
+            resume=True,
+            is_kept=True,
+            serve=False,
+            mailbox=None,
+            tell=self._tell_waits,
+            show_activity=lambda activity: None,
+        )
+        await self._take_part(run_options, history)
+        self._history.attendance = history.attendance
+        if received := lacking & {*history.attendance.complete}:
+            self._note(f"the final model has reached {', '.join(sorted(received))}")
+
+    def _tell_waits(self, report: Report) -> None:
+        """The user has seen everything else when the run finished."""
+        if report.kind in ("waiting", "unsaved"):
+            self._run_options.tell(report)
+
+    def _announce(self) -> None:
+        fields: ServingFields = {
+            "step": self._history.done,
+            "chat": False,
+            "host": self._history.attendance.hosts[0],
+            "keep_s": self._deadline - self._world.now(),
+        }
+        self._run_options.tell(Report(kind="serving", fields=fields))
+
+    def _note(self, text: str) -> None:
+        self._run_options.tell(Report(kind="note", fields={"step": self._history.done, "text": text}))
+
+
+def _free_memory() -> None:
+    heap.release()
+    release_cache()
