@@ -13,6 +13,10 @@ home router, and joins as soon as the invitation is printed.
 * stages: a pipeline with ample memory.
 * pool: a pipeline of machines that each offer `--memory`.
 
+The host's notes say which method it has chosen. With these options it streams deltas, and both rows take a few minutes:
+
+    alone friend --model distilbert/distilgpt2 --longest 320 --link "1 Mbps"
+
 The cores of a virtual machine change their speed with the load of its neighbours. Each row therefore shows the speed of
 a matrix product meanwhile. Compare rows only if those are similar.
 """
@@ -61,6 +65,7 @@ class Result:
     command_s: float
     steps: dict[int, float]
     loss: float
+    notes: list[str]
 
     @property
     def step_s(self) -> float:
@@ -109,7 +114,8 @@ class Command:
         self._reader.join()
         windows = pairwise(self.reports("step"))
         steps = {last["step"]: (last["at"] - first["at"]) / (last["step"] - first["step"]) for first, last in windows}
-        return Result(self._ended - self._began, steps, self.reports("summary")[0]["held_out_loss"])
+        notes = [f"step {note['step']}: {note['text']}" for note in self.reports("note")]
+        return Result(self._ended - self._began, steps, self.reports("summary")[0]["held_out_loss"], notes)
 
 
 def measure(row: str, lab: labs.Lab, root: Path, job: Sequence[str], memory: str) -> Result:
@@ -154,6 +160,7 @@ def main() -> None:
     parser.add_argument("rows", nargs="*", default=ROWS, help=f"of {', '.join(ROWS)} (default: all)")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--records", type=int, default=256)
+    parser.add_argument("--longest", type=int, default=sys.maxsize, help="skip lines of more characters than this")
     parser.add_argument("--link", default="50 Mbps")
     parser.add_argument("--memory", default="990 MB", help="the default is just too little for one member")
     parser.add_argument("--keep", type=Path, help="work in this existing folder, and keep it")
@@ -168,7 +175,8 @@ def main() -> None:
     results: dict[str, Result] = {}
     with tempfile.TemporaryDirectory() as scratch, labs.up(cluster, settings) as lab:
         root = (options.keep or Path(scratch)).resolve()
-        with options.data.open(encoding="utf-8") as records:
+        with options.data.open(encoding="utf-8") as lines:
+            records = (line for line in lines if len(line) <= options.longest)
             (root / "train.jsonl").write_text("".join(islice(records, options.records)), encoding="utf-8")
             (root / "held-out.jsonl").write_text("".join(islice(records, HELD_OUT)), encoding="utf-8")
         files = (str(root / "train.jsonl"), "--validation", str(root / "held-out.jsonl"))
@@ -178,6 +186,8 @@ def main() -> None:
                 result = results[row] = measure(row, lab, root, job, options.memory)
             figures = f"{result.command_s:.0f} s, step {result.step_s:.2f} s, loss {result.loss:.4f}"
             print(f"{row}: {figures}, cores at {speeds.mean() / 1e9:.0f} GFLOP/s", flush=True)
+            for note in result.notes:
+                print(f"  {note}", flush=True)
     if (alone := results.pop("alone", None)) is not None:
         for row, result in results.items():
             print(comparison(row, result, alone))
