@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from shoal.core.world import Peer
 from shoal.mixing._spares import window_of
@@ -44,7 +44,7 @@ class ReplicaForecast(Forecast):
         return max((self.tuner.gain(self.choice, peer, speeds[peer]) for peer in changed), default=1.0)
 
     def gain_with_links(self, factor: float) -> float:
-        return self.choice.cost_s / self.tuner.with_bandwidths(factor).choose().cost_s
+        return self.choice.cost_s / replace(self.tuner, present=self.choice).with_bandwidths(factor).choose().cost_s
 
     def slack_s(self) -> float:
         choice = self.choice

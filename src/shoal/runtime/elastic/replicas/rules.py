@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
@@ -11,7 +12,7 @@ from shoal.job import Job
 from shoal.runtime.elastic.decision import Decision, Role, Rules
 from shoal.runtime.elastic.replicas.assignment import Assignment, assign, settled
 from shoal.runtime.elastic.replicas.choice_text import describe
-from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.replicas.member_state import MemberState, heads_of
 from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
 from shoal.runtime.elastic.reports import Reports, final_holders
 from shoal.runtime.hooks.federation import has_sites
@@ -34,7 +35,7 @@ class ReplicaRules(Rules[MemberState, Assignment]):
     def choose(self, reports: Reports[MemberState], previous: Decision[Assignment] | None) -> Decision[Assignment]:
         states = states_of(reports)
         finished = bool(final_holders(reports))
-        tuner = self.tuner(reports)
+        tuner = _after(previous, self.tuner(reports))
         assignment = assign(states, tuner, steps=0 if finished else self.job.run.steps, host=self._plan.peers[0])
         continuing = assignment.continuing
         step = max(states[peer].done for peer in continuing)
@@ -47,6 +48,19 @@ class ReplicaRules(Rules[MemberState, Assignment]):
             is_complete=finished or step >= self.job.run.steps,
             reason=_reason(settled(tuner, assignment), assignment) if self._tunes else "",
         )
+
+    def decider(self, reports: Reports[MemberState]) -> Peer:
+        """One of the largest side that can go on, so that the last decision of a member that was cut off is ignored."""
+        states = states_of(reports)
+        heads = heads_of(states)
+        sizes = Counter(state.line for state in states.values() if state.line in heads)
+        host_line = states[self._plan.peers[0]].line if self._plan.peers[0] in states else None
+
+        def standing(peer: Peer) -> tuple[int, bool, int]:
+            line = states[peer].line
+            return sizes[line], line == host_line, reports[peer].progress.known_epoch
+
+        return max(reports, key=standing)
 
     def outline(self, order: Assignment) -> object:
         return order.choice.shares, order.choice.options
@@ -86,6 +100,12 @@ def states_of(reports: Reports[MemberState]) -> Mapping[Peer, MemberState]:
         else replace(state, undoable=-1)
         for peer, state in states.items()
     }
+
+
+def _after(previous: Decision[Assignment] | None, tuner: Tuner) -> Tuner:
+    if previous is None or previous.order is None:
+        return tuner
+    return replace(tuner, present=previous.order.choice, arriving=frozenset(previous.with_role(Role.CATCHING_UP)))
 
 
 def _role(peer: Peer, assignment: Assignment) -> Role:

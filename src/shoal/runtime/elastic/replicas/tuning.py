@@ -3,6 +3,8 @@
 A pure function of measured passes and links. It minimises the predicted time to a given loss: the time of a step,
 times the steps that an inexact method needs for one exact step, plus the transfers that must come first, and that of
 the final model to a host on standby. One machine alone is always among the candidates.
+
+Once a choice is in force, another must gain more than the noise of the measurements could explain.
 """
 
 from __future__ import annotations
@@ -30,6 +32,10 @@ PERIODS = (1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16, 20, 24, 28, 32)
 LOSSY_MARGIN = 1.03
 LOCAL_MARGIN = 1.1
 """The gains for which exact gradients, and equal replicas, are given up."""
+CHANGE_MARGIN = 1.03
+DISMISSAL_MARGIN = 1.06
+"""The gains for which the present choice is given up, and for which a present worker loses its samples. To be replaced
+by a member that is about as fast, the gain must exceed `Tuner.dead_band`."""
 MEMBER = 1.002
 """The minimum speed-up that a member must bring to be given samples."""
 SPARE = 1.01
@@ -103,6 +109,8 @@ class Tuner(StepTimes):
         steps, done: the steps that are left, and those before them.
         everyone: each member has its own data, so it gets a sample even if the batch has to grow.
         dead_band: members that are slower than the fastest by at most this fraction get equal shares.
+        present: the choice in force, if any.
+        arriving: the members that have been catching up in order to take part in it.
     """
 
     fixed: Mapping[str, Any] | None
@@ -111,6 +119,8 @@ class Tuner(StepTimes):
     holders: Holders = Holders()
     everyone: bool = False
     dead_band: float = DEAD_BAND
+    present: Choice | None = None
+    arriving: frozenset[Peer] = frozenset()
 
     def choose(self) -> Choice:
         if self.fixed is None:
@@ -119,17 +129,18 @@ class Tuner(StepTimes):
             return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=compute_s)
         best: Choice | None = None
         for shares in self._divisions():
-            if best is None or self.compute_s(shares) < _rank(best):
-                best = min([*filter(None, [best]), *self._methods(shares)], key=_rank)
+            if best is None or self.compute_s(shares) < self._rank(best):
+                best = min([*filter(None, [best]), *self._methods(shares)], key=self._rank)
         assert best is not None
         return self._with_spares(best)
 
     def gain(self, current: Choice, peer: Peer, speed: float) -> float:
-        """How many times faster a new choice would be than `current`, now that `peer` has this speed."""
-        tuner = replace(self, speeds={**self.speeds, peer: speed})
+        """How many times faster a new choice would be than `current`, now that `peer` has this speed. It is 1 if
+        `current` would be kept."""
+        tuner = replace(self, speeds={**self.speeds, peer: speed}, present=current)
         if current.options is None:
             return tuner.compute_s(current.shares) / tuner.choose().compute_s
-        return _rank(tuner._priced(current.shares, current.options)) / _rank(tuner.choose())
+        return _with_margin(tuner._priced(current.shares, current.options)) / _with_margin(tuner.choose())
 
     def with_bandwidths(self, factor: float) -> Tuner:
         """For links that are `factor` times as fast."""
@@ -178,8 +189,13 @@ class Tuner(StepTimes):
     def _divisions(self) -> Iterator[dict[Peer, int]]:
         """The shares that are tried. Where the host gets no samples, it is tried both as a spare and on standby."""
         holders = self.holders
+        required = self.speeds.keys() if self.everyone else holders.required
+        if (present := self.present) is not None and required <= present.shares.keys() <= self.speeds.keys():
+            has_source = not holders.sources or not present.shares.keys().isdisjoint(holders.sources)
+            if has_source and sum(present.shares.values()) == self.batch:
+                yield dict(present.shares)
         for workers in self._subsets():
-            kept = {*workers, *(self.speeds if self.everyone else holders.required)}
+            kept = {*workers, *required}
             if kept.isdisjoint(holders.sources):
                 kept.update(holders.sources[:1])
             shares = self.shares_among(workers)
@@ -188,15 +204,18 @@ class Tuner(StepTimes):
                 yield {peer: share for peer, share in shares.items() if peer in kept or peer == holders.host}
 
     def _subsets(self) -> list[tuple[Peer, ...]]:
-        """The first k members in each of `_orders`, with and without the host; the largest sets first."""
+        """The first k members in each of `_orders`, with and without the host, and with the present workers first.
+        The largest sets come first."""
         host = self.holders.host
         fastest = sorted(self.speeds, key=lambda peer: -self.speed_of(peer))
         friends = [peer for peer in fastest if peer != host]
-        orders = [fastest, *self._orders(fastest, host or fastest[0]), *self._orders(fastest, fastest[0])]
+        incumbents = [peer for peer in fastest if peer in self._present_workers or peer in self.arriving]
+        by_standing = sorted(fastest, key=lambda peer: (peer not in incumbents, peer in self.holders.lacking))
+        orders = [by_standing, fastest, *self._orders(fastest, host or fastest[0]), *self._orders(fastest, fastest[0])]
         if friends:
-            orders += [friends, *self._orders(friends, friends[0])]
+            orders += [[peer for peer in by_standing if peer != host], friends, *self._orders(friends, friends[0])]
         count = min(len(fastest), self.batch)
-        sizes = sorted({1, *range(count, 0, -math.ceil(count / SIZES))}, reverse=True)
+        sizes = sorted({1, min(count, len(incumbents)) or 1, *range(count, 0, -math.ceil(count / SIZES))}, reverse=True)
         return list(dict.fromkeys(tuple(sorted(order[:k])) for k in sizes for order in orders))
 
     def _orders(self, peers: Sequence[Peer], first: Peer) -> list[list[Peer]]:
@@ -266,6 +285,27 @@ class Tuner(StepTimes):
                     choice = candidate
         return choice
 
+    @property
+    def _present_workers(self) -> set[Peer]:
+        return set() if self.present is None else self.speeds.keys() & self.present.workers
+
+    def _rank(self, choice: Choice) -> float:
+        """Its cost, with the margins in favour of more exact methods and of the present choice."""
+        present = self.present
+        if present is None or (choice.shares, choice.options) == (present.shares, present.options):
+            return _with_margin(choice)
+        workers = {*choice.workers}
+        dismissed = (self._present_workers - workers) | (self.speeds.keys() & self.arriving - choice.shares.keys())
+        hired = workers - self._present_workers - self.arriving
+        margin = DISMISSAL_MARGIN if dismissed else CHANGE_MARGIN
+        if any(self._are_alike(old, new) for old, new in product(dismissed, hired)):
+            margin = 1 + self.dead_band
+        return margin * _with_margin(choice)
+
+    def _are_alike(self, one: Peer, other: Peer) -> bool:
+        slower, faster = sorted((self.speed_of(one), self.speed_of(other)))
+        return slower >= (1 - self.dead_band) * faster
+
     def _meanwhile_s(self, holders: Sequence[Peer]) -> float:
         """About the time of a step that only `holders` compute."""
         total = sum(map(self.speed_of, holders))
@@ -311,7 +351,7 @@ def is_exact(options: Mapping[str, Any]) -> bool:
     return options.get("codec") == "none" and not options["late"]
 
 
-def _rank(choice: Choice) -> float:
+def _with_margin(choice: Choice) -> float:
     """Its cost, with the margin in favour of more exact methods."""
     if choice.period:
         return LOCAL_MARGIN * choice.cost_s
