@@ -167,10 +167,10 @@ def test_a_friend_on_standby_trains_again_when_its_link_recovers(make_job):
 
 
 def test_a_friend_on_standby_trains_again_when_its_device_recovers(make_job):
-    job = make_job(*RUN, WIDER, "run.steps=200", "run.log_every=10")
+    job = make_job(*RUN, WIDER, "run.steps=300", "run.log_every=10", "batch.size=8")
     played = train(job, cards(2, 1.3), slow=(B, 10.0, 40.0), numeric=False)
     assert 0 in [choice["shares"].get(B, 0) for choice in played.choices]
-    assert played.choices[-1]["shares"] == {A: 6, B: 6}
+    assert played.choices[-1]["shares"] == {A: 4, B: 4}
 
 
 def test_a_member_that_only_pauses_is_not_taken_for_a_slow_link(long_job):

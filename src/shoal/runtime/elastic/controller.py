@@ -19,7 +19,8 @@ from typing import Generic
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
 from shoal.runtime.elastic.closing import Closing
-from shoal.runtime.elastic.decision import Decision, OrderT, bypass_reason
+from shoal.runtime.elastic.decision import Decision, OrderT, Role, bypass_reason
+from shoal.runtime.elastic.lapses import Lapses
 from shoal.runtime.elastic.layout import Idle, Layout, Member
 from shoal.runtime.elastic.meeting import Meeting
 from shoal.runtime.elastic.reports import (
@@ -68,6 +69,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         """The last decision that was carried out, and its epoch."""
         self._announced: object = None
         """What the user was last told of the roles and the plan."""
+        self._lapses = Lapses()
         self._assembled = False
         self._has_served = False
         self._is_training = False
@@ -176,6 +178,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             baseline_batches=history.baseline.batches,
             best=history.best,
             attendance=history.attendance,
+            lapses=self._lapses.report(self._world.members, self._world.now()),
             assembled=self._assembled,
             finished=history.has_final_model,
             is_kept=run_options.is_kept,
@@ -332,6 +335,13 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._closing.poll()
         self._layout.poll()
 
+    def _readmit_steady_members(self) -> None:
+        """The first worker asks for an epoch when a member without samples has stopped failing."""
+        workers = () if self._previous is None else self._previous.with_role(Role.WORKER)
+        recovered = [peer for peer in self._lapses.take_recovered(self._world.now()) if peer not in workers]
+        if recovered and workers[:1] == (self._world.me,):
+            self._member.monitor.renew(f"the connection to {', '.join(recovered)} has become steady")
+
     # ------------------------------------------------------------------------------------------------- while training
 
     async def regroup(self, *, after_serving: bool = False) -> Members:
@@ -363,6 +373,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         return is_evaluating and len(self._world.peers) == 1 and self._world.change_agreed()
 
     async def before_step(self) -> None:
+        self._readmit_steady_members()
         await self._layout.before_step()
 
     def reported(self, report: Report) -> None:

@@ -76,6 +76,7 @@ class Progress:
         has_baseline: it has just evaluated the initial model.
         baseline_batches: the batches of that evaluation which it has done, if it was cut short.
         best: the latest that it knows.
+        lapses: the members that it keeps losing → the mean seconds from one loss to the next.
         assembled: `Wishes.min_members` have been together since it started.
         finished: it holds the final model by itself.
         restored: that model is from its own checkpoint, which it may have finished without the others.
@@ -93,6 +94,7 @@ class Progress:
     baseline_batches: int = 0
     best: Best | None = None
     attendance: Attendance = field(default_factory=Attendance)
+    lapses: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     assembled: bool = False
     finished: bool = False
     restored: bool = False
@@ -182,6 +184,8 @@ def problem_with(report: MemberReport[Any], others: list[Peer]) -> str:
     bandwidths += [min(upload, download) for _, upload, download in links.survey.values()]
     if any(bandwidth <= 0 for bandwidth in bandwidths):
         return "a link without bandwidth"
+    if not all(interval_s > 0 for interval_s in report.progress.lapses.values()):
+        return "an impossible interval between failures"
     cost = report.compute.pass_cost
     if cost is not None and not (cost.is_plausible and report.compute.speed > 0):
         return "an impossible time of a pass"

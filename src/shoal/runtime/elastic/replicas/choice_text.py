@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from shoal.core.world import Peer
+from shoal.runtime.elastic.lapses import lapses_per_s
 from shoal.runtime.elastic.replicas.tuning import EXACT, MEMBER, Choice, Tuner, is_exact
 from shoal.utils.text import plural
 from shoal.utils.units import show_seconds
@@ -35,6 +36,8 @@ def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
     if saved_s <= (MEMBER - 1) * choice.compute_s:
         one_s = show_seconds(tuner.seconds(idle, 1))
         return f"{idle} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
+    if lapses_per_s(tuner.lapses, [*workers, idle]) > lapses_per_s(tuner.lapses, workers):
+        return f"the connection to {idle} keeps failing; it is tried again once it has been steady for a while"
     if idle in replace(tuner, steps=math.inf).choose().workers:
         return f"the last {plural(int(tuner.steps), 'step')} would not repay adding it"
     return f"{idle} would save {show_seconds(saved_s)} of a step, and {_slow_link(tuner, workers, idle)} costs more"

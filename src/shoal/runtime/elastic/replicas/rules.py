@@ -23,7 +23,7 @@ ROUGH_DEAD_BAND = 0.35
 
 class ReplicaRules(Rules[MemberState, Assignment]):
     """Args:
-    plan: the run's initial plan, whose first peer is the host.
+    plan: the run's initial plan, whose first peer is the host unless another says so.
     tunes: whether members measure their speeds, and choose shares and synchronisation from them.
     """
 
@@ -36,7 +36,7 @@ class ReplicaRules(Rules[MemberState, Assignment]):
         states = states_of(reports)
         finished = bool(final_holders(reports))
         tuner = _after(previous, self.tuner(reports))
-        assignment = assign(states, tuner, steps=0 if finished else self.job.run.steps, host=self._plan.peers[0])
+        assignment = assign(states, tuner, steps=0 if finished else self.job.run.steps, host=self._host(reports))
         continuing = assignment.continuing
         step = max(states[peer].done for peer in continuing)
         if not finished and not has_sites(self.job) and len(continuing) == len(reports):
@@ -54,13 +54,16 @@ class ReplicaRules(Rules[MemberState, Assignment]):
         states = states_of(reports)
         heads = heads_of(states)
         sizes = Counter(state.line for state in states.values() if state.line in heads)
-        host_line = states[self._plan.peers[0]].line if self._plan.peers[0] in states else None
+        host = states.get(self._host(reports))
 
         def standing(peer: Peer) -> tuple[int, bool, int]:
             line = states[peer].line
-            return sizes[line], line == host_line, reports[peer].progress.known_epoch
+            return sizes[line], host is not None and line == host.line, reports[peer].progress.known_epoch
 
         return max(reports, key=standing)
+
+    def _host(self, reports: Reports[MemberState]) -> Peer:
+        return next((peer for peer, report in reports.items() if report.wishes.is_host), self._plan.peers[0])
 
     def outline(self, order: Assignment) -> object:
         return order.choice.shares, order.choice.options
@@ -78,6 +81,8 @@ class ReplicaRules(Rules[MemberState, Assignment]):
             everyone=self.job.data.private,
             machines={peer: each.machine for peer, each in computes.items()},
             byte_s={peer: each.byte_s for peer, each in computes.items()},
+            lapses={peer: report.progress.lapses for peer, report in reports.items()},
+            stall_s=self.job.run.peer_deadline,
         )
         return replace(tuner, dead_band=ROUGH_DEAD_BAND) if any(each.is_rough for each in computes.values()) else tuner
 

@@ -11,15 +11,17 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from itertools import product
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import permutations, product
+from statistics import median
 from typing import Any
 
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.planners._collectives import all_to_all_byte_s
+from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.replicas.catch_up import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.loss_costs import CODECS, steps_per_exact_step
 from shoal.runtime.elastic.replicas.step_times import StepTimes
@@ -111,6 +113,7 @@ class Tuner(StepTimes):
         dead_band: members that are slower than the fastest by at most this fraction get equal shares.
         present: the choice in force, if any.
         arriving: the members that have been catching up in order to take part in it.
+        lapses, stall_s: how often the members lose each other, and how long it takes them to notice.
     """
 
     fixed: Mapping[str, Any] | None
@@ -121,6 +124,8 @@ class Tuner(StepTimes):
     dead_band: float = DEAD_BAND
     present: Choice | None = None
     arriving: frozenset[Peer] = frozenset()
+    lapses: Intervals = field(default_factory=dict[Peer, dict[Peer, float]])
+    stall_s: float = 0.0
 
     def choose(self) -> Choice:
         if self.fixed is None:
@@ -306,6 +311,14 @@ class Tuner(StepTimes):
         slower, faster = sorted((self.speed_of(one), self.speed_of(other)))
         return slower >= (1 - self.dead_band) * faster
 
+    def _lapsing_share(self, members: Collection[Peer], lost_s: float) -> float:
+        """The share of their time that `members` lose to those that keep failing. Each failure stalls them, undoes
+        `lost_s` of work, and is followed by a snapshot."""
+        if not (rate := lapses_per_s(self.lapses, members)):
+            return 0.0
+        bandwidth = median(self.links[one][other][1] for one, other in permutations(members, 2))
+        return rate * (self.stall_s + lost_s + self.step_bytes(SNAPSHOT_CODEC) / bandwidth)
+
     def _meanwhile_s(self, holders: Sequence[Peer]) -> float:
         """About the time of a step that only `holders` compute."""
         total = sum(map(self.speed_of, holders))
@@ -335,6 +348,7 @@ class Tuner(StepTimes):
             horizon = steps
         factor = steps_per_exact_step(options, members=len(workers), steps=horizon)
         cost_s = step_s * factor * (1 + (MEMBER - 1) * len(workers)) * (1 - waiting_steps / steps)
+        cost_s *= 1 + self._lapsing_share(shares, (1 + (period or 0)) * step_s)
         cost_s += (waiting_s + max(0.0, setup_s - FREE_S) + self.handover_s(shares)) / steps
         return Choice(
             shares=shares,
