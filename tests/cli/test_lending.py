@@ -152,9 +152,10 @@ def test_a_lent_machine_serves_three_runs_of_its_host_and_no_other_key(homes: Ho
     reaches(lender, "failed")
     reaches(lender, "waiting")
     trains_with_host(lender)
-    third.send_signal(signal.SIGINT)
-    assert "its host has stopped" in reaches(lender, "leaving")
-    reaches(lender, "waiting")
+    assert homes.run("host", "end")["kind"] == "ended"
+    assert until(third, "summary")["ended_by"]
+    while until(lender, "lending")["state"] != "waiting":  # it may hear of the end from the host's command first
+        pass
     assert not processes_with_files_in(lent_runs, lender)
     folders = sorted(lent_runs.glob("lent-to-*/tiny-open/*"))
     assert [jobs.load(folder / "job.toml").optimizer.lr for folder in folders] == [0.02, 0.01, 0.005]

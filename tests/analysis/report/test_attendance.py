@@ -15,11 +15,12 @@ from rich.console import Console
 
 from analysis.report.test_summary import _outcome, _progress
 from shoal.analysis.report import Metrics, Summary, metrics, summarize
+from shoal.analysis.report.next_commands import Commands
 from shoal.analysis.report.progress import Live
 from shoal.runtime.worker import Report, RunFolder
 
 
-def summary_of(folder: Path, exit_status: int = 0, **fields: Any) -> Summary:
+def summary_of(folder: Path, exit_status: int = 0, command: str | Commands = "shoal join", **fields: Any) -> Summary:
     return summarize(
         _progress(checkpoint="checkpoints/step-00000900"),
         name="job",
@@ -27,7 +28,7 @@ def summary_of(folder: Path, exit_status: int = 0, **fields: Any) -> Summary:
         world="joined",
         outcomes={"a": replace(_outcome("a"), **fields)},
         exit_status=exit_status,
-        command="shoal join",
+        command=command,
     )
 
 
@@ -71,3 +72,17 @@ def test_metrics_that_cannot_be_written_do_not_end_the_run(tmp_path: Path, monke
         log(Report(kind="start", fields={"first_step": 5}))
         log(Report(kind="step", fields={"step": 10}))
     assert (tmp_path / "metrics.jsonl").read_text() == earlier
+
+
+@pytest.mark.parametrize("is_host", [True, False])
+def test_only_a_host_that_leaves_others_in_the_run_is_told_how_to_stop_them(tmp_path: Path, is_host: bool) -> None:
+    commands = Commands(start="shoal join", is_host=is_host)
+    left = summary_of(tmp_path, 130, commands, stopped=True, goes_on=True)
+    assert (f"            to stop them too: shoal end {tmp_path}" in left.lines()) == is_host
+    assert left.next == (f"shoal join {tmp_path}",)
+    assert not summary_of(tmp_path, 130, commands, stopped=True).end_command
+    assert "ended       by b, for all members" in summary_of(tmp_path, 143, stopped=True, ended_by="b").lines()
+
+
+def test_the_shares_are_those_of_the_final_model(tmp_path: Path) -> None:
+    assert summary_of(tmp_path, work={"a": 1.0, "b": 3.0}).work_shares == {"a": 0.25, "b": 0.75}

@@ -14,10 +14,13 @@ from runtime.worker.hosted import Members, Session
 from runtime.worker.test_own_trouble import A, B, C, members_of
 from runtime.worker.test_pooled_faults import plans_once
 from runtime.worker.test_waking import suspension
+from runtime.worlds.clusters import flat
+from shoal.analysis.report import Progress
 from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.runtime.elastic.closing import MAY_HAVE_FINISHED
-from shoal.runtime.loop import dropping
+from shoal.runtime.loop import dropping, log_exchange, run
+from shoal.runtime.loop.lifecycle import Duties
 from shoal.runtime.step.setup import Executor, Parts
 from shoal.runtime.worker import Report
 from shoal.simulation.virtual.faults import Arrive, Crash
@@ -37,8 +40,8 @@ KEEP_S = 60.0
 
 def three(kind: str, make_job: MakeJob, root: Path, *settings: str) -> Members:
     """Their run takes between half a second and a second."""
-    run = (f"run.steps={STEPS}", "run.log_every=1", "run.checkpoint_every=100", "run.peer_deadline='1 s'")
-    members = members_of(kind, make_job, root, *run, *settings)
+    common = (f"run.steps={STEPS}", "run.log_every=1", "run.checkpoint_every=100", "run.peer_deadline='1 s'")
+    members = members_of(kind, make_job, root, *common, *settings)
     if kind != "pooled":
         return members
     devices = tuple(replace(device, flops=device.flops / 5) for device in members.cluster.devices)
@@ -135,6 +138,15 @@ def test_nobody_waits_for_a_friend(make_job: MakeJob, tmp_path: Path) -> None:
     assert max(session.ended_at.values()) < 3.0
 
 
+def test_nobody_waits_for_a_host_that_was_only_slow_to_save(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_exchange, "DEADLINE_S", 0.0)
+    session = three("all-reduce", make_job, tmp_path, "run.steps=2").run((A, B), keep_s=KEEP_S)
+    assert session.ended_at[B] < 3.0
+    assert session.outcomes[B].missing == ()
+
+
 @pytest.mark.each_value_once
 @pytest.mark.parametrize("kind", LAYOUTS)
 @pytest.mark.parametrize("is_present", [True, False])
@@ -168,6 +180,31 @@ def test_a_pool_serves_a_member_that_it_has_admitted_during_the_last_step(make_j
     assert not session.errors
     assert not session.fields(C, "plan")
     members.check_exports((A, B, C))
+
+
+@pytest.mark.parametrize("waiting", ["host", "friend"])
+def test_a_member_on_standby_shows_the_workers_estimate_and_fetches_the_result(
+    make_job: MakeJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waiting: str
+) -> None:
+    """No hand-over is planned for it, but the worker keeps or serves the result."""
+    monkeypatch.setattr(run, "Duties", lambda **duties: Duties(**duties | {"hands_over": False}))
+    members = members_of("all-reduce", make_job, tmp_path, 'mixing={name="adaptive", codec="none"}', "run.log_every=1")
+    cluster = flat(2, latency=0.02, bandwidth=2e3, flops=7e6, memory_bandwidth=2e8)
+    idle, worker = (A, B) if waiting == "host" else (B, A)
+    devices = tuple(replace(each, flops=each.flops / 20) if each.name == idle else each for each in cluster.devices)
+    members = replace(members, cluster=replace(cluster, devices=devices))
+    options = {"keep_s": 600.0} if waiting == "host" else {"serving": {A}, "leaves": {A: 100.0}}
+    session = members.run((A, B), **options)
+    assert session.fields(idle, "waiting")[0]["text"] == "on standby"
+    assert not session.outcomes[idle].stopped
+    members.check_exports((A, B))
+
+    progress = Progress(clock=lambda: 1.0)  # all notices arrive at once
+    for report in (report for peer, report in session.reports if peer == idle):
+        if progress.step < 3:
+            progress(report)
+    seconds = {fields["step"]: fields["seconds"] for fields in session.fields(worker, "step")}
+    assert progress.time_left == pytest.approx(seconds[6] - seconds[3], rel=0.1)
 
 
 def test_a_weak_host_gives_up_a_long_step_for_a_friend(

@@ -299,6 +299,8 @@ def summarize(
     own_losses = [e.train_loss for e in ends if e.train_loss is not None]  # each over one worker's samples
     train_loss = fmean(own_losses) if progress.loss is None and own_losses else progress.loss
     step = max([progress.step, *(e.step for e in ends)])
+    missed_last_steps = world in ("open", "joined") and progress.reported_step < step == progress.steps
+    train_loss = None if missed_last_steps else train_loss
     seconds = max([progress.seconds, *(e.seconds for e in ends)])
     steps_per_s = max(0, step - progress.first_step) / seconds if seconds > 0 else 0.0
     kept = next((e.checkpoint for e in ends if e.checkpoint), None) or progress.checkpoint or checkpoint
@@ -348,7 +350,7 @@ def summarize(
         targets_per_s=_targets_per_s(progress, steps_per_s),
         sample_name=progress.sample_name,
         task=progress.task,
-        train_accuracy=progress.accuracy,
+        train_accuracy=None if missed_last_steps else progress.accuracy,
         held_out_accuracy=None if only_baseline else progress.held_out_accuracy,
         sent_bytes=sum(e.sent_bytes for e in ends) or progress.sent_bytes,
         received_bytes=sum(e.received_bytes for e in ends) or progress.received_bytes,

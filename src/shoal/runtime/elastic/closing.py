@@ -67,6 +67,7 @@ class Closing:
             self._member.note(MAY_HAVE_FINISHED)
         keepers = {peer for peer in others if reports[peer].wishes.keeps and run_options.is_host}
         self._serving = keepers | (servers(reports) & others)
+        self._history.record_servers(servers(reports) & others)
         self._has_failed = False
 
     @property

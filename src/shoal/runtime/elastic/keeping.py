@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import replace
 
 from shoal.core.world import Members, Peer, Work, World
@@ -18,10 +17,9 @@ from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.meeting import has_begun
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.history import History
+from shoal.runtime.loop.log_exchange import late_savers
 from shoal.runtime.loop.report_fields import ServingFields
 from shoal.runtime.loop.reporting import Outcome, Report
-from shoal.utils import heap
-from shoal.utils.gpu import release_cache
 
 POLL_S = 0.2
 TakePart = Callable[[RunOptions, History], Awaitable[Outcome]]
@@ -51,7 +49,7 @@ class Keeper:
         if is_pooled(self._job) and not self._is_owed_to_host and await self._has_admitted_latecomer():
             await self._hand_over()
         while self._is_owed_to_host and world.me in world.peers and not self._has_given_up():
-            await world.run(_free_memory, Work("unload", slow=True))
+            await world.run(self._run_options.on_rest, Work("unload", slow=True))
             self._announce()
             if await self._await_meeting():
                 await self._hand_over()
@@ -67,8 +65,10 @@ class Keeper:
     @property
     def _is_owed_to_host(self) -> bool:
         run_options = self._run_options
-        attendance = self._history.attendance
-        return bool(run_options.keep_s) and not run_options.is_host and attendance.is_owed(self._history.done)
+        history = self._history
+        if run_options.is_host or history.has_server:
+            return False
+        return bool(run_options.keep_s) and history.attendance.is_owed(history.done)
 
     def _has_given_up(self) -> bool:
         return self._run_options.should_stop() or self._world.now() >= self._deadline
@@ -90,7 +90,7 @@ class Keeper:
             clock += 1
 
     async def _await_meeting(self) -> bool:
-        """False if this member gives up first."""
+        """False if this member gives up first, or hears that the host has the result."""
         world = self._world
         finished_with = world.members
         while world.me in (await world.regroup(world.members.since)).peers:
@@ -101,6 +101,9 @@ class Keeper:
     async def _watch(self, finished_with: Members) -> bool:
         world = self._world
         while not self._has_given_up():
+            self._history.attendance.add_results(self._history.done, late_savers(world))
+            if not self._is_owed_to_host:
+                break
             if world.members != finished_with and (self._lacking or has_begun(world)):
                 return True
             if world.change_agreed():
@@ -112,7 +115,7 @@ class Keeper:
     async def _hand_over(self) -> None:
         lacking = self._lacking
         history = History(self._world, self._job)
-        history.attendance = deepcopy(self._history.attendance)
+        history.attendance.merge(self._history.attendance)
         history.record_evaluation_report(self._history.evaluation)
         if lacking:
             self._note(f"loading the final model for {', '.join(sorted(lacking))}")
@@ -126,7 +129,7 @@ class Keeper:
             show_activity=lambda activity: None,
         )
         await self._take_part(run_options, history)
-        self._history.attendance = history.attendance
+        self._history.record_hand_over(history)
         if received := lacking & {*history.attendance.complete}:
             self._note(f"the final model has reached {', '.join(sorted(received))}")
 
@@ -146,8 +149,3 @@ class Keeper:
 
     def _note(self, text: str) -> None:
         self._run_options.tell(Report(kind="note", fields={"step": self._history.done, "text": text}))
-
-
-def _free_memory() -> None:
-    heap.release()
-    release_cache()

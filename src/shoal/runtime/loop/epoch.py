@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
@@ -53,6 +54,7 @@ class RunOptions:
     is_host: bool = False
     keep_s: float = 0.0
     ends_run: Callable[[], bool] = lambda: False
+    on_rest: Callable[[], object] = gc.collect
     is_kept: bool = False
     background: Callable[[], AbstractContextManager[object]] = nullcontext
     shared_code: tuple[str, ...] = ()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -109,6 +109,8 @@ class History:
         """In an elastic run, the fields of the last report of an evaluation."""
         self.ended_by = ""
         """The host, if it has ended the elastic run for all members."""
+        self.has_server = False
+        """Whether another member of the last epoch keeps the run up after its last step."""
         self.best: Best | None = None
         """With ``run.keep_best``; all members of an epoch have the same."""
         self.checkpoint: str | None = None
@@ -150,6 +152,14 @@ class History:
 
     def record_ending(self, host: Peer) -> None:
         self.ended_by = host
+
+    def record_servers(self, others: Collection[Peer]) -> None:
+        self.has_server = bool(others)
+
+    def record_hand_over(self, resumed: History) -> None:
+        """This worker has resumed its finished run, with the history `resumed`, and has finished it again."""
+        self.attendance = resumed.attendance
+        self.has_server = resumed.has_server
 
     def record_code_owners(self, peers: Iterable[Peer]) -> None:
         self.code_owners = tuple(peers)

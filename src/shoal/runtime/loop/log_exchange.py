@@ -73,6 +73,11 @@ async def exchange_results(
             on_saved(message.source)
 
 
+def late_savers(world: World) -> list[Peer]:
+    """The members that have said so after `exchange_results` gave up on them."""
+    return [message.source for message in world.inbox(SAVED) if read(message, {}).get("saved")]
+
+
 async def _from_each(
     world: World, tag: Tag, senders: Iterable[Peer], on_wait: Callable[[Peer], None]
 ) -> AsyncIterator[Message]:

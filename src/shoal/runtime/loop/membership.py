@@ -21,6 +21,7 @@ from shoal.runtime.loop.epoch import Epoch, RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.lifecycle import Phase
 from shoal.runtime.loop.replanning import remaining
+from shoal.runtime.loop.report_fields import EpochFields
 from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.handshake import agree
@@ -160,7 +161,7 @@ class Fixed(Membership):
         if last is not None:
             return new_epoch(parts=self._executor(plan).assemble(before=last))
         parts = self._first_parts
-        fields = {}
+        fields: EpochFields = {}
         if parts.loaded is not None:
             is_resumed = self._run_options.resume
             reader = self.saver(new_epoch(parts=parts), lambda *_: None, lambda *_: None) if is_resumed else None

@@ -10,11 +10,12 @@ from typing import Any, NotRequired, TypedDict
 
 
 class EpochFields(TypedDict, total=False):
-    """What an elastic run adds to the report that announces an epoch."""
+    """What a membership policy adds to the report that announces an epoch."""
 
     again: int  # samples so far whose work was lost, and which were drawn again
     twice: int  # samples that both sides of a network partition trained on
     kept: Mapping[str, int]  # departed member → the step up to which its work survives
+    notes: Sequence[str]  # in a first epoch: about the links, and the checkpoint that is resumed
 
 
 class StartFields(EpochFields):
@@ -30,7 +31,6 @@ class StartFields(EpochFields):
     baselines: NotRequired[Mapping[str, float]]  # name → loss, such as that of "bigram"
     data: NotRequired[Mapping[str, Any] | None]  # the corpus's accounting
     links: NotRequired[str]
-    notes: NotRequired[Sequence[str]]  # about the links, and the checkpoint that is resumed
 
 
 class ContributionFields(TypedDict, total=False):

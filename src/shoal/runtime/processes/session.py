@@ -50,7 +50,7 @@ from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.utils import heap
 from shoal.utils.files import write_whole
-from shoal.utils.gpu import is_out_of_memory, limit_memory, precision_on, prefers_float16
+from shoal.utils.gpu import is_out_of_memory, limit_memory, precision_on, prefers_float16, release_cache
 from shoal.utils.trace import Event, Trace
 
 if TYPE_CHECKING:
@@ -137,19 +137,13 @@ def run_session(
         if member is not None:
             member.attach(world)
         paths = _paths(world, prepared, hosted=member is not None)
-
-        def pass_on(report: Report) -> None:
-            if mailbox is not None and report.kind == "serving" and "host" in report.fields:
-                mailbox.close()  # the stages are freed
-            tell(_with_paths(report, paths))
-
         return await work(
             world,
             job,
             plan,
             folder=prepared.folder,
             resume=prepared.resume,
-            tell=pass_on,
+            tell=lambda report: tell(_with_paths(report, paths)),
             show_activity=ActivityReports(tell),
             should_stop=lambda: should_stop() or bool(member and member.turned_away),
             cluster=cluster,
@@ -166,6 +160,7 @@ def run_session(
             is_host=member is not None and member.is_host,
             keep_s=0.0 if member is None else member.keep_s,
             ends_run=lambda: member is not None and member.ends_run(),
+            on_rest=partial(_rest, mailbox),
         )
 
     offer = own_device if member is None else less_launcher(prepared.cluster).device(peer)
@@ -208,6 +203,14 @@ def run_session(
             through.turned_away, hint="ask a member; what this machine has trained is in its last checkpoint"
         )
     return outcome
+
+
+def _rest(mailbox: FolderMailbox | None) -> None:
+    """Give back the memory of a model that has been dropped, and take no more prompts for it."""
+    heap.release()
+    release_cache()
+    if mailbox is not None:
+        mailbox.close()
 
 
 @contextmanager

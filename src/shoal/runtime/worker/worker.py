@@ -6,6 +6,7 @@ them only as `Membership`, `Executor`, `LoopHook` and `StepHook`.
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import cache, partial
@@ -91,6 +92,7 @@ async def work(
     is_host: bool = False,
     keep_s: float = 0.0,
     ends_run: Callable[[], bool] = lambda: False,
+    on_rest: Callable[[], object] = gc.collect,
 ) -> Outcome:
     """Train as one peer of a run.
 
@@ -110,7 +112,8 @@ async def work(
     given the final model meanwhile.
 
     The workers that have begun an elastic run pass `is_host`. When `ends_run` is true at one of them, all members save
-    and stop. A member that finishes without them frees its device, and keeps the result for them for up to `keep_s`.
+    and stop. A member that finishes without them keeps the result for them for up to `keep_s`. It first drops its
+    model, and calls `on_rest` to free that memory.
 
     Timing mode simulates only the training steps, without evaluation, checkpoints or loss reports.
     """
@@ -141,6 +144,7 @@ async def work(
         is_host=is_host,
         keep_s=keep_s,
         ends_run=ends_run,
+        on_rest=on_rest,
     )
     take_part = partial(_take_part, world, job, plan)
     outcome = await take_part(run_options, history)
