@@ -1,6 +1,7 @@
 """Play seeded scenarios with the real commands, and check their invariants. Needs Linux and root.
 
     python -m tests.scenarios 1-200 --jobs 6 --results results.jsonl
+    python -m tests.scenarios 1-60 --deltas --most 5
     python -m tests.scenarios runs/scenarios/17/script.toml
 
 A scenario that does not pass keeps its script, a log, every command's screen and the members' homes in OUT/NAME. The
@@ -49,6 +50,8 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("scripts", nargs="+", type=scripts_of, metavar="SCENARIO", help="a seed, a range or a script")
     parser.add_argument("--kind", action="append", choices=KINDS, help="skip the other kinds of run; repeatable")
+    parser.add_argument("--deltas", action="store_true", help="skip scenarios that do not ask for streamed deltas")
+    parser.add_argument("--most", type=int, metavar="COUNT", help="skip all after the first so many")
     parser.add_argument("--jobs", type=int, default=1, help="scenarios at a time; three per core keep it busy")
     parser.add_argument("--out", type=Path, default=Path("runs/scenarios"), help="default: %(default)s")
     parser.add_argument("--results", type=Path, metavar="FILE", help="append one JSON line per scenario")
@@ -62,7 +65,9 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> int:
     arguments = parse_arguments()
     kinds = arguments.kind or KINDS
-    scripts = {script.name: script for group in arguments.scripts for script in group if script.kind in kinds}
+    chosen = [script for group in arguments.scripts for script in group if script.kind in kinds]
+    chosen = [script for script in chosen if script.asks_for_deltas or not arguments.deltas]
+    scripts = {script.name: script for script in chosen[: arguments.most]}
     if arguments.show:
         say("\n".join(script.to_toml() for script in scripts.values()))
         return 0
@@ -74,11 +79,14 @@ def main() -> int:
 
     out = arguments.out.resolve()
     outcomes = Counter[str]()
+    checks = Counter[str]()
     for result in play_all(list(scripts.values()), out, jobs=max(1, arguments.jobs), patience_s=arguments.patience):
         outcomes[result.outcome] += 1
+        checks.update({*result.checks} if result.outcome == "passed" else ())
         network = scripts[result.name].network
         cost = f"{len(result.actions)} actions, {result.seconds:.0f} s, {result.cpu_seconds:.0f} s of CPU"
-        say(f"{result.name} {result.kind}, {network}: {result.outcome} ({cost}) {result.reason}".rstrip())
+        details = result.reason or ", ".join(dict.fromkeys(result.checks))
+        say(f"{result.name} {result.kind}, {network}: {result.outcome} ({cost}) {details}".rstrip())
         if arguments.results:
             with arguments.results.open("a") as file:
                 file.write(json.dumps({"label": arguments.label, **asdict(result)}) + "\n")
@@ -87,6 +95,8 @@ def main() -> int:
         elif not arguments.keep:
             shutil.rmtree(out / result.name)
     say(", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items())))
+    if checks:
+        say("passed with: " + ", ".join(f"{name} {count}" for name, count in sorted(checks.items())))
     if outcomes["failed"] or outcomes["error"]:
         return 1
     return 2 if outcomes["inconclusive"] else 0

@@ -87,8 +87,6 @@ def ctrl_c(session: Session, member: Member, how: str = "") -> bool:
         return False
     member.may_end = True
     _interrupt(session, member.command, twice=how == "twice", may_fail=member.was_full)
-    if member is session.host and how != "twice":
-        lending.await_release(session)
     return True
 
 

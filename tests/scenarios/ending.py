@@ -8,11 +8,16 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from shoal.runtime.processes.logs import read_events
+
 from . import actions, lending, materials
 from .scripts import EXACT_LINKS
 from .session import PERIOD, STEPS, Inconclusive, Member, Session, Violation
 
 PATIENT_STEPS = 20
+STREAMED = "streamed deltas"
+STREAMED_STEPS = 10
+"""That check applies if members have taken so many steps while they sent each other deltas."""
 ROUNDING = 5e-5
 """How far float32 sums in another order move a weight during a run. A single step moves it about 2e-3."""
 
@@ -38,11 +43,14 @@ def finish(session: Session, references: Path) -> list[str]:
     session.log("full speed")
     session.actions_left = None
     _await_last_step(session, finishers)
-    lending.end_loans(session)
-    savers = [member for member in finishers if member.command.status == 0]
-    exports = {member.name: _final_export(session, member) for member in savers}
     checks = ["full disk"] if any(member.was_full for member in finishers) else []
-    for member in [*late, *(member for member in finishers if member not in savers)]:
+    if keepers := _wake_host(session, finishers):
+        checks.append("kept result")
+    lending.end_loans(session)
+    present = list(dict.fromkeys([*finishers, *([session.host] if keepers else [])]))
+    savers = [member for member in present if member.command.status == 0 or member in keepers]
+    exports = {member.name: _final_export(session, member) for member in savers}
+    for member in [member for member in (*late, *finishers) if member not in savers]:
         if server := next((other for other in savers if other in member.acquainted), None):
             checks.append("late member")
             exports[member.name] = _fetch_result(session, member, server)
@@ -55,6 +63,8 @@ def finish(session: Session, references: Path) -> list[str]:
         checks.append("best step")
     if any(member.lent for member in savers):
         checks.append("lent member")
+    if len(_streamed_steps(session)) >= STREAMED_STEPS:
+        checks.append(STREAMED)
 
     if not session.sends_signs:
         actions.require_only(adapter, session.markers, "the final model")
@@ -113,7 +123,7 @@ def _await_last_step(session: Session, finishers: list[Member]) -> None:
         return session.step < STEPS and running != finishers and not session.can_train(running)
 
     def all_have_ended() -> bool:
-        return not any(member.running for member in finishers if not member.lent)
+        return not any(member.running and not member.is_keeping for member in finishers if not member.lent)
 
     _await_end(session, lambda: stranded() or all_have_ended())
     if stranded():
@@ -128,6 +138,41 @@ def _await_end(session: Session, has_ended: Callable[[], bool]) -> None:
     while not has_ended():
         goal = session.step + PATIENT_STEPS
         session.wait(lambda goal=goal: has_ended() or session.step >= goal, "the run to finish")
+
+
+def _wake_host(session: Session, finishers: list[Member]) -> list[Member]:
+    """A host that lacks the result returns, and the members that have kept it exit. Returns those."""
+    host = session.host
+    if host in finishers and host.command.status == 0:
+        if keeper := next((member for member in finishers if member.is_keeping), None):
+            raise Violation(f"hang: {keeper.command} keeps the result for a host that has it")
+        return []
+    keepers = [member for member in finishers if member.running]
+    session.wait(lambda: all(member.is_keeping or not member.running for member in keepers), "the result to be kept")
+    keepers = [member for member in keepers if member.running]
+    if not any(member in host.acquainted for member in keepers):
+        raise Inconclusive("the host has not met a member that keeps the result")
+    session.log("the host comes for the result")
+    host.machine.free()
+    actions.resume(session, host)
+    leaving = [host, *(member for member in keepers if not member.lent)]
+    session.wait(lambda: not any(member.running for member in leaving), "the host to get the result, and all to exit")
+    return keepers
+
+
+def _streamed_steps(session: Session) -> set[int]:
+    """By the members' logs, the steps during which several of them exchanged streamed deltas."""
+    steps = set[int]()
+    folders = [member.folder for member in session.members.values() if member.folder is not None]
+    for log in (log for folder in folders for log in folder.glob("events/*.jsonl")):
+        streams = False
+        for event in read_events(log):
+            if event.kind == "synchronisation":
+                mixing = event.fields["mixing"]
+                streams = mixing["name"] == "adaptive" and "period" in mixing and len(event.fields["shares"]) > 1
+            elif event.kind == "step" and streams:
+                steps.add(event.fields["step"])
+    return steps
 
 
 def _fetch_result(session: Session, member: Member, server: Member) -> Exports:

@@ -1,4 +1,4 @@
-"""A member whose machine is lent to the host. Its one command follows the host out of the run and back into it."""
+"""A member whose machine is lent to the host. Its one command stays in the run until that ends."""
 
 from __future__ import annotations
 
@@ -40,15 +40,6 @@ def add_bystander(session: Session) -> None:
     session.start(bystander.machine, _lending_words(session), bystander.brake)
 
 
-def await_release(session: Session) -> None:
-    """Once the host has left, a lent machine must free its device."""
-    if not session.host.running:
-        for member in session.members.values():
-            if member.lent and member.active:
-                command = member.command
-                session.wait(lambda command=command: is_idle(command), f"{command} to free its device", hold=True)
-
-
 def is_idle(command: Command) -> bool:
     return command.last("(waiting for|joining) a run") == "waiting for"
 
@@ -60,7 +51,7 @@ def end_loans(session: Session) -> None:
             raise Violation(f"leak: {command} was asked into a private run, or has ended")
     for member in session.members.values():
         if member.lent and member.running:
-            await_release(session)
+            session.wait(lambda member=member: is_idle(member.command), f"{member.command} to leave the finished run")
             session.host.machine.free()
             session.run(session.host.machine, "borrow", "--end", "all")
             session.wait(lambda member=member: not member.running, f"{member.command} to end with its loan")

@@ -23,8 +23,9 @@ UNCOUNTED = ("wake", "free")
 """Verbs that only end the effect of an earlier action."""
 NAMES = ("ada", "Bo", "cy-2", "desk", "friend", "host", "kim", "Laptop", "node-10", "node-9", "pi4", "zoe")
 SLOWNESS = (0.5, 1.0, 1.0, 2.0, 4.0)
+DELTAS = "mixing.period=2"
 _SETTINGS = {
-    "data-parallel": ([], ["mixing.name=all-reduce"], ["mixing.name=adaptive", "mixing.period=2"]),
+    "data-parallel": ([], ["mixing.name=all-reduce"], ["mixing.name=adaptive", DELTAS]),
     "pooled": (["plan.name=equal-compute"], ["plan.name=op-fence"]),
     "private": ([], [], ["mixing.secure=true"]),
 }
@@ -87,6 +88,10 @@ class Script:
     @property
     def host(self) -> str:
         return next(iter(self.members))
+
+    @property
+    def asks_for_deltas(self) -> bool:
+        return self.kind == "data-parallel" and DELTAS in self.settings
 
     @property
     def has_routers(self) -> bool:

@@ -54,7 +54,7 @@ class Member:
         data: the file that it was last told to train on, in its working folder.
         folder: its run folder, once it has one.
         commands: those with which it has taken part; the last may be running.
-        lent: its command is `shoal lend`, which trains only while the host does.
+        lent: its command is `shoal lend`, which joins only while the host is there.
         may_end: the tester has ended its command, or expects a refusal.
         was_full: its disk has been full since that command began.
         acquainted: the members that it has met; one of the two can dial the other.
@@ -87,6 +87,12 @@ class Member:
     @property
     def active(self) -> bool:
         return self.running and not self.suspended and not self.expelled
+
+    @property
+    def is_keeping(self) -> bool:
+        """It has finished, and waits for the host."""
+        news = self.command.last("(keeping it for|final model has reached|loading the final|waiting for a run)")
+        return self.running and news == "keeping it for"
 
     @property
     def has_trained(self) -> bool:

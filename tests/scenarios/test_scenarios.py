@@ -73,6 +73,8 @@ def test_the_fixed_scenarios_keep_all_invariants(tmp_path: Path) -> None:
     assert ended.returncode == 0, ended.stdout + ended.stderr
     checks = {result["name"]: set(result["checks"]) for result in map(json.loads, results.read_text().splitlines())}
     assert checks["pool"] >= {"full disk", "one process"}
-    assert {"deltas", "rewards"} <= checks.keys()
+    assert checks["deltas"] >= {"streamed deltas"}
+    assert "rewards" in checks
     assert checks["private"] >= {"late member"}
     assert checks["replicas"] >= {"full disk", "one process"}
+    assert "streamed deltas" not in checks["replicas"]
