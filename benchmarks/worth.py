@@ -46,7 +46,7 @@ from shoal.core import loading, resolution
 from shoal.core.world import Work
 from shoal.data.tokenizer import save_bytes
 from shoal.job import Job
-from shoal.runtime.elastic.replicas.loss_costs import gradient_steps
+from shoal.mixing.loss_costs import gradient_steps
 from shoal.runtime.preparation import finetuning
 from shoal.runtime.preparation.defaults import BUCKETS
 from shoal.runtime.preparation.prepare import Prepared, prepare

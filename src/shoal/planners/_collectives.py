@@ -1,17 +1,14 @@
-"""Closed-form costs of ring and direct all-reduces, for planners, predictions and elastic runs."""
+"""Closed-form costs of ring and direct all-reduces, for planners and predictions."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import permutations
 
 from shoal.cluster import Cluster
 from shoal.core.network import underlay_of
 from shoal.planners._links import LinkCost, LinkCosts, busy_seconds
-
-MeasuredLinks = Mapping[str, Mapping[str, tuple[float, float]]]
-"""Sender → receiver → (latency in seconds, bytes per second)."""
 
 HANDLING_S = 0.3e-3
 """CPU time per message of any size (docs/benchmarks.md). The simulator omits it, and would therefore favour one bucket
@@ -27,16 +24,6 @@ def per_byte_s(wires: LinkCosts, ring: Sequence[str]) -> float:
     """Seconds per byte of a ring all-reduce, without latency."""
     share = 2.0 - 2.0 / len(ring)
     return max(busy_seconds((link, share) for link in ring_links(wires, sorted(ring))).values(), default=0.0)
-
-
-def all_to_all_byte_s(links: MeasuredLinks, senders: Sequence[str], receivers: Sequence[str]) -> float:
-    """Seconds in which each sender sends one byte to each receiver.
-
-    A peer's uplink and downlink are shared by all its transfers, as they are behind a home router.
-    """
-    uplinks = [sum(1 / links[a][b][1] for b in receivers if a != b) for a in senders]
-    downlinks = [sum(1 / links[a][b][1] for a in senders if a != b) for b in receivers]
-    return max(0.0, *uplinks, *downlinks)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +46,6 @@ class DirectAllReduce:
         links = underlay_of(cluster, peers).categories
         busiest = max((len(link.flows) / link.bytes_per_s for link in links), default=0.0)
         return cls(len(peers), busiest, max(cluster.link(*pair).latency_s for pair in permutations(peers, 2)))
-
-    @classmethod
-    def measured(cls, links: MeasuredLinks, peers: Sequence[str]) -> DirectAllReduce:
-        latency_s = max((links[a][b][0] for a, b in permutations(peers, 2)), default=0.0)
-        return cls(len(peers), all_to_all_byte_s(links, peers, peers), latency_s)
 
     @property
     def latency_s(self) -> float:

@@ -351,7 +351,7 @@ def four_take_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         return choose(replace(tuner, fixed={"period": 2 if len(tuner.speeds) > 3 else 0}))
 
     monkeypatch.setattr(Tuner, "choose", choose_by_count)
-    monkeypatch.setattr("shoal.runtime.elastic.replicas.tuning.steps_per_exact_step", lambda options, **settings: 1.0)
+    monkeypatch.setattr("shoal.mixing.prices.steps_per_exact_step", lambda options, **settings: 1.0)
 
 
 @pytest.mark.usefixtures("four_take_local_steps")

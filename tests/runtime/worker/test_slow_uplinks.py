@@ -14,9 +14,9 @@ from shoal.core.loading import digest_of
 from shoal.core.world import Link
 from shoal.mixing._delta_messages import AGREED
 from shoal.mixing._deltas import StreamedDeltas
+from shoal.mixing.loss_costs import MEASURED_STEPS, steps_per_exact_step
 from shoal.planners import planning
 from shoal.runtime.elastic.replicas.layout import LEFT_OUT
-from shoal.runtime.elastic.replicas.loss_costs import MEASURED_STEPS, steps_per_exact_step
 from shoal.runtime.worlds.membership.roster import Roster
 from shoal.runtime.worlds.peer import ROSTER
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Freeze, Partition, Strain

@@ -30,12 +30,13 @@ from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
 from shoal.job import AUTO, Job
 from shoal.job.tables import USUAL_BUCKET, Mix
+from shoal.mixing.loss_costs import CODECS, gradient_steps
+from shoal.mixing.prices import LOSSY_MARGIN
 from shoal.planners import planning, sync
 from shoal.planners._bytes import state_bytes_per_element
 from shoal.planners._collectives import DirectAllReduce, per_byte_s
 from shoal.planners._links import LinkCosts
-from shoal.runtime.elastic.replicas.loss_costs import CODECS, gradient_steps
-from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, LOSSY_MARGIN
+from shoal.runtime.elastic.replicas.tuning import ADAPTIVE
 from shoal.simulation.jobs.evaluator import rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
 from shoal.utils.units import show_seconds

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from shoal.core.world import Peer
+from shoal.mixing.prices import Gradients
 from shoal.runtime.elastic.lapses import lapses_per_s
-from shoal.runtime.elastic.replicas.tuning import EXACT, MEMBER, Choice, Tuner, is_exact
+from shoal.runtime.elastic.replicas.tuning import MEMBER, Choice, Tuner
 from shoal.utils.text import plural
 from shoal.utils.units import show_seconds
 
@@ -60,18 +61,13 @@ def _owner(tuner: Tuner, peer: Peer) -> str:
 
 
 def _method(tuner: Tuner, choice: Choice) -> str:
-    options = choice.options
-    assert options is not None
-    name = "exact gradients" if options.get("codec") == "none" else f"gradients in {options.get('codec')}"
-    if choice.period:
-        name = f"local steps, with one bit per parameter every {plural(choice.period, 'step').removeprefix('1 ')}"
-    if options.get("late"):
-        name += ", applied one step late"
+    method = choice.method
     waiting = "does not wait"
     if choice.step_s > choice.compute_s:
         waiting = f"waits {show_seconds(choice.step_s - choice.compute_s)} for the network"
-    text = f"synchronisation: {name}: a step computes for {show_seconds(choice.compute_s)} and {waiting}"
-    if is_exact(options):
+    text = f"synchronisation: {method.description}: a step computes for {show_seconds(choice.compute_s)} and {waiting}"
+    exact = Gradients(hops=1), Gradients(hops=2)
+    if method in exact:
         return text
-    exact_s = min(tuner.gradient_step_s(choice.shares, {**EXACT, "hops": hops}) for hops in (1, 2))
+    exact_s = min(each.step_s(tuner.group(choice.shares)) for each in exact)
     return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact_s - choice.compute_s)}"

@@ -6,12 +6,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from shoal.core.world import Peer
-from shoal.mixing._spares import window_of
 from shoal.runtime.elastic.forecast import Forecast
 from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.tuning import Choice, Tuner
 from shoal.runtime.elastic.reports import Compute
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
+
+STREAMING_SLACK = 3
+"""The steps for which a spare of streamed deltas may compute. Evaluations and changes of members would wait for it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,7 +50,7 @@ class ReplicaForecast(Forecast):
 
     def slack_s(self) -> float:
         choice = self.choice
-        if choice.options is None or choice.period:
+        if choice.options is None:
             return 0.0
-        received = self.tuner.step_bytes(choice.options["codec"]) * len(choice.shares)
-        return window_of(received) * choice.step_s
+        window = choice.method.spare_window(self.tuner.sizes, len(choice.workers))
+        return (min(window, STREAMING_SLACK) if choice.period else window) * choice.step_s

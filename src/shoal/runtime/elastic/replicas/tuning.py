@@ -20,20 +20,13 @@ from typing import Any
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.job import Job
-from shoal.planners._collectives import all_to_all_byte_s
+from shoal.mixing.prices import Gradients, Method, allowed_methods, method_of
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.replicas.catch_up import SNAPSHOT_CODEC
-from shoal.runtime.elastic.replicas.loss_costs import CODECS, steps_per_exact_step
 from shoal.runtime.elastic.replicas.step_times import StepTimes
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 ADAPTIVE = "adaptive"
-EXACT: Mapping[str, Any] = {"codec": "none", "hops": 1, "late": False}
-PERIODS = (1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16, 20, 24, 28, 32)
-"""Those that are tried. The loss has not been measured with longer ones."""
-LOSSY_MARGIN = 1.03
-LOCAL_MARGIN = 1.1
-"""The gains for which exact gradients, and equal replicas, are given up."""
 CHANGE_MARGIN = 1.03
 DISMISSAL_MARGIN = 1.06
 """The gains for which the present choice is given up, and for which a present worker loses its samples. To be replaced
@@ -44,8 +37,6 @@ SPARE = 1.01
 """The most by which keeping spares up to date may slow a run."""
 FREE_S = 2.0
 """Transfers before the first step may take this long without affecting the choice."""
-SIZES = 16
-"""The maximum number of group sizes that are tried."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +59,11 @@ class Choice:
     cost_s: float
     progress: float = 1.0
     setup_s: float = 0.0
+
+    @property
+    def method(self) -> Method:
+        """The algorithm that a job names is taken for exact gradients."""
+        return Gradients() if self.options is None else method_of(self.options)
 
     @property
     def period(self) -> int:
@@ -102,7 +98,7 @@ class Holders:
     streaming: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Tuner(StepTimes):
     """Makes a `Choice` from the members' measured speeds and links.
 
@@ -145,7 +141,7 @@ class Tuner(StepTimes):
         tuner = replace(self, speeds={**self.speeds, peer: speed}, present=current)
         if current.options is None:
             return tuner.compute_s(current.shares) / tuner.choose().compute_s
-        return _with_margin(tuner._priced(current.shares, current.options)) / _with_margin(tuner.choose())
+        return _with_margin(tuner._priced(current.shares, current.method)) / _with_margin(tuner.choose())
 
     def with_bandwidths(self, factor: float) -> Tuner:
         """For links that are `factor` times as fast."""
@@ -180,7 +176,7 @@ class Tuner(StepTimes):
         """The time in which the best-placed member with the current model sends `nbytes` to each of `receivers`."""
         receivers = list(receivers)
         sources = [peer for peer in self.speeds if peer not in self.holders.lacking and peer not in receivers]
-        return nbytes * min((all_to_all_byte_s(self.links, [peer], receivers) for peer in sources), default=0.0)
+        return nbytes * min((self.all_to_all_byte_s([peer], receivers) for peer in sources), default=0.0)
 
     def handover_s(self, shares: Mapping[Peer, int]) -> float:
         """The time in which the host gets the final weights from one of these members; none if it is among them."""
@@ -219,8 +215,7 @@ class Tuner(StepTimes):
         orders = [by_standing, fastest, *self._orders(fastest, host or fastest[0]), *self._orders(fastest, fastest[0])]
         if friends:
             orders += [[peer for peer in by_standing if peer != host], friends, *self._orders(friends, friends[0])]
-        count = min(len(fastest), self.batch)
-        sizes = sorted({1, min(count, len(incumbents)) or 1, *range(count, 0, -math.ceil(count / SIZES))}, reverse=True)
+        sizes = range(min(len(fastest), self.batch), 0, -1)
         return list(dict.fromkeys(tuple(sorted(order[:k])) for k in sizes for order in orders))
 
     def _orders(self, peers: Sequence[Peer], first: Peer) -> list[list[Peer]]:
@@ -265,27 +260,18 @@ class Tuner(StepTimes):
     def _methods(self, shares: Mapping[Peer, int]) -> Iterator[Choice]:
         """Each method that the job allows, with these `shares`."""
         assert self.fixed is not None
-        workers = [peer for peer in shares if shares[peer]]
         can_stream = len(self.by_machine(shares)) > 1 and (all(shares.values()) or not self.everyone)
-        period = self.fixed.get("period")
-        if can_stream and (period or not self.fixed):
-            yield from (self._priced(shares, {"period": each}) for each in ([period] if period else PERIODS))
-        if period and len(self.by_machine(workers)) > 1:
-            return
-        allowed: dict[str, Iterable[Any]] = {"codec": CODECS, "hops": (1, 2), "late": (False, True)}
-        allowed |= {key: [value] for key, value in self.fixed.items()}
-        for codec, hops, late in product(allowed["codec"], allowed["hops"], allowed["late"]):
-            yield self._priced(shares, {"codec": codec, "hops": hops, "late": late})
+        for method in allowed_methods(self.fixed, self.group(shares), can_stream=can_stream):
+            yield self._priced(shares, method)
 
     def _with_spares(self, choice: Choice) -> Choice:
         """`choice`, with those of the other members as spares that slow nobody. Deltas are sent only to the host,
         since a spare takes as much of each uplink as a worker does."""
-        assert choice.options is not None
         allowed_s = SPARE * choice.cost_s
         for peer in self.speeds:
             if peer not in choice.shares and (not choice.period or peer == self.holders.host):
                 shares = {each: choice.shares.get(each, 0) for each in self.speeds if each in {*choice.shares, peer}}
-                candidate = self._priced(shares, choice.options or EXACT)
+                candidate = self._priced(shares, choice.method)
                 if candidate.cost_s <= allowed_s + (0.0 if choice.period else FREE_S / max(1.0, self.steps)):
                     choice = candidate
         return choice
@@ -324,17 +310,19 @@ class Tuner(StepTimes):
         total = sum(map(self.speed_of, holders))
         return min(self.seconds(peer, self.batch * self.speed_of(peer) / total) for peer in holders)
 
-    def _priced(self, shares: Mapping[Peer, int], options: Mapping[str, Any]) -> Choice:
+    def _priced(self, shares: Mapping[Peer, int], method: Method) -> Choice:
         holders = self.holders
+        options = method.options
+        group = self.group(shares)
+        step_s = method.step_s(group)
         workers = [peer for peer in shares if shares[peer]]
         steps = max(1.0, self.steps)
         lacking = [peer for peer in shares if peer in holders.lacking]
         current = [peer for peer in shares if peer not in lacking]
-        averaging_s = 3 * self.step_bytes("none") * all_to_all_byte_s(self.links, current, current)
+        averaging_s = 3 * self.step_bytes("none") * self.all_to_all_byte_s(current, current)
         setup_s = averaging_s if holders.diverged else 0.0
         waiting_s = waiting_steps = 0.0  # while the others train, until a snapshot has arrived
         if period := options.get("period"):
-            step_s = self.streaming_step_s(shares, period)
             setup_s = 0.0 if holders.streaming else setup_s
             if behind := [peer for peer in lacking if peer not in holders.caught_up]:
                 meanwhile_s = self._meanwhile_s(current)
@@ -342,18 +330,16 @@ class Tuner(StepTimes):
                 waiting_s = waiting_steps * meanwhile_s
             horizon = steps + self.done if holders.streaming and not lacking else steps - waiting_steps
         else:
-            step_s = self.gradient_step_s(shares, options)
-            vectors = 3 if options["codec"] == "none" else 2
-            setup_s += self.sending_s(vectors * self.step_bytes("none"), lacking)
+            setup_s += self.sending_s(method.state_bytes(self.sizes), lacking)
             horizon = steps
-        factor = steps_per_exact_step(options, members=len(workers), steps=horizon)
+        factor = method.steps_per_exact_step(workers=len(workers), steps=horizon)
         cost_s = step_s * factor * (1 + (MEMBER - 1) * len(workers)) * (1 - waiting_steps / steps)
         cost_s *= 1 + self._lapsing_share(shares, (1 + (period or 0)) * step_s)
         cost_s += (waiting_s + max(0.0, setup_s - FREE_S) + self.handover_s(shares)) / steps
         return Choice(
             shares=shares,
             options=options,
-            compute_s=self.compute_s(shares),
+            compute_s=group.compute_s,
             step_s=step_s,
             cost_s=cost_s,
             progress=1 / factor,
@@ -361,15 +347,9 @@ class Tuner(StepTimes):
         )
 
 
-def is_exact(options: Mapping[str, Any]) -> bool:
-    return options.get("codec") == "none" and not options["late"]
-
-
 def _with_margin(choice: Choice) -> float:
     """Its cost, with the margin in favour of more exact methods."""
-    if choice.period:
-        return LOCAL_MARGIN * choice.cost_s
-    return choice.cost_s if is_exact(choice.options or EXACT) else LOSSY_MARGIN * choice.cost_s
+    return choice.method.margin * choice.cost_s
 
 
 def is_adaptive(job: Job) -> bool:
