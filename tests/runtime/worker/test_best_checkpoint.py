@@ -169,7 +169,7 @@ def test_trouble_with_the_best_model_does_not_fail_the_run(
         with pytest.warns(Notice, match="no checkpoint of it; using step 12; .*--serve"):
             assert chosen(tmp_path / D / "checkpoints", None).step == 12
     else:
-        assert session.fields(D, "note")[-1]["text"].endswith(B if trouble == "failed sender" else A)
+        assert session.fields(D, "note")[-1]["text"].endswith(B if trouble == "failed sender" else "2 members")
         check_same_result(members, session)
 
 

@@ -16,15 +16,17 @@ from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.core.state import checkpoint
-from shoal.core.world import Peer, World
+from shoal.core.world import Payload, Peer, Tag, World
 from shoal.errors import ShoalError, UserError
 from shoal.job import Job
 from shoal.runtime.elastic import controller
 from shoal.runtime.elastic.stages import placement, replication
 from shoal.runtime.elastic.stages.layout import Stages
+from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault
 from shoal.simulation.virtual.simulation import Simulation
+from shoal.simulation.virtual.world import VirtualWorld
 
 pytestmark = pytest.mark.system
 
@@ -253,18 +255,20 @@ def test_checkpoints_by_the_clock_are_replicated(make_job: Callable[..., Job], l
 def test_copies_leave_room_on_the_link_unless_training_has_stopped_for_them(
     make_job: Callable[..., Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read_times: dict[tuple[Peer, int], list[float]] = {}
-    read_piece = replication.Replicator._piece
+    send_times: dict[tuple[Peer, Any], list[float]] = {}
+    send = VirtualWorld.send
 
-    def timed(replicator: replication.Replicator, info: Any, step: int, start: int, stop: int) -> Any:
-        read_times.setdefault((replicator.world.me, step), []).append(replicator.world.now())
-        return read_piece(replicator, info, step, start, stop)
+    async def timed(world: VirtualWorld, to: Peer, tag: Tag, body: Payload, **options: Any) -> None:
+        if tag.kind == replication.SHARD and body.nbytes == 1000:
+            send_times.setdefault((world.me, tag.part[1]), []).append(world.now())
+        await send(world, to, tag, body, **options)
 
-    monkeypatch.setattr(replication, "PIECE_BYTES", 1000)
-    monkeypatch.setattr(replication.Replicator, "_piece", timed)
+    monkeypatch.setattr(state_transfer, "MIN_PIECE_BYTES", 1000)
+    monkeypatch.setattr(state_transfer, "MAX_PIECE_BYTES", 1000)
+    monkeypatch.setattr(VirtualWorld, "send", timed)
     train(make_job(*RUN), tmp_path, first=(A, B))
     full_speed_s = 1000 / 2e6
-    during_training, at_the_end = (median(b - a for a, b in pairwise(read_times[A, step])) for step in (2, STEPS))
+    during_training, at_the_end = (median(b - a for a, b in pairwise(send_times[A, step])) for step in (2, STEPS))
     assert during_training >= 0.99 * full_speed_s / replication.LINK_SHARE
     assert at_the_end < 0.8 * during_training
 

@@ -26,7 +26,7 @@ from shoal.planners import planning
 from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.meeting import Meeting
 from shoal.runtime.elastic.replicas.layout import Replicas
-from shoal.runtime.elastic.stages import layout, replication
+from shoal.runtime.elastic.stages import layout
 from shoal.runtime.step import state_transfer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Partition, Strain
@@ -127,7 +127,6 @@ def miniature_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_transfer, "WINDOW_BYTES", 16 << 10)
     monkeypatch.setattr(state_transfer, "MAX_PIECE_BYTES", 8 << 10)
     monkeypatch.setattr(layout, "LARGE_MODEL", 0)
-    monkeypatch.setattr(replication, "PIECE_BYTES", 8 << 10)
     monkeypatch.setattr(packing, "MEMORY_BYTES", 16 << 10)
 
 

@@ -6,22 +6,20 @@ the weights travel; of a federated run, only those of the global model.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
-from itertools import cycle
 from pathlib import Path
-from typing import Literal, cast
+from typing import Literal
 
 from torch import Tensor
 
-from shoal.core.decisions import LONG_WAIT_S, all_gather, pack_object, unpack_object, validated
+from shoal.core.decisions import LONG_WAIT_S, all_gather
 from shoal.core.state import checkpoint, merge
 from shoal.core.state.best import Best, in_meta, preferred_step
 from shoal.core.state.checkpoint import Found
-from shoal.core.state.packing import Packed, Spool, pack, unpack
-from shoal.core.state.transfer import State
+from shoal.core.state.packing import Packed, pack
 from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import UserError
 from shoal.job import Job
@@ -29,13 +27,14 @@ from shoal.mixing.federated import GLOBAL
 from shoal.models import weight_files
 from shoal.models.weight_files import Computed, Source
 from shoal.planners.sync import traits_of
+from shoal.runtime.elastic.contents import Content, Download
+from shoal.runtime.elastic.transfers import fetch, serve
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.history import History
 from shoal.runtime.loop.reporting import Report
-from shoal.runtime.step.state_transfer import Move, ProgressText, no_install, no_source, transfer
+from shoal.runtime.step.state_transfer import ProgressText
 
 OFFER = "best-offer"
-CONTENTS = "best-contents"
 WEIGHTS = "best-weights"
 STORED = "best-stored"
 DISK = Work("best", lane="to_host", slow=True)
@@ -56,13 +55,6 @@ class _Offer:
     accepts: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Contents:
-    """The tensors that follow."""
-
-    keys: tuple[str, ...]
-
-
 def step_to_share(job: Job, run_options: RunOptions, history: History) -> int | None:
     """The best step, if the run has finished with a worse one and its members have one model in separate folders."""
     if run_options.folder is None or run_options.local_workers is None or not history.is_complete:
@@ -74,43 +66,55 @@ def step_to_share(job: Job, run_options: RunOptions, history: History) -> int | 
     return None if step == history.done else step
 
 
-async def share_best(world: World, job: Job, run_options: RunOptions, step: int) -> None:
-    """Copy the model of `step` to those of the world's peers that lack it. All call this after their last checkpoint.
+class BestModel:
+    """One member's part in sharing it. What it has received outlasts a failure of another member."""
 
-    Raises:
-        PeerError: as `transfer`.
-    """
-    if len(world.peers) == 1:
-        return
-    assert run_options.folder is not None
-    folder = run_options.folder.checkpoints
+    def __init__(self, job: Job, run_options: RunOptions) -> None:
+        self._job = job
+        self._run_options = run_options
+        self._download = Download(run_options.folder and run_options.folder.checkpoints, fits_memory=False)
 
-    def tell(kind: Literal["note", "waiting"], text: str) -> None:
-        run_options.tell(Report(kind=kind, fields={"step": step, "steps": job.run.steps, "text": text}))
+    async def share(self, world: World, step: int) -> None:
+        """Copy the model of `step` to those of the world's peers that lack it. All call this after their last
+        checkpoint.
 
-    stores = world.me == min({*(run_options.local_workers or ())} & {*world.peers}) and not run_options.should_stop()
-    own_offer, weights = await world.run(partial(_inspect, job, folder, step, stores=stores), DISK)
-    offers = await all_gather(world, _tag(world, OFFER), own_offer)
-    senders = _senders(offers)
-    progress = ProgressText(world, "the best model", partial(tell, "waiting"))
-    if world.me in senders:
-        if problem := await _receive(world, senders[world.me], folder, step, progress):
-            tell("note", f"the best model could not be saved: {problem}")
-        else:
-            tell("note", f"received this step's model, the run's best, from {senders[world.me]}")
-    elif receivers := [receiver for receiver, sender in senders.items() if sender == world.me]:
-        await _send(world, receivers, weights, progress)
-    if senders:  # the next phase needs all members, and has shorter deadlines
-        await all_gather(world, _tag(world, STORED), _Offer(), within=LONG_WAIT_S)
+        Raises:
+            PeerError: as `fetch`.
+        """
+        if len(world.peers) == 1:
+            return
+        run_options = self._run_options
+        assert run_options.folder is not None
+        folder = run_options.folder.checkpoints
+        stores = (
+            world.me == min({*(run_options.local_workers or ())} & {*world.peers}) and not run_options.should_stop()
+        )
+        own_offer, weights = await world.run(partial(_inspect, self._job, folder, step, stores=stores), DISK)
+        offers = await all_gather(world, _tag(world, OFFER), own_offer)
+        holders = _holders(offers)
+        receivers = [peer for peer, offer in offers.items() if offer.accepts and peer not in holders]
+        if not holders or not receivers:
+            return
+        progress = ProgressText(world, "the best model", partial(self._tell, "waiting", step))
+        if world.me in holders:
+            await _send(world, receivers, weights, progress)
+        elif world.me in receivers:
+            await fetch(world, self._download, holders, tag=_tag(world, WEIGHTS), on_progress=progress)
+            problem = await world.run(partial(_store, self._download, folder, step, world.me), DISK)
+            self._download.clear()
+            source = holders[0] if len(holders) == 1 else f"{len(holders)} members"
+            text = f"received this step's model, the run's best, from {source}"
+            self._tell("note", step, f"the best model could not be saved: {problem}" if problem else text)
+        await all_gather(world, _tag(world, STORED), _Offer(), within=LONG_WAIT_S)  # later deadlines are shorter
+
+    def _tell(self, kind: Literal["note", "waiting"], step: int, text: str) -> None:
+        self._run_options.tell(Report(kind=kind, fields={"step": step, "steps": self._job.run.steps, "text": text}))
 
 
-def _senders(offers: Mapping[Peer, _Offer]) -> dict[Peer, Peer]:
-    """Receiver → sender. The holders take turns, since each has an uplink of its own."""
+def _holders(offers: Mapping[Peer, _Offer]) -> list[Peer]:
+    """If the step was saved before it was evaluated, no checkpoint records that it is the best."""
     holders = [peer for peer, offer in offers.items() if offer.has_best]
-    if not holders:  # the step was saved before it was evaluated
-        holders = [peer for peer, offer in offers.items() if offer.has_step]
-    receivers = [peer for peer, offer in offers.items() if offer.accepts and peer not in holders]
-    return dict(zip(receivers, cycle(holders), strict=False))
+    return holders or [peer for peer, offer in offers.items() if offer.has_step]
 
 
 def _inspect(job: Job, folder: Path, step: int, *, stores: bool) -> tuple[_Offer, dict[str, Source]]:
@@ -138,58 +142,42 @@ def _public_weights(job: Job, stored: Found) -> dict[str, Source]:
 
 
 async def _send(world: World, receivers: Sequence[Peer], weights: Mapping[str, Source], progress: ProgressText) -> None:
-    def source(move: Move) -> Packed:
-        return pack({key: weight_files.read(weights[key]) for key in move.names})
+    keys = sorted(weights)
 
-    contents = _Contents(keys=tuple(weights))
-    moves: list[Move] = []
-    for receiver in receivers:
-        await world.send(receiver, _tag(world, CONTENTS), pack_object(world, asdict(contents)))
-        moves += _moves(world.me, receiver, contents.keys)
-    await transfer(world, moves, source, no_install, tag=_tag(world, WEIGHTS), on_progress=progress)
+    def packed(index: int) -> Packed:
+        return pack({keys[index]: weight_files.read(weights[keys[index]])})
+
+    content = await world.run(partial(Content.of, len(keys), packed), DISK)
+    serving = [serve(world, content, peer, tag=_tag(world, WEIGHTS), on_progress=progress) for peer in receivers]
+    for task in [world.spawn(each, WEIGHTS) for each in serving]:
+        await task
 
 
-async def _receive(world: World, sender: Peer, folder: Path, step: int, progress: ProgressText) -> str:
+def _store(download: Download, folder: Path, step: int, me: Peer) -> str:
     """Returns why the model could not be stored, or nothing. One tensor is in memory at a time."""
-    tag = _tag(world, CONTENTS)
-    contents = validated(sender, tag, _Contents, unpack_object(world, await world.recv(tag, source=sender)))
-    spool = Spool(folder)
+    if download.error is not None:
+        return str(download.error)
+    content = download.content()
     received: dict[str, Source] = {}
-    errors: list[OSError | UserError] = []
-
-    def install(move: Move, states: Mapping[Peer, State]) -> None:
-        (key,) = move.names
-        tensor = states[sender].get(key)
-        if not isinstance(tensor, Tensor) or tensor.dtype not in weight_files.DTYPES.values():
-            raise ValueError(f"{key} is not a tensor of a checkpoint")
-        try:
-            packed = spool.keep(pack({key: tensor}))
-            received[key] = Computed((), partial(_unpacked, packed, key), tensor.shape, tensor.dtype)
-        except OSError as error:
-            errors.append(error)
-
-    def store() -> None:
-        try:
-            last = checkpoint.find(folder, max(checkpoint.committed(folder), default=step))
-            own = merge.model_placeholders(last, last.shards)  # a federated member keeps its buffers
-            checkpoint.write_weights(folder, step, world.me, own | received, last.meta)
-        except (OSError, UserError) as error:
-            errors.append(error)
-
-    moves = _moves(sender, world.me, contents.keys)
-    await transfer(world, moves, no_source, install, tag=_tag(world, WEIGHTS), on_progress=progress)
-    if not errors:
-        await world.run(store, DISK)
-    return str(errors[0]) if errors else ""
+    try:
+        for index in range(len(content.items)):
+            key, tensor = _tensor_in(content, index)
+            received[key] = Computed((), lambda index=index: _tensor_in(content, index)[1], tensor.shape, tensor.dtype)
+        last = checkpoint.find(folder, max(checkpoint.committed(folder), default=step))
+        own = merge.model_placeholders(last, last.shards)  # a federated member keeps its buffers
+        checkpoint.write_weights(folder, step, me, own | received, last.meta)
+    except (OSError, UserError, ValueError) as error:
+        return str(error)
+    return ""
 
 
-def _unpacked(packed: Packed, key: str) -> Tensor:
-    return cast(Tensor, unpack(packed.read())[key])
-
-
-def _moves(sender: Peer, receiver: Peer, keys: Collection[str]) -> list[Move]:
-    return [Move(to=receiver, senders={sender: 1.0}, names=(key,)) for key in keys]
+def _tensor_in(content: Content, index: int) -> tuple[str, Tensor]:
+    """Raises `ValueError` unless that item is one tensor of a checkpoint."""
+    ((key, tensor),) = content.state(index).items()
+    if not isinstance(tensor, Tensor) or tensor.dtype not in weight_files.DTYPES.values():
+        raise ValueError(f"{key} is not a tensor of a checkpoint")
+    return key, tensor
 
 
 def _tag(world: World, kind: str) -> Tag:
-    return Tag(kind, part=(world.members.epoch,))
+    return Tag(kind, world.members.since, (world.members.epoch,))

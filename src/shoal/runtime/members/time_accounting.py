@@ -7,16 +7,21 @@ from collections.abc import Iterable
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.notices import NOTICE
-from shoal.runtime.elastic.stages.replication import HEADER, PIECE, STORED
+from shoal.runtime.elastic.stages.replication import HEADER, SHARD, STORED
+from shoal.runtime.elastic.transfers import kinds_of
 from shoal.runtime.loop.checkpointing import WHOLE
 from shoal.runtime.loop.stopping import AFTER, ASK, AT, WHEN
 from shoal.runtime.roster.time_breakdown import Spent
 from shoal.utils.intervals import Interval, common, length, union
 from shoal.utils.trace import Span
 
-BACKGROUND = frozenset({AFTER, ASK, AT, WHEN, WHOLE, HEADER, PIECE, STORED, NOTICE, "shard-written", "metric", "eval"})
+FORMER = ("shard-written", "replica-piece")
+"""Kinds that only the runs of earlier versions contain."""
+BACKGROUND = frozenset(
+    {AFTER, ASK, AT, WHEN, WHOLE, HEADER, STORED, NOTICE, "metric", "eval", *kinds_of(SHARD), *FORMER}
+)
 """Kinds of messages that run in the background and never delay training; one waits from the start of the run to its
-end. Their bytes count, their time does not. Only runs of earlier versions contain "shard-written"."""
+end. Their bytes count, their time does not."""
 
 COMPUTING = ("compute", "update")
 """Lanes that count as computing."""

@@ -1,4 +1,4 @@
-"""The one protocol that moves tensors by name: for joins, resharding, backups, gathering and initial values.
+"""The one protocol that moves tensors by name: for joins, resharding, checkpoints, gathering and initial values.
 
 A policy describes what must move as a list of `Move`s, each of about one bucket. Every sender streams its moves to each
 receiver in order, in small pieces and without waiting for a round trip. The receiver installs one move at a time, and
@@ -13,7 +13,8 @@ returns receipts to its senders and to the members that wait for it.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+import math
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,9 +26,10 @@ from torch import Tensor
 from shoal.core.decisions import checked, with_retries
 from shoal.core.state.packing import Packed, Reader, unpack
 from shoal.core.state.transfer import State
-from shoal.core.world import Message, Payload, Peer, Tag, Work, World
+from shoal.core.world import Lane, Message, Payload, Peer, Tag, Work, World
 from shoal.errors import BadMessage, UserError
 from shoal.utils.text import size
+from shoal.utils.transfer_rate import RateMeter
 
 WINDOW_BYTES = 8 << 20
 """Enough for 200 MB/s at a round trip of 40 ms."""
@@ -63,12 +65,16 @@ M = TypeVar("M", bound=Move)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """How far `receiver` has come with `moves` moves: it has installed `done`, and received `nbytes`."""
+    """How far `receiver` has come with `moves` moves: it has installed `done`, and received `nbytes` of `total`.
+
+    The total is 0 if it is not known.
+    """
 
     receiver: Peer
     done: int
     moves: int
     nbytes: int
+    total: int = 0
 
 
 async def transfer(
@@ -80,7 +86,10 @@ async def transfer(
     tag: Tag,
     watchers: Collection[Peer] = (),
     priority: int = 0,
+    rate: Callable[[], float] = lambda: math.inf,
+    lane: Lane = "update",
     on_progress: Callable[[Progress], None] = lambda progress: None,
+    on_installed: Callable[[M], None] = lambda move: None,
 ) -> None:
     """Carry out `moves`. Returns when the receivers that this peer serves or watches have installed everything.
 
@@ -91,19 +100,22 @@ async def transfer(
             they do not fit.
         watchers: peers that also call this, to wait for the receivers under the same deadline.
         priority: of the pieces; see `World.send`.
+        rate: the most bytes per second that this peer may now send to one receiver.
+        lane: on which `install` runs.
+        on_installed: called after each `install`, also in timing mode.
 
     Raises:
         Late: a sender or a receiver has made no progress within the deadline.
         BadMessage: a sender's state is malformed, or does not fit.
     """
-    channel = _Channel(world, tag, priority, on_progress)
+    channel = _Channel(world, tag, priority, rate, on_progress)
     tasks = []
     for receiver in sorted({move.to for move in moves} - {world.me}):
         outgoing = [move for move in moves if move.to == receiver and world.me in move.senders]
         if outgoing or world.me in watchers:
             tasks.append(world.spawn(_Sender(channel, receiver, source).run(outgoing), tag.kind))
     if incoming := [move for move in moves if move.to == world.me]:
-        await _Receiver(channel, incoming, watchers).run(install)
+        await _Receiver(channel, incoming, watchers).run(install, lane, on_installed)
     for task in tasks:
         await task
 
@@ -119,6 +131,11 @@ def only_tensor(states: Mapping[Peer, State], name: str, *, like: Tensor) -> Ten
     if not isinstance(value, Tensor) or value.shape != like.shape or value.dtype != like.dtype:
         raise ValueError(f"{name} is not {tuple(like.shape)} {like.dtype}")
     return value
+
+
+def receipts_of(tag: Tag) -> Tag:
+    """The tag of the receipts of a transfer."""
+    return replace(tag, kind=f"{tag.kind}-receipt")
 
 
 def no_source(move: Move) -> Packed:
@@ -141,11 +158,12 @@ class _Channel:
     world: World
     tag: Tag
     priority: int
+    rate: Callable[[], float]
     on_progress: Callable[[Progress], None]
 
     @property
     def receipts(self) -> Tag:
-        return replace(self.tag, kind=f"{self.tag.kind}-receipt")
+        return receipts_of(self.tag)
 
 
 class _Sender(Generic[M]):
@@ -205,6 +223,8 @@ class _Sender(Generic[M]):
         self._sent += nbytes
         began = world.now()
         await world.send(self._receiver, channel.tag, body, priority=channel.priority)
+        if (early_s := began + nbytes / channel.rate() - world.now()) > 0:
+            await world.sleep(early_s)
         seconds = world.now() - began
         if seconds > 2 * PIECE_S:
             self._piece_bytes = max(MIN_PIECE_BYTES, self._piece_bytes // 2)
@@ -226,13 +246,16 @@ class _Receiver(Generic[M]):
         self._done = self._acknowledged = 0
         self._acknowledged_at = channel.world.now()
 
-    async def run(self, install: Callable[[M, Mapping[Peer, State]], None]) -> None:
+    async def run(
+        self, install: Callable[[M, Mapping[Peer, State]], None], lane: Lane, on_installed: Callable[[M], None]
+    ) -> None:
         world = self._world
         for move in self._moves:
             raw = {sender: await self._receive(sender) for sender in move.senders if sender != world.me}
-            work = Work("take", touched_bytes=float(move.nbytes * len(move.senders)), lane="update", slow=True)
+            work = Work("take", touched_bytes=float(move.nbytes * len(move.senders)), lane=lane, slow=True)
             await world.run(partial(self._install, install, move, raw), work)
             raw.clear()  # before the next state arrives
+            on_installed(move)
             self._done += 1
             self._acknowledge_if_due()
 
@@ -318,14 +341,17 @@ class ProgressText:
         self._subject = subject
         self._show = show
         self._due = world.now() + FIRST_REPORT_S
+        self._meters = defaultdict[Peer, RateMeter](RateMeter)
 
     def __call__(self, progress: Progress) -> None:
-        if self._world.now() < self._due:
+        now = self._world.now()
+        amount = f"part {progress.done + 1} of {progress.moves}, {size(progress.nbytes)} so far"
+        if progress.total:
+            amount = str(self._meters[progress.receiver].update(progress.nbytes, progress.total, now))
+        if now < self._due:
             return
-        self._due = self._world.now() + REPORT_S
-        text = (
-            f"receiving {self._subject}: part {progress.done + 1} of {progress.moves}, {size(progress.nbytes)} so far"
-        )
+        self._due = now + REPORT_S
+        text = f"receiving {self._subject}: {amount}"
         if progress.receiver != self._world.me:
             text = f"waiting for {progress.receiver}, which is {text}"
         self._show(text)

@@ -20,7 +20,7 @@ from shoal.errors import BadMessage, Late, NotAdmitted, PeerError, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, traits_of, unfit
 from shoal.mixing._deltas import StreamedDeltas
-from shoal.runtime.elastic.best_model import share_best, step_to_share
+from shoal.runtime.elastic.best_model import BestModel, step_to_share
 from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.layout import Layout, Member
 from shoal.runtime.elastic.notices import Notice
@@ -84,6 +84,7 @@ class Replicas(Layout[MemberState, Assignment]):
         self._restored = False
         self._finished_with: tuple[Peer, ...] = ()
         self._overdue_step = -1
+        self._best_model = BestModel(member.job, member.run_options)
 
     async def prepare(self, *, measures: bool) -> None:
         world = self._world
@@ -366,7 +367,7 @@ class Replicas(Layout[MemberState, Assignment]):
     async def share_result(self) -> None:
         step = step_to_share(self._job, self._run_options, self._history)
         if step is not None and self._member.plan.experts is None:
-            await share_best(self._training_world, self._job, self._run_options, step)
+            await self._best_model.share(self._training_world, step)
 
     def leave(self, parts: Parts | None, *, over: bool) -> None:
         if parts is not None and over and self._history.has_final_model:

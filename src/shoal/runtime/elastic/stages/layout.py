@@ -29,7 +29,7 @@ from shoal.errors import FINISHED, BadMessage, NotAdmitted, PeerError, PeerLost,
 from shoal.job import Job
 from shoal.planners._problem import has_flag
 from shoal.planners.sync import traits_of
-from shoal.runtime.elastic.best_model import share_best, step_to_share
+from shoal.runtime.elastic.best_model import BestModel, step_to_share
 from shoal.runtime.elastic.decision import Decision
 from shoal.runtime.elastic.layout import Idle, Layout, Member
 from shoal.runtime.elastic.notices import SHOWN, Notice
@@ -121,6 +121,7 @@ class Stages(Layout[Shards, Order]):
         self._move_s = 0.0
         self._admitted = world.founder
         self._checkpoint_due = math.inf
+        self._best_model = BestModel(job, run_options)
 
     async def prepare(self, *, measures: bool) -> None:
         run_options = self._run_options
@@ -199,7 +200,7 @@ class Stages(Layout[Shards, Order]):
     async def share_result(self) -> None:
         if (step := step_to_share(self._job, self._run_options, self._history)) is not None:
             self._member.notices.tell(best=step)
-            await share_best(without_bypassed(self._world), self._job, self._run_options, step)
+            await self._best_model.share(without_bypassed(self._world), step)
 
     def leave(self, parts: Parts | None, *, over: bool) -> None:
         if parts is not None:
@@ -289,7 +290,7 @@ class Stages(Layout[Shards, Order]):
             self._member.show_wait("the run has finished, and all members that are present have its model")
         self._replicated(state.step, await replicator.hand_over(state, lacking))
         if (step := step_to_share(self._job, self._run_options, self._history)) is not None:
-            await share_best(without_bypassed(self._world), self._job, self._run_options, step)
+            await self._best_model.share(without_bypassed(self._world), step)
 
     async def _idle(
         self, reports: Reports[Shards], state: State | None, decision: Decision[Order], lacking: str
@@ -497,7 +498,7 @@ class Stages(Layout[Shards, Order]):
         if notice.save is not None and self._replicator is not None:
             self._replicated(notice.save, await self._replicator.replicate(notice.save, {}))
         elif notice.best is not None and self._placement is not None:
-            await share_best(without_bypassed(self._world), self._job, self._run_options, notice.best)
+            await self._best_model.share(without_bypassed(self._world), notice.best)
         elif notice.report is not None and (fields := notice.report.eval_fields) is not None:
             history.record_eval_loss(fields["loss"])
         if notice.step is not None:

@@ -14,6 +14,7 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -25,6 +26,7 @@ from shoal.core.state.checkpoint import Found, ShardInfo
 from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.models import weight_files
+from shoal.runtime.elastic.contents import Download, Item, Part
 from shoal.runtime.elastic.stages.resharding import Held, Shard, Version
 from shoal.runtime.loop.folder import RunFolder
 from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
@@ -32,6 +34,38 @@ from shoal.runtime.loop.resume_checks import refuse_other_job, trained_by
 T = TypeVar("T")
 CONFIRMED = "confirmed"
 _VERSION = TypeAdapter(Version)
+
+
+class ShardCopy(Download):
+    """Another member's shard, which one holder at a time sends in order. It is written straight into `folder`."""
+
+    def __init__(self, info: ShardInfo, folder: Path, with_room: Callable[[Callable[[], None]], None]) -> None:
+        self._info = info
+        self.folder = folder
+        self._with_room = with_room
+        super().__init__(folder)
+
+    def clear(self) -> None:
+        super().clear()
+        self._copy = checkpoint.Copy(self.folder, self._info)
+
+    def can_go_on(self, info: ShardInfo, folder: Path) -> bool:
+        return (info, folder) == (self._info, self.folder) and folder.exists()
+
+    def begin(self, items: Sequence[Item]) -> None:
+        if [*items] != [Item(self._info.sha256, self._info.nbytes)]:
+            raise ValueError(f"not the shard of {self._info.peer}")
+        super().begin(items)
+
+    def _write(self, part: Part, raw: torch.Tensor) -> None:
+        try:
+            self._with_room(partial(self._copy.append, raw))
+        except checkpoint.DamagedError as error:
+            self.clear()
+            raise ValueError(error.problem) from None
+
+    def damaged_by(self) -> None:
+        """The digest is checked when the last part is written."""
 
 
 class Store:
@@ -43,6 +77,8 @@ class Store:
         self._job = job
         self._spilled = self.root / "live" / "shard"
         self._checkpoints: dict[tuple[str, int], tuple[Found, Held]] = {}
+        self._copies: dict[Peer, ShardCopy] = {}
+        """Writer → the unfinished copy of its shard."""
         self.confirmed = 0
         """The last step that is known to have been replicated."""
 
@@ -106,6 +142,16 @@ class Store:
             if older != best_step:
                 checkpoint.withdraw(self._published, older)
         return public
+
+    def copy_of(self, info: ShardInfo, folder: Path) -> ShardCopy:
+        """The copy of a shard into `folder`: the one that a failure has interrupted, or a new one."""
+        copy = self._copies.get(info.peer)
+        if copy is None or not copy.can_go_on(info, folder):
+            copy = self._copies[info.peer] = ShardCopy(info, folder, self.with_room)
+        return copy
+
+    def end_copy(self, info: ShardInfo) -> None:
+        self._copies.pop(info.peer, None)
 
     def with_room(self, write: Callable[[], T]) -> T:
         """Call `write`; if the disk is full, again after deleting older checkpoints."""

@@ -2,7 +2,8 @@
 
 Every member gets all shards of an adapter, and of the best and the last checkpoint. Otherwise each shard has one copy,
 on the next machine. A checkpoint is *confirmed* once each shard is on two disks; only then are older ones deleted.
-On slow links, shards are rounded and travel compressed (`shoal.runtime.elastic.stages.pool_compaction`).
+On slow links, shards are rounded and travel compressed (`shoal.runtime.elastic.stages.pool_compaction`). A copy that a
+failure has interrupted goes on if the same shard is sent again.
 
 A member that cannot write sends its shard from memory, and the copies that it should keep go to the next member too.
 It keeps its older checkpoints, and nobody else notices.
@@ -10,6 +11,7 @@ It keeps its older checkpoints, and nobody else notices.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, field
@@ -21,39 +23,34 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 from torch import nn
 
-from shoal.core.decisions import LONG_WAIT_S, all_gather, checked, read, to_payload
+from shoal.core.decisions import LONG_WAIT_S, all_gather, read, to_payload
 from shoal.core.state import checkpoint
 from shoal.core.state.best import Best, in_meta
 from shoal.core.state.checkpoint import ShardInfo
-from shoal.core.world import Payload, Peer, Tag, Work, World, dense
+from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import BadMessage
 from shoal.job import Job
 from shoal.models import weight_files
-from shoal.runtime.elastic.stages.pool_compaction import deflated, inflated, rounded
+from shoal.runtime.elastic.contents import Content, Item
+from shoal.runtime.elastic.stages.pool_compaction import rounded
 from shoal.runtime.elastic.stages.replica_store import Store, tensors_and_scalars
 from shoal.runtime.elastic.stages.resharding import Held, Shard, State, Version
+from shoal.runtime.elastic.transfers import fetch, serve
 from shoal.runtime.elastic.views import among
 from shoal.runtime.loop import attendance
 from shoal.runtime.loop.attendance import Attendance
 from shoal.runtime.loop.checkpointing import Saver, cannot_write
 from shoal.runtime.loop.early_stopping import is_last_step
 from shoal.runtime.step.setup import Parts
+from shoal.runtime.step.state_transfer import Progress
 from shoal.utils.text import size
 
 HEADER = "replica-header"
-PIECE = "replica-piece"
+SHARD = "replica-shard"
 STORED = "replica-stored"
-PIECE_BYTES = 1 << 18
-LEAST_PIECE_BYTES = 1 << 14
-PIECE_S = 0.1
-"""A training message waits for at most one piece. While training goes on, a piece takes about this time before it is
-compressed."""
-DEFLATED = "deflated/"
-"""The codec of a compressed piece; its own size follows."""
 MOST_PENDING = 2
 """On slow links, the checkpoints that may wait to be copied before a further one stops training. Elsewhere it is one,
 which bounds the steps that a failure undoes."""
-BACKGROUND = -1
 LINK_SHARE = 0.5
 """The share of a link that copies take while training goes on. A full link would queue them in its buffers, where no
 training message can overtake them."""
@@ -109,6 +106,13 @@ class _Stored:
     problem: str
 
 
+@dataclass(slots=True, eq=False)
+class _Wait:
+    """Something that a checkpoint waits for, in the user's words."""
+
+    text: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replicator:
     """Replicates the checkpoints of one `version` among the members of one epoch.
@@ -134,11 +138,11 @@ class Replicator:
     free_share: float = 1.0
     _full: set[Peer] = field(default_factory=set[Peer])
     """The members that could not store the last checkpoint."""
-    _unwritten: dict[int, bytes] = field(default_factory=dict[int, bytes])
+    _unwritten: dict[int, bytearray] = field(default_factory=dict[int, bytearray])
     """Step → this member's shard, while it is sent from memory."""
     paced_steps: set[int] = field(default_factory=set[int])
     """The checkpoints that nobody waits for, whose copies leave room on the links."""
-    _waits: list[str] = field(default_factory=list[str])
+    _waits: list[_Wait] = field(default_factory=list[_Wait])
 
     def write(self, step: int, shard: Shard, meta: Mapping[str, Any]) -> dict[str, Any]:
         """Write this member's `shard` with this `meta`, or keep a copy in memory. Returns its description."""
@@ -148,7 +152,8 @@ class Replicator:
         try:
             info = self.store.with_room(lambda: checkpoint.write_shard(self.store.root / self.version.name, *content))
         except OSError as error:
-            info, self._unwritten[step] = checkpoint.shard_in_memory(*content)
+            info, raw = checkpoint.shard_in_memory(*content)
+            self._unwritten[step] = bytearray(raw)
             return {"shards": [asdict(info)], "problem": cannot_write(self.world.me, error)}
         return {"shards": [asdict(info)]}
 
@@ -182,7 +187,7 @@ class Replicator:
         meta = headers[self.writers[0]]["meta"]
         destinations = targets(self.writers, self.hosts, everywhere=to_all(self.job, step, in_meta(meta)), full=full)
         receivers = destinations.get(world.me, ())
-        sends = [world.spawn(self._send(infos[world.me], to, step, len(receivers)), PIECE) for to in receivers]
+        sends = [world.spawn(self._send(infos[world.me], to, step, len(receivers)), SHARD) for to in receivers]
         incoming = [(infos[peer], peer) for peer, to in destinations.items() if world.me in to]
         problem = await self._receive_all(incoming, step)
         result = str(own_header.get("problem", problem))
@@ -230,7 +235,7 @@ class Replicator:
                 if peer == to and sources[shard] == world.me:
                     await self._send(infos[shard], to, step)
 
-        sends = [world.spawn(send_all(peer), PIECE) for peer in lacking]
+        sends = [world.spawn(send_all(peer), SHARD) for peer in lacking]
         problems = [await self._receive(infos[shard], sources[shard], step) for shard, to in moves if to == world.me]
         result = next(filter(None, problems), "")
         if world.me not in lacking:
@@ -278,67 +283,49 @@ class Replicator:
 
     async def _send(self, info: ShardInfo, to: Peer, step: int, receivers: int = 1) -> None:
         """Send a shard to one of the `receivers` that share this member's uplink."""
-        world = self.world
-        rate = self.bandwidths[to]
-        paced_bytes = int(min(PIECE_BYTES, max(LEAST_PIECE_BYTES, PIECE_S * rate))) // 4 * 4
-        due = world.now()
-        start = 0
+        content = Content((Item(info.sha256, info.nbytes),), lambda _: self._bytes_of(info, step))
+        paced = LINK_SHARE * self.free_share * self.bandwidths[to] / receivers
         with self._waiting(f"sending {size(info.nbytes)} of the checkpoint to {to}"):
-            while start < info.nbytes:
-                is_paced = step in self.paced_steps
-                if is_paced:
-                    await world.sleep(max(0.0, due - world.now()))
-                began = world.now()
-                stop = min(info.nbytes, start + (paced_bytes if is_paced else PIECE_BYTES))
-                piece = await world.run(partial(self._piece, info, step, start, stop), DISK)
-                await world.send(to, self._tag(PIECE, step), piece, priority=BACKGROUND)
-                due = began + piece.nbytes * receivers / (LINK_SHARE * self.free_share * rate)
-                start = stop
+            await serve(
+                self.world,
+                content,
+                to,
+                tag=self._shard_tag(info, step),
+                compress=self.version.rounds(step),
+                rate=lambda: paced if step in self.paced_steps else math.inf,
+            )
 
-    def _piece(self, info: ShardInfo, step: int, start: int, stop: int) -> Payload:
+    def _bytes_of(self, info: ShardInfo, step: int) -> torch.Tensor | weight_files.Stored:
         if step in self._unwritten:
-            raw = torch.frombuffer(bytearray(self._unwritten[step][start:stop]), dtype=torch.uint8)
-        else:
-            file = weight_files.Stored(self._path(step) / info.file, 0, torch.Size([info.nbytes]), torch.uint8)
-            raw = file.elements(start, stop)
-        if not self.version.rounds(step):
-            return dense(raw)
-        content = deflated(raw)
-        return Payload((content,), content.nbytes, f"{DEFLATED}{len(raw)}")
+            return torch.frombuffer(self._unwritten[step], dtype=torch.uint8)
+        return weight_files.Stored(self._path(step) / info.file, 0, torch.Size([info.nbytes]), torch.uint8)
 
     async def _receive_all(self, incoming: Sequence[tuple[ShardInfo, Peer]], step: int) -> str:
         """Receive these shards from these members. Returns why they could not be written, or nothing."""
-        tasks = [self.world.spawn(self._receive(info, source, step), PIECE) for info, source in incoming]
+        tasks = [self.world.spawn(self._receive(info, source, step), SHARD) for info, source in incoming]
         problems = [await task for task in tasks]
         return next(filter(None, problems), "")
 
     async def _receive(self, info: ShardInfo, source: Peer, step: int) -> str:
-        """Returns why the copy could not be written, or nothing. All pieces are taken in either case."""
-        world = self.world
-        problem = ""
-        copy = checkpoint.Copy(self._path(step), info)
-        start = 0
-        while start < info.nbytes:
-            with self._waiting(f"receiving the checkpoint from {source}: {size(start)} of {size(info.nbytes)}"):
-                message = await world.recv(self._tag(PIECE, step), source=source, within=LONG_WAIT_S)
-            piece = checked(source, message.tag, partial(_bytes_in, message.body, info.nbytes - start))
-            start += len(piece)
-            try:
-                if not problem:
-                    await world.run(partial(self.store.with_room, partial(copy.append, piece)), DISK)
-            except OSError as error:
-                problem = cannot_write(world.me, error)
-            except checkpoint.DamagedError as error:
-                raise BadMessage(source, step, f"{PIECE}: {error.problem}") from None
-        return problem
+        """Returns why the copy could not be written, or nothing. All parts are taken in either case."""
+        copy = self.store.copy_of(info, self._path(step))
+        with self._waiting(f"receiving the checkpoint from {source}") as wait:
+
+            def show(progress: Progress) -> None:
+                wait.text = f"receiving the checkpoint from {source}: {size(progress.nbytes)} of {size(info.nbytes)}"
+
+            await fetch(self.world, copy, [source], tag=self._shard_tag(info, step), on_progress=show)
+        self.store.end_copy(info)
+        return "" if copy.error is None else cannot_write(self.world.me, copy.error)
 
     @contextmanager
-    def _waiting(self, text: str) -> Iterator[None]:
-        self._waits.append(text)
+    def _waiting(self, text: str) -> Iterator[_Wait]:
+        wait = _Wait(text)
+        self._waits.append(wait)
         try:
-            yield
+            yield wait
         finally:
-            self._waits.remove(text)
+            self._waits.remove(wait)
 
     @contextmanager
     def _reporting_waits(self) -> Iterator[None]:
@@ -346,8 +333,8 @@ class Replicator:
             shown = ""
             while True:
                 await self.world.sleep(REPORT_S)
-                if self._waits and self._waits[-1] != shown:
-                    shown = self._waits[-1]
+                if self._waits and self._waits[-1].text != shown:
+                    shown = self._waits[-1].text
                     self.on_wait(shown)
 
         task = self.world.spawn(report(), "waiting")
@@ -362,19 +349,8 @@ class Replicator:
     def _tag(self, kind: str, step: int) -> Tag:
         return Tag(kind, part=(self.epoch, step))
 
-
-def _bytes_in(piece: Payload, left: int) -> torch.Tensor:
-    """The next bytes of a shard of which `left` are missing.
-
-    Raises:
-        ValueError: `piece` holds anything else.
-    """
-    (content,) = piece.tensors
-    is_deflated = piece.codec.startswith(DEFLATED)
-    nbytes = int(piece.codec.removeprefix(DEFLATED)) if is_deflated else content.numel()
-    if content.dtype != torch.uint8 or content.ndim != 1 or not 0 < nbytes <= min(left, PIECE_BYTES):
-        raise ValueError("not a piece of the shard")
-    return inflated(content, nbytes) if is_deflated else content
+    def _shard_tag(self, info: ShardInfo, step: int) -> Tag:
+        return Tag(SHARD, self.world.members.since, (self.epoch, step, info.peer))
 
 
 def _info(header: Mapping[str, Any], peer: Peer, step: int, *, source: Peer) -> ShardInfo:

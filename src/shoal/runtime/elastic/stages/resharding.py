@@ -21,7 +21,8 @@ from shoal.core.state.layout import slice_key
 from shoal.core.state.packing import Packed, pack, unpack
 from shoal.core.world import Peer, Tag, World
 from shoal.models import weight_files
-from shoal.runtime.elastic.stages.pool_compaction import deflated, inflated, rounded
+from shoal.runtime.elastic.deflation import deflated, inflated
+from shoal.runtime.elastic.stages.pool_compaction import rounded
 from shoal.runtime.step.setup import Parts
 from shoal.runtime.step.state_transfer import Move, Progress, no_install, no_source, transfer
 from shoal.utils import slices
