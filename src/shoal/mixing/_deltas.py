@@ -40,8 +40,6 @@ DELTAS = "deltas"
 WITHIN_MACHINE = "deltas-within-machine"
 OVERLAP = 2
 """Steps from sending a message to applying it: one for its transfer, and one for the members' unequal step times."""
-NEWCOMER_PERIODS = 2
-"""Periods for which a newcomer's deltas do not count; see `StreamedDeltas.hold_back`."""
 NOISE_SHARE = 2 / 3
 """Of the second moment of a whole batch's gradient. With this value two members and a period of 1 reach one machine's
 loss, and not a lower one, so the factor only makes up for their smaller batches."""
@@ -99,10 +97,10 @@ class StreamedDeltas(Base):
         self._held_back = 0
         self._has_begun = False
 
-    def hold_back(self) -> None:
-        """This member has begun from an outdated copy of the model. Until the others have sent what they learned
-        meanwhile, its own deltas would only dilute that."""
-        self._held_back = NEWCOMER_PERIODS * self._period
+    def hold_back(self, steps: int) -> None:
+        """This member has begun from an outdated copy of the model. For these `steps` the others send what they
+        learned meanwhile, which its own deltas would only dilute."""
+        self._held_back = steps
 
     async def begin(self, t: int) -> int:
         if not self._has_begun and (fresh := [block for block in self.blocks if AGREED not in block.mixing_state]):
@@ -141,6 +139,10 @@ class StreamedDeltas(Base):
         """How many rounds `undo` can take back. Survivors of a failure are at most `OVERLAP` rounds apart."""
         is_current = self._applied and all(block.shared_version == self._applied[-1].version for block in self.blocks)
         return len(self._applied) if is_current else 0
+
+    def replaced(self) -> list[list[tuple[Piece, Tensor]]]:
+        """For each of the `undoable_rounds`, the latest first: its pieces, with their agreed weights before it."""
+        return [list(zip(round_.pieces, round_.before, strict=True)) for round_ in reversed(self._applied)]
 
     async def undo(self, rounds: int) -> None:
         """Take back the last `rounds`, which another member has not received."""

@@ -82,8 +82,8 @@ def buffers(model: nn.Module) -> dict[str, Value]:
 def mean(states: Sequence[tuple[float, State]]) -> dict[str, Value]:
     """The weighted mean of several states, summed in order; counters and scalars take the maximum.
 
-    The optimizer state is taken from the state with the largest weight, since its moments belong to its own step count.
-    Algorithm state that only some have, from an exchange in flight, is dropped.
+    The optimizer state is taken from the state with the largest weight that has any, since its moments belong to its
+    own step count. Algorithm state that only some have, from an exchange in flight, is dropped.
 
     Args:
         states: with weights that sum to 1.
@@ -94,7 +94,7 @@ def mean(states: Sequence[tuple[float, State]]) -> dict[str, Value]:
     if len(states) == 1:
         return dict(states[0][1])
     weights, each = [weight for weight, _ in states], [state for _, state in states]
-    most = each[weights.index(max(weights))]
+    _, most = max(states, key=lambda pair: (any(key.startswith(OPTIMIZER) for key in pair[1]), pair[0]))
     found = {key: value for key, value in most.items() if key.startswith(OPTIMIZER)}
     for key in sorted({key for state in each for key in state if not key.startswith(OPTIMIZER)}):
         values = [state[key] for state in each if key in state]

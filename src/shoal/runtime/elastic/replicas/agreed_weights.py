@@ -10,7 +10,7 @@ from shoal.mixing._delta_messages import AGREED
 from shoal.mixing._deltas import OVERLAP, StreamedDeltas, agree_on_parameters
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.assignment import Assignment
-from shoal.runtime.elastic.replicas.catch_up import CatchUp
+from shoal.runtime.elastic.replicas.bases import Base
 from shoal.runtime.elastic.replicas.member_state import MemberState
 
 
@@ -30,13 +30,9 @@ async def return_to_common_round(world: World, participant: Participant, assignm
 
 
 async def begin_agreed_weights(
-    world: World,
-    participant: Participant,
-    assignment: Assignment,
-    states: Mapping[Peer, MemberState],
-    catch_up: CatchUp,
+    world: World, participant: Participant, states: Mapping[Peer, MemberState], base: Base | None, *, is_promoted: bool
 ) -> None:
-    """They are the snapshot if members have caught up with it, and otherwise the common parameters."""
+    """They are `base` if there is one, and otherwise the common parameters."""
     version = max(max(state.met) for state in states.values()) + OVERLAP + 1  # beyond any `undo`
 
     def set_version() -> None:
@@ -44,10 +40,10 @@ async def begin_agreed_weights(
             block.shared_version = version
 
     def agree() -> None:
-        if assignment.promoted:
-            catch_up.install(participant, is_newcomer=world.me in assignment.promoted)
-        else:
+        if base is None:
             agree_on_parameters(participant.blocks)
+        else:
+            base.install(participant, is_promoted=is_promoted)
         set_version()  # at once, so that no failure separates the weights from their version
 
     touched = 2.0 * sum(block.nbytes for block in participant.blocks)

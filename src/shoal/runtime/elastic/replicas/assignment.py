@@ -6,14 +6,14 @@ The recovery plan treats a member on standby as if it had left, so that member k
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from shoal.core.world import Peer
-from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, RecoveryPlan, heads_of, plan_recovery
+from shoal.runtime.elastic.replicas.admission import Admission, States, admit, holders_of, too_late
+from shoal.runtime.elastic.replicas.member_state import NEW, RecoveryPlan, heads_of, plan_recovery
 from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, FREE_S, Choice, Holders, Tuner
 from shoal.runtime.elastic.reports import Links
 
-States = Mapping[Peer, MemberState]
 MERGE_STEPS = 3
 """Lineages that have diverged are merged if that takes no longer than these steps. Otherwise one of them goes on."""
 EQUAL_SHARE = 0.02
@@ -31,8 +31,7 @@ class Assignment:
 
     Args:
         version: if deltas go on, that of the agreed weights. Members with a later one return to it.
-        promoted: members that begin to train from their snapshot.
-        catching_up: members on standby that receive a snapshot from `sender`.
+        get_weights: members that get the final model without the optimizer's state, which would delay it.
         hands_over: the members on standby get the final model, because that is quick or the host is among them.
         candidates: the members among which `choice` was made, if not all.
         required, host, steps, done: as in `Holders` and `Tuner`.
@@ -40,15 +39,22 @@ class Assignment:
 
     choice: Choice
     version: int | None = None
-    promoted: tuple[Peer, ...] = ()
-    catching_up: tuple[Peer, ...] = ()
-    sender: Peer = ""
+    admission: Admission = field(default_factory=Admission)
+    get_weights: tuple[Peer, ...] = ()
     hands_over: bool = False
     candidates: tuple[Peer, ...] = ()
     required: tuple[Peer, ...] = ()
     host: Peer | None = None
     steps: int = 0
     done: int = 0
+
+    @property
+    def promoted(self) -> tuple[Peer, ...]:
+        return self.admission.promoted
+
+    @property
+    def catching_up(self) -> tuple[Peer, ...]:
+        return self.admission.catching_up
 
     @property
     def continuing(self) -> list[Peer]:
@@ -66,9 +72,9 @@ class Assignment:
             *self.required,
             *filter(None, [self.host]),
         }
-        has_sender = not self.catching_up or self.sender in shares
+        can_move = {*self.get_weights} < {*shares} and self.admission.fits(active, members)
         has_work = bool(self.continuing) and bool(self.choice.workers) and min(shares.values()) >= 0
-        return [*shares] == [*active] and named <= {*members} and has_sender and has_work
+        return [*shares] == [*active] and named <= {*members} and can_move and has_work
 
 
 def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignment:
@@ -90,23 +96,26 @@ def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignme
     for_all = tuner
     holders = tuner.holders
     lacking = holders.lacking & choice.shares.keys() if choice.period else frozenset[Peer]()
-    catching_up = tuple(sorted(lacking - holders.caught_up))
+    period = choice.period
+    late = too_late(reports, tuner, lacking, period)
+    catching_up = tuple(sorted(lacking - holders.caught_up - late))
     sources = [peer for peer in choice.shares if peer not in holders.lacking]
-    candidates = tuple(peer for peer in choice.shares if peer not in catching_up) if catching_up else ()
-    if catching_up:
-        tuner = tuner.among(candidates).with_bandwidths(CATCH_UP_SHARE)
+    waiting = {*catching_up, *late}
+    candidates = tuple(peer for peer in choice.shares if peer not in waiting) if waiting else ()
+    if candidates:
+        tuner = tuner.among(candidates).with_bandwidths(CATCH_UP_SHARE if catching_up else 1.0)
         tuner = replace(tuner, holders=replace(tuner.holders, required=frozenset(sources)))
         choice = tuner.choose()
     promoted = tuple(peer for peer in choice.shares if peer in holders.lacking and choice.period)
     streams_on = bool(choice.period) and holders.streaming
     standby = sorted(reports.keys() - choice.shares.keys())
-    handover_s = for_all.sending_s(3 * tuner.step_bytes("none"), standby)
+    handover_s = for_all.sending_s(tuner.step_bytes("none"), standby)
+    is_slow_handover = not steps and len(heads) == 1 and choice.setup_s > FREE_S
     return Assignment(
         choice=choice,
         version=min(reports[peer].met[0] for peer in choice.shares if peer not in promoted) if streams_on else None,
-        promoted=promoted,
-        catching_up=catching_up,
-        sender=max(sources, key=lambda peer: min((for_all.links[peer][to][1] for to in catching_up), default=0.0)),
+        admission=admit(reports, for_all, promoted, catching_up, period),
+        get_weights=tuple(sorted(holders.lacking)) if is_slow_handover else (),
         hands_over=host in standby or handover_s <= max(HANDOVER_S, HANDOVER_SHARE * steps * choice.step_s),
         candidates=candidates,
         required=tuple(sorted(tuner.holders.required)),
@@ -120,40 +129,27 @@ def recovery_of(
     assignment: Assignment, continuing: States, sizes: Sequence[int], links: Mapping[Peer, Links]
 ) -> RecoveryPlan:
     """The moves and the remaining samples that follow from `assignment`. See `plan_recovery`."""
-    streams_on = assignment.version is not None
-    recovery = plan_recovery(continuing, sizes, links, local=streams_on)
+    stays_local = assignment.version is not None or bool(assignment.get_weights)
+    recovery = plan_recovery(continuing, sizes, links, local=stays_local)
     if assignment.choice.options is None:
         return recovery
-    moves = () if streams_on else tuple(replace(move, mixing=ADAPTIVE) for move in recovery.transfers)
+    moves = () if stays_local else tuple(replace(move, mixing=ADAPTIVE) for move in recovery.transfers)
     return replace(recovery, transfers=moves)
 
 
 def _tuner_from(heads: Collection[str], reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Tuner:
     """`tuner` for a run that goes on from the states of the lineages `heads`."""
-    holders = {peer: report for peer, report in reports.items() if report.line in heads or not heads}
-    streaming = len(heads) == 1 and all(report.local and report.undoable >= 0 for report in holders.values())
-    diverged = len(heads) > 1 or any(report.local for report in holders.values())
-    if streaming:
-        oldest = max(report.met[0] - report.undoable for report in holders.values())
-        holders = {peer: report for peer, report in holders.items() if report.met[0] >= oldest}
-    elif not diverged and heads == heads_of(reports):
-        sizes = [0 for _ in next(iter(reports.values())).met]
-        receivers = {move.to for move in plan_recovery(reports, sizes).transfers if move.block is not None}
-        holders |= {peer: report for peer, report in reports.items() if peer not in receivers}
-    lacking = frozenset(reports.keys() - holders.keys())
-    snapshots = {report.snapshot for report in holders.values()}
+    holding = holders_of(heads, reports)
+    holders = {peer: report for peer, report in reports.items() if peer not in holding.lacking}
     done = max(report.done for report in holders.values())
     trained = [peer for peer, report in holders.items() if report.line != NEW] or [*holders]
-    holding = Holders(
-        lacking=lacking,
-        caught_up=frozenset(p for p in lacking if reports[p].snapshot and snapshots == {reports[p].snapshot}),
+    holding = replace(
+        holding,
         required=frozenset(() if done < steps else reports),
         sources=tuple(sorted(trained, key=lambda peer: peer != host)),
         host=host if host in reports else None,
-        diverged=diverged,
-        streaming=streaming,
     )
-    if done >= steps and lacking:  # a snapshot is not the final model
+    if done >= steps and holding.lacking:  # a snapshot is not the final model
         tuner = replace(tuner, fixed={"codec": "none", "late": False})
     return replace(tuner, steps=steps - done, done=done, holders=holding)
 
@@ -176,7 +172,7 @@ def settled(tuner: Tuner, assignment: Assignment) -> Tuner:
     if choice.options is None:
         return tuner
     if assignment.candidates:
-        tuner = tuner.among(assignment.candidates).with_bandwidths(CATCH_UP_SHARE)
+        tuner = tuner.among(assignment.candidates).with_bandwidths(CATCH_UP_SHARE if assignment.catching_up else 1.0)
     holders = Holders(
         lacking=frozenset(tuner.speeds.keys() - choice.shares.keys()),
         required=frozenset(assignment.required),

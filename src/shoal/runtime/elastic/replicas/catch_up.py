@@ -1,75 +1,67 @@
-"""Brings a member up to date in the background, for a run that is to stream deltas.
+"""Carries out an `Admission`: brings members up to date for a run that streams deltas, while the others train.
 
-The members that have the model all take the same 8-bit snapshot of it, and train on. One of them sends it. In the next
-epoch it becomes the agreed weights, so what the snapshot lacks, by its rounding and its age, is part of their deltas
-and follows with them. The optimizer's state is not sent.
+The members that have the model all take the same snapshot of it, and keep it over any number of epochs while somebody
+is receiving it. The optimizer's state is not sent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
 
-import torch
-from torch import Tensor
-
-from shoal.compress import Packet, parse
-from shoal.core.state import Block
-from shoal.core.state.packing import Packed, pack
-from shoal.core.state.transfer import State
-from shoal.core.world import Peer, Tag, Task, Work, World
-from shoal.mixing._delta_messages import AGREED
+from shoal.core.world import Peer, Tag, Task, World
+from shoal.errors import BadMessage
+from shoal.mixing._deltas import StreamedDeltas
+from shoal.runtime.elastic.contents import Download
 from shoal.runtime.elastic.participant import Participant
-from shoal.runtime.step.state_transfer import Move, Progress, no_install, no_source, transfer
-from shoal.utils.finite import finite
+from shoal.runtime.elastic.replicas.admission import Admission
+from shoal.runtime.elastic.replicas.agreed_weights import undoable_rounds
+from shoal.runtime.elastic.replicas.assignment import Assignment
+from shoal.runtime.elastic.replicas.bases import MOST_PERIODS, Base, Bases, SetBack, repair_steps
+from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.transfers import fetch, quickest, serve
+from shoal.runtime.step.state_transfer import Progress
 
 SNAPSHOT = "snapshot"
-SNAPSHOT_CODEC = "int8"
-SNAPSHOT_DTYPE = torch.float64
-"""It is encoded in this type on the CPU, so that all members get the same bits, and none waits for a kernel to load."""
-BACKGROUND = -1
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _SnapshotMove(Move):
-    """Of the bucket with the index `block`; None for the model's buffers."""
-
-    block: int | None
 
 
 class CatchUp:
-    """One member's snapshot, and its part in sending it."""
+    """One member's bases, and its part in sending and receiving snapshots.
 
-    def __init__(self, world: World) -> None:
+    Args:
+        folder: where they are kept; see `Spool`.
+        renew: as `Monitor.renew`.
+    """
+
+    def __init__(self, world: World, folder: Path | None, renew: Callable[[str], None]) -> None:
         self._world = world
-        self._codec = parse(SNAPSHOT_CODEC)
-        self._states: dict[int | None, State] = {}
+        self._renew = renew
+        self._bases = Bases(world, folder)
+        self._download = Download(folder)
+        self._downloading = ""
+        """The snapshot of which `_download` has parts."""
         self._tasks: list[Task[None]] = []
-        self.snapshot = ""
-        """Identifies the complete snapshot that this member has; empty if it has none."""
+        self._present: dict[str, int] = {}
+        """This member's agreed weights as bases, when it last reported and before each of their last rounds."""
+        self._altered_line = ""
+        """A lineage whose agreed weights this member has replaced, so that their version no longer names them."""
+        self._period = 1
+        """The latest that this member has trained with, or was to."""
+        self._set_back = SetBack()
+        self._held_until = 0
 
-    async def take(self, participant: Participant) -> None:
-        """Take a snapshot of the run's model."""
-        self.discard()
-        touched = 2.0 * sum(block.nbytes for block in participant.blocks)
-        await self._world.run(
-            partial(self._take, participant), Work("copy", touched_bytes=touched, lane="update", slow=True)
-        )
-        self.snapshot = self._name
-
-    def send(self, participant: Participant, receivers: Sequence[Peer]) -> None:
-        """Send it in the background, until `stop`."""
-        world = self._world
-        for receiver in receivers:
-            moves = self._moves(participant, world.me, receiver)
-            sending = transfer(world, moves, self._packed, no_install, tag=self._tag, priority=BACKGROUND)
-            self._tasks.append(world.spawn(sending, SNAPSHOT))
-
-    def receive(self, participant: Participant, sender: Peer, on_progress: Callable[[Progress], None]) -> None:
-        """Receive it in the background, until `stop`, and then ask for a new epoch."""
-        self.discard()
-        self._tasks.append(self._world.spawn(self._receive(participant, sender, on_progress), SNAPSHOT))
+    def completed(self, state: MemberState) -> MemberState:
+        """This member's report, with its bases."""
+        lag = self._set_back.lag(state.done)
+        rounds = () if state.line == self._altered_line else range(state.undoable + 1)
+        self._present = {f"{state.line}/{state.met[0] - k}": state.done - lag - k for k in rounds}
+        state = replace(state, bases=self._present | self._bases.steps(state.done), lag=lag)
+        if self._downloading:
+            received = self._download.done / max(1, self._download.total)
+            return replace(state, snapshot=self._downloading, received=received)
+        return replace(state, snapshot=self._bases.snapshot, received=float(bool(self._bases.snapshot)))
 
     def stop(self) -> None:
         """The epoch has ended."""
@@ -77,66 +69,99 @@ class CatchUp:
             task.cancel()
         self._tasks.clear()
 
-    def discard(self) -> None:
-        self.snapshot = ""
-        self._states = {}
-        self._world.discard(SNAPSHOT, before_step=self._world.members.since)
+    # ------------------------------------------------------------------------------------- the members that take steps
 
-    def install(self, participant: Participant, *, is_newcomer: bool) -> None:
-        """Make the snapshot the agreed weights, and a newcomer's parameters. Call it inside a computation."""
-        for k, block in enumerate(participant.blocks):
-            agreed = self._decoded(block, self._states[k])
-            block.mixing_state[AGREED] = agreed
-            if is_newcomer:
-                block.step(agreed, 0.0)
-        if is_newcomer:
-            participant.take_buffers(self._states[None])
+    async def keep_agreed(self, participant: Participant, admission: Admission, continuing: Collection[Peer]) -> None:
+        """Before the agreed weights change: keep them if they are the base, or if a member with the same is absent."""
+        if not self._present or undoable_rounds(self._world, participant) < 0:  # a hand-over has dropped them
+            return
+        is_base = admission.base in self._present
+        if is_base or not {peer for _, shares in participant.drawn.shares for peer in shares} <= {*continuing}:
+            step = max(self._present.values())
+            expires = step + MOST_PERIODS * self._period
+            await self._bases.keep_agreed(participant, [*self._present], step=step, expires=expires, is_needed=is_base)
+
+    def alters(self, line: str) -> None:
+        """The agreed weights of the lineage `line` are about to be replaced."""
+        self._altered_line = line
+
+    def base(self, admission: Admission) -> Base | None:
+        return self._bases[admission.base] if admission.base else None
+
+    async def begin(
+        self, participant: Participant, assignment: Assignment, links: Mapping[Peer, Links], step: int
+    ) -> None:
+        """This member has its state for an epoch that begins at `step`. It sends the snapshot until `stop`."""
+        world = self._world
+        admission = assignment.admission
+        choice = assignment.choice
+        self._period = choice.period or admission.period or self._period
+        if len(world.peers) > 1:  # otherwise it may only be cut off from its senders
+            self._end_download()
+        if not choice.period or {*choice.workers} <= {*admission.promoted}:  # nobody has more than the agreed weights
+            self._set_back = SetBack()
+            self._held_until = 0
+        elif admission.promoted:
+            self._set_back = SetBack(step=step, age=max(0, step - admission.base_step), period=choice.period)
+            if world.me in admission.promoted or self._held_until > step:
+                self._held_until = step + repair_steps(self._set_back.age, choice.period)
+        if not admission.receivers:
+            self._bases.release_snapshot(step + MOST_PERIODS * self._period)
+        elif admission.snapshot:
+            self._bases.hold_snapshot()
+        else:
+            await self._bases.take_snapshot(participant, self._new_name, admission.snapshot_step)
+        self._bases.drop_expired(step)
+        for receiver in admission.receivers:
+            content = self._bases[self._bases.snapshot].content
+            assert content is not None
+            if world.me in quickest([*choice.shares], receiver, links):
+                self._tasks.append(world.spawn(serve(world, content, receiver, tag=self._tag), SNAPSHOT))
+
+    def hold_back(self, participant: Participant, step: int) -> None:
+        """Keep a promoted member's deltas from counting until the set-back is repaired, whatever epochs begin."""
+        if isinstance(participant.mixing, StreamedDeltas) and self._held_until > step:
+            participant.mixing.hold_back(self._held_until - step)
+
+    # --------------------------------------------------------------------------------------------------- the receivers
+
+    def receive(
+        self,
+        participant: Participant,
+        admission: Admission,
+        senders: Sequence[Peer],
+        on_progress: Callable[[Progress], None],
+    ) -> None:
+        """Receive the snapshot in the background, until `stop`, and then ask for a new epoch."""
+        name = admission.snapshot or self._new_name
+        if name != self._downloading:
+            self._download.clear()
+        self._downloading = name
+        receiving = self._receive(participant, admission.snapshot_step, senders, on_progress)
+        self._tasks.append(self._world.spawn(receiving, SNAPSHOT))
+
+    async def _receive(
+        self, participant: Participant, step: int, senders: Sequence[Peer], on_progress: Callable[[Progress], None]
+    ) -> None:
+        world = self._world
+        await fetch(world, self._download, senders, tag=self._tag, on_progress=on_progress)
+        try:
+            await self._bases.accept_snapshot(participant, self._downloading, step, self._download.content())
+        except (ValueError, RuntimeError) as error:
+            self._end_download()
+            raise BadMessage(senders[0], self._tag.step, f"{SNAPSHOT}: {error}") from error
+        self._end_download()
+        self._renew("the model has arrived")
+
+    def _end_download(self) -> None:
+        self._download.clear()
+        self._downloading = ""
 
     @property
-    def _name(self) -> str:
+    def _new_name(self) -> str:
         members = self._world.members
         return f"{members.since}.{members.epoch}.{members.mark}"
 
     @property
     def _tag(self) -> Tag:
         return Tag(SNAPSHOT, self._world.members.since, (self._world.members.epoch,))
-
-    def _moves(self, participant: Participant, sender: Peer, receiver: Peer) -> list[_SnapshotMove]:
-        sizes = {
-            k: self._codec.nbytes(block.numel, SNAPSHOT_DTYPE.itemsize) for k, block in enumerate(participant.blocks)
-        }
-        return [
-            _SnapshotMove(to=receiver, senders={sender: 1.0}, block=k, nbytes=nbytes)
-            for k, nbytes in (*sizes.items(), (None, 0))
-        ]
-
-    def _take(self, participant: Participant) -> None:
-        for k, block in enumerate(participant.blocks):
-            values = block.mixing_state.get(AGREED, block.x).detach().cpu().to(SNAPSHOT_DTYPE, copy=True)
-            packet = self._codec.encode(block.layout.clear_padding(values))
-            self._states[k] = {str(n): part for n, part in enumerate(packet.parts)}
-        self._states[None] = _copied(participant.buffers())
-
-    def _packed(self, move: _SnapshotMove) -> Packed:
-        return pack(self._states[move.block])
-
-    async def _receive(self, participant: Participant, sender: Peer, on_progress: Callable[[Progress], None]) -> None:
-        def keep(move: _SnapshotMove, states: Mapping[Peer, State]) -> None:
-            if move.block is not None and not finite(self._decoded(participant.blocks[move.block], states[sender])):
-                raise ValueError("not finite")
-            self._states[move.block] = _copied(states[sender])
-
-        name = self._name
-        moves = self._moves(participant, sender, self._world.me)
-        await transfer(self._world, moves, no_source, keep, tag=self._tag, on_progress=on_progress)
-        self.snapshot = name
-        self._world.renew()
-
-    def _decoded(self, block: Block, state: State) -> Tensor:
-        packet = Packet(tuple(map(torch.as_tensor, state.values())))
-        values = self._codec.decode(packet, torch.empty(block.numel, dtype=SNAPSHOT_DTYPE))
-        return values.to(block.g.dtype).to(block.g.device)
-
-
-def _copied(state: State) -> State:
-    return {key: torch.as_tensor(value).to("cpu", copy=True) for key, value in state.items()}

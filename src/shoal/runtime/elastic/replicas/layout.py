@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from shoal.cluster.pass_cost import PassCost
 from shoal.core.plan import Plan
@@ -19,7 +19,6 @@ from shoal.data import Drawn
 from shoal.errors import BadMessage, Late, NotAdmitted, PeerError, UserError
 from shoal.job import Job
 from shoal.mixing import Setting, traits_of, unfit
-from shoal.mixing._deltas import StreamedDeltas
 from shoal.runtime.elastic.best_model import BestModel, step_to_share
 from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.layout import Layout, Member
@@ -140,7 +139,7 @@ class Replicas(Layout[MemberState, Assignment]):
             restored=self._restored,
             settled={*self._world.peers} <= {*self._finished_with},
         )
-        held = abridged(replace(state, initial=initial, snapshot=self._recovery.snapshot))
+        held = abridged(self._recovery.completed(replace(state, initial=initial, is_host=common.wishes.is_host)))
         return replace(common, held=held, compute=compute, progress=progress)
 
     async def _initial_digest(self, participant: Participant) -> str:
@@ -194,11 +193,9 @@ class Replicas(Layout[MemberState, Assignment]):
         shares = {route.name: route.share for route in plan.routes}
         drawn = Drawn(leases=moves.plan.leases, since=moves.step, shares=((moves.step, shares),))
         participant.draw(drawn, tuner.speeds_with(assignment.choice.shares) if self.tunes else {})
-        if world.me in assignment.promoted:
-            cast(StreamedDeltas, participant.mixing).hold_back()
         first_step = await self._first_step(participant, moves)
         # This comes last, because a joiner may be interrupted until now.
-        self._lineage.start(world.members, moves.step, moves.plan, local=bool(assignment.choice.period))
+        self._lineage.start(world.members, moves.step, moves.plan, local=moves.is_local)
         self._arrive_at(moves.step, finished=bool(final_holders(reports)))
         epoch = self._epoch(participant.parts, plan, reports, decision, moves)
         fields: EpochFields = {} if last is None else {"kept": dict(moves.plan.kept), **self._repeated_samples()}
@@ -214,7 +211,7 @@ class Replicas(Layout[MemberState, Assignment]):
         continuing = {peer: states[peer] for peer in assignment.continuing}
         links = {peer: report.links for peer, report in reports.items()}
         plan = recovery_of(assignment, continuing, [block.nbytes for block in participant.blocks], links)
-        return Moves(step=decision.step, assignment=assignment, states=continuing, plan=plan)
+        return Moves(step=decision.step, assignment=assignment, states=continuing, links=links, plan=plan)
 
     def _prepare_handover(self, participant: Participant, *, is_superseded: bool) -> None:
         """Make this member's state what `states_of` has assumed."""
@@ -310,7 +307,7 @@ class Replicas(Layout[MemberState, Assignment]):
     # ----------------------------------------------------------------------------------------------------- on standby
 
     def _stand_by(self, step: int) -> None:
-        self._is_joiner = self._is_joiner or self._lineage.is_new
+        self._is_joiner = self._is_joiner or (self._lineage.is_new and not self._run_options.is_host)
         self._world.event("standby", step=step)
         self._member.show_wait("on standby", step)
 

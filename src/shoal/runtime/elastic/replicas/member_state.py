@@ -83,13 +83,20 @@ class MemberState(LineageRecord):
     Args:
         initial: before the first step, a digest of its buckets. Members with the same digest send each other none.
         undoable: with `local`, the rounds that it can take back from its agreed weights; -1 if it has none.
-        snapshot: identifies the snapshot that it has taken or received; see `CatchUp`.
+        bases: name → the steps that it contains; see `shoal.runtime.elastic.replicas.bases`.
+        snapshot, received: the name of the base that is a snapshot, and the share of it that this member has.
+        lag: the steps that its agreed weights lack because they were set back.
+        is_host: its user waits for the result.
         digests: name → digest of its job, data and model.
     """
 
     initial: str = ""
     undoable: int = -1
+    bases: Mapping[str, int] = field(default_factory=dict)
     snapshot: str = ""
+    received: float = 0.0
+    lag: int = 0
+    is_host: bool = False
     digests: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -221,7 +228,13 @@ def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
     sides = sides_of(reports)
     if len(sides) < 2:
         return [*sides]
-    furthest = max(sides, key=lambda line: (max(report.done for report in sides[line].values()), len(sides[line])))
+    done = {line: max(report.done for report in side.values()) for line, side in sides.items()}
+    furthest = max(sides, key=lambda line: (done[line], len(sides[line])))
+    for line, side in sides.items():  # between equal sides, the host's goes on
+        is_equal = len(side) >= len(sides[furthest]) and done[line] >= done[furthest] - FEW_STEPS
+        if is_equal and any(report.is_host for report in side.values()):
+            furthest = line
+            break
     return [line for line in sides if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
 
 

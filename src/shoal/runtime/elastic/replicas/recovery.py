@@ -20,12 +20,15 @@ from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.agreed_weights import begin_agreed_weights, return_to_common_round
 from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.catch_up import CatchUp
+from shoal.runtime.elastic.replicas.final_model import FinalModel
 from shoal.runtime.elastic.replicas.late_joiners import first_step
 from shoal.runtime.elastic.replicas.lineage import Lineage
 from shoal.runtime.elastic.replicas.member_state import MemberState, RecoveryPlan
 from shoal.runtime.elastic.replicas.pending_transfers import PendingTransfers
 from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
+from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.transfers import quickest
 from shoal.runtime.hooks.lora_phases import phases_of
 from shoal.runtime.step.state_transfer import ProgressText
 
@@ -37,12 +40,19 @@ class Moves:
     Args:
         step: as in `Decision`.
         states: of the members in `Assignment.continuing`.
+        links: of all members.
     """
 
     step: int
     assignment: Assignment
     states: Mapping[Peer, MemberState]
+    links: Mapping[Peer, Links]
     plan: RecoveryPlan
+
+    @property
+    def is_local(self) -> bool:
+        """`MemberState.local` of the lineage that begins."""
+        return bool(self.assignment.choice.period or self.assignment.get_weights)
 
 
 class Recovery:
@@ -57,7 +67,11 @@ class Recovery:
         self._world = member.world
         self._lineage = lineage
         self._adaptive = adaptive
-        self._catch_up = CatchUp(member.world)
+        self._folder = member.run_options.folder and member.run_options.folder.root
+        self._catch_up = CatchUp(member.world, self._folder, member.monitor.renew)
+        self._final_model = FinalModel(self._folder)
+        self._retry_at: int | None = None
+        """As in `Admission`."""
         self._pending = PendingTransfers(member.world)
         self.world = self._pending.world
         """The world of all members. Its deadlines allow for members that are still receiving their state."""
@@ -70,10 +84,9 @@ class Recovery:
         self._training_on = False
         """Whether this member trains while transfers are pending, so that the user need not hear of them."""
 
-    @property
-    def snapshot(self) -> str:
-        """As in `MemberState`."""
-        return self._catch_up.snapshot
+    def completed(self, state: MemberState) -> MemberState:
+        """This member's report, with what it has for catching up."""
+        return self._catch_up.completed(state)
 
     def stop(self) -> None:
         """The epoch has ended."""
@@ -89,25 +102,40 @@ class Recovery:
             self._member.show_wait(text, self._step)
 
     def catch_up(self, participant: Participant, moves: Moves) -> None:
-        """Begin to receive the model in the background."""
+        """Begin to receive the model in the background, if it is this member's turn."""
+        admission = moves.assignment.admission
+        me = self._world.me
         self._step = moves.step
-        self._catch_up.receive(participant, moves.assignment.sender, self.progress("the model"))
+        if me in admission.receivers:
+            senders = quickest([*moves.assignment.choice.shares], me, moves.links)
+            self._catch_up.receive(participant, admission, senders, self.progress("the model"))
+        else:
+            self._show_wait("waiting for its turn to receive the model")
 
     async def take_state(self, world: World, participant: Participant, moves: Moves) -> None:
         """Make this member's buckets fit those of the other peers of `world`."""
         assignment = moves.assignment
+        admission = assignment.admission
+        catch_up = self._catch_up
         self._step = moves.step
+        self._retry_at = admission.retry_at
+        await catch_up.keep_agreed(participant, admission, assignment.continuing)
         await return_to_common_round(world, participant, assignment)
+        begins_deltas = assignment.version is None or bool(admission.promoted)
+        if begins_deltas:
+            catch_up.alters(self._lineage.state.line)
+        if receivers := assignment.get_weights:
+            await self._final_model.hand_over(world, participant, receivers, moves.links, self.progress("the model"))
         await self._transfer(world, participant, moves)
         for block in participant.blocks:
             if assignment.version is None if self._adaptive else mixing_of(participant.mixing, block).traits.forgets:
                 block.mixing_state.clear()
-        if assignment.choice.period and (assignment.version is None or assignment.promoted):
-            await begin_agreed_weights(world, participant, assignment, moves.states, self._catch_up)
-        self._catch_up.discard()
-        if assignment.catching_up:
-            await self._catch_up.take(participant)
-            self._catch_up.send(participant, assignment.catching_up if world.me == assignment.sender else ())
+        if moves.is_local and begins_deltas:
+            base = catch_up.base(admission)
+            await begin_agreed_weights(
+                world, participant, moves.states, base, is_promoted=world.me in admission.promoted
+            )
+        await catch_up.begin(participant, assignment, moves.links, moves.step)
 
     async def _transfer(self, world: World, participant: Participant, moves: Moves) -> None:
         mixing = participant.mixing
@@ -115,8 +143,7 @@ class Recovery:
         compact = _sends_compactly(moves)
         if compact:
             self._lineage.record_rounding(moves.step)
-        folder = self._member.run_options.folder
-        transfer = ReplicaTransfer(world, participant, moves.states, folder and folder.root, compact=compact)
+        transfer = ReplicaTransfer(world, participant, moves.states, self._folder, compact=compact)
         self._receivers = await transfer.run(
             moves.plan.transfers,
             keep_training=keep_training and not self._adaptive,
@@ -130,6 +157,7 @@ class Recovery:
         mixing = participant.mixing
         since = moves.step
         self._lineage.first_steps = {}
+        self._catch_up.hold_back(participant, since)
         ahead = mixing.awaited(since)
         if (turns := phases_of(job, self._member.plan, mixing, adaptive=is_adaptive(job))) is not None:
             ahead = min(ahead, turns.next(since))
@@ -151,6 +179,9 @@ class Recovery:
     async def before_step(self, t: int) -> None:
         """Wait for members that are still receiving their state, if step `t` needs them."""
         self._step = t
+        if self._retry_at is not None and t >= self._retry_at:
+            self._retry_at = None
+            self._member.monitor.renew("a snapshot can be taken for those that wait")
         if self._pending and t >= self._needs_all_at:
             self._training_on = False
             await self._pending.wait()

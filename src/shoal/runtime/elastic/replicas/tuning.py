@@ -22,7 +22,7 @@ from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.mixing.prices import Gradients, Method, allowed_methods, method_of
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
-from shoal.runtime.elastic.replicas.catch_up import SNAPSHOT_CODEC
+from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.step_times import StepTimes
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
@@ -81,7 +81,8 @@ class Holders:
 
     Args:
         lacking: members without the current model.
-        caught_up: those of them that have a snapshot, from which they can take local steps.
+        caught_up: those of them that have earlier weights, from which they can take local steps.
+        received: any other of them → the share of a snapshot that it has.
         required: members that must not be put on standby.
         sources: of these members one must take part, because it has the run's history; preferably the first.
         host: it wants the final model, so that is sent to it if it is on standby.
@@ -91,11 +92,16 @@ class Holders:
 
     lacking: frozenset[Peer] = frozenset()
     caught_up: frozenset[Peer] = frozenset()
+    received: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     required: frozenset[Peer] = frozenset()
     sources: tuple[Peer, ...] = ()
     host: Peer | None = None
     diverged: bool = False
     streaming: bool = False
+
+    def missing_share(self, peer: Peer) -> float:
+        """Of a snapshot, before `peer` can take local steps."""
+        return 1 - self.received.get(peer, 0.0) if peer in self.lacking - self.caught_up else 0.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -211,7 +217,7 @@ class Tuner(StepTimes):
         fastest = sorted(self.speeds, key=lambda peer: -self.speed_of(peer))
         friends = [peer for peer in fastest if peer != host]
         incumbents = [peer for peer in fastest if peer in self._present_workers or peer in self.arriving]
-        by_standing = sorted(fastest, key=lambda peer: (peer not in incumbents, peer in self.holders.lacking))
+        by_standing = sorted(fastest, key=lambda peer: (peer not in incumbents, self.holders.missing_share(peer)))
         orders = [by_standing, fastest, *self._orders(fastest, host or fastest[0]), *self._orders(fastest, fastest[0])]
         if friends:
             orders += [[peer for peer in by_standing if peer != host], friends, *self._orders(friends, friends[0])]
@@ -325,10 +331,12 @@ class Tuner(StepTimes):
         if period := options.get("period"):
             setup_s = 0.0 if holders.streaming else setup_s
             if behind := [peer for peer in lacking if peer not in holders.caught_up]:
-                meanwhile_s = self._meanwhile_s(current)
-                waiting_steps = min(steps, self.sending_s(self.step_bytes(SNAPSHOT_CODEC), behind) / meanwhile_s)
-                waiting_s = waiting_steps * meanwhile_s
-            horizon = steps + self.done if holders.streaming and not lacking else steps - waiting_steps
+                ready = [peer for peer in shares if peer not in behind]
+                meanwhile_s = self._meanwhile_s(ready)
+                nbytes = self.step_bytes(SNAPSHOT_CODEC) * sum(map(holders.missing_share, behind)) / len(behind)
+                waiting_s = self.sending_s(nbytes, behind) / min(len(behind), len(self.by_machine(ready)))
+                waiting_steps = min(steps, waiting_s / meanwhile_s)
+            horizon = steps + self.done if holders.streaming and not behind else steps - waiting_steps
         else:
             setup_s += self.sending_s(method.state_bytes(self.sizes), lacking)
             horizon = steps

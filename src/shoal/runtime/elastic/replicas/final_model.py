@@ -1,0 +1,90 @@
+"""Gives the final model of a run that chooses its own synchronisation to the members that lack it.
+
+Its user waits for this, so only the weights travel, compressed without loss and from all holders at once. They are then
+everybody's agreed weights, as at the end of streamed deltas. A run that is resumed with more steps therefore streams
+deltas without a transfer, or first takes the optimizer's state from a member that has it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from shoal.core.decisions import LONG_WAIT_S, all_gather
+from shoal.core.state.packing import Packed, pack
+from shoal.core.world import Peer, Tag, Work, World
+from shoal.errors import BadMessage, UserError
+from shoal.runtime.elastic.contents import Content, Download
+from shoal.runtime.elastic.participant import Participant
+from shoal.runtime.elastic.reports import Links
+from shoal.runtime.elastic.transfers import fetch, quickest, serve
+from shoal.runtime.step.state_transfer import Progress, only_tensor
+
+FINAL_MODEL = "final-model"
+RECEIVED = "final-model-received"
+WEIGHTS = "weights"
+COPY = Work("copy", lane="update", slow=True)
+
+
+@dataclass(frozen=True, slots=True)
+class _Done:
+    """A member has finished its part."""
+
+
+class FinalModel:
+    """One member's part in the hand-over. What it has received outlasts a failure of another member.
+
+    Args:
+        folder: where that is kept; see `Spool`.
+    """
+
+    def __init__(self, folder: Path | None) -> None:
+        self._download = Download(folder)
+
+    async def hand_over(
+        self,
+        world: World,
+        participant: Participant,
+        receivers: Collection[Peer],
+        links: Mapping[Peer, Links],
+        on_progress: Callable[[Progress], None],
+    ) -> None:
+        """Called by all peers of `world`. Those that are not `receivers` have the model."""
+        tag = Tag(FINAL_MODEL, world.members.since, (world.members.epoch,))
+        holders = [peer for peer in world.peers if peer not in receivers]
+        if world.me in receivers:
+            senders = quickest(holders, world.me, links)
+            await fetch(world, self._download, senders, tag=tag, on_progress=on_progress)
+            try:
+                await world.run(partial(_install, participant, self._download.content(), senders[0]), COPY)
+            except (UserError, ValueError) as error:
+                self._download.clear()
+                raise BadMessage(senders[0], tag.step, f"{FINAL_MODEL}: {error}") from error
+        elif served := [peer for peer in receivers if world.me in quickest(holders, peer, links)]:
+            count = len(participant.blocks) + 1
+            content = await world.run(partial(Content.of, count, partial(_packed, participant)), COPY)
+            serving = [serve(world, content, peer, tag=tag, compress=True, on_progress=on_progress) for peer in served]
+            for task in [world.spawn(each, FINAL_MODEL) for each in serving]:
+                await task
+        await all_gather(world, Tag(RECEIVED, tag.step, tag.part), _Done(), within=LONG_WAIT_S)
+        self._download.clear()
+
+
+def _packed(participant: Participant, index: int) -> Packed:
+    """Each bucket's weights, and then the model's buffers."""
+    if index == len(participant.blocks):
+        return pack(participant.buffers())
+    block = participant.blocks[index]
+    return pack({WEIGHTS: block.layout.clear_padding(block.x.detach().to("cpu", copy=True))})
+
+
+def _install(participant: Participant, content: Content, sender: Peer) -> None:
+    blocks = participant.blocks
+    if len(content.items) != len(blocks) + 1:
+        raise ValueError("not of this model")
+    for index, block in enumerate(blocks):
+        weights = only_tensor({sender: content.state(index)}, WEIGHTS, like=block.x)
+        block.step(weights.to(block.x.device), 0.0)
+    participant.take_buffers(content.state(len(blocks)))
