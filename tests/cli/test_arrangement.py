@@ -15,7 +15,6 @@ from shoal.cluster.cards import Card
 from shoal.core import streaming
 from shoal.errors import UserError
 from shoal.launcher.invitation_texts import conditions_text
-from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.members import needs
 from shoal.runtime.members.hosting import begin
 from shoal.runtime.members.reachability import Access
@@ -170,18 +169,9 @@ def predicted(shoal, *words):
     return json.loads(ran.out)
 
 
-def test_the_worth_is_the_tuners_and_falls_with_the_uplink(shoal, monkeypatch):
-    costs = []
-
-    class Recording(Tuner):
-        def choose(self):
-            choice = super().choose()
-            costs.append((len(self.speeds), choice.cost_s))
-            return choice
-
-    monkeypatch.setattr(worth, "Tuner", Recording)
+def test_the_worth_falls_with_the_uplink(shoal):
     fast = predicted(shoal, "--card", "roomy", "--uplink", "1 Gbps")
-    assert fast["worth"] == pytest.approx(dict(costs)[1] / dict(costs)[2])
+    assert fast["roles"] == {"host": "worker", "friend-1": "worker"}
     assert 1.8 < fast["worth"] <= 2
     assert fast["in_nf4"] is None
     assert predicted(shoal, "--card", "roomy", "--uplink", "1 kbps")["worth"] < fast["worth"] - 0.3

@@ -1,26 +1,35 @@
 """Predicts what friends are worth: the speed-up at equal loss over the host alone, once all of them have joined.
 
-It asks the code that decides in a run: the host's arrangement, and then the tuner of replicas or the planner of a pool.
-Where a run measures a member's passes, this replays them.
+It asks the code that decides in a run: the host's arrangement, and then `decide` with the reports that the members
+would send. Where a run measures a member's passes, this replays them.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from shoal.cluster import Cluster
-from shoal.cluster.cards import LATENCY_S, Card, device_names, homes
+from shoal.cluster.cards import Card, device_names, homes
+from shoal.cluster.pass_cost import PassCost
 from shoal.core.graph.layers import repeated
+from shoal.core.world import Peer
 from shoal.errors import Notice
 from shoal.job import Job
+from shoal.runtime.elastic.decision import Role, decide
 from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.elastic.replicas.choice_text import describe
-from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
-from shoal.runtime.preparation.arrangement import Arrangement, Arranger
+from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.replicas.rules import ReplicaRules
+from shoal.runtime.elastic.reports import Compute, Links, MemberReport, Wishes
+from shoal.runtime.elastic.stages import pool_plans
+from shoal.runtime.elastic.stages.messages import Shards
+from shoal.runtime.elastic.stages.placement import Machine
+from shoal.runtime.elastic.stages.rules import StageRules, placement_of
+from shoal.runtime.preparation.arrangement import Arrangement, Arranger, Replica, pooled_job
 from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.preparation.holding import FROZEN, Holder
+from shoal.runtime.preparation.resources import less_overhead
 from shoal.utils.text import plural
 
 
@@ -49,6 +58,8 @@ class Worth:
         frozen: the format of the frozen weights.
         alone_s: None if the host cannot train alone.
         together_s: None if the members cannot train together either.
+        step_s: the time of one of their steps, whatever its progress.
+        roles: of the members that can take part.
         method: how they train together.
         in_nf4: the same with quantised weights, if the host takes exact ones that a friend's card cannot hold.
     """
@@ -60,6 +71,8 @@ class Worth:
     members: tuple[Member, ...]
     alone_s: float | None
     together_s: float | None
+    step_s: float | None = None
+    roles: Mapping[Peer, Role] = field(default_factory=dict[Peer, Role])
     method: str
     in_nf4: Worth | None = None
 
@@ -139,9 +152,9 @@ def _with_format(group: Homes, cards: Sequence[Card], frozen: str, weights: str,
         method="",
     )
     if as_pool or prediction.alone_s is None:
-        return _as_pool(prediction, group.arranger.in_stages(_stored_as(group.job, frozen), group.cluster(cards)))
+        return _as_pool(prediction, _stored_as(group.job, frozen), group.cluster(cards))
     replicas = {name: arrangement for name, arrangement in arrangements.items() if arrangement is not None}
-    return _as_replicas(prediction, replicas, group.uplink_bytes_per_s)
+    return _as_replicas(prediction, replicas, group.cluster(cards))
 
 
 def _stored_as(job: Job, frozen: str) -> Job:
@@ -159,35 +172,68 @@ def _precision(card: Card) -> str:
     return "bfloat16" if card.bfloat16 else "float16"
 
 
-def _as_pool(prediction: Worth, pool: Arrangement | None) -> Worth:
-    if pool is None:
-        return replace(prediction, method="even together, these cards have too little memory")
-    layout = " and ".join(plural(len({*route.devices}), "stage") for route in pool.plan.routes)
-    codecs = " and ".join(sorted({*pool.plan.codecs.values()}))
+def _as_pool(prediction: Worth, job: Job, cluster: Cluster) -> Worth:
+    reports: dict[Peer, MemberReport[Shards]] = {}
+    for peer in cluster.peers:
+        machine = Machine.of(less_overhead(cluster), peer, {})
+        compute = Compute(machine=peer, device=machine.device, host=machine.host)
+        reports[peer] = MemberReport(held=Shards(), compute=compute, links=_links(cluster, peer))
+    with warnings.catch_warnings(action="ignore", category=Notice):
+        decision = decide(reports, None, StageRules(pooled_job(job)))
+    if decision.order is None:
+        return replace(prediction, method=f"even together, these cards cannot train: {decision.lacking}")
+    plan = placement_of(decision.order).plan
+    layout = " and ".join(plural(len({*route.devices}), "stage") for route in plan.routes)
+    codecs = " and ".join(sorted({*plan.codecs.values()}))
     method = f"a pool of {layout}" + (f", which send {codecs}" if codecs else "")
-    return replace(prediction, together_s=pool.step_s, method=method)
+    step_s = float(pool_plans.step_s(plan, cluster))
+    return replace(prediction, together_s=step_s, step_s=step_s, roles=decision.roles, method=method)
 
 
-def _as_replicas(prediction: Worth, replicas: dict[str, Arrangement], uplink_bytes_per_s: float) -> Worth:
+def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluster: Cluster) -> Worth:
     """The first of `replicas` is the host's."""
-    alone = _tuner(dict([*replicas.items()][:1]), uplink_bytes_per_s)
-    together = _tuner(replicas, uplink_bytes_per_s)
-    choice = together.choose()
-    method = describe(together, choice) or "the host trains alone"
-    return replace(prediction, alone_s=alone.choose().cost_s, together_s=choice.cost_s, method=method)
-
-
-def _tuner(replicas: dict[str, Arrangement], uplink_bytes_per_s: float) -> Tuner:
-    host = next(iter(replicas.values()))
-    job = host.job
-    link = LATENCY_S, uplink_bytes_per_s
-    costs = {name: arrangement.replicas[0] for name, arrangement in replicas.items()}
-    return Tuner(
-        plan=host.plan,
-        micro=min(replica.job.batch.micro for replica in replicas.values()),
-        speeds={name: cost.speed for name, cost in costs.items()},
-        costs=costs,
-        links={name: dict.fromkeys(replicas, link) for name in replicas},
-        fixed=job.mixing.extra if is_adaptive(job) else None,
-        steps=job.run.steps,
+    host, arrangement = next(iter(replicas.items()))
+    rules = ReplicaRules(arrangement.job, arrangement.plan)
+    held = MemberState(met=(0,) * len(arrangement.plan.blocks))
+    reports = {
+        peer: MemberReport(
+            held=held,
+            compute=_compute(peer, replicas[peer]),
+            links=_links(cluster, peer),
+            wishes=Wishes(is_host=peer == host),
+        )
+        for peer in sorted(replicas)
+    }
+    alone = decide({host: reports[host]}, None, rules)
+    together = decide(reports, None, rules)
+    assert alone.order is not None
+    assert together.order is not None
+    return replace(
+        prediction,
+        alone_s=alone.order.choice.cost_s,
+        together_s=together.order.choice.cost_s,
+        step_s=together.order.choice.step_s,
+        roles=together.roles,
+        method=together.reason or "the host trains alone",
     )
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ReplayedCost(PassCost):
+    """The passes of `replica`, whose number and sizes depend on the lengths of the records."""
+
+    replica: Replica
+
+    def seconds(self, samples: float, passes: int | None = None) -> float:
+        return self.replica.seconds(samples)
+
+
+def _compute(peer: Peer, alone: Arrangement) -> Compute:
+    (replica,) = alone.replicas
+    cost = _ReplayedCost(sample_s=1 / replica.speed, micro=alone.job.batch.size, replica=replica)
+    return Compute(machine=peer, speed=cost.speed, pass_cost=cost, micro=alone.job.batch.micro)
+
+
+def _links(cluster: Cluster, peer: Peer) -> Links:
+    links = {other: cluster.link(peer, other) for other in cluster.peers if other != peer}
+    return Links(near={other: (link.latency_s, link.bandwidth_bytes_per_s) for other, link in links.items()})

@@ -96,6 +96,14 @@ class Arrangement:
         return self.offloads or self.plan.pipelined
 
 
+def pooled_job(job: Job) -> Job:
+    """`job` as a pool would run it."""
+    settings = {"plan.name": POOLING} if job.plan.name == "data-parallel" else {}
+    if job.source.value(("memory", "name")) is None:
+        settings["memory.name"] = "resident"
+    return without_unreachable_losses(with_members_precision(open_defaults(job.with_values(settings))))
+
+
 class Arranger:
     """Plans one job for given machines in several ways.
 
@@ -127,11 +135,8 @@ class Arranger:
 
     def in_stages(self, job: Job, cluster: Cluster) -> Arrangement | None:
         """The plan that the devices of `cluster` would take as a pool. None if their memory is too small."""
-        settings = {"plan.name": POOLING} if job.plan.name == "data-parallel" else {}
-        if job.source.value(("memory", "name")) is None:
-            settings["memory.name"] = "resident"
         with warnings.catch_warnings(action="ignore", category=Notice), suppress(planning.DoesNotFit):
-            pooled = without_unreachable_losses(with_members_precision(open_defaults(job.with_values(settings))))
+            pooled = pooled_job(job)
             cluster = self._as_installed(job, cluster)
             plan = pool_plans.planned(pooled, less_overhead(cluster))
             return Arrangement(pooled, plan, float(pool_plans.step_s(plan, cluster)))
