@@ -14,13 +14,15 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
+from typer.testing import CliRunner
 
 import forks
 import iroh_relay
 from cli.test_joining import JOB, SHORT_BURSTS
 from pacing import Gate
+from shoal.cli import joining
+from shoal.cli.main import app
 from shoal.simulation import lab as labs
-from shoal.utils.heap import MEMBER_BYTES
 from simulation.lab.conftest import own_labs
 from simulation.lab.hosts import make
 
@@ -190,12 +192,10 @@ def test_a_laptop_sleeps_through_the_end_of_its_run_and_wakes_to_the_model(homes
 
 @pytest.mark.slow
 def test_a_laptop_that_cannot_hold_the_model_hosts_it_over_night(homes: Homes) -> None:
-    options = ("--memory", f"{MEMBER_BYTES + 1000:.0f} B", "--set", "model.args.layers=2")
-    laptop, friend, lender = homes.gather(*options)
+    laptop, friend, lender = homes.gather("--memory", "2 kB")
     for screen in (friend, lender):
-        screen.until(r"plan \d")
-        screen.until(r"^step \S+  loss")
-    laptop.until(r"laptop-\w+  spare")
+        screen.until(r"laptop-\w+  spare")
+    laptop.until(r"^step \S+  loss")
     sleep_through_the_end(homes, laptop, friend, lender)
 
 
@@ -219,3 +219,16 @@ def test_the_host_ends_its_run_after_it_has_left_and_while_it_takes_part(homes: 
     lender.until(r"^ended +by laptop-")
     lender.until("the device is free")
     assert "not in this run" not in lender.text
+
+
+@pytest.mark.parametrize(
+    ("options", "seconds"),
+    [((), 24 * 3600), (("--json",), 0), (("--json", "--keep-for", "2h"), 7200), (("--keep-for", "0"), 0)],
+)
+def test_only_a_persons_command_keeps_the_result_by_default(
+    monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...], seconds: float
+) -> None:
+    specs = []
+    monkeypatch.setattr(joining, "launch_and_exit", lambda spec, as_json: specs.append(spec))
+    assert CliRunner().invoke(app, ["join", "shoal1", *options]).exit_code == 0
+    assert [spec.source.keep_s for spec in specs] == [seconds]

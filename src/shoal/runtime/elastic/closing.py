@@ -12,7 +12,7 @@ from shoal.runtime.loop.reporting import Report
 
 RECONNECT_DEADLINES = 5
 """Peer deadlines after losing the others, within which a host that has woken is connected to them again."""
-MAY_HAVE_FINISHED = "the other members do not answer, and may have finished the run; training on until they do"
+MAY_HAVE_FINISHED = "the other members do not answer, and may have finished the run; looking for them"
 
 
 class Closing:
