@@ -15,9 +15,9 @@ from shoal.compress.sign import Options, Sign
 from shoal.core.state import Block
 from shoal.core.world import Payload, Peer, Tag, Work, World, dense
 from shoal.errors import BadMessage
+from shoal.mixing.agreed import AGREED
 from shoal.utils.tensors import to_bytes
 
-AGREED = "adaptive.agreed"
 SIGNS = Sign(Options(block=512))
 MOST_FRAMES = 16
 FRAME_BYTES = 1 << 10

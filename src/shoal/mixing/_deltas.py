@@ -10,7 +10,7 @@ exchanges deltas with other machines. A spare gets the deltas of all heads and s
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import sqrt
@@ -23,7 +23,6 @@ from shoal.core.world import Peer, Tag, Task, chunks
 from shoal.errors import UserError
 from shoal.mixing._base import Base
 from shoal.mixing._delta_messages import (
-    AGREED,
     SIGNS,
     Delta,
     Piece,
@@ -35,11 +34,10 @@ from shoal.mixing._delta_messages import (
 )
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._spares import Spares, window_of
+from shoal.mixing.agreed import AGREED, OVERLAP, agree_on_parameters
 
 DELTAS = "deltas"
 WITHIN_MACHINE = "deltas-within-machine"
-OVERLAP = 2
-"""Steps from sending a message to applying it: one for its transfer, and one for the members' unequal step times."""
 NOISE_SHARE = 2 / 3
 """Of the second moment of a whole batch's gradient. With this value two members and a period of 1 reach one machine's
 loss, and not a lower one, so the factor only makes up for their smaller batches."""
@@ -65,7 +63,7 @@ class _Round:
 
 
 class StreamedDeltas(Base):
-    """`Block.shared_version` counts the rounds that the agreed weights contain. All buckets change in one computation.
+    """Its `Rounds` are its steps. All buckets change in one computation.
 
     Raises:
         UserError: the buckets have different owners.
@@ -98,8 +96,6 @@ class StreamedDeltas(Base):
         self._has_begun = False
 
     def hold_back(self, steps: int) -> None:
-        """This member has begun from an outdated copy of the model. For these `steps` the others send what they
-        learned meanwhile, which its own deltas would only dilute."""
         self._held_back = steps
 
     async def begin(self, t: int) -> int:
@@ -136,16 +132,17 @@ class StreamedDeltas(Base):
 
     @property
     def undoable_rounds(self) -> int:
-        """How many rounds `undo` can take back. Survivors of a failure are at most `OVERLAP` rounds apart."""
+        """Survivors of a failure are at most `OVERLAP` rounds apart."""
         is_current = self._applied and all(block.shared_version == self._applied[-1].version for block in self.blocks)
         return len(self._applied) if is_current else 0
 
-    def replaced(self) -> list[list[tuple[Piece, Tensor]]]:
-        """For each of the `undoable_rounds`, the latest first: its pieces, with their agreed weights before it."""
-        return [list(zip(round_.pieces, round_.before, strict=True)) for round_ in reversed(self._applied)]
+    def replaced(self) -> list[dict[Block, tuple[slice, Tensor]]]:
+        return [
+            {piece.block: (piece.cut, before) for piece, before in zip(round_.pieces, round_.before, strict=True)}
+            for round_ in reversed(self._applied)
+        ]
 
     async def undo(self, rounds: int) -> None:
-        """Take back the last `rounds`, which another member has not received."""
         for _ in range(rounds):
             round_ = self._applied.pop()
             await self.compute(DELTAS, partial(self._undo, round_), 6.0 * dense_bytes(round_.pieces))
@@ -263,9 +260,3 @@ class StreamedDeltas(Base):
     def _record(self, round_: _Round) -> None:
         self._set_version(round_.version)
         self._applied.append(self._in_flight.popleft())
-
-
-def agree_on_parameters(blocks: Iterable[Block]) -> None:
-    """Take the parameters, which must be equal on all members, as the agreed weights."""
-    for block in blocks:
-        block.mixing_state[AGREED] = block.x.detach().to(block.g.dtype, copy=True)

@@ -42,13 +42,14 @@ from shoal.compress import parse
 from shoal.core.state import Block
 from shoal.core.world import Key, Task
 from shoal.mixing._base import Base, chosen
-from shoal.mixing._deltas import OVERLAP, StreamedDeltas
+from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._lookups import add_lookups, sends_head_early
 from shoal.mixing._machines import MachineSum
 from shoal.mixing._protocol import Context, Traits
 from shoal.mixing._spares import Spares, window_of
 from shoal.mixing._two_hops import CodedSum, OneHopSum
+from shoal.mixing.agreed import OVERLAP
 from shoal.utils.finite import finite
 from shoal.utils.units import WrongValueError
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import Protocol, cast
+
+from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.core.world import Key, Task
@@ -57,3 +59,31 @@ class Lagging(Mixing, Protocol):
         """A failure has interrupted step `t`. Go back to the last update that all replicas share; returns the number
         of steps that it contains."""
         ...
+
+
+class Rounds(Mixing, Protocol):
+    """An algorithm with the `agreed` trait. `Block.shared_version` counts the rounds in its agreed weights."""
+
+    @property
+    def undoable_rounds(self) -> int:
+        """How many rounds `undo` can take back."""
+        ...
+
+    async def undo(self, rounds: int) -> None:
+        """Take back the last `rounds`, which a failure has kept from another member."""
+        ...
+
+    def replaced(self) -> Sequence[Mapping[Block, tuple[slice, Tensor]]]:
+        """For each of the `undoable_rounds`, the latest first: the part of each bucket's agreed weights that it has
+        changed, and the values before it."""
+        ...
+
+    def hold_back(self, steps: int) -> None:
+        """This member has begun from an outdated copy of the model. For these `steps` the others send what they
+        learned meanwhile, which its own contributions would only dilute."""
+        ...
+
+
+def rounds_of(mixing: Mixing) -> Rounds | None:
+    """`mixing`, if it has agreed weights."""
+    return cast(Rounds, mixing) if mixing.traits.agreed else None

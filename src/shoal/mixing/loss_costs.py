@@ -11,7 +11,7 @@ from itertools import pairwise
 from math import sqrt
 from typing import Any
 
-from shoal.mixing._deltas import OVERLAP
+from shoal.mixing.agreed import OVERLAP
 
 MEASURED_STEPS = 64
 CODECS = {"none": 1.0, "int8": 1.02, "int4": 1.08}

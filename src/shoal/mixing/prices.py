@@ -15,9 +15,9 @@ from shoal.core.plan import BlockSpec
 from shoal.core.state.layout import DTYPES, gradient_dtype
 from shoal.core.world import Peer
 from shoal.mixing._delta_messages import SIGNS
-from shoal.mixing._deltas import OVERLAP
 from shoal.mixing._lookups import lookup_bytes, sends_head_early
 from shoal.mixing._spares import window_of
+from shoal.mixing.agreed import OVERLAP
 from shoal.mixing.loss_costs import CODECS, steps_per_exact_step
 from shoal.utils.text import plural
 

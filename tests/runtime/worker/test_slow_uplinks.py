@@ -12,8 +12,8 @@ from runtime.worker.test_adaptive import ALONE_S, BATCH, FAST, FLOPS, RUN, homes
 from runtime.worlds.clusters import flat
 from shoal.core.loading import digest_of
 from shoal.core.world import Link
-from shoal.mixing._delta_messages import AGREED
 from shoal.mixing._deltas import StreamedDeltas
+from shoal.mixing.agreed import AGREED
 from shoal.mixing.loss_costs import MEASURED_STEPS, steps_per_exact_step
 from shoal.planners import planning
 from shoal.runtime.elastic.replicas.layout import LEFT_OUT

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import cast
 
 from shoal.core.world import Peer, Work, World
-from shoal.mixing._delta_messages import AGREED
-from shoal.mixing._deltas import OVERLAP, StreamedDeltas, agree_on_parameters
+from shoal.mixing.agreed import AGREED, OVERLAP, agree_on_parameters
+from shoal.mixing.capabilities import Rounds, rounds_of
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.bases import Base
@@ -18,7 +18,8 @@ def undoable_rounds(world: World, participant: Participant) -> int:
     """`MemberState.undoable` of a member whose lineage takes local steps."""
     if world.numeric and AGREED not in participant.blocks[0].mixing_state:
         return -1
-    return participant.mixing.undoable_rounds if isinstance(participant.mixing, StreamedDeltas) else 0
+    rounds = rounds_of(participant.mixing)
+    return 0 if rounds is None else rounds.undoable_rounds
 
 
 async def return_to_common_round(world: World, participant: Participant, assignment: Assignment) -> None:
@@ -26,7 +27,7 @@ async def return_to_common_round(world: World, participant: Participant, assignm
     if assignment.version is None or world.me not in assignment.continuing:
         return
     if rounds := participant.blocks[0].shared_version - assignment.version:
-        await cast(StreamedDeltas, participant.mixing).undo(rounds)
+        await cast(Rounds, participant.mixing).undo(rounds)
 
 
 async def begin_agreed_weights(

@@ -23,8 +23,8 @@ from shoal.core.state import Block
 from shoal.core.state.packing import Packed, Spool, pack, unpack
 from shoal.core.state.transfer import State
 from shoal.core.world import Work, World
-from shoal.mixing._delta_messages import AGREED
-from shoal.mixing._deltas import StreamedDeltas
+from shoal.mixing.agreed import AGREED
+from shoal.mixing.capabilities import rounds_of
 from shoal.runtime.elastic.contents import Content
 from shoal.runtime.elastic.participant import Participant
 from shoal.utils.finite import finite
@@ -177,10 +177,11 @@ class _Parting:
 
     def __init__(self, participant: Participant, rounds: int, keep: Callable[[Packed], Packed]) -> None:
         self._agreed = [keep(pack({VALUES: block.mixing_state[AGREED]})) for block in participant.blocks]
-        mixing = participant.mixing
-        replaced = mixing.replaced()[:rounds] if isinstance(mixing, StreamedDeltas) else []
+        mixing = rounds_of(participant.mixing)
+        replaced = [] if mixing is None else mixing.replaced()[:rounds]
         self._replaced: list[Mapping[Block, tuple[slice, Packed]]] = [
-            {piece.block: (piece.cut, keep(pack({VALUES: before}))) for piece, before in round_} for round_ in replaced
+            {block: (cut, keep(pack({VALUES: before}))) for block, (cut, before) in round_.items()}
+            for round_ in replaced
         ]
 
     def weights(self, rounds: int, k: int, block: Block) -> Tensor:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from shoal.core.world import Peer, Tag, Task, World
 from shoal.errors import BadMessage
-from shoal.mixing._deltas import StreamedDeltas
+from shoal.mixing.capabilities import rounds_of
 from shoal.runtime.elastic.contents import Download
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.admission import Admission
@@ -120,8 +120,8 @@ class CatchUp:
 
     def hold_back(self, participant: Participant, step: int) -> None:
         """Keep a promoted member's deltas from counting until the set-back is repaired, whatever epochs begin."""
-        if isinstance(participant.mixing, StreamedDeltas) and self._held_until > step:
-            participant.mixing.hold_back(self._held_until - step)
+        if (rounds := rounds_of(participant.mixing)) is not None and self._held_until > step:
+            rounds.hold_back(self._held_until - step)
 
     # --------------------------------------------------------------------------------------------------- the receivers
 

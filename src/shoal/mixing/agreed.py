@@ -1,0 +1,19 @@
+"""The agreed weights of streamed deltas, for the code that carries them from one membership epoch to the next."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from shoal.core.state import Block
+
+AGREED = "adaptive.agreed"
+"""Their key in `Block.mixing_state`."""
+OVERLAP = 2
+"""Steps from sending a message to applying it: one for its transfer, and one for the members' unequal step times. No
+more rounds than these can be undone."""
+
+
+def agree_on_parameters(blocks: Iterable[Block]) -> None:
+    """Take the parameters, which must be equal on all members, as the agreed weights."""
+    for block in blocks:
+        block.mixing_state[AGREED] = block.x.detach().to(block.g.dtype, copy=True)
