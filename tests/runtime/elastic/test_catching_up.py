@@ -71,7 +71,7 @@ def test_a_joiner_keeps_its_snapshot_under_an_epoch_every_five_seconds(wide_job,
 )
 def test_a_joiner_keeps_its_snapshot_after_a_failure(make_job, fault):
     job = make_job(*RUN, WIDER, "run.steps=200", "run.log_every=20")
-    played = train(job, cards(3, down=4.0), Arrive(C, 10.0), fault, first=2, numeric=False)
+    played = train(job, cards(3, down=4.0, step_s=1.5 * STEP_S), Arrive(C, 10.0), fault, first=2, numeric=False)
     assert min(snapshots(played, senders=(A,)), snapshots(played, senders=(B,))) > 0.1
     assert 1.0 <= snapshots(played) < 1.2
     assert played.choices[-1]["shares"][C]

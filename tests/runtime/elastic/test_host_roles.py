@@ -1,11 +1,17 @@
 """The host is a member like the others, except that it wants the final model."""
 
+from dataclasses import replace
+
 import pytest
 
 from runtime.worker.hosted import Members
 from runtime.worker.test_adaptive import FLOPS, RUN, plan_of, train
 from runtime.worker.test_slow_uplinks import PARAMETERS, STEP_S, WIDER, A, B, C
 from runtime.worlds.clusters import flat
+from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.replicas.rules import ReplicaRules
+from shoal.runtime.elastic.replicas.tuning import Holders
+from shoal.runtime.elastic.reports import Compute, Links, MemberReport
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze
 
 pytestmark = pytest.mark.system
@@ -120,3 +126,18 @@ def test_a_host_on_standby_gets_the_final_model(evaluated_job, tmp_path):
     session = members.run((A, B))
     assert session.fields(A, "waiting")[0]["text"] == "on standby"
     members.check_exports((A, B))
+
+
+def test_a_host_stays_a_worker_while_only_it_has_what_it_has_learnt_alone(job):
+    """Its slow uplink takes many steps to send a snapshot, which as a spare it could never make up for."""
+    rules = ReplicaRules(job.with_values({"run.steps": 1000}), plan_of(job))
+    links = {a: dict.fromkeys((A, B, C), (0.02, UPLINK / 20 if a == A else 4 * UPLINK)) for a in (A, B, C)}
+    reports = {
+        peer: MemberReport(held=MemberState(), compute=Compute(speed=12 / STEP_S), links=Links(near=links[peer]))
+        for peer in (A, B, C)
+    }
+    joiners = frozenset((B, C))
+    for base_age, is_worker in ((3, False), (300, True)):
+        holders = Holders(lacking=joiners, caught_up=joiners, base_age=base_age, sources=(A,), host=A)
+        choice = replace(rules.tuner(reports), steps=700, done=300, holders=holders).choose()
+        assert (A in choice.workers) == is_worker

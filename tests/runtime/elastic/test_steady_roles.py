@@ -7,7 +7,7 @@ import pytest
 
 from runtime.elastic.test_host_roles import UPLINK, cards, events
 from runtime.worker.test_adaptive import RUN, plan_of, train
-from runtime.worker.test_slow_uplinks import WIDER, A, B, C
+from runtime.worker.test_slow_uplinks import STEP_S, WIDER, A, B, C
 from shoal.core.world import Members
 from shoal.runtime.elastic.decision import Role, decide
 from shoal.runtime.elastic.lapses import Lapses, lapses_per_s
@@ -113,3 +113,9 @@ def test_a_member_that_has_stopped_failing_trains_again(job):
     played = train(job, cards(1.0, 1.0, 1.0, uplink=4 * UPLINK), *outages(C, 2), numeric=False)
     assert any("has become steady" in event.fields["reason"] for event in events(played, A, "renewal"))
     assert played.choices[-1]["shares"] == {A: 4, B: 4, C: 4}
+
+
+def test_the_host_goes_on_while_its_only_friend_keeps_failing(job):
+    played = train(job, cards(1.0, 1.0, uplink=4 * UPLINK), *outages(B, 15), numeric=False)
+    assert not events(played, A, "standby")
+    assert played.ends[-1] < 1.05 * job.run.steps * STEP_S

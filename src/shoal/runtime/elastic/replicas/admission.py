@@ -67,7 +67,14 @@ def holders_of(heads: Collection[str], reports: States) -> Holders:
     base = shelves.best_base()
     caught_up = frozenset(peer for peer in lacking if base in reports[peer].bases)
     received = {peer: share for peer in sorted(lacking - caught_up) if (share := shelves.received(peer))}
-    return Holders(lacking=lacking, caught_up=caught_up, received=received, diverged=diverged, streaming=streaming)
+    return Holders(
+        lacking=lacking,
+        caught_up=caught_up,
+        received=received,
+        base_age=shelves.age(base or shelves.begun_snapshot(), max(report.done for report in holders.values())),
+        diverged=diverged,
+        streaming=streaming,
+    )
 
 
 def too_late(reports: States, tuner: Tuner, peers: Collection[Peer], period: int) -> set[Peer]:

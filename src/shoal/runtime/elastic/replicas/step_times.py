@@ -1,7 +1,8 @@
-"""The measured speeds and links of whole-model replicas, from which the time of a step is predicted."""
+"""The measured speeds and links of whole-model replicas, from which their shares and times follow."""
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -11,6 +12,7 @@ from shoal.core.network.measured import MeasuredLinks, all_to_all_byte_s
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.mixing.prices import Group, Sizes
+from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 
 class ComputeTimes(Protocol):
@@ -30,6 +32,8 @@ class StepTimes:
         costs: of the members whose passes have a fixed cost. They are scaled to `speeds`.
         machines: member → its machine, whose uplink it shares; by default each has its own.
         byte_s: member → the computing time that it loses for each byte that it sends or receives.
+        everyone: each member has its own data, so it gets a sample even if the batch has to grow.
+        dead_band: members that are slower than the fastest by at most this fraction get equal shares.
     """
 
     plan: Plan
@@ -39,6 +43,8 @@ class StepTimes:
     costs: Mapping[Peer, ComputeTimes] = field(default_factory=dict[Peer, ComputeTimes])
     machines: Mapping[Peer, str] = field(default_factory=dict[Peer, str])
     byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
+    everyone: bool = False
+    dead_band: float = DEAD_BAND
 
     @cached_property
     def sizes(self) -> Sizes:
@@ -71,6 +77,36 @@ class StepTimes:
         slowed = [peer for peer in self.costs if shares.get(peer)]
         speeds = {peer: self.speed_of(peer) for peer in self.speeds}
         return speeds | {peer: shares[peer] / self.seconds(peer, shares[peer]) for peer in slowed}
+
+    @property
+    def batch(self) -> int:
+        planned_size = sum(route.share for route in self.plan.routes)
+        return max(planned_size, len(self.speeds)) if self.everyone else planned_size
+
+    def shares_among(self, peers: Sequence[Peer]) -> dict[Peer, int]:
+        """At least one sample for each of `peers`, and the rest so that the last one finishes soonest.
+
+        Fixed costs make a step take about as long as the slowest single sample, whatever the shares. Within that time,
+        they stay as equal as possible.
+        """
+        peers = peers[: self.batch]
+        even_s = [self.seconds(peer, max(1, self.batch // len(peers))) for peer in peers]
+        are_alike = min(even_s) >= (1 - self.dead_band) * max(even_s)
+        least_s = max((self.seconds(peer, 1) for peer in peers if peer in self.costs), default=0.0)
+        free_s = (1 + self.dead_band) * least_s
+        shares = dict.fromkeys(peers, 1)
+
+        def with_one_more(peer: Peer) -> tuple[float, int, Peer]:
+            share = shares[peer] + 1
+            seconds = self.seconds(peer, share)
+            return (0.0, share, peer) if are_alike or seconds <= free_s else (seconds, 0, peer)
+
+        queue = sorted(map(with_one_more, peers))
+        for _ in range(self.batch - len(peers)):
+            *_, peer = queue[0]
+            shares[peer] += 1
+            heapq.heapreplace(queue, with_one_more(peer))
+        return {peer: shares.get(peer, 0) for peer in self.speeds}
 
     def step_bytes(self, codec: str) -> int:
         """The size of one encoded gradient."""

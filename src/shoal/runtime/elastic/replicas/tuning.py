@@ -9,7 +9,6 @@ Once a choice is in force, another must gain more than the noise of the measurem
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -24,7 +23,6 @@ from shoal.mixing.prices import Gradients, Method, allowed_methods, method_of
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.step_times import StepTimes
-from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 ADAPTIVE = "adaptive"
 CHANGE_MARGIN = 1.03
@@ -35,6 +33,9 @@ MEMBER = 1.002
 """The minimum speed-up that a member must bring to be given samples."""
 SPARE = 1.01
 """The most by which keeping spares up to date may slow a run."""
+LOST_STEPS = 4
+LOST_SHARE = 0.02
+"""The most steps, or the largest share of the run, that a change of roles may take from the model."""
 FREE_S = 2.0
 """Transfers before the first step may take this long without affecting the choice."""
 
@@ -83,6 +84,7 @@ class Holders:
         lacking: members without the current model.
         caught_up: those of them that have earlier weights, from which they can take local steps.
         received: any other of them → the share of a snapshot that it has.
+        base_age: the steps that those weights, or that snapshot, lack.
         required: members that must not be put on standby.
         sources: of these members one must take part, because it has the run's history; preferably the first.
         host: it wants the final model, so that is sent to it if it is on standby.
@@ -93,6 +95,7 @@ class Holders:
     lacking: frozenset[Peer] = frozenset()
     caught_up: frozenset[Peer] = frozenset()
     received: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
+    base_age: int = 0
     required: frozenset[Peer] = frozenset()
     sources: tuple[Peer, ...] = ()
     host: Peer | None = None
@@ -111,8 +114,6 @@ class Tuner(StepTimes):
     Args:
         fixed: the options that the job sets; None: the job names another algorithm.
         steps, done: the steps that are left, and those before them.
-        everyone: each member has its own data, so it gets a sample even if the batch has to grow.
-        dead_band: members that are slower than the fastest by at most this fraction get equal shares.
         present: the choice in force, if any.
         arriving: the members that have been catching up in order to take part in it.
         lapses, stall_s: how often the members lose each other, and how long it takes them to notice.
@@ -122,8 +123,6 @@ class Tuner(StepTimes):
     steps: float = math.inf
     done: int = 0
     holders: Holders = Holders()
-    everyone: bool = False
-    dead_band: float = DEAD_BAND
     present: Choice | None = None
     arriving: frozenset[Peer] = frozenset()
     lapses: Intervals = field(default_factory=dict[Peer, dict[Peer, float]])
@@ -137,7 +136,7 @@ class Tuner(StepTimes):
         best: Choice | None = None
         for shares in self._divisions():
             if best is None or self.compute_s(shares) < self._rank(best):
-                best = min([*filter(None, [best]), *self._methods(shares)], key=self._rank)
+                best = min([*filter(None, [best]), *self._methods(shares)], key=self._rank, default=None)
         assert best is not None
         return self._with_spares(best)
 
@@ -191,7 +190,7 @@ class Tuner(StepTimes):
             return 0.0
         return self.step_bytes("none") / max(self.links[peer][host][1] for peer in shares)
 
-    # ------------------------------------------------------------------------------------------------------- shares
+    # ---------------------------------------------------------------------------------------------------- divisions
 
     def _divisions(self) -> Iterator[dict[Peer, int]]:
         """The shares that are tried. Where the host gets no samples, it is tried both as a spare and on standby."""
@@ -231,44 +230,26 @@ class Tuner(StepTimes):
         widest = sorted(links, key=lambda peer: -min(links[peer][1], self.links[peer][first][1]))
         return [[first, *nearest], [first, *widest]]
 
-    @property
-    def batch(self) -> int:
-        planned_size = sum(route.share for route in self.plan.routes)
-        return max(planned_size, len(self.speeds)) if self.everyone else planned_size
-
-    def shares_among(self, peers: Sequence[Peer]) -> dict[Peer, int]:
-        """At least one sample for each of `peers`, and the rest so that the last one finishes soonest.
-
-        Fixed costs make a step take about as long as the slowest single sample, whatever the shares. Within that time,
-        they stay as equal as possible.
-        """
-        peers = peers[: self.batch]
-        even_s = [self.seconds(peer, max(1, self.batch // len(peers))) for peer in peers]
-        are_alike = min(even_s) >= (1 - self.dead_band) * max(even_s)
-        least_s = max((self.seconds(peer, 1) for peer in peers if peer in self.costs), default=0.0)
-        free_s = (1 + self.dead_band) * least_s
-        shares = dict.fromkeys(peers, 1)
-
-        def with_one_more(peer: Peer) -> tuple[float, int, Peer]:
-            share = shares[peer] + 1
-            seconds = self.seconds(peer, share)
-            return (0.0, share, peer) if are_alike or seconds <= free_s else (seconds, 0, peer)
-
-        queue = sorted(map(with_one_more, peers))
-        for _ in range(self.batch - len(peers)):
-            *_, peer = queue[0]
-            shares[peer] += 1
-            heapq.heapreplace(queue, with_one_more(peer))
-        return {peer: shares.get(peer, 0) for peer in self.speeds}
-
     # --------------------------------------------------------------------------------------------------- candidates
 
     def _methods(self, shares: Mapping[Peer, int]) -> Iterator[Choice]:
         """Each method that the job allows, with these `shares`."""
         assert self.fixed is not None
         can_stream = len(self.by_machine(shares)) > 1 and (all(shares.values()) or not self.everyone)
+        can_stream = can_stream and not self._loses_progress(shares)
         for method in allowed_methods(self.fixed, self.group(shares), can_stream=can_stream):
             yield self._priced(shares, method)
+
+    def _loses_progress(self, shares: Mapping[Peer, int]) -> bool:
+        """Whether deltas would go on from weights that lack too much, with no worker that could send the rest."""
+        holders = self.holders
+        current = [peer for peer in shares if peer not in holders.lacking]
+        if any(shares[peer] for peer in current):
+            return False
+        first = min((peer for peer in shares if shares[peer]), key=holders.missing_share)
+        waiting_s = self.sending_s(holders.missing_share(first) * self.step_bytes(SNAPSHOT_CODEC), [first])
+        lost_steps = holders.base_age + waiting_s / self._meanwhile_s(current)
+        return lost_steps > max(LOST_STEPS, LOST_SHARE * (self.done + self.steps))
 
     def _with_spares(self, choice: Choice) -> Choice:
         """`choice`, with those of the other members as spares that slow nobody. Deltas are sent only to the host,
@@ -305,7 +286,7 @@ class Tuner(StepTimes):
 
     def _lapsing_share(self, members: Collection[Peer], lost_s: float) -> float:
         """The share of their time that `members` lose to those that keep failing. Each failure stalls them, undoes
-        `lost_s` of work, and is followed by a snapshot."""
+        `lost_s` of work, and may be followed by a snapshot."""
         if not (rate := lapses_per_s(self.lapses, members)):
             return 0.0
         bandwidth = median(self.links[one][other][1] for one, other in permutations(members, 2))
@@ -332,7 +313,9 @@ class Tuner(StepTimes):
             setup_s = 0.0 if holders.streaming else setup_s
             if behind := [peer for peer in lacking if peer not in holders.caught_up]:
                 ready = [peer for peer in shares if peer not in behind]
-                meanwhile_s = self._meanwhile_s(ready)
+                meanwhile_s = max(step_s, self._meanwhile_s(ready))
+                if len(ready) > 1:
+                    meanwhile_s *= method.steps_per_exact_step(workers=len(workers), steps=steps)
                 nbytes = self.step_bytes(SNAPSHOT_CODEC) * sum(map(holders.missing_share, behind)) / len(behind)
                 waiting_s = self.sending_s(nbytes, behind) / min(len(behind), len(self.by_machine(ready)))
                 waiting_steps = min(steps, waiting_s / meanwhile_s)
