@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import math
+from functools import partial
+from types import SimpleNamespace
+
 import pytest
 import torch
 from transformers.models.llama import modeling_llama
 
 from runtime.worker.test_adaptive import Played
-from runtime.worker.test_unequal_records import ADAPTIVE, A, B, MakeJob, homes, records, train
+from runtime.worker.test_unequal_records import ADAPTIVE, POOLED, A, B, MakeJob, homes, records, train
 from shoal.core.state import loss_scale
-from shoal.runtime.hooks import own_float16
+from shoal.runtime.elastic.stages import pool_plans
+from shoal.runtime.hooks import own_float16, stage_float16
 
 __all__ = ["records"]
 pytestmark = pytest.mark.system
@@ -69,3 +74,64 @@ def test_a_model_that_overflows_in_the_forward_pass_goes_on_in_float32(
     for kind in ("step", "eval"):
         losses = [[fields["loss"] for fields in played.reports(kind)] for played in (exact, mixed)]
         assert losses[1] == pytest.approx(losses[0], rel=1e-5)
+
+
+STAGES = (*POOLED, "run.steps=3", 'run.precision="auto"', "batch={size=4, micro=2}", "run.eval_batches=1")
+
+
+def with_an_old_stage(monkeypatch: pytest.MonkeyPatch, *peers: str) -> None:
+    """Simulated members share one device, so only the test of their GPU is replaced."""
+    suits = stage_float16.suits
+    monkeypatch.setattr(stage_float16, "gpu", SimpleNamespace(prefers_float16=lambda device: True))
+    monkeypatch.setattr(stage_float16, "suits", lambda world, job, plan: world.me in peers and suits(world, job, plan))
+
+
+@pytest.fixture
+def staged(records: MakeJob, monkeypatch: pytest.MonkeyPatch) -> MakeJob:
+    monkeypatch.setattr(pool_plans, "CPU_TOKENS", 16)
+    return partial(records, *STAGES)
+
+
+@pytest.mark.parametrize("peer", [A, pytest.param(B, marks=pytest.mark.slow)])
+def test_a_stage_computes_in_float16_and_sends_true_gradients(
+    staged: MakeJob, monkeypatch: pytest.MonkeyPatch, peer: str
+) -> None:
+    job = staged('optimizer={name="sgd", lr=1.0}')
+    exact = train(job, homes(2))
+    with_an_old_stage(monkeypatch, peer)
+    mixed = train(job, homes(2))
+    assert len(mixed.reports("plan")[0]["layers"]) == 2
+    assert events(mixed, peer, "overflow") == events(mixed, peer, "nonfinite") == notes(mixed) == []
+    gains = [played.reports("eval")[0]["loss"] - played.outcomes[A].eval_loss for played in (exact, mixed)]
+    assert gains[1] != gains[0]
+    assert gains[1] == pytest.approx(gains[0], rel=0.02)
+
+
+@pytest.mark.slow
+def test_a_stage_whose_gradients_overflow_lowers_its_scale(staged: MakeJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    with_an_old_stage(monkeypatch, A, B)
+    monkeypatch.setattr(loss_scale, "INITIAL", 2.0**36)
+    mixed = train(staged("run.steps=10"), homes(2))
+    scales = [fields["scale"] for fields in events(mixed, A, "overflow")]
+    assert scales == [2.0 ** (32 - 4 * k) for k in range(len(scales))] != []
+    assert events(mixed, A, "nonfinite")[-1]["step"] < 9
+    assert mixed.outcomes[A].eval_loss < mixed.reports("eval")[0]["loss"]
+
+
+@pytest.mark.parametrize("held_out", [pytest.param(0.0, marks=pytest.mark.slow), 0.1], ids=["step", "evaluation"])
+def test_a_stage_that_overflows_in_the_forward_pass_goes_on_in_float32(
+    staged: MakeJob, monkeypatch: pytest.MonkeyPatch, held_out: float
+) -> None:
+    forward = modeling_llama.LlamaDecoderLayer.forward
+
+    def overflowing(module, *arguments, **named):
+        hidden = forward(module, *arguments, **named)
+        large = hidden.new_full((1, 1), 1e3)
+        return hidden + 0 * (large @ large)
+
+    monkeypatch.setattr(modeling_llama.LlamaDecoderLayer, "forward", overflowing)
+    with_an_old_stage(monkeypatch, A)
+    mixed = train(staged(f"data.held_out={held_out}"), homes(2))
+    assert notes(mixed) == [A]
+    assert not events(mixed, A, "nonfinite")
+    assert all(math.isfinite(fields["loss"]) for fields in mixed.reports("step") + mixed.reports("eval"))

@@ -34,7 +34,7 @@ WIDENED = "this model overflows in float16, so this machine computes in float32,
 
 
 def suits(world: World, job: Job, plan: Plan) -> bool:
-    """Whether this worker computes in float16. The stages of a pipeline could not repeat a pass on their own."""
+    """Whether this worker computes the whole model in float16. For stages, see `shoal.runtime.hooks.stage_float16`."""
     whole = not plan.route_of(world.me).segments[0].ops
     return world.numeric and job.run.precision == AUTO and whole and gpu.prefers_float16(world.device)
 
@@ -46,6 +46,13 @@ class Float16State:
     tell: Callable[[Report], None]
     precision: str = "float16"
     scale: LossScale = field(default_factory=partial(newest, ()))
+
+    def conclude(self, t: int, *, finite: bool) -> None:
+        """After a trial in float32. If its result was not `finite` either, float16 was not the cause."""
+        if finite:
+            self.tell(Report(kind="note", fields={"step": t, "text": WIDENED}))
+        else:
+            self.precision = "float16"
 
 
 class Float16Pipeline(Pipeline):
@@ -75,15 +82,8 @@ class Float16Trainer(Trainer):
         self.pipeline.evaluated.take()
         self.state.precision = "float32"
         loss, weight = await super().held_out(t, mean, own=own, part=part, on_batch=on_batch)
-        self.conclude(t, finite=math.isfinite(loss))
+        self.state.conclude(t, finite=math.isfinite(loss))
         return loss, weight
-
-    def conclude(self, t: int, *, finite: bool) -> None:
-        """After a trial in float32. If its result was not `finite` either, float16 was not the cause."""
-        if finite:
-            self.state.tell(Report(kind="note", fields={"step": t, "text": WIDENED}))
-        else:
-            self.state.precision = "float16"
 
 
 class _CheckedStep:
@@ -119,7 +119,7 @@ class _CheckedStep:
         else:
             await self._discard(buffers)
             state.precision = "float32"
-            trainer.conclude(self._t, finite=await self._attempt(1.0))
+            state.conclude(self._t, finite=await self._attempt(1.0))
         for key in self._sealed:
             self._ready(key)
 

@@ -66,7 +66,7 @@ def own_precision(job: Job, cluster: Cluster) -> str:
         return "bfloat16"
     float16 = all(device.kind != "cpu" and slot.gpu is not None and slot.gpu.float16 for device, slot in workers)
     float16 = float16 and not _overflows_in_float16(job)
-    return "float16" if float16 and not is_pooled(job) and job.plan.name not in WITHOUT_LOSS_SCALING else "float32"
+    return "float16" if float16 and job.plan.name not in WITHOUT_LOSS_SCALING else "float32"
 
 
 def fit_here(job: Job, cluster: Cluster, fit: Callable[[Job], Fitted]) -> Fitted:

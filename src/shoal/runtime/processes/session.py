@@ -105,12 +105,13 @@ def run_session(
     if device.type == "cpu" and peer in plan.peers and any(s.memory != "resident" for s in plan.segments_of(peer)):
         heap.use_huge_pages()
     pooled = (member is not None or job.run.on_failure == "continue") and is_pooled(job)
-    own_float16 = job.run.precision == AUTO and not pooled and prefers_float16(device)
-    if fallback := secure(device, "float16" if own_float16 else precision_on(device, job.run.precision), job):
+    own_float16 = job.run.precision == AUTO and prefers_float16(device)
+    precision = "float16" if own_float16 else precision_on(device, job.run.precision)
+    if fallback := secure(device, precision, job):
         tell(Report(kind="note", fields={"step": 0, "text": fallback}))
     cluster = prepared.cluster
     if pooled and member is not None:
-        cluster = with_speed(cluster, peer, device, job.run.threads or 1, job.run.precision)
+        cluster = with_speed(cluster, peer, device, job.run.threads or 1, "float32" if fallback else precision)
         cluster = less_overhead(cluster, pretrained=job.model.pretrained is not None, joined=prepared.joined)
 
     if member is not None:

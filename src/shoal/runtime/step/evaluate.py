@@ -101,9 +101,8 @@ async def forward_loss(
     """
 
     def compute(stage: Stage, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        counting = pipeline.evaluated.counting(stage) if tag.kind == EVALUATED else nullcontext()
-        with pipeline.precision(graph=stage.runs_graph), counting:
-            return stage.evaluate(values, pipeline.inputs(stage, samples, 0, 0, train=train), model)
+        inputs = pipeline.inputs(stage, samples, 0, 0, train=train)
+        return pipeline.evaluate(stage, values, inputs, model, counted=tag.kind == EVALUATED)
 
     outputs = await forward(pipeline, tag, model, send, compute, samples=len(samples), lent=lent, wire=wire)
     if outputs is None:

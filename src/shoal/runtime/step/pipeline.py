@@ -8,12 +8,12 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache, partial
 
 import torch
-from torch import Generator, Tensor
+from torch import Generator, Tensor, nn
 
 from shoal.core.fusion import Fusion, fused_patterns
 from shoal.core.graph.operators.capture import Captured
@@ -244,6 +244,13 @@ class Pipeline:
             return stage.backward(m, gradients, None)
         with self.precision(graph=stage.runs_graph):  # for the recomputed forward pass
             return stage.backward(m, gradients, self.inputs(stage, samples, t, m))
+
+    def evaluate(
+        self, stage: Stage, values: Mapping[str, Tensor], inputs: Inputs, model: nn.Module, *, counted: bool
+    ) -> dict[str, Tensor]:
+        """A forward pass of `model` outside training. If it is `counted`, its predictions go to `evaluated`."""
+        with self.precision(graph=stage.runs_graph), self.evaluated.counting(stage) if counted else nullcontext():
+            return stage.evaluate(values, inputs, model)
 
     def inputs(self, stage: Stage, samples: Sequence[int], t: int, m: int, *, train: bool = True) -> Inputs:
         """Call it inside a computation."""

@@ -35,7 +35,7 @@ from shoal.runtime.elastic.timing import StepBoundaries
 from shoal.runtime.experts.expert_replicas import ExpertReplicas
 from shoal.runtime.experts.expert_trainer import ExpertExecutor
 from shoal.runtime.flows.flow_trainer import FlowExecutor
-from shoal.runtime.hooks import own_float16
+from shoal.runtime.hooks import own_float16, stage_float16
 from shoal.runtime.hooks.adaptive_codecs import CodecAdapter
 from shoal.runtime.hooks.codec_check import codec_check
 from shoal.runtime.hooks.common_count import CommonCountExecutor
@@ -159,7 +159,7 @@ async def _take_part(world: World, job: Job, plan: Plan, run_options: RunOptions
     machine = _workers_of_machine(world.me, run_options.cluster) if local_workers is None else local_workers
     links = KnownLinks(world, machine, measures=pooled or (is_adaptive(job) and plan.experts is None))
     monitor = Monitor(world, links, job.run.steps)
-    float16 = None if pooled else own_float16.Float16State(run_options.tell)
+    float16 = own_float16.Float16State(run_options.tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
     executor = partial(select_executor, monitor=monitor if world.open else None, float16=float16, scoring=scoring)
     run_options = replace(run_options, executor=executor)
@@ -232,6 +232,8 @@ def select_executor(
         executor_class = CommonCountExecutor
     elif float16 is not None and own_float16.suits(world, job, plan):
         executor_class = partial(own_float16.Float16Executor, state=float16)
+    elif float16 is not None and world.open and stage_float16.suits(world, job, plan):
+        executor_class = partial(stage_float16.StageExecutor, state=float16)
     else:
         executor_class = Executor
     step_hooks = partial(_step_hooks, monitor=monitor, scoring=scoring)
