@@ -10,6 +10,8 @@ from shoal.runtime.elastic.links import LinkMeter, Survey, survey
 from shoal.runtime.elastic.pings import Pings
 from shoal.runtime.elastic.reports import Links, Reports
 
+CONNECTING_S = 2.0
+
 
 class KnownLinks:
     """Args:
@@ -39,8 +41,20 @@ class KnownLinks:
         """Before this member asks to join, so that nobody waits: measure its machine's links."""
         world = self._world
         if self.measures and world.me == self.machine:
+            if not world.founder:
+                await self._connections()
             others = [peer for peer in world.present if peer not in self._local_workers]
             self._survey = await survey(world, self.pings, others)
+
+    async def _connections(self) -> None:
+        """Wait briefly for the connections to the members, unless loading has left time for them."""
+        world = self._world
+        deadline = world.now() + CONNECTING_S
+        if all(peer in self._local_workers for peer in world.present):
+            present = world.present
+            while world.now() < deadline and (present != world.present or {*present} <= {*self._local_workers}):
+                present = world.present
+                await world.sleep(CONNECTING_S / 10)
 
     def distrust(self, peer: Peer) -> None:
         """Take state from `peer` only if no other member has it. If it was late, its link may be the cause."""

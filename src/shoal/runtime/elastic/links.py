@@ -30,6 +30,10 @@ LONG_ENOUGH_S = 0.25
 """The least duration of a burst that is timed."""
 LONG_ENOUGH_ROUND_TRIPS = 6
 """The same in round trips, a few of which pass in slow start on any new connection, whatever its bandwidth."""
+NOISE = 1.1
+MOST_SHARING = 4.0
+"""A link that has slowed by a factor between these may only have carried the last epoch's traffic too. It is timed
+twice."""
 ROUNDS = 4
 """Successors that a member measures. Its other links are assumed to be like those."""
 ASSUMED_BYTES_PER_S = 2.5e6
@@ -110,7 +114,11 @@ class LinkMeter:
     async def _time(self, to: Peer, small_sizes: Sequence[int] = ()) -> Link:
         sizes = [BURST_BYTES[0], *small_sizes, *BURST_BYTES[1:]]
         await self._burst(to, 1)  # waits until the receiver has begun this round
-        link = await _timed_link(partial(self._burst, to), sizes)
+        timed = partial(_timed_link, partial(self._burst, to), sizes)
+        link = await timed()
+        known = self._measured.get(to) or self._world.link(to)
+        if small_sizes and 1 / MOST_SHARING < link.bandwidth_bytes_per_s / known.bandwidth_bytes_per_s < 1 / NOISE:
+            link = max(link, await timed(), key=lambda each: each.bandwidth_bytes_per_s)
         await self._world.send(to, self._tag(BURST), Payload((), 0))
         return link
 

@@ -291,7 +291,7 @@ class Monitor:
         if sum(self._delayed) >= SLOW_STEPS and now - links.measured_at > (self._link_caution**2 - 1) * measuring_s:
             self._measure_again("a link is slower than it was")
             return
-        patience_s = PATIENCE * measuring_s
+        patience_s = PATIENCE * (measuring_s if self._link_caution > 1 else SHORTEST_MEASUREMENT_S)
         is_due = now - max(links.measured_at, self._tested_at) > self._link_caution * patience_s
         is_repaid = (self._steps - self._done) * forecast.step_s > patience_s
         if is_due and is_repaid and forecast.can_measure and self._tests.near and not self._world.members.bypassed:
@@ -340,6 +340,8 @@ class Monitor:
             queued_bytes=forecast.queued_bytes,
             echoes=echoes,
             bypass_s=STALL_S + 2 * forecast.step_s,
+            reserves=tuple(peer for peer in echoes if peer not in active),
+            settling_s=self._agreement_s,
         )
 
     def _limits_between_epochs(self) -> Limits:

@@ -5,7 +5,8 @@ step is given up at once: a transfer that was planned for a link fifty times as 
 
 A link may even be too slow for the members to agree on that. The first worker that still answers then *bypasses* the
 members behind it, with the votes of the other workers, and those members stand by until their links have recovered.
-Members without samples are bypassed in the same way if they hold up a checkpoint or the beginning of an epoch.
+Members without samples are bypassed in the same way if they hold up the beginning of an epoch. Those that keep copies
+of checkpoints are tested all the time, so that they are bypassed before a checkpoint waits for them.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ class Limits:
         burst_s, queued_bytes: as for `LinkTests.first_stalled`.
         echoes: the members that may be bypassed → the deadline of their echo.
         bypass_s: for how long this member waits for a bypass before it asks all for a ballot.
+        reserves: those of `echoes` that are tested even if nothing is overdue.
+        settling_s: by when all workers have ended a step that this member has ended.
     """
 
     overdue_s: float
@@ -43,6 +46,8 @@ class Limits:
     queued_bytes: float = 0.0
     echoes: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     bypass_s: float = STALL_S
+    reserves: tuple[Peer, ...] = ()
+    settling_s: float = 0.0
 
 
 class Stalls:
@@ -52,7 +57,7 @@ class Stalls:
         self._world = world
         self._links = links
         self._tests = tests
-        self._task: Task[None] | None = None
+        self._tasks: list[Task[None]] = []
         self.progress_at = 0.0
         """When the wait in progress began."""
 
@@ -62,12 +67,29 @@ class Stalls:
         self.progress_at = self._world.now()
         first = limits()
         if first.bursts or first.echoes:
-            self._task = self._world.spawn(self._watch(limits), PING)
+            self._tasks.append(self._world.spawn(self._watch(limits), PING))
+        if first.reserves and self._world.me == first.workers[0]:
+            self._tasks.append(self._world.spawn(self._watch_reserves(limits), PING))
 
     def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            self._task = None
+        for task in self._tasks:
+            task.cancel()
+        self._tasks.clear()
+
+    async def _watch_reserves(self, limits: Callable[[], Limits]) -> None:
+        """A bypass aborts the step in progress, so it waits until the next has just begun."""
+        world = self._world
+        while True:
+            await world.sleep(STALL_S)
+            current = limits()
+            silent = await self._links.pings.unresponsive({peer: current.echoes[peer] for peer in current.reserves})
+            began = self.progress_at
+            until = world.now() + current.overdue_s
+            while silent and self.progress_at == began and world.now() < until:
+                await world.sleep(current.settling_s)
+            await world.sleep(current.settling_s)
+            if silent and world.bypass(silent, current.workers):
+                self._note(silent[0])
 
     async def _watch(self, limits: Callable[[], Limits]) -> None:
         world = self._world

@@ -2,6 +2,7 @@
 
 Placement is sticky. The current plan stays while its members are there, unless the remaining steps repay moving layers;
 a spare takes the place of a lost member; and of members that could hold a stage, the one that has its weights gets it.
+If a link has changed, the plan is made anew unless moving takes long, since codecs and micro-batches depend on it.
 """
 
 from __future__ import annotations
@@ -9,17 +10,20 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import combinations
+from functools import partial
+from itertools import combinations, permutations
 from pathlib import Path
 
 from shoal.cluster import Cluster, Device, Host, Island, Links, Rule, dump
 from shoal.cluster.local import LOOPBACK, local
-from shoal.core.plan import Plan, Prediction
+from shoal.core.plan import Plan
 from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
 from shoal.job import Job
 from shoal.planners import planning
+from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.stages.pool_plans import planned, recut, step_s
+from shoal.runtime.elastic.stages.repricing import changed_links, reassigned, relinked, speeds_differ
 from shoal.runtime.flows.stage_replicas import pools, reformed
 from shoal.utils.files import write_whole
 from shoal.utils.text import size
@@ -28,6 +32,8 @@ LEAST_GAIN = 0.05
 """The minimum predicted gain, as a fraction of a step, for which layers are moved."""
 SLOW = 0.5
 """The planner is also run without members below this fraction of the fastest device's speed."""
+ROLLED_BACK_S = 30.0
+"""About the time between a pool's checkpoints."""
 ANY = "*"
 """Stands for all parameters, where a stage runs an operator graph or the whole model."""
 
@@ -93,10 +99,11 @@ def cluster_of(machines: Mapping[Peer, Machine]) -> Cluster:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """A plan, and the cluster that its prediction is for."""
+    """A plan, and the cluster that its prediction is for. Unless that `is_measured`, its links are a cluster file's."""
 
     plan: Plan
     cluster: Cluster
+    is_measured: bool = True
 
     def free_bytes(self, peer: Peer) -> float:
         """The memory of `peer` that the plan does not use."""
@@ -161,6 +168,7 @@ class Chooser:
         steps: int,
         move_s: float,
         missing: Callable[[Peer, Collection[str]], float],
+        lapses: Intervals | None = None,
     ) -> PlanChoice:
         """The plan that is predicted to finish the run soonest.
 
@@ -168,18 +176,23 @@ class Chooser:
             steps: the number of remaining steps.
             move_s: the pause in training to move layers whose weights are on disk.
             missing: the bytes that a member would have to download for these parameters.
+            lapses: how often the members lose each other.
         """
         cluster = cluster_of(machines)
-        costs = _Costs(cluster, current, max(1, steps), missing)
+        failure_s = self._job.run.peer_deadline + 2 * move_s
+        costs = _Costs(cluster, current, max(1, steps), missing, lapses or {}, failure_s)
         kept = None if current is None else costs.continued(current)
         if current is not None and kept is not None and (kept.flows or costs.is_as_good(kept, current)):
             return PlanChoice(plan=kept)
         best = min(self._candidates(machines, costs), key=costs.total_s, default=None)
         if best is None or kept is None:
             return PlanChoice(plan=best or kept, why="" if best or kept else _lacking(self._plan_for(cluster), cluster))
-        gain = step_s(kept, cluster) - step_s(best, cluster)
+        gain = costs.step_s(kept) - costs.step_s(best)
         if current is None or kept.routes != current.plan.routes:  # layers move anyway
             return PlanChoice(plan=min(kept, best, key=costs.total_s))
+        moving_s = costs.download_s(best) + (move_s if costs.total_s(best)[1] else 0.0)
+        if costs.has_other_links(kept.peers) and moving_s <= LEAST_GAIN * steps * step_s(best, cluster):
+            return PlanChoice(plan=best)  # its codecs suit the links, even if those of `kept` would be faster
         if (
             gain < LEAST_GAIN * step_s(kept, cluster)
             or gain * (steps - costs.download_s(best) / step_s(kept, cluster)) < move_s
@@ -193,13 +206,16 @@ class Chooser:
         current = costs.current
         fastest = max(device.flops for device in cluster.devices)
         fast = {peer: machine for peer, machine in machines.items() if machine.device.flops >= SLOW * fastest}
-        if current is not None and {*current.plan.peers} == {*fast} == {*machines} and _speeds_differ(current, cluster):
+        has_same_members = current is not None and {*current.plan.peers} == {*fast} == {*machines}
+        if current is not None and has_same_members and costs.is_outdated(current) and not costs.has_other_links(fast):
             self._before_planning()
             if (plan := recut(self._job, current.plan, cluster)) is not None:
                 return [plan]
         answers = [self._plan_for(cluster)]
         if len(fast) < len(machines):
             answers.append(self._plan_for(cluster_of(fast)))
+        if steady := costs.steady_members():
+            answers.append(self._plan_for(cluster_of({peer: machines[peer] for peer in steady})))
         fresh = [costs.assigned(Placement(plan, cluster)) for plan in answers if isinstance(plan, Plan)]
         if not fresh and (plan := self._for_equal_speeds(cluster)) is not None:
             return [plan]
@@ -213,7 +229,7 @@ class Chooser:
         return answer if isinstance(answer, Plan) else None
 
     def _plan_for(self, cluster: Cluster) -> Plan | UserError:
-        key = repr(cluster.devices)
+        key = repr((cluster.devices, [cluster.link(*ends) for ends in permutations(cluster.peers, 2)]))
         if key not in self._answers:
             self._answers = dict([*self._answers.items()][-3:])
             self._before_planning()
@@ -236,12 +252,33 @@ def _lacking(error: Plan | UserError, cluster: Cluster) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Costs:
-    """Compares plans by the time until the run ends."""
+    """Compares plans by the time until the run ends.
+
+    Args:
+        failure_s: the time to notice a failure, and to move layers away from the member and back.
+    """
 
     cluster: Cluster
     current: Placement | None
     steps: int
     missing: Callable[[Peer, Collection[str]], float]
+    lapses: Intervals
+    failure_s: float
+
+    def step_s(self, plan: Plan) -> float:
+        """With the failures that are expected. Each rolls back `ROLLED_BACK_S`, but no more than since the last."""
+        rate = lapses_per_s(self.lapses, plan.peers)
+        return step_s(plan, self.cluster) * (1 + rate * self.failure_s + min(1.0, rate * ROLLED_BACK_S))
+
+    def steady_members(self) -> list[Peer]:
+        """If some members keep failing, the others: those that the best-placed member does not lose."""
+        peers = self.cluster.peers
+        if not lapses_per_s(self.lapses, peers):
+            return []
+        losses = {one: [other for other in peers if lapses_per_s(self.lapses, (one, other))] for one in peers}
+        present = () if self.current is None else self.current.plan.peers
+        anchor = min(peers, key=lambda peer: (len(losses[peer]), peer not in present, -self.cluster.device(peer).flops))
+        return [peer for peer in peers if peer not in losses[anchor]]
 
     def download_s(self, plan: Plan) -> float:
         lacking = {peer: self.missing(peer, parameters_of(plan, peer)) for peer in plan.peers}
@@ -251,13 +288,13 @@ class _Costs:
         """The time until the run ends and, to break ties, the number of members that would load other layers."""
         before = None if self.current is None else self.current.plan
         moved = sum(before is None or _operators(before, peer) != _operators(plan, peer) for peer in plan.peers)
-        return float(f"{step_s(plan, self.cluster) * self.steps + self.download_s(plan):.3g}"), moved
+        return float(f"{self.step_s(plan) * self.steps + self.download_s(plan):.3g}"), moved
 
     def is_as_good(self, kept: Plan, current: Placement) -> bool:
         """Whether planning can be skipped: no member is new, and `kept` starts at once and is no slower than before."""
         known = {*self.cluster.peers} <= {*current.cluster.peers} and {*self.cluster.peers} <= {*kept.peers}
-        fast = step_s(kept, self.cluster) <= (1 + LEAST_GAIN) * step_s(current.plan, current.cluster)
-        return known and fast and not self.download_s(kept) and not _speeds_differ(current, self.cluster)
+        fast = self.step_s(kept) <= (1 + LEAST_GAIN) * step_s(current.plan, current.cluster)
+        return known and fast and not self.download_s(kept) and not self.is_outdated(current)
 
     def continued(self, current: Placement) -> Plan | None:
         """The current plan, with spares in place of lost members; None if there are none that fit."""
@@ -270,9 +307,9 @@ class _Costs:
         lost = [peer for peer in plan.peers if peer not in present]
         if lost and not plan.pipelined:
             return None
-        holder = {peer: peer for peer in plan.peers}
         if not lost:
-            return _reassigned(current, holder, self.cluster)
+            return self._repriced(current)
+        holder = {peer: peer for peer in plan.peers}
         spares = sorted(present - {*plan.peers}, key=lambda peer: (-self.cluster.device(peer).flops, peer))
         for role in sorted(lost, key=lambda role: -_memory(plan, role)):
             if (spare := next((peer for peer in spares if self._fits(current, role, peer)), None)) is None:
@@ -280,6 +317,25 @@ class _Costs:
             holder[role] = spare
             spares.remove(spare)
         return self._improved(current, holder, lost) if self._keeps_teams(current, holder) else None
+
+    def _repriced(self, current: Placement) -> Plan:
+        """The current plan, with a prediction for the speeds and links as they are now."""
+        plan = current.plan
+        assumed = current.cluster
+        if self.has_other_links(plan.peers):
+            plan = relinked(plan, assumed, self.cluster)
+            assumed = replace(self.cluster, devices=tuple(map(partial(_at_speed_of, assumed), self.cluster.devices)))
+        return reassigned(plan, assumed, {peer: peer for peer in plan.peers}, self.cluster)
+
+    def has_other_links(self, peers: Collection[Peer]) -> bool:
+        """Whether a link between two of `peers` has changed since the current plan was made."""
+        if self.current is None or not self.current.is_measured:
+            return False
+        return any({*ends} <= {*peers} for ends in changed_links(self.current.cluster, self.cluster))
+
+    def is_outdated(self, current: Placement) -> bool:
+        """Whether speeds or links have changed."""
+        return speeds_differ(current.plan, current.cluster, self.cluster) or self.has_other_links(self.cluster.peers)
 
     def _has_shrunk(self, current: Placement, peer: Peer) -> bool:
         """Whether `peer` has returned with less memory than before, and than its part of the plan needs."""
@@ -293,7 +349,7 @@ class _Costs:
 
     def _improved(self, placed: Placement, holder: dict[Peer, Peer], roles: Collection[Peer]) -> Plan:
         """Swap the holders of `roles`, with each other and with spares, while that shortens the run."""
-        best = _reassigned(placed, holder, self.cluster)
+        best = reassigned(placed.plan, placed.cluster, holder, self.cluster)
         cost = self.total_s(best)
         fixed = {peer for role, peer in holder.items() if role not in roles}
         for _ in roles:
@@ -302,7 +358,7 @@ class _Costs:
                 swapped = {role: {a: b, b: a}.get(peer, peer) for role, peer in holder.items()}
                 fits = swapped != holder and all(self._fits(placed, role, swapped[role]) for role in roles)
                 if fits and self._keeps_teams(placed, swapped):
-                    plan = _reassigned(placed, swapped, self.cluster)
+                    plan = reassigned(placed.plan, placed.cluster, swapped, self.cluster)
                     if (swapped_cost := self.total_s(plan)) < cost:
                         best = plan
                         cost = swapped_cost
@@ -312,7 +368,7 @@ class _Costs:
         return best
 
     def _keeps_teams(self, placed: Placement, holder: Mapping[Peer, Peer]) -> bool:
-        """Whether tensor-parallel partners that share a host still do; `_reassigned` does not price their traffic."""
+        """Whether tensor-parallel partners that share a host still do; `reassigned` does not price their traffic."""
         hosts: dict[tuple[str, int, str], set[str]] = {}
         for route in placed.plan.routes:
             for segment in route.segments:
@@ -347,49 +403,13 @@ class _Costs:
         return replace(refilled, prediction=replace(plan.prediction, loads=loads))
 
 
+def _at_speed_of(cluster: Cluster, device: Device) -> Device:
+    return replace(device, flops=cluster.device(device.name).flops) if device.name in cluster.peers else device
+
+
 def _operators(plan: Plan, peer: Peer) -> list[tuple[str, ...]] | None:
     return [segment.ops for segment in plan.segments_of(peer)] if peer in plan.peers else None
 
 
 def _memory(plan: Plan, peer: Peer) -> float:
     return plan.prediction.loads[peer].memory_bytes if plan.prediction else plan.costs.memory_of(peer)
-
-
-def _bottleneck_s(plan: Plan, prediction: Prediction, cluster: Cluster) -> float:
-    """The time that the busiest device or link needs for a step."""
-    links = [each for route in plan.routes for each in route.link_bytes(route.share).items()]
-    dense = sum(nbytes for _, nbytes in links)
-    compression = min(1.0, sum(load.sent_bytes for load in prediction.loads.values()) / dense) if dense else 1.0
-    sending = [cluster.seconds(*ends, compression * nbytes) for ends, nbytes in links]
-    return max([1e-12, *sending, *(load.compute_s for load in prediction.loads.values())])
-
-
-def _speeds_differ(placed: Placement, cluster: Cluster) -> bool:
-    """Whether `cluster` has another speed for a device than the plan's prediction assumes."""
-    present = [peer for peer in placed.plan.peers if peer in cluster.peers]
-    changed = any(cluster.device(peer).flops != placed.cluster.device(peer).flops for peer in present)
-    return changed and placed.plan.prediction is not None
-
-
-def _reassigned(placed: Placement, holder: Mapping[Peer, Peer], cluster: Cluster) -> Plan:
-    """The same stages on other devices of `cluster`. The prediction is scaled by the change of the bottleneck."""
-    plan = placed.plan
-    before = placed.plan.prediction
-    if all(role == peer for role, peer in holder.items()) and not _speeds_differ(placed, cluster):
-        return plan
-    assert before is not None
-    speed = {role: cluster.device(peer).flops / placed.cluster.device(role).flops for role, peer in holder.items()}
-    loads = {holder[r]: replace(before.loads[r], compute_s=before.loads[r].compute_s / speed[r]) for r in holder}
-    moved = replace(
-        plan,
-        routes=tuple(
-            replace(route, segments=tuple(replace(s, device=holder[s.device]) for s in route.segments))
-            for route in plan.routes
-        ),
-        blocks=tuple(replace(b, owners=b.owners and tuple(sorted(holder[p] for p in b.owners))) for b in plan.blocks),
-        island={peer: cluster.island_of(peer) for peer in sorted(holder.values())},
-        codecs={">".join(holder[end] for end in link.split(">")): codec for link, codec in plan.codecs.items()},
-    )
-    after = replace(before, loads=loads)
-    ratio = _bottleneck_s(moved, after, cluster) / _bottleneck_s(plan, before, placed.cluster)
-    return replace(moved, prediction=replace(after, step_s=before.step_s * ratio))

@@ -12,10 +12,12 @@ from shoal.job import Job
 from shoal.runtime.elastic.decision import Decision, Role, Rules, with_absent
 from shoal.runtime.elastic.reports import Reports, agreed_best, servers
 from shoal.runtime.elastic.stages import resharding
+from shoal.runtime.elastic.stages.change_text import describe, describe_lapses
 from shoal.runtime.elastic.stages.messages import Order, Shards
 from shoal.runtime.elastic.stages.placement import ANY, Chooser, Machine, Placement, cluster_of, parameters_of
 from shoal.runtime.elastic.stages.replication import lacking_members
 from shoal.runtime.elastic.stages.resharding import State
+from shoal.runtime.elastic.stages.stage_links import with_agreed_links
 from shoal.runtime.elastic.stages.stage_speeds import with_agreed_speeds
 from shoal.runtime.loop.early_stopping import is_last_step
 
@@ -41,7 +43,7 @@ class StageRules(Rules[Shards, Order]):
         before_planning: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(job, shared_code)
-        self._initial = initial
+        self._initial = initial and replace(initial, is_measured=False)
         self._parameters = parameters
         self._estimated = estimated
         self._chooser = Chooser(job, before_planning)
@@ -78,11 +80,14 @@ class StageRules(Rules[Shards, Order]):
 
         known = reports[self.decider(reports)].held.speeds
         machines = with_agreed_speeds(machines_of(reports), known, estimated=self._estimated)
-        current = self._initial if previous is None or previous.order is None else placement_of(previous.order)
+        current = self._initial
+        if previous is not None and previous.order is not None:
+            current = placement_of(previous.order)
+            machines = with_agreed_links(machines, previous.order.machines)
         move_s = max(report.held.move_s for report in reports.values())
-        choice = self._chooser.choose(
-            machines, current, steps=self.job.run.steps - step, move_s=move_s, missing=missing
-        )
+        lapses = {peer: report.progress.lapses for peer, report in reports.items()}
+        steps = self.job.run.steps - step
+        choice = self._chooser.choose(machines, current, steps=steps, move_s=move_s, missing=missing, lapses=lapses)
         if self.job.model.pretrained:
             gc.collect()  # the planner's skeleton of the model
         if choice.plan is None:
@@ -91,10 +96,13 @@ class StageRules(Rules[Shards, Order]):
             peer: tuple(sorted(parameters_of(choice.upcoming, peer))) for peer in choice.upcoming.peers
         }
         roles = {peer: Role.WORKER if peer in choice.plan.peers else Role.RESERVE for peer in reports}
-        return replace(idle, roles=roles, order=Order(plan=choice.plan.to_json(), machines=machines, upcoming=upcoming))
+        order = Order(plan=choice.plan.to_json(), machines=machines, upcoming=upcoming)
+        reason = "" if current is None else describe(current, Placement(choice.plan, cluster_of(machines)))
+        reason = reason or describe_lapses(choice.plan, lapses)
+        return replace(idle, roles=roles, order=order, reason=reason)
 
     def outline(self, order: Order) -> object:
-        return order.plan
+        return replace(Plan.from_json(order.plan), prediction=None).to_json()
 
 
 def newest_state(reports: Reports[Shards]) -> State | None:

@@ -1,0 +1,64 @@
+"""The monitor of whole-model replicas: whom it bypasses, and when it asks for no further epochs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from runtime.worker.test_adaptive import RUN, train
+from runtime.worker.test_slow_uplinks import STEP_S, WIDER, A, B, cards
+from runtime.worlds.clusters import flat
+from shoal.core.world import World
+from shoal.job import Job
+from shoal.runtime.elastic.forecast import Forecast
+from shoal.runtime.elastic.known_links import KnownLinks
+from shoal.runtime.elastic.monitor import MOST_CAUTION, Monitor
+from shoal.simulation.virtual.faults import Strain
+from shoal.simulation.virtual.simulation import Simulation
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("bandwidth", [300.0, pytest.param(1.0, marks=pytest.mark.slow)])
+def test_a_host_whose_uplink_stalls_is_bypassed_by_its_friends(make_job: Callable[..., Job], bandwidth: float) -> None:
+    job = make_job(*RUN, WIDER, "run.steps=60", "run.log_every=20")
+    cluster = cards(4, 1.0)
+    uplink = Strain(links=frozenset((A, to) for to in cluster.peers[1:]), at=3.0, seconds=40.0, bandwidth=bandwidth)
+    played = train(job, cluster, uplink, numeric=False)
+    events = played.simulation.traces[B].events
+    first, bypass, *_ = [event.fields for event in events if event.kind == "synchronisation"]
+    assert "period" in first["mixing"]
+    assert (bypass["standby"], list(bypass["shares"])) == ((A,), list(cluster.peers[1:]))
+    assert max(event.at for event in events if event.kind == "step") < 60 * STEP_S / 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class Hopeful(Forecast):
+    """It always promises a gain."""
+
+    def gain_with_speeds(self, speeds: Mapping[str, float]) -> float:
+        return 2.0
+
+    def gain_with_links(self, factor: float) -> float:
+        return 1.0
+
+
+@pytest.mark.parametrize(("changes", "slowdown"), [(True, 1), (False, MOST_CAUTION)])
+def test_epochs_that_change_nothing_become_rare(monkeypatch: pytest.MonkeyPatch, changes: bool, slowdown: int) -> None:
+    requests: list[float] = []
+
+    async def program(world: World) -> Any:
+        monkeypatch.setattr(world, "renew", lambda: requests.append(world.now()))
+        monitor = Monitor(world, KnownLinks(world, [world.me], measures=False), steps=10**6)
+        for epoch in range(7):
+            monitor.begin(Hopeful(step_s=0.5, compute_s=0.5), outline=epoch if changes else 0)
+            while len(requests) == epoch:
+                await world.sleep(0.5)
+                monitor.judge_speeds(0, {})
+
+    Simulation(flat(1)).run(program)
+    *_, last_s = (after - before for before, after in pairwise(requests))
+    assert last_s == pytest.approx(slowdown * requests[0], rel=0.1)
