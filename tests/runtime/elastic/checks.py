@@ -9,7 +9,7 @@ import torch
 
 from runtime.elastic import materials
 from runtime.elastic.playing import Launch, Played
-from runtime.elastic.schedules import ADAPTIVE, DETECTION_S, GONE, Schedule
+from runtime.elastic.schedules import ADAPTIVE, DETECTION_S, Schedule
 from shoal.core.state import checkpoint
 from shoal.errors import ShoalError
 
@@ -69,7 +69,7 @@ def _is_owed_the_model(played: Played, member: str) -> bool:
     """A slow link may be a reason to leave a friend without it, but never the host or a latecomer."""
     schedule = played.schedule
     if member == schedule.host:
-        return not schedule.of(member, *GONE) or _is_in_time(played, member)
+        return schedule.returns_at(member) is not None
     return member == schedule.latecomer or (_is_in_time(played, member) and not schedule.slow_bits)
 
 

@@ -110,9 +110,10 @@ class Alone:
 def _task(schedule: Schedule) -> tuple[str, ...]:
     """The overrides that decide what is learnt. The rate is so low that the loss falls until the end."""
     width, layers = (192, 1) if schedule.slow_bits else (16, 3) if schedule.layout == "pool" else (24, 1)
+    micro = BATCH // 3 if schedule.has_weak_host else BATCH // 2 if schedule.layout == "pool" else BATCH
     overrides = [
         f"model.args={{samples={schedule.steps * BATCH}, width={width}, layers={layers}}}",
-        f"batch={{size={BATCH}, micro={BATCH // 2 if schedule.layout == 'pool' else BATCH}}}",
+        f"batch={{size={BATCH}, micro={micro}}}",
         f"optimizer.lr={2 / width / schedule.steps}",
         f"run.steps={schedule.steps}",
         f"run.eval_every={schedule.steps // 4}",

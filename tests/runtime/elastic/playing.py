@@ -89,6 +89,8 @@ def play(schedule: Schedule, root: Path) -> Played:
     transfers_s = len(schedule.speeds) * materials.transfer_s(schedule)
     played = Played(schedule, root, last_event + PATIENCE * (alone_s + schedule.host_step_s + transfers_s))
 
+    keep_s = schedule.step_s if schedule.returns_at(schedule.host) is None else played.limit_s
+
     async def program(world: World) -> None:
         me = world.me
         launch = Launch(me, world.now())
@@ -116,6 +118,8 @@ def play(schedule: Schedule, root: Path) -> Played:
                 mailbox=NoPrompts() if schedule.layout == "pool" else None,
                 local_workers=(me,),
                 drops_steps=True,
+                is_host=me == schedule.host,
+                keep_s=keep_s,
             )
         except Exception as error:
             launch.error = error
