@@ -63,6 +63,7 @@ def test_the_commands_are_a_decision() -> None:
         "compare",
         "data",
         "doctor",
+        "end",
         "evaluate",
         "expel",
         "explain",

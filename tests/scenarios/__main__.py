@@ -1,7 +1,7 @@
 """Play seeded scenarios with the real commands, and check their invariants. Needs Linux and root.
 
     python -m tests.scenarios 1-200 --jobs 6 --results results.jsonl
-    python -m tests.scenarios 1-60 --deltas --most 5
+    python -m tests.scenarios 1-15 --deltas
     python -m tests.scenarios runs/scenarios/17/script.toml
 
 A scenario that does not pass keeps its script, a log, every command's screen and the members' homes in OUT/NAME. The
@@ -50,8 +50,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("scripts", nargs="+", type=scripts_of, metavar="SCENARIO", help="a seed, a range or a script")
     parser.add_argument("--kind", action="append", choices=KINDS, help="skip the other kinds of run; repeatable")
-    parser.add_argument("--deltas", action="store_true", help="skip scenarios that do not ask for streamed deltas")
-    parser.add_argument("--most", type=int, metavar="COUNT", help="skip all after the first so many")
+    parser.add_argument("--deltas", action="store_true", help="play only the data-parallel ones, with streamed deltas")
     parser.add_argument("--jobs", type=int, default=1, help="scenarios at a time; three per core keep it busy")
     parser.add_argument("--out", type=Path, default=Path("runs/scenarios"), help="default: %(default)s")
     parser.add_argument("--results", type=Path, metavar="FILE", help="append one JSON line per scenario")
@@ -66,8 +65,9 @@ def main() -> int:
     arguments = parse_arguments()
     kinds = arguments.kind or KINDS
     chosen = [script for group in arguments.scripts for script in group if script.kind in kinds]
-    chosen = [script for script in chosen if script.asks_for_deltas or not arguments.deltas]
-    scripts = {script.name: script for script in chosen[: arguments.most]}
+    if arguments.deltas:
+        chosen = [script.with_deltas() for script in chosen if script.kind == "data-parallel"]
+    scripts = {script.name: script for script in chosen}
     if arguments.show:
         say("\n".join(script.to_toml() for script in scripts.values()))
         return 0

@@ -23,9 +23,9 @@ UNCOUNTED = ("wake", "free")
 """Verbs that only end the effect of an earlier action."""
 NAMES = ("ada", "Bo", "cy-2", "desk", "friend", "host", "kim", "Laptop", "node-10", "node-9", "pi4", "zoe")
 SLOWNESS = (0.5, 1.0, 1.0, 2.0, 4.0)
-DELTAS = "mixing.period=2"
+DELTAS = ["mixing.name=adaptive", "mixing.period=2"]
 _SETTINGS = {
-    "data-parallel": ([], ["mixing.name=all-reduce"], ["mixing.name=adaptive", DELTAS]),
+    "data-parallel": ([], ["mixing.name=all-reduce"], DELTAS),
     "pooled": (["plan.name=equal-compute"], ["plan.name=op-fence"]),
     "private": ([], [], ["mixing.secure=true"]),
 }
@@ -90,12 +90,13 @@ class Script:
         return next(iter(self.members))
 
     @property
-    def asks_for_deltas(self) -> bool:
-        return self.kind == "data-parallel" and DELTAS in self.settings
-
-    @property
     def has_routers(self) -> bool:
         return self.network.endswith("-relay")
+
+    def with_deltas(self) -> Script:
+        """The same actions with streamed deltas. The members are equally fast, or one of them might train alone."""
+        settings = [*DELTAS, *(setting for setting in self.settings if not setting.startswith("mixing."))]
+        return replace(self, name=f"{self.name}-deltas", settings=settings, members=dict.fromkeys(self.members, 1.0))
 
     def to_toml(self) -> str:
         lists = {key: [str(action) for action in getattr(self, key)] for key in _ACTION_LISTS}
