@@ -114,7 +114,7 @@ def test_a_stage_whose_gradients_overflow_lowers_its_scale(staged: MakeJob, monk
     mixed = train(staged("run.steps=10"), homes(2))
     scales = [fields["scale"] for fields in events(mixed, A, "overflow")]
     assert scales == [2.0 ** (32 - 4 * k) for k in range(len(scales))] != []
-    assert events(mixed, A, "nonfinite")[-1]["step"] < 9
+    assert events(mixed, A, "overflow")[-1]["step"] < 8
     assert mixed.outcomes[A].eval_loss < mixed.reports("eval")[0]["loss"]
 
 

@@ -1,8 +1,8 @@
 """float16 in one member's stages of a pool with ``run.precision = "auto"``, if its GPU has no bfloat16.
 
 The loss scale is this member's own: it scales the gradients that it receives, and sends true ones. A forward pass that
-overflows is repeated in float32, in which the member then stays. A backward pass cannot be repeated, so its overflow
-makes the pool skip the step. The scale therefore starts low, and falls steeply.
+overflows is repeated in float32, in which the member then stays. A backward pass cannot be repeated, so the buckets
+that its overflow reaches miss that step's update. The scale therefore starts low, and falls steeply.
 """
 
 from __future__ import annotations
