@@ -11,7 +11,8 @@ from runtime.worker.networks import bigram
 from runtime.worker.pipelines import BASE
 from shoal.core.world import Link
 from shoal.job import load
-from shoal.runtime.elastic.stages.placement import Chooser, Machine, Placement, assumed, cluster_of
+from shoal.runtime.elastic.stages.machines import Machine, assumed, cluster_of
+from shoal.runtime.elastic.stages.placement import Chooser, Placement
 from shoal.runtime.elastic.stages.pool_plans import planned
 from shoal.runtime.elastic.stages.stage_speeds import with_agreed_speeds
 

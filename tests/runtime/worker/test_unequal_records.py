@@ -34,7 +34,8 @@ from shoal.runtime.elastic import monitor, timing
 from shoal.runtime.elastic.replicas import layout
 from shoal.runtime.elastic.replicas.replica_transfer import ReplicaTransfer
 from shoal.runtime.elastic.stages import forecast, placement, pool_plans
-from shoal.runtime.elastic.stages.placement import Chooser, Machine, Placement
+from shoal.runtime.elastic.stages.machines import Machine
+from shoal.runtime.elastic.stages.placement import Chooser, Placement
 from shoal.runtime.elastic.stages.pool_plans import planned
 from shoal.runtime.loop import samples
 from shoal.runtime.step import pipeline, tapering

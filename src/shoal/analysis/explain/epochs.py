@@ -21,7 +21,8 @@ from shoal.core.plan import Plan
 from shoal.core.world import Link, Members, Peer
 from shoal.errors import UserError
 from shoal.runtime.elastic.replicas.tuning import is_adaptive
-from shoal.runtime.elastic.stages.placement import Machine, Placement, cluster_of, layers_of
+from shoal.runtime.elastic.stages.machines import Machine, cluster_of
+from shoal.runtime.elastic.stages.placement import Placement, layers_of
 from shoal.runtime.loop.replanning import remaining
 from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.processes.log_reader import Logs

@@ -23,8 +23,8 @@ from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
 from shoal.runtime.elastic.reports import Compute, Links, MemberReport, Wishes
 from shoal.runtime.elastic.stages import pool_plans
+from shoal.runtime.elastic.stages.machines import Machine
 from shoal.runtime.elastic.stages.messages import Shards
-from shoal.runtime.elastic.stages.placement import Machine
 from shoal.runtime.elastic.stages.rules import StageRules, placement_of
 from shoal.runtime.preparation.arrangement import Arrangement, Arranger, Replica, pooled_job
 from shoal.runtime.preparation.defaults import open_defaults

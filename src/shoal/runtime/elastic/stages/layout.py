@@ -37,16 +37,9 @@ from shoal.runtime.elastic.reports import Compute, MemberReport, Reports, server
 from shoal.runtime.elastic.stages import replication, resharding
 from shoal.runtime.elastic.stages.forecast import StageForecast
 from shoal.runtime.elastic.stages.local_state import LocalState
+from shoal.runtime.elastic.stages.machines import Machine, assumed, cluster_of
 from shoal.runtime.elastic.stages.messages import Loaded, Order, Shards, interrupted
-from shoal.runtime.elastic.stages.placement import (
-    ANY,
-    Machine,
-    Placement,
-    assumed,
-    cluster_of,
-    layers_of,
-    parameters_of,
-)
+from shoal.runtime.elastic.stages.placement import ANY, Placement, layers_of, parameters_of
 from shoal.runtime.elastic.stages.pool_compaction import ROUNDED_SHARE, exact_copy_s, is_slow_to_copy
 from shoal.runtime.elastic.stages.pool_plans import free_link_share, waits_for_links
 from shoal.runtime.elastic.stages.replication import Replicator

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.reports import Reports
-from shoal.runtime.elastic.stages.placement import Machine
+from shoal.runtime.elastic.stages.machines import Machine
 from shoal.runtime.elastic.stages.resharding import Held, State
 from shoal.runtime.flows.stage_replicas import FlowPaths
 

@@ -13,8 +13,9 @@ from shoal.runtime.elastic.decision import Decision, Role, Rules, with_absent
 from shoal.runtime.elastic.reports import Reports, agreed_best, servers
 from shoal.runtime.elastic.stages import resharding
 from shoal.runtime.elastic.stages.change_text import describe, describe_lapses
+from shoal.runtime.elastic.stages.machines import Machine, cluster_of
 from shoal.runtime.elastic.stages.messages import Order, Shards
-from shoal.runtime.elastic.stages.placement import ANY, Chooser, Machine, Placement, cluster_of, parameters_of
+from shoal.runtime.elastic.stages.placement import ANY, Chooser, Placement, parameters_of
 from shoal.runtime.elastic.stages.replication import lacking_members
 from shoal.runtime.elastic.stages.resharding import State
 from shoal.runtime.elastic.stages.stage_links import with_agreed_links
@@ -78,7 +79,7 @@ class StageRules(Rules[Shards, Order]):
             sizes = zip(self._parameters, reports[peer].held.missing, strict=False)
             return sum(nbytes for name, nbytes in sizes if name in parameters or ANY in parameters)
 
-        known = reports[self.decider(reports)].held.speeds
+        known = reports[self._timekeeper(reports, previous)].held.speeds
         machines = with_agreed_speeds(machines_of(reports), known, estimated=self._estimated)
         current = self._initial
         if previous is not None and previous.order is not None:
@@ -100,6 +101,14 @@ class StageRules(Rules[Shards, Order]):
         reason = "" if current is None else describe(current, Placement(choice.plan, cluster_of(machines)))
         reason = reason or describe_lapses(choice.plan, lapses)
         return replace(idle, roles=roles, order=order, reason=reason)
+
+    def _timekeeper(self, reports: Reports[Shards], previous: Decision[Order] | None) -> Peer:
+        """A member that has the latest timings of the stages, which reserves do not get."""
+        decider = self.decider(reports)
+        epoch = reports[decider].progress.known_epoch
+        workers = () if previous is None else previous.active
+        informed = [peer for peer in workers if peer in reports and reports[peer].progress.known_epoch == epoch]
+        return informed[0] if informed else decider
 
     def outline(self, order: Order) -> object:
         return replace(Plan.from_json(order.plan), prediction=None).to_json()

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from shoal.core.world import Link, Peer
-from shoal.runtime.elastic.stages.placement import Machine
+from shoal.runtime.elastic.stages.machines import Machine
 
 BANDWIDTH_ERROR = 1.5
 LATENCY_ERROR = 2.0

@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.speed import RECENT
-from shoal.runtime.elastic.stages.placement import Machine, Placement
+from shoal.runtime.elastic.stages.machines import Machine
+from shoal.runtime.elastic.stages.placement import Placement
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 ESTIMATE_ERROR = 1.6
@@ -35,7 +36,7 @@ def with_agreed_speeds(
     """`machines` with the speeds to plan for.
 
     Args:
-        known: `StageTimes.speeds` of the member that plans.
+        known: `StageTimes.speeds` in the last epoch.
         estimated: the members' devices state rough measurements, rather than the speeds of a cluster file.
     """
     speeds = {peer: flops for peer, flops in known.items() if peer in machines and 0 < flops < math.inf}
