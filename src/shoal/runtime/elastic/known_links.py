@@ -11,6 +11,8 @@ from shoal.runtime.elastic.pings import Pings
 from shoal.runtime.elastic.reports import Links, Reports
 
 CONNECTING_S = 2.0
+POLL_S = 0.02
+"""For how long a joiner waits for connections to measure, and how often it looks."""
 
 
 class KnownLinks:
@@ -54,7 +56,7 @@ class KnownLinks:
             present = world.present
             while world.now() < deadline and (present != world.present or {*present} <= {*self._local_workers}):
                 present = world.present
-                await world.sleep(CONNECTING_S / 10)
+                await world.sleep(POLL_S)
 
     def distrust(self, peer: Peer) -> None:
         """Take state from `peer` only if no other member has it. If it was late, its link may be the cause."""

@@ -116,8 +116,7 @@ class LinkMeter:
         await self._burst(to, 1)  # waits until the receiver has begun this round
         timed = partial(_timed_link, partial(self._burst, to), sizes)
         link = await timed()
-        known = self._measured.get(to) or self._world.link(to)
-        if small_sizes and 1 / MOST_SHARING < link.bandwidth_bytes_per_s / known.bandwidth_bytes_per_s < 1 / NOISE:
+        if small_sizes and NOISE < self.links()[to].bandwidth_bytes_per_s / link.bandwidth_bytes_per_s < MOST_SHARING:
             link = max(link, await timed(), key=lambda each: each.bandwidth_bytes_per_s)
         await self._world.send(to, self._tag(BURST), Payload((), 0))
         return link
