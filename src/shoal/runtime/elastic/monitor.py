@@ -85,6 +85,7 @@ class Monitor:
         """That of the last epoch in which this member had a role."""
         self._is_judging = False
         self._done = 0
+        self._first_step = 0
         self._began = 0.0
         self._probe_at = 0.0
         self._tested_at = 0.0
@@ -147,6 +148,7 @@ class Monitor:
         self._forecast = forecast
         self._is_judging = forecast is not None
         self._began = self._probe_at = self._world.now()
+        self._first_step = self._done
         self._could_gain = None
         self.links.is_outdated = self._tests.was_slow = False
         self._delayed.clear()
@@ -227,14 +229,15 @@ class Monitor:
     def judge_speeds(self, done: int, speeds: Mapping[Peer, float]) -> None:
         """Ask for an epoch if these `speeds` have already cost as much as moving, and the rest of the run repays it."""
         forecast = self._judged
-        elapsed_s = (self._world.now() - self._began) / self._speed_caution
-        if forecast is None or elapsed_s < PATIENCE * self._agreement_s:
+        elapsed_s = self._world.now() - self._began
+        if forecast is None or elapsed_s < self._speed_caution * PATIENCE * self._agreement_s:
             return
         gain = forecast.gain_with_speeds(speeds)
         lost_share = 1 - 1 / gain
-        saved_s = lost_share * (self._steps - done) * forecast.step_s
+        step_s = max(forecast.step_s, elapsed_s / max(1, done - self._first_step))
+        saved_s = lost_share * (self._steps - done) * step_s
         is_repaid = saved_s > SUDDEN * self._agreement_s + PAYBACK * forecast.move_s
-        if gain > SPEED_GAIN and is_repaid and lost_share * elapsed_s >= forecast.move_s:
+        if gain > SPEED_GAIN and is_repaid and lost_share * elapsed_s >= self._speed_caution * forecast.move_s:
             self._done = done
             self.renew(f"speeds have changed, so that steps could be {gain:.2f} times as fast")
 
