@@ -50,6 +50,7 @@ ELSEWHERE = {
     "shoal simulate examples/fusionllm/job.toml --recipe fusionllm": (
         "cli/test_both_losses.py::test_the_fusionllm_example_has_four_stages_and_shows_both_losses"
     ),
+    "shoal end": LENT,
     "shoal borrow --list": LENT,
     "shoal borrow --end NAME": LENT,
     "shoal cache": CACHE,
