@@ -107,6 +107,13 @@ def _show_total_traffic() -> None:
     progress.__call__ = with_totals
 
 
+def _prefer_deltas() -> None:
+    """At full speed a tiny model is trained soonest by one member, which would stream nothing."""
+    tuner = importlib.import_module("shoal.runtime.elastic.replicas.tuning").Tuner
+    rank = tuner._rank
+    tuner._rank = lambda self, choice: rank(self, choice) + (0.0 if choice.period else 1e6)
+
+
 def _read_result(script: Script, root: Path) -> Result:
     try:
         return Result(**json.loads((root / "result.json").read_text()))
@@ -119,6 +126,8 @@ def _play_isolated(script: Script, root: Path, shared: Path, patience_s: float) 
         prctl.end_with_parent()
         prctl.adopt_orphans()
         system.isolate()
+        if script.streams:
+            _prefer_deltas()
         began = time.monotonic()
         (root / "script.toml").write_text(script.to_toml())
         session = Session(script, root, shared / "model", patience_s)
@@ -143,6 +152,8 @@ def _play(session: Session, references: Path) -> Result:
         result.checks = ending.finish(session, references)
         if len(result.actions) < LEAST_ACTIONS:
             raise Inconclusive(f"only {len(result.actions)} actions took effect")
+        if session.script.streams and ending.STREAMED not in result.checks:
+            raise Inconclusive(f"deltas were streamed in fewer than {ending.STREAMED_STEPS} steps")
         result.outcome = "passed"
     except Violation as violation:
         result.outcome = "failed"

@@ -64,6 +64,7 @@ class Script:
         stalls: loading and some steps take longer than the peer deadline.
         rewarded: the task is GRPO, with a reward function that only the host has.
         overfits: the held-out loss is lowest before the last step.
+        streams: the members choose streamed deltas whenever they can, although one of them would be faster alone.
         network: one of `NETWORKS`.
         lent: the member that types `shoal lend`. In a private run it is "bystander", which is no member.
         late: a member that, if it is away after the last action, returns only when the run has finished.
@@ -78,6 +79,7 @@ class Script:
     stalls: bool = False
     rewarded: bool = False
     overfits: bool = False
+    streams: bool = False
     network: str = "loopback"
     lent: str = ""
     late: str = ""
@@ -94,9 +96,9 @@ class Script:
         return self.network.endswith("-relay")
 
     def with_deltas(self) -> Script:
-        """The same actions with streamed deltas. The members are equally fast, or one of them might train alone."""
+        """The same actions with streamed deltas."""
         settings = [*DELTAS, *(setting for setting in self.settings if not setting.startswith("mixing."))]
-        return replace(self, name=f"{self.name}-deltas", settings=settings, members=dict.fromkeys(self.members, 1.0))
+        return replace(self, name=f"{self.name}-deltas", settings=settings, streams=True)
 
     def to_toml(self) -> str:
         lists = {key: [str(action) for action in getattr(self, key)] for key in _ACTION_LISTS}
