@@ -8,12 +8,14 @@ import pytest
 
 from runtime.worker.hosted import Members
 from runtime.worker.test_adaptive import ALONE_S, FAST, FLOPS, RUN, Played, homes, plan_of, train
+from runtime.worker.test_own_trouble import members_of
 from runtime.worker.test_slow_uplinks import NARROW_PARAMETERS, PARAMETERS, STEP_S, WIDER, agreed_digests
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.world import Peer
 from shoal.runtime.elastic.replicas.layout import Replicas
-from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition
+from shoal.runtime.elastic.stages.replication import SHARD
+from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition, Strain
 from shoal.simulation.virtual.world import VirtualWorld
 
 __all__ = ["agreed_digests"]
@@ -86,6 +88,7 @@ def test_four_friends_who_arrive_one_after_another_finish_no_later_than_one(make
     assert max(snapshots(four, to=peer) for peer in (B, C, D, E)) < 1.2
 
 
+@pytest.mark.slow
 def test_friends_who_arrive_during_a_transfer_train_about_as_soon_as_the_links_allow(make_job):
     """Each has its downlink or the free part of the uplinks to itself, from when the one before it is done."""
     job = make_job(*RUN, WIDER, "run.steps=90", "run.log_every=20")
@@ -150,12 +153,12 @@ CRASH_S = 12.0
 
 @pytest.fixture
 def model_bytes(monkeypatch):
-    """Sender → the bytes of training state that it has sent."""
-    sent = Counter[Peer]()
+    """Sender and receiver → the bytes of training state."""
+    sent = Counter[tuple[Peer, Peer]]()
     send = VirtualWorld.send
 
     async def counting(world, to, tag, body, **options):
-        sent[world.me] += body.nbytes if tag.kind in ("state", "snapshot", "final-model") else 0
+        sent[world.me, to] += body.nbytes if tag.kind in ("state", "snapshot", "final-model", SHARD) else 0
         await send(world, to, tag, body, **options)
 
     monkeypatch.setattr(VirtualWorld, "send", counting)
@@ -170,7 +173,7 @@ def test_the_final_model_is_one_copy_of_the_weights(make_job, tmp_path, model_by
     session = members.run((A, B, C), *faults)
     members.check_exports([*session.outcomes])
     assert C in session.outcomes
-    assert min(model_bytes[A], model_bytes[B]) > 0
+    assert min(model_bytes[A, C], model_bytes[B, C]) > 0
     assert 0.7 < model_bytes.total() / WEIGHTS_BYTES < 1.2
     assert any(fields["text"].endswith(" left") for fields in session.fields(C, "waiting"))
 
@@ -193,3 +196,15 @@ def test_a_member_that_got_only_the_weights_resumes_with_more_steps(make_job, tm
     alone.run((A,))
     expected = alone.with_job(longer).run((A,)).outcomes[A].eval_loss
     assert session.outcomes[A].eval_loss < (1 + 1e-6 if link == FAST else 1.01) * expected
+
+
+def test_the_copy_of_a_pools_checkpoint_goes_on_after_a_failure(make_job, tmp_path, model_bytes):
+    members = members_of("pooled", make_job, tmp_path, "run.steps=2")
+    members.run((A, B))
+    nbytes = sum(file.stat().st_size for file in (tmp_path / A / "checkpoints").glob("step-*2/*.safetensors"))
+    slow = Strain(links=frozenset({(A, C), (B, C)}), at=0.0, seconds=1e9, bandwidth=nbytes / 10)
+    model_bytes.clear()
+    members.run((A, B), Arrive(C, 2.0), slow, Crash(A, at=6.0), serving={A, B}, leaves={B: 25.0})
+    members.check_exports((B, C))
+    assert min(model_bytes[A, C], model_bytes[B, C]) > 0.2 * nbytes
+    assert model_bytes[A, C] + model_bytes[B, C] < 1.2 * nbytes

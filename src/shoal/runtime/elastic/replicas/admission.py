@@ -49,6 +49,10 @@ class Admission:
         can_promote = {*self.promoted} <= {*active} and bool(self.promoted) == bool(self.base)
         return can_promote and {*self.receivers} <= {*self.catching_up} <= {*members} - {*active}
 
+    def has_bases(self, reports: States, active: Collection[Peer]) -> bool:
+        """Whether the `active` members have the bases that it names."""
+        return all(name in reports[peer].bases for name in (self.base, self.snapshot) if name for peer in active)
+
 
 def holders_of(heads: Collection[str], reports: States) -> Holders:
     """Who has the state of a run that goes on from the lineages `heads`."""

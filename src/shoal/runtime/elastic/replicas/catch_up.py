@@ -6,6 +6,7 @@ is receiving it. The optimizer's state is not sent.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +18,7 @@ from shoal.runtime.elastic.contents import Download
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.admission import Admission
 from shoal.runtime.elastic.replicas.agreed_weights import undoable_rounds
-from shoal.runtime.elastic.replicas.assignment import Assignment
+from shoal.runtime.elastic.replicas.assignment import CATCH_UP_SHARE, Assignment
 from shoal.runtime.elastic.replicas.bases import MOST_PERIODS, Base, Bases, SetBack, repair_steps
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.reports import Links
@@ -91,7 +92,8 @@ class CatchUp:
     async def begin(
         self, participant: Participant, assignment: Assignment, links: Mapping[Peer, Links], step: int
     ) -> None:
-        """This member has its state for an epoch that begins at `step`. It sends the snapshot until `stop`."""
+        """This member has its state for an epoch that begins at `step`. It sends the snapshot until `stop`, in
+        the part of its uplink that deltas leave free."""
         world = self._world
         admission = assignment.admission
         choice = assignment.choice
@@ -112,11 +114,16 @@ class CatchUp:
         else:
             await self._bases.take_snapshot(participant, self._new_name, admission.snapshot_step)
         self._bases.drop_expired(step)
-        for receiver in admission.receivers:
-            content = self._bases[self._bases.snapshot].content
-            assert content is not None
-            if world.me in quickest([*choice.shares], receiver, links):
-                self._tasks.append(world.spawn(serve(world, content, receiver, tag=self._tag), SNAPSHOT))
+        if served := [peer for peer in admission.receivers if world.me in quickest([*choice.shares], peer, links)]:
+            uplink = max(bandwidth for _, bandwidth in links[world.me].near.values())
+            self._send(served, (1 - CATCH_UP_SHARE) * uplink / len(served) if choice.period else math.inf)
+
+    def _send(self, receivers: Sequence[Peer], bytes_per_s: float) -> None:
+        content = self._bases[self._bases.snapshot].content
+        assert content is not None
+        for receiver in receivers:
+            serving = serve(self._world, content, receiver, tag=self._tag, rate=lambda: bytes_per_s)
+            self._tasks.append(self._world.spawn(serving, SNAPSHOT))
 
     def hold_back(self, participant: Participant, step: int) -> None:
         """Keep a promoted member's deltas from counting until the set-back is repaired, whatever epochs begin."""

@@ -208,6 +208,8 @@ class Replicas(Layout[MemberState, Assignment]):
         if assignment is None or not assignment.fits(decision.active, reports.keys()):
             raise BadMessage(decider, decision.step, "decision: it does not fit the members")
         states = states_of(reports)
+        if not assignment.admission.has_bases(states, decision.active):
+            raise BadMessage(decider, decision.step, "decision: it needs weights that a member lacks")
         continuing = {peer: states[peer] for peer in assignment.continuing}
         links = {peer: report.links for peer, report in reports.items()}
         plan = recovery_of(assignment, continuing, [block.nbytes for block in participant.blocks], links)
