@@ -455,3 +455,11 @@ def test_released_attribute_names_read_and_write_the_current_ones() -> None:
     assert block.heard == watch.note_gradient
     block.heard = None
     assert block.on_gradient is None
+
+
+def test_a_vector_that_begins_inside_its_storage_is_divided_from_its_own_start() -> None:
+    """Such as one that was unpacked in place."""
+    (block,) = blocks_of(nn.Linear(3, 2, bias=False), sgd, bucket_bytes=1 << 20)
+    vector = torch.arange(4.0 + block.numel)[4:]
+    ((_, weight),) = block.pieces(vector)
+    assert weight.flatten().tolist() == [4.0, 5.0, 6.0, 7.0, 8.0, 9.0]

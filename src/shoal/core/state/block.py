@@ -150,7 +150,8 @@ class Block:
 
     def _view(self, flat: Tensor, k: int) -> Tensor:
         """Parameter `k`'s part of `flat` [numel], in the parameter's own shape and strides."""
-        return flat.as_strided(local_shape(self.spec.slices[k]), self._strides[k], self.layout.starts[k])
+        start = flat.storage_offset() + self.layout.starts[k]
+        return flat.as_strided(local_shape(self.spec.slices[k]), self._strides[k], start)
 
     def gradient_of(self, k: int) -> Tensor:
         """Parameter `k`'s part of `g`."""
