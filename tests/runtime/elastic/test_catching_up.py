@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from runtime.worker.hosted import Members
 from runtime.worker.test_adaptive import ALONE_S, FAST, FLOPS, RUN, Played, homes, plan_of, train
@@ -13,6 +15,7 @@ from runtime.worker.test_slow_uplinks import NARROW_PARAMETERS, PARAMETERS, STEP
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.world import Peer
+from shoal.mixing._delta_messages import AGREED
 from shoal.runtime.elastic.replicas.layout import Replicas
 from shoal.runtime.elastic.stages.replication import SHARD
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition, Strain
@@ -138,6 +141,17 @@ def test_set_backs_leave_equal_weights_and_do_no_harm(job, undisturbed_loss, agr
     assert all(len(digests) == 1 for digests in agreed_digests.values())
     assert len({outcome.digest for outcome in played.outcomes.values()}) == 1
     assert played.stayed[0].eval_loss < 1.01 * undisturbed_loss
+
+
+def test_the_checkpoint_after_a_return_stores_the_agreed_weights(job, tmp_path):
+    members = Members(job.with_values({"run.steps": 30}), plan_of(job), homes(2, NARROW), tmp_path)
+    session = members.run((A, B), Partition(((B,),), 1.0, 0.5))
+    assert [fields["came"] for fields in session.fields(A, "members")] == [[], [B]]
+    for peer in (A, B):
+        shard = load_file(tmp_path / peer / "checkpoints" / "step-00000030" / f"{peer}.safetensors")
+        agreed = {key.partition("/")[2]: value for key, value in shard.items() if key.startswith(f"mixing.{AGREED}/")}
+        assert agreed
+        torch.testing.assert_close(agreed, {name: shard[f"model/{name}"] for name in agreed}, rtol=0, atol=0)
 
 
 def test_a_member_does_not_return_if_the_last_steps_could_not_repair_the_set_back(job):
