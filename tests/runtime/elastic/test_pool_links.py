@@ -190,8 +190,9 @@ def test_a_reserve_that_stalls_at_a_change_is_bypassed(make_job: MakeJob) -> Non
 
 
 def test_a_member_that_keeps_failing_gets_no_stage(make_job: MakeJob) -> None:
-    lapses = [Freeze(A, 12.0 + 25 * k, 3.0) for k in range(3)]
-    played = train(make_job(*SMALL, "run.steps=10", 'run.peer_deadline="1 s"'), homes(2), *lapses, peer_deadline=1.0)
+    """As a reserve, it is back each time before the other member has ended its pass."""
+    lapses = [Freeze(A, 12.0 + 25 * k, 3.0) for k in range(6)]
+    played = train(make_job(*SMALL, "run.steps=20", 'run.peer_deadline="1 s"'), homes(2), *lapses, peer_deadline=1.0)
     assert played.workers.count([A, B]) == 2
     assert played.workers[-1] == [B]
     assert f"the connection to {A} keeps failing" in played.notes[-1]

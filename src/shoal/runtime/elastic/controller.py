@@ -469,6 +469,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     async def recover(self, last: Parts | None, error: PeerError) -> None:
         self._is_training = False
         self._closing.failed()
+        if error.peer != self._world.me:
+            self._lapses.blame(error.peer)
         if not isinstance(error, PeerLost):
             self._member.monitor.links.distrust(error.peer)
         await self._layout.recover(last, error)

@@ -27,15 +27,22 @@ class Lapses:
 
     def __init__(self) -> None:
         self._present = set[Peer]()
+        self._blamed = set[Peer]()
         self._times: dict[Peer, deque[float]] = {}
         self._reported: dict[Peer, float] = {}
+
+    def blame(self, peer: Peer) -> None:
+        """An attempt has failed because of `peer`. That is a loss even if it is back when the next epoch begins."""
+        self._blamed.add(peer)
 
     def report(self, members: Members, now: float) -> dict[Peer, float]:
         """Record that an epoch of these `members` begins. Returns this member's `Intervals`."""
         present = {*members.peers} - {*members.bypassed}
-        for peer in self._present - present:
+        blamed = set[Peer]() if members.bypassed else self._blamed  # a bypass aborts attempts in the leader's name
+        for peer in self._present - (present - blamed):
             self._times.setdefault(peer, deque(maxlen=RECENT)).append(now)
         self._present = present
+        self._blamed = set()
         self._reported = {}
         for peer, times in sorted(self._times.items()):
             interval_s = (times[-1] - times[0]) / max(1, len(times) - 1)
