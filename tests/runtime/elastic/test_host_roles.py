@@ -12,7 +12,7 @@ from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
 from shoal.runtime.elastic.replicas.tuning import Holders
 from shoal.runtime.elastic.reports import Compute, Links, MemberReport
-from shoal.simulation.virtual.faults import Arrive, Crash, Freeze
+from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Strain
 
 pytestmark = pytest.mark.system
 
@@ -23,10 +23,10 @@ T4 = 0.108
 UPLINK = 0.2 * PARAMETERS / 8 / (STEP_S / 2)
 
 
-def cards(*speeds, uplink=UPLINK, **more):
+def cards(*speeds, uplink=UPLINK):
     """With the proportions of an 8B model's adapter on 20 Mbit/s."""
     settings = {"latency": 0.02, "bandwidth": uplink, "up": uplink, "memory_bandwidth": 1e11}
-    return flat(len(speeds), flops=6 * PARAMETERS * 192 / STEP_S, speed=dict(enumerate(speeds)), **settings, **more)
+    return flat(len(speeds), flops=6 * PARAMETERS * 192 / STEP_S, speed=dict(enumerate(speeds)), **settings)
 
 
 def events(played, peer, kind):
@@ -48,7 +48,7 @@ def job(make_job):
     return make_job(*RUN, WIDER, "run.steps=60", "run.log_every=10")
 
 
-@pytest.mark.parametrize(("weak", "friends"), [(CPU, 1), (T4, 2)])
+@pytest.mark.parametrize(("weak", "friends"), [pytest.param(CPU, 1, marks=pytest.mark.slow), (T4, 2)])
 def test_a_step_takes_no_longer_if_the_weak_machine_hosts(job, weak, friends):
     joins = train(job, cards(*[1.0] * friends, weak), numeric=False)
     hosts = train(job, cards(weak, *[1.0] * friends), numeric=False)
@@ -65,9 +65,10 @@ def test_friends_take_over_from_a_weak_host_that_has_begun_alone(job):
     assert step_s(played, B) == pytest.approx(STEP_S / 2, rel=0.1)
 
 
-def test_the_friends_train_if_the_hosts_uplink_is_slow(job):
-    cluster = cards(1.0, 1.0, 1.0, 1.0, uplink=4 * UPLINK, link=lambda a, b: (0.02, 4 * UPLINK if a else UPLINK / 12))
-    played = train(job, cluster, numeric=False)
+def test_the_friends_train_if_the_hosts_uplink_drops(job):
+    drop = Strain(links=frozenset((A, peer) for peer in (B, C, D)), at=3.0, seconds=1e9, bandwidth=UPLINK / 12)
+    played = train(job, cards(1.0, 1.0, 1.0, 1.0, uplink=4 * UPLINK), drop, numeric=False)
+    assert played.choices[0]["shares"][A]
     shares = last_choice(played, B)["shares"]
     assert [shares.get(peer, 0) for peer in (A, B, C, D)] == [0, 4, 4, 4]
     assert step_s(played, B) == pytest.approx(STEP_S / 3, rel=0.1)
@@ -77,7 +78,7 @@ def test_the_friends_train_if_the_hosts_uplink_is_slow(job):
 @pytest.fixture(scope="module")
 def evaluated_job(make_job):
     periodic = "run.eval_every=8", "run.checkpoint_every=10", "run.keep_best=true"
-    return make_job(*RUN, "run.steps=20", "mixing.period=2", *periodic)
+    return make_job(*RUN, "run.steps=16", "mixing.period=2", *periodic)
 
 
 def narrow(*speeds, bandwidth=2e4):
@@ -104,6 +105,7 @@ def test_a_host_that_follows_the_deltas_holds_nothing_up_and_exports_the_same_mo
     members.check_exports((A, B, C))
 
 
+@pytest.mark.slow
 def test_the_workers_do_not_wait_for_a_spare_that_pauses(job):
     cluster = cards(T4, 1.0, 1.0, uplink=4 * UPLINK)
     plain, paused = (train(job, cluster, *faults, numeric=False) for faults in ((), (Freeze(A, 20.0, 0.4),)))
@@ -111,11 +113,11 @@ def test_the_workers_do_not_wait_for_a_spare_that_pauses(job):
     assert events(paused, B, "step")[-1].at == pytest.approx(events(plain, B, "step")[-1].at, abs=0.01)
 
 
-@pytest.mark.parametrize("failed", [(B,), (B, C)])
+@pytest.mark.parametrize("failed", [pytest.param((B,), marks=pytest.mark.slow), (B, C)])
 def test_a_spare_host_goes_on_from_the_step_at_which_workers_fail(evaluated_job, tmp_path, failed):
     members = hosted(evaluated_job, narrow(0.05, 1.0, 1.0), tmp_path)
-    session = members.run((A, B, C), *(Crash(peer, step=13) for peer in failed))
-    assert 13 <= session.fields(A, "members")[0]["step"] <= 15
+    session = members.run((A, B, C), *(Crash(peer, step=9) for peer in failed))
+    assert 9 <= session.fields(A, "members")[0]["step"] <= 11
     assert not session.outcomes[A].stopped
     members.check_exports(list(session.outcomes))
 

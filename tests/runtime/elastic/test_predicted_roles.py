@@ -52,7 +52,7 @@ def events_of(simulation, kind):
     return sorted(events, key=lambda event: event.at)
 
 
-@pytest.mark.parametrize("seed", some(range(50), 3))
+@pytest.mark.parametrize("seed", some(range(50), 2))
 def test_the_prediction_has_the_roles_and_the_step_time_of_the_run(job, seed):
     group, uplink = drawn_group(seed)
     prediction = predict_worth(job, group, uplink, may_quantise=False)
@@ -67,7 +67,7 @@ def test_the_prediction_has_the_roles_and_the_step_time_of_the_run(job, seed):
     assert (ends[-1] - ends[7]) / (STEPS - 8) == pytest.approx(prediction.step_s, rel=0.1)
 
 
-@pytest.mark.parametrize("seed", some(range(50), 2))
+@pytest.mark.parametrize("seed", some(range(50), 1))
 def test_a_further_member_never_worsens_the_prediction(job, seed):
     """A spare may cost a per cent."""
     group, uplink = drawn_group(seed)

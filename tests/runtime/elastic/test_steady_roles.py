@@ -44,7 +44,7 @@ def measured(rules, random, *, noise, speeds=None):
     }
 
 
-@pytest.mark.parametrize("noise", [1e-9, 0.08])
+@pytest.mark.parametrize("noise", [pytest.param(1e-9, marks=pytest.mark.slow), 0.08])
 def test_noise_in_speeds_and_links_changes_no_role(rules, noise):
     random = Random(0)
     first = decision = decide(measured(rules, random, noise=noise), None, rules)
