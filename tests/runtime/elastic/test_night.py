@@ -174,9 +174,11 @@ def test_a_host_that_ends_a_finished_run_gets_its_result(make_job: MakeJob, tmp_
 
 
 def test_a_pool_serves_a_member_that_it_has_admitted_during_the_last_step(make_job: MakeJob, tmp_path: Path) -> None:
-    seconds = three("pooled", make_job, tmp_path / "undisturbed").run((A, B)).fields(A, "step")[-2]["seconds"] - 0.03
-    members = three("pooled", make_job, tmp_path)
-    session = members.run((A, B), Arrive(C, seconds))
+    """The run has one step, which takes seconds."""
+    members = three("pooled", make_job, tmp_path, "run.steps=1")
+    devices = tuple(replace(device, flops=device.flops / 100) for device in members.cluster.devices)
+    members = replace(members, cluster=replace(members.cluster, devices=devices))
+    session = members.run((A, B), Arrive(C, 1.0))
     assert not session.errors
     assert not session.fields(C, "plan")
     members.check_exports((A, B, C))
