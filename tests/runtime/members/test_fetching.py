@@ -29,8 +29,8 @@ from shoal.job import Job, published
 from shoal.models.partial import Copy, complete, manifest_in
 from shoal.models.trained import digests
 from shoal.planners import planning
-from shoal.runtime.elastic.stages import layout as stages
 from shoal.runtime.elastic.stages.placement import Placement
+from shoal.runtime.elastic.stages.stage_weights import parameter_sizes
 from shoal.runtime.elastic.stages.takeover import could_take_over
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.loop.weights import Weights, WeightsUnavailable
@@ -372,7 +372,7 @@ def test_a_member_prefetches_only_the_nearest_layers_that_it_could_hold(pool: Po
     cluster = here(["first", "second", "spare"])
     plan = planning.plan(job, replace(cluster, devices=cluster.devices[:2]))
     first, second = (segment.device for segment in plan.routes[0].segments)
-    sizes = stages._parameter_sizes(job)
+    sizes = parameter_sizes(job)
 
     def layers(peer: str, free_bytes: float) -> set[int]:
         used_bytes = plan.planned_bytes(peer) if peer in plan.peers else 0.0
@@ -608,7 +608,7 @@ def test_a_member_reads_its_model_again_if_the_cache_is_being_cleared_meanwhile(
         network = pool.root / "joiner" / "run"
         relocation.store(joiner.job, folder, "open", skeleton=manifest.skeleton_in(manifest.stored_in(network)))
         job = relocation.restored(joiner.job, folder)
-        expected = [*stages._parameter_sizes(host.job)]
+        expected = [*parameter_sizes(host.job)]
         doomed = [published.model_folder(job) / "config.json"]
         load_corpus = loading.load_corpus
 
@@ -620,7 +620,7 @@ def test_a_member_reads_its_model_again_if_the_cache_is_being_cleared_meanwhile(
 
         monkeypatch.setattr(loading, "load_corpus", load_corpus_and_delete)
         if reader == "names":
-            names = [*stages._parameter_sizes(job)]
+            names = [*parameter_sizes(job)]
         else:
             names = loading.inspect_job(job, lambda loaded: [name for name, _ in loaded.model.named_parameters()])
         assert not doomed

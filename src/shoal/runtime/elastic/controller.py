@@ -3,9 +3,6 @@
 Each membership epoch begins in the same way: the members report, one of them decides, the layout moves the training
 state, and each member acts in its role. It takes steps, follows those that do, or waits for further members. A failure
 at any point starts this over.
-
-`World.regroup` changes the members only from one number to the next, but they also come and go while no step is taken,
-and steps may be rolled back. It is therefore given a *clock*, which may be ahead of the step.
 """
 
 from __future__ import annotations
@@ -18,8 +15,10 @@ from typing import Generic
 
 from shoal.core.world import Members, Peer
 from shoal.errors import LACKS_MEMBERS, PeerError, PeerLost, UserError
+from shoal.runtime.elastic.clock import Clock
 from shoal.runtime.elastic.closing import Closing
 from shoal.runtime.elastic.decision import Decision, OrderT, Role, bypass_reason
+from shoal.runtime.elastic.departure import Departure
 from shoal.runtime.elastic.lapses import Lapses
 from shoal.runtime.elastic.layout import Idle, Layout, Member
 from shoal.runtime.elastic.meeting import Meeting
@@ -44,10 +43,7 @@ from shoal.runtime.step.setup import Parts
 from shoal.utils.system import quoted
 
 MEMBERS_WAIT_S = 24 * 3600.0
-POLL_S = 0.2
-"""How long a run waits for more members, which is the default lifetime of an invitation, and how often it looks."""
-GRACE_SHARE = 1 / 3
-"""The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
+"""How long a run waits for more members: the default lifetime of an invitation."""
 
 
 class Controller(Membership, Generic[HeldT, OrderT]):
@@ -60,10 +56,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._history = member.history
         self._run_options = member.run_options
         self._closing = Closing(member)
-        self._ahead = 0
-        """The clock less the step."""
-        self._clock = 0
-        """What `World.regroup` was last given."""
+        self._clock = Clock(member.world, member.history)
+        self._departure = Departure(member, is_sharded=layout.is_sharded)
         self._previous: Decision[OrderT] | None = None
         self._known_epoch = -1
         """The last decision that was carried out, and its epoch."""
@@ -75,9 +69,6 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._is_training = False
         self._lacking = ""
         self._waiting_since: float | None = None
-        self._is_leaving = False
-        """Whether this member has asked for an epoch in which it hands its state over."""
-        self._has_departed = False
 
     async def prepare(self) -> None:
         world = self._world
@@ -118,13 +109,14 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._learn_from(reports)
         decider = layout.rules.decider(reports)
         decision = await meeting.decision(reports, self._previous, decider)
-        self._is_leaving = self._is_leaving or world.me in decision.leaving
+        if world.me in decision.leaving:
+            self._departure.dismiss()
         if decision.ended_by:
             await self._end_for_all(last, reports, decision, decider)
             return Idle(is_over=True)
         monitor.decided(decision, reports)
         entry = await layout.move(last, reports, decision, decider)
-        self._align_clock()
+        self._clock.align()
         self._closing.adopt_evaluation(reports)
         if isinstance(entry, Idle):
             monitor.stop()
@@ -157,7 +149,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         member = self._member
         self._layout.bypassed()
         member.monitor.begin_bypassed()
-        self._align_clock()
+        self._clock.align()
         self._announced = None
         member.notices.begin(member.plan.peers[0], ())
         member.note(bypass_reason([self._world.me]))
@@ -167,11 +159,9 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         history = self._history
         run_options = self._run_options
         history.attendance.add_members(self._world.peers)
-        if self._layout.is_sharded and run_options.should_stop():
-            self._is_leaving = True
         progress = Progress(
             known_epoch=self._known_epoch,
-            due=self._world.members.since - self._ahead,
+            due=self._clock.due_step,
             seen_to=history.reported_step,
             unsaved=history.save_was_interrupted,
             has_baseline=history.has_baseline,
@@ -186,7 +176,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             settled=self._has_served,
         )
         wishes = Wishes(
-            leaving=self._is_leaving,
+            leaving=self._departure.wishes_to_leave(),
             serves=run_options.serve,
             keeps=run_options.keep_s > 0,
             is_host=run_options.is_host,
@@ -216,9 +206,6 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         assert decision.order is not None
         return decision.roles, self._layout.rules.outline(decision.order)
 
-    def _align_clock(self) -> None:
-        self._ahead = max(0, self._world.members.since - self._history.done)
-
     # -------------------------------------------------------------------------------------------- without taking steps
 
     async def _follow(self, last: Parts | None) -> bool:
@@ -226,7 +213,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         while True:
             notice = await self._member.notices.next(self._poll)
             if notice.clock is not None and not notice.over:
-                await self._regroup_at(notice.clock)
+                await self._clock.regroup(notice.clock)
             if notice.report is not None:
                 self._run_options.tell(self._with_own_traffic(notice.report))
                 self._closing.observe(notice.report)
@@ -234,7 +221,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             await self._layout.follow(last, replace(notice, over=False) if fetches_result else notice)
             if notice.clock is not None:
                 self._layout.leave(None, over=notice.over)
-                self._align_clock()
+                self._clock.align()
                 return await self._ask_for_epoch() if fetches_result else not notice.over
 
     def _with_own_traffic(self, report: Report) -> Report:
@@ -254,7 +241,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             self._member.tell(Report(kind="serving", fields={"step": self._member.history.done, "chat": False}))
         if not await self._await_members():
             return False
-        await self._member.notices.end(self._clock, self._history.done, over=False)
+        await self._member.notices.end(self._clock.last, self._history.done, over=False)
         if self._world.me in self._world.peers:
             self._member.show_wait(f"measuring links and planning for {', '.join(self._world.peers)}")
         return True
@@ -270,20 +257,20 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             case Phase.HANDING_OVER:  # if no epoch with the members on standby is agreed in time, they are left out
                 return await self._ask_for_epoch()
             case _:
-                return await self._await_change(self._run_options.should_stop)
+                return await self._clock.await_change(self._run_options.should_stop)
 
     async def _ask_for_epoch(self) -> bool:
         """False if none is agreed in time."""
         world = self._world
         deadline = world.now() + self._member.job.run.wait_deadline
         self._member.monitor.renew("members on standby lack the final model")
-        return await self._await_change(lambda: world.now() > deadline)
+        return await self._clock.await_change(lambda: world.now() > deadline)
 
     async def postpones_end(self) -> bool:
         if not self._closing.expects_others:
             return False
         self._member.show_wait("looking for the other members, which may have finished the run")
-        return await self._await_change(lambda: not self._closing.expects_others)
+        return await self._clock.await_change(lambda: not self._closing.expects_others)
 
     def _begin_waiting(self) -> None:
         if self._waiting_since is None:
@@ -303,7 +290,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             self._poll()
             return self._run_options.should_stop() and len(world.peers) == 1
 
-        return await self._await_change(stopped)
+        return await self._clock.await_change(stopped)
 
     def _advice(self) -> str:
         """How to go on with the present members, if a run with private data can."""
@@ -316,22 +303,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         command = f"shoal join {quoted(str(folder.root))} --min-members {count}"
         return f"; to go on without them, press Ctrl-C and run `{command}`"
 
-    async def _await_change(self, stopped: Callable[[], bool]) -> bool:
-        """Wait until the world has other members. False if `stopped` is true before."""
-        world = self._world
-        members = world.members
-        while not world.change_agreed():
-            if stopped():
-                return False
-            await world.sleep(POLL_S)
-        clock = max(self._clock, members.since)  # through every number, so that no member skips an epoch
-        while await self._regroup_at(clock) == members:
-            clock += 1
-        self._ahead = max(0, clock - self._history.done)
-        return True
-
     def _poll(self) -> None:
-        self._depart_if_asked()
+        self._departure.depart_if_asked()
         self._closing.poll()
         self._layout.poll()
 
@@ -347,23 +320,19 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     async def regroup(self, *, after_serving: bool = False) -> Members:
         if after_serving:
             self._has_served = True
-            self._ahead += 1
+            self._clock.advance()
         if not self._layout.is_sharded:
             self._poll()
         elif self._is_training:
-            self._hand_over_if_asked()
+            self._departure.hand_over_if_asked()
             self._closing.poll()
             self._layout.poll()
         before = self._world.members
-        members = await self._regroup_at(self._history.done + self._ahead)
+        members = await self._clock.regroup(self._clock.now)
         if members == before and self._admits_before_first_step():
-            self._ahead += 1
-            return await self._regroup_at(self._history.done + self._ahead)
+            self._clock.advance()
+            return await self._clock.regroup(self._clock.now)
         return members
-
-    async def _regroup_at(self, clock: int) -> Members:
-        self._clock = clock
-        return await self._world.regroup(clock)
 
     def _admits_before_first_step(self) -> bool:
         """Whether members have asked to join while this one, alone, was evaluating the initial model. `World.regroup`
@@ -419,49 +388,15 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         self._is_training = False
         self._layout.leave(parts, over=over)
         self._member.monitor.meet()
-        await self._member.notices.end(max(self._clock, done + self._ahead), done, over=over)
-
-    def _hand_over_if_asked(self) -> None:
-        """Ask for an epoch that saves this member's shard, after which it can depart."""
-        if self._run_options.should_stop() and not self._is_leaving:
-            self._is_leaving = True
-            self._member.monitor.renew("this member leaves, and hands its state over")
-
-    def _depart_if_asked(self) -> None:
-        """The last member stops the run instead."""
-        if (self._is_leaving or self._run_options.should_stop()) and len(self._world.peers) > 1:
-            self._depart()
-
-    def _depart(self) -> None:
-        if not self._has_departed:
-            self._has_departed = True
-            self._world.depart()
+        await self._member.notices.end(max(self._clock.last, self._clock.now), done, over=over)
 
     def dropped(self) -> None:
-        if self._run_options.should_stop() and not self._layout.is_sharded:
-            self._depart()
+        self._departure.dropped()
 
     @contextmanager
     def watching(self) -> Generator[None]:
-        leaves_in_time = self._run_options.local_workers is not None and not self._layout.is_sharded
-        task = self._world.spawn(self._leave_in_time(), "leaving") if leaves_in_time else None
-        try:
-            with self._member.monitor.watching(), self._layout.watching():
-                yield
-        finally:
-            if task is not None:
-                task.cancel()
-
-    async def _leave_in_time(self) -> None:
-        """Abort the attempt if this member was asked to stop but is kept from leaving, by a member that stalls or is
-        receiving the model."""
-        world = self._world
-        while not self._run_options.should_stop():
-            await world.sleep(POLL_S)
-        await world.sleep(GRACE_SHARE * self._member.job.run.stop_grace)
-        if len(world.peers) > 1 and world.me in world.peers:
-            self._depart()
-            raise PeerLost(world.me, self._history.done, "was stopped")
+        with self._departure.watching(), self._member.monitor.watching(), self._layout.watching():
+            yield
 
     def may_repeat(self, error: PeerError) -> bool:
         return self._layout.may_repeat(error)

@@ -11,22 +11,18 @@ from __future__ import annotations
 
 import gc
 import hashlib
-import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from shoal.core import loading
 from shoal.core.decisions import LONG_WAIT_S, all_gather, checked
-from shoal.core.inputs import with_restored_model
 from shoal.core.plan import Plan
 from shoal.core.state.best import latest
 from shoal.core.world import Peer, Tag, World
 from shoal.errors import FINISHED, BadMessage, NotAdmitted, PeerError, PeerLost, UserError
-from shoal.job import Job
 from shoal.planners._problem import has_flag
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.best_model import BestModel, step_to_share
@@ -35,18 +31,19 @@ from shoal.runtime.elastic.layout import Idle, Layout, Member
 from shoal.runtime.elastic.notices import SHOWN, Notice
 from shoal.runtime.elastic.reports import Compute, MemberReport, Reports, servers
 from shoal.runtime.elastic.stages import replication, resharding
+from shoal.runtime.elastic.stages.checkpoint_timer import CheckpointTimer
 from shoal.runtime.elastic.stages.forecast import StageForecast
 from shoal.runtime.elastic.stages.local_state import LocalState
 from shoal.runtime.elastic.stages.machines import Machine, assumed, cluster_of
 from shoal.runtime.elastic.stages.messages import Loaded, Order, Shards, interrupted
-from shoal.runtime.elastic.stages.placement import ANY, Placement, layers_of, parameters_of
+from shoal.runtime.elastic.stages.placement import Placement, layers_of
 from shoal.runtime.elastic.stages.pool_compaction import ROUNDED_SHARE, exact_copy_s, is_slow_to_copy
 from shoal.runtime.elastic.stages.pool_plans import free_link_share, waits_for_links
 from shoal.runtime.elastic.stages.replication import Replicator
 from shoal.runtime.elastic.stages.resharding import Shard, State, Version
 from shoal.runtime.elastic.stages.rules import StageRules, machines_of, newest_state, placement_of, without_checkpoint
 from shoal.runtime.elastic.stages.stage_speeds import StageTimes
-from shoal.runtime.elastic.stages.takeover import could_take_over
+from shoal.runtime.elastic.stages.stage_weights import StageWeights
 from shoal.runtime.elastic.views import among, without_bypassed
 from shoal.runtime.flows.flow_trainer import continue_step, unfinished_paths
 from shoal.runtime.flows.stage_replicas import FlowPaths
@@ -58,22 +55,15 @@ from shoal.runtime.loop.report_fields import PlanFields
 from shoal.runtime.loop.reporting import Report
 from shoal.runtime.loop.resume_checks import manifest_meta
 from shoal.runtime.loop.stopping import Stopping
-from shoal.runtime.loop.weights import LocalWeights, download
 from shoal.runtime.step.handshake import agree, brief, refuse_mismatch
 from shoal.runtime.step.setup import Executor, ModelPart, Parts, hello
 from shoal.runtime.step.state_transfer import ProgressText
-from shoal.utils.text import size
-from shoal.utils.transfer_rate import DownloadStatus
 
 LOADED = "loaded"
 PLANNER_BYTES = 250e6
 """An upper estimate of the memory that planning a published model takes: its skeleton, adapters and traces."""
 LARGE_MODEL = 4_000_000
 """Trained parameters from which a former stage is worth a garbage collection before the next is loaded."""
-REPLICATE_S = 30.0
-"""The least time between checkpoints."""
-REPLICATION_SHARE = 0.1
-"""The largest share of the time for which a checkpoint is being written or copied."""
 SHARED_KEYS = {"steps", "seed", "log_every", "eval_every", "keep_best", "patience", "checkpoint_every", "sample"}
 """The keys of ``[run]`` on which all members must agree."""
 
@@ -103,29 +93,27 @@ class Stages(Layout[Shards, Order]):
         given = plan.pipelined and {*plan.peers} <= {*self._own.peers} and not waits_for_links(job, plan)
         self._placement = Placement(plan, self._own) if given else None
         self._number = 0 if run_options.folder is None else run_options.folder.last_number(run_options.folder.epochs)
-        self._sizes: dict[str, int] = {}  # of the parameters, where weights are downloaded
+        self._weights = StageWeights(member)
         self._local = LocalState(
             world, job, run_options.folder, member.history.attendance, member.show_wait, synchronous=self._synchronous
         )
         self._version: Version | None = None  # of the epoch in which this worker trains
         self._replicator: Replicator | None = None
-        self._upcoming: Collection[str] = ()  # parameters to download before asking for a new plan
         self._confirmed = 0  # as in `Shards`
         self._move_s = 0.0
         self._admitted = world.founder
-        self._checkpoint_due = math.inf
+        self._timer = CheckpointTimer(member)
         self._best_model = BestModel(job, run_options)
 
     async def prepare(self, *, measures: bool) -> None:
         run_options = self._run_options
-        if not isinstance(run_options.weights, LocalWeights):
-            self._sizes = await self._world.run(partial(_parameter_sizes, self._job), LOAD)
+        await self._weights.prepare()
         await self._local.open(resume=run_options.resume)
         self.rules = StageRules(
             self._job,
             run_options.shared_code,
             initial=self._placement,
-            parameters=[*self._sizes],
+            parameters=[*self._weights.sizes],
             estimated=run_options.local_workers is not None,
             before_planning=self._make_room,
         )
@@ -141,33 +129,17 @@ class Stages(Layout[Shards, Order]):
             epoch.world,
             epoch.parts,
             self._replicator,
-            partial(self._saved, on_saved),
-            partial(self._saved, on_failed),
-            self._saving,
+            partial(self._timer.saved, on_saved),
+            partial(self._timer.saved, on_failed),
+            self._timer.saving,
         )
-
-    def _saving(self, step: int, began: float) -> None:
-        self._saving_since = began
-        self._member.notices.tell(save=step)
-
-    def _saved(self, tell: Callable[[int, Any], None], step: int, result: Any) -> None:
-        self._checkpoint_due = math.inf
-        self._schedule_checkpoint((self._world.now() - self._saving_since) / REPLICATION_SHARE)
-        tell(step, result)
-
-    def _schedule_checkpoint(self, at_least_s: float) -> None:
-        """A membership change does not postpone a checkpoint, or frequent changes would prevent all."""
-        if self._replicator is not None and (interval := self._job.run.checkpoint_interval):
-            now = self._world.now()
-            self._checkpoint_due = min(self._checkpoint_due, now + min(interval, max(REPLICATE_S, at_least_s)))
-            self._stopping.save_in(self._checkpoint_due - now)
 
     def stopping(self, epoch: Epoch, before: Stopping | None) -> Stopping:
-        self._stopping = Stopping(
-            epoch.world, lambda: False, self._run_options.last_step, saves=self._run_options.saves or ()
-        )
-        self._schedule_checkpoint(self._expected_copy_s() / REPLICATION_SHARE)
-        return self._stopping
+        run_options = self._run_options
+        stopping = Stopping(epoch.world, lambda: False, run_options.last_step, saves=run_options.saves or ())
+        if self._replicator is not None:
+            self._timer.begin(stopping, self._expected_copy_s())
+        return stopping
 
     def _expected_copy_s(self) -> float:
         """An estimate for rounded checkpoints, until one has been timed."""
@@ -181,9 +153,7 @@ class Stages(Layout[Shards, Order]):
             self._member.monitor.judge_speeds(fields["step"], self._times.speeds)
 
     def poll(self) -> None:
-        if self._upcoming and not self._run_options.weights.missing_bytes(self._upcoming):
-            self._upcoming = ()
-            self._member.monitor.renew("this member has downloaded its layers of a better plan")
+        self._weights.poll()
 
     def leader(self) -> Peer | None:
         if self._placement is None or not {*self._placement.plan.peers} <= {*self._world.peers}:
@@ -222,13 +192,12 @@ class Stages(Layout[Shards, Order]):
     # ---------------------------------------------------------------------------------------------- between epochs
 
     async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[Shards]:
-        weights = self._run_options.weights
         machine = Machine.of(self._own, self._world.me, {})
         shards = Shards(
             states=self._local.held(),
             confirmed=max(self._confirmed, self._local.confirmed),
             number=self._number,
-            missing=tuple(weights.missing_bytes([name]) for name in self._sizes),
+            missing=self._weights.missing(),
             move_s=self._move_s,
             ways=unfinished_paths(self._local.parts, self._history.done),
             speeds={} if self._times is None else self._times.speeds,
@@ -399,7 +368,7 @@ class Stages(Layout[Shards, Order]):
         world = without_bypassed(self._world)
         job = self._job
         loaded = None
-        if self._local.parts is None and (problem := await self._download(plan)):
+        if self._local.parts is None and (problem := await self._weights.download(plan)):
             return Loaded(problem=problem)
         if self._member.shows_wait:
             self._member.show_wait("waiting for all members to download and load their layers")
@@ -425,17 +394,6 @@ class Stages(Layout[Shards, Order]):
 
     def _progress(self) -> ProgressText:
         return ProgressText(self._world, "the training state", self._member.show_wait)
-
-    def _expanded(self, parameters: Collection[str]) -> Collection[str]:
-        return self._sizes if ANY in parameters else parameters
-
-    async def _download(self, plan: Plan) -> str:
-        def progress(status: DownloadStatus) -> None:
-            self._member.show_wait(f"downloading this member's layers: {status}")
-
-        run_options = self._run_options
-        parameters = self._expanded(parameters_of(plan, self._world.me))
-        return await download(self._world, run_options.weights, parameters, progress, run_options.should_stop)
 
     async def _begin(self, placement: Placement, version: Version, step: int, order: Order) -> None:
         """All members have their part of the new plan."""
@@ -463,24 +421,10 @@ class Stages(Layout[Shards, Order]):
             "rolled_back": rolled_back,
         }
         self._member.tell(Report(kind="plan", fields=fields))
-        self._prefetch(placement, order)
+        self._weights.prefetch(placement, order)
         await self._local.drop_live()
         if folder is not None:
             await world.run(partial(placement.record, folder.epochs / f"{self._number:04d}"), replication.DISK)
-
-    def _prefetch(self, placement: Placement, order: Order) -> None:
-        """Download this member's layers of a better plan in the background, or else those that it could take over."""
-        weights = self._run_options.weights
-        me = self._world.me
-        wanted = self._expanded((order.upcoming or {}).get(me, ()))
-        self._upcoming = wanted if weights.missing_bytes(wanted) else ()
-        purpose = "will take over"
-        if not self._upcoming:
-            wanted = could_take_over(placement, me, self._sizes) if self._job.run.prefetch else ()
-            purpose = "could take over after a failure; `shoal join --no-prefetch` declines that"
-        weights.prefetch(wanted)
-        if nbytes := weights.missing_bytes(wanted):
-            self._member.note(f"downloading {size(nbytes)} of layers that this member {purpose}")
 
     def _replicated(self, step: int, result: Path | str) -> None:
         self._history.record_best(latest([self._history.best, self._local.best]))
@@ -499,11 +443,6 @@ class Stages(Layout[Shards, Order]):
         if notice.over and self._placement is not None and (logs := self._run_options.logs) is not None:
             with suppress(PeerLost):  # the run is complete without them
                 await receive_logs(self._world, logs, self._placement.plan.peers)
-
-
-def _parameter_sizes(job: Job) -> dict[str, int]:
-    loaded = with_restored_model(job, partial(loading.skeleton, job))
-    return {name: parameter.numel() for name, parameter in loaded.model.named_parameters()}
 
 
 def _load_part(executor: Executor) -> ModelPart:

@@ -1,0 +1,82 @@
+"""How a member leaves an elastic run when its user stops it.
+
+A replica departs at once. A member with a shard first asks for an epoch in which the others get what they need of it.
+The last member stops the run instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+
+from shoal.errors import PeerLost
+from shoal.runtime.elastic.clock import POLL_S
+from shoal.runtime.elastic.layout import Member
+
+GRACE_SHARE = 1 / 3
+"""The share of ``run.stop_grace`` for which a member that is stopped waits for the others to let it go."""
+
+
+class Departure:
+    """One member's way out. `is_sharded` is as in `Layout`."""
+
+    def __init__(self, member: Member, *, is_sharded: bool) -> None:
+        self._member = member
+        self._world = member.world
+        self._should_stop = member.run_options.should_stop
+        self._is_sharded = is_sharded
+        self._is_leaving = False
+        """Whether this member has asked for an epoch in which it hands its state over, or was told to leave."""
+        self._has_departed = False
+
+    def wishes_to_leave(self) -> bool:
+        """For this member's report."""
+        if self._is_sharded and self._should_stop():
+            self._is_leaving = True
+        return self._is_leaving
+
+    def dismiss(self) -> None:
+        """The decision has this member leave."""
+        self._is_leaving = True
+
+    def hand_over_if_asked(self) -> None:
+        """Ask for an epoch that saves this member's shard, after which it can depart."""
+        if self._should_stop() and not self._is_leaving:
+            self._is_leaving = True
+            self._member.monitor.renew("this member leaves, and hands its state over")
+
+    def depart_if_asked(self) -> None:
+        if (self._is_leaving or self._should_stop()) and len(self._world.peers) > 1:
+            self._depart()
+
+    def dropped(self) -> None:
+        """As in `Membership`."""
+        if self._should_stop() and not self._is_sharded:
+            self._depart()
+
+    def _depart(self) -> None:
+        if not self._has_departed:
+            self._has_departed = True
+            self._world.depart()
+
+    @contextmanager
+    def watching(self) -> Generator[None]:
+        """Entered for each attempt."""
+        leaves_in_time = self._member.run_options.local_workers is not None and not self._is_sharded
+        task = self._world.spawn(self._leave_in_time(), "leaving") if leaves_in_time else None
+        try:
+            yield
+        finally:
+            if task is not None:
+                task.cancel()
+
+    async def _leave_in_time(self) -> None:
+        """Abort the attempt if this member was asked to stop but is kept from leaving, by a member that stalls or is
+        receiving the model."""
+        world = self._world
+        while not self._should_stop():
+            await world.sleep(POLL_S)
+        await world.sleep(GRACE_SHARE * self._member.job.run.stop_grace)
+        if len(world.peers) > 1 and world.me in world.peers:
+            self._depart()
+            raise PeerLost(world.me, self._member.history.done, "was stopped")
