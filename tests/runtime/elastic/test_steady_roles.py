@@ -1,6 +1,7 @@
 """Roles change only for a gain, and members that keep failing get none."""
 
 from dataclasses import replace
+from itertools import pairwise
 from random import Random
 
 import pytest
@@ -55,6 +56,16 @@ def test_noise_in_speeds_and_links_changes_no_role(rules, noise):
         afresh.add(decide(reports, None, rules).active)
         assert decision.roles == first.roles
     assert len(afresh) > 1
+
+
+@pytest.mark.parametrize(("factor", "stays"), [(0.55, True), (0.1, False)])
+def test_a_single_low_reading_of_a_link_changes_nothing_but_a_slow_link_does(rules, factor, stays):
+    reports = measured(rules, Random(0), noise=0.0)
+    first = decide(reports, None, rules)
+    for sender, receiver in pairwise(first.active):
+        near = {**reports[sender].links.near, receiver: (0.02, factor * UPLINK)}
+        reports[sender] = replace(reports[sender], links=Links(near=near))
+    assert (decide(reports, first, rules).order.choice == first.order.choice) == stays
 
 
 def test_a_worker_gives_way_only_to_a_member_that_is_clearly_faster(rules):

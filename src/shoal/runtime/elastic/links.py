@@ -12,6 +12,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from statistics import median
 
 import torch
 
@@ -104,10 +105,10 @@ class LinkMeter:
     def links(self) -> dict[Peer, Link]:
         """To each other member."""
         world = self._world
-        slowest = min((link.bandwidth_bytes_per_s for link in self._measured.values()), default=ASSUMED_BYTES_PER_S)
+        usual = median([link.bandwidth_bytes_per_s for link in self._measured.values()] or [ASSUMED_BYTES_PER_S])
         known = {peer: self._measured.get(peer) or world.link(peer) for peer in world.peers if peer != world.me}
         return {
-            peer: Link(link.latency_s, slowest) if math.isinf(link.bandwidth_bytes_per_s) else link
+            peer: Link(link.latency_s, usual) if math.isinf(link.bandwidth_bytes_per_s) else link
             for peer, link in known.items()
         }
 

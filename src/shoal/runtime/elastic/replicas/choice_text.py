@@ -35,6 +35,8 @@ def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
         return f"a step has only {plural(tuner.batch, 'sample')}"
     saved_s = choice.compute_s - tuner.compute_s(tuner.shares_among([*workers, idle]))
     if saved_s <= (MEMBER - 1) * choice.compute_s:
+        if tuner.seconds(idle, 1) < choice.compute_s / MEMBER:
+            return f"one more member would not shorten the longest share of a step's {plural(tuner.batch, 'sample')}"
         one_s = show_seconds(tuner.seconds(idle, 1))
         return f"{idle} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
     if lapses_per_s(tuner.lapses, [*workers, idle]) > lapses_per_s(tuner.lapses, workers):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from statistics import median_low
 
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
@@ -19,6 +20,8 @@ from shoal.runtime.hooks.federation import has_sites
 
 ROUGH_DEAD_BAND = 0.35
 """The time for a prompt depends on its answers, and on how many are decoded together, so such speeds are rough."""
+LINK_NOISE = 2.0
+"""Other traffic may lower the measured bandwidth of a link by up to this factor."""
 
 
 class ReplicaRules(Rules[MemberState, Assignment]):
@@ -76,7 +79,7 @@ class ReplicaRules(Rules[MemberState, Assignment]):
             micro=max(1, min(each.micro for each in computes.values())),
             speeds={peer: each.speed for peer, each in computes.items()},
             costs={peer: each.pass_cost for peer, each in computes.items() if each.pass_cost is not None},
-            links={peer: report.links.near for peer, report in reports.items()},
+            links={peer: _steadied(report.links.near) for peer, report in reports.items()},
             fixed=self.job.mixing.extra if self._tunes and is_adaptive(self.job) else None,
             everyone=self.job.data.private,
             machines={peer: each.machine for peer, each in computes.items()},
@@ -104,6 +107,16 @@ def states_of(reports: Reports[MemberState]) -> Mapping[Peer, MemberState]:
         if peer in lacking
         else replace(state, undoable=-1)
         for peer, state in states.items()
+    }
+
+
+def _steadied(near: Mapping[Peer, tuple[float, float]]) -> dict[Peer, tuple[float, float]]:
+    """One member's links, without the errors of single measurements. They share its uplink, and other traffic can only
+    lower a reading, so one that is somewhat below their median is raised to it."""
+    usual = median_low([bandwidth for _, bandwidth in near.values()] or [0.0])
+    return {
+        peer: (latency_s, usual if usual / LINK_NOISE < bandwidth < usual else bandwidth)
+        for peer, (latency_s, bandwidth) in near.items()
     }
 
 
