@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from shoal.cluster.pass_cost import PassCost
 from shoal.core.plan import Plan
 from shoal.core.world import Peer, Work, World
 from shoal.data import Drawn
@@ -261,7 +260,7 @@ class Replicas(Layout[MemberState, Assignment]):
         assert decision.order is not None
         choice = decision.order.choice
         fields = {"mixing": plan.sync[0].mixing, "shares": dict(choice.shares), "speeds": dict(tuner.speeds)}
-        if costs := {peer: asdict(cost) for peer, cost in tuner.costs.items() if isinstance(cost, PassCost)}:
+        if costs := {peer: asdict(cost) for peer, cost in tuner.costs.items()}:
             fields["pass_costs"] = costs
         standby = decision.followers
         self._world.event("synchronisation", step=decision.step, step_s=choice.step_s, standby=standby, **fields)

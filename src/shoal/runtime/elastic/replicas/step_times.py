@@ -6,21 +6,13 @@ import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Protocol
 
+from shoal.cluster.pass_cost import PassCost
 from shoal.core.network.measured import MeasuredLinks, all_to_all_byte_s
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.mixing.prices import Group, Sizes
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
-
-
-class ComputeTimes(Protocol):
-    """A member's time for a number of samples while it has this `speed`: a `PassCost`, or the replay of a plan."""
-
-    @property
-    def speed(self) -> float: ...
-    def seconds(self, samples: float, /) -> float: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +32,7 @@ class StepTimes:
     micro: int
     speeds: Mapping[Peer, float]
     links: MeasuredLinks
-    costs: Mapping[Peer, ComputeTimes] = field(default_factory=dict[Peer, ComputeTimes])
+    costs: Mapping[Peer, PassCost] = field(default_factory=dict[Peer, PassCost])
     machines: Mapping[Peer, str] = field(default_factory=dict[Peer, str])
     byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     everyone: bool = False
