@@ -19,7 +19,7 @@ from shoal.core import decisions
 from shoal.core import encoded as payloads
 from shoal.core.world import Members, Payload, Tag
 from shoal.mixing._delta_messages import Delta, Piece, send_delta
-from shoal.runtime.elastic.replicas.catch_up import SNAPSHOT_CODEC
+from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.reports import Compute, Links, MemberReport
 from shoal.runtime.lending import protocol as lending
