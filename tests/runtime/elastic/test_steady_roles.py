@@ -15,7 +15,9 @@ from shoal.runtime.elastic.lapses import Lapses, lapses_per_s
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
 from shoal.runtime.elastic.reports import Compute, Links, MemberReport
+from shoal.runtime.worker import work
 from shoal.simulation.virtual.faults import Partition
+from shoal.simulation.virtual.simulation import Simulation
 
 pytestmark = pytest.mark.system
 
@@ -130,3 +132,24 @@ def test_the_host_goes_on_while_its_only_friend_keeps_failing(job):
     played = train(job, cards(1.0, 1.0, uplink=4 * UPLINK), *outages(B, 15), numeric=False)
     assert not events(played, A, "standby")
     assert played.ends[-1] < 1.05 * job.run.steps * STEP_S
+
+
+def test_long_records_on_full_uplinks_are_not_taken_for_slow_links(make_job):
+    """A step in which one member computes for longer is overdue at all others, whose uplinks are busy with deltas."""
+    job = make_job(*RUN, WIDER, "run.steps=24", "mixing.period=12")
+    cluster = cards(*[0.1] * 6, uplink=0.7 * UPLINK)
+
+    def pace(seed):
+        random = Random(seed)
+        return lambda seconds: (
+            lambda work, start: seconds(work, start) * (random.uniform(0.6, 1.9) if start > 15 else 1)
+        )
+
+    simulation = Simulation(cluster, open=True, numeric=False, paces={peer: pace(peer) for peer in cluster.peers})
+    plan = plan_of(job)
+    simulation.run(lambda world: work(world, job, plan))
+    logged = [event for trace in simulation.traces.values() for event in trace.events]
+    first = next(event.fields for event in logged if event.kind == "roles")
+    assert set(first["roles"].values()) == {"worker"}
+    assert not [event for event in logged if event.kind == "link-stalled"]
+    assert not [event for event in logged if event.kind == "renewal" and "link" in event.fields["reason"]]

@@ -20,6 +20,7 @@ class Forecast(ABC):
         is_provisional: the decision has lacked this member's speed, and is made again once that is known.
         lag: the steps whose updates may be under way. If there are any, an interrupted step still counts.
         queued_bytes: what a link may have to deliver before a further message.
+        flows: the transfers that share a worker's uplink throughout a step.
         can_abort: a step may be given up without losing earlier ones.
         can_measure: measuring the links would interrupt no transfer.
         dispensable: the members that steps or checkpoints wait for, although the run could go on without them at once.
@@ -32,6 +33,7 @@ class Forecast(ABC):
     is_provisional: bool = False
     lag: int = 0
     queued_bytes: float = 0.0
+    flows: int = 1
     can_abort: bool = True
     can_measure: bool = True
     dispensable: tuple[Peer, ...] = ()

@@ -42,18 +42,21 @@ class LinkTests:
         """The longest that an echo should take on an idle link."""
         return max(self.seconds(peer, 0) + PING_S, self.seconds(peer, 2 * CONTROL_BYTES))
 
-    async def first_stalled(self, peers: Sequence[Peer], *, within: float, queued_bytes: float) -> Peer | None:
-        """Send a burst to each of `peers` in turn, until one is `within` seconds late, even behind `queued_bytes`."""
+    async def first_stalled(
+        self, peers: Sequence[Peer], *, within: float, queued_bytes: float, flows: int
+    ) -> Peer | None:
+        """Send a burst to each of `peers` in turn, until one is `within` seconds late, even behind `queued_bytes`.
+        It may get only its share of an uplink that carries `flows` transfers."""
         for peer in peers:
             nbytes = max(1, min(MAX_PING_BYTES, int(PING_S * self.near[peer][1])))
-            deadline_s = self.seconds(peer, nbytes + queued_bytes) + within
+            deadline_s = self.seconds(peer, flows * nbytes + queued_bytes) + within
             try:
                 seconds = await self._pings.round_trip_s(peer, nbytes, within=deadline_s)
             except Late:
                 return peer
             except PeerLost:  # the roster reports it, unless the peer has only finished
                 continue
-            self.was_slow |= seconds > CHANGED * self.seconds(peer, nbytes) + PING_S / 2
+            self.was_slow |= seconds > CHANGED * self.seconds(peer, flows * nbytes) + PING_S / 2
         return None
 
     async def is_faster(self, peer: Peer) -> bool:

@@ -52,6 +52,8 @@ OVERDUE_S = 0.25
 RECENT = 4
 SLOW_STEPS = 2
 """The links are measured again if they have delayed this many of the `RECENT` steps."""
+MOST_BURSTS = 3
+"""The links that a member tests while its uplink is full. More bursts would themselves delay the steps."""
 FASTER = 50.0
 LINK_GAIN = 1.25
 """Links are tested for a higher bandwidth if `FASTER` times as much would bring this gain."""
@@ -335,12 +337,14 @@ class Monitor:
             elif peer != me and not is_over:
                 echoes[peer] = self._tests.echo_s(peer) + self._link_caution * affordable_s
         usual_s = max(forecast.step_s, min(self._durations, default=0.0))
+        successors = sorted((peer for peer in active if peer != me), key=lambda peer: (peer < me, peer))
         return Limits(
             overdue_s=(1 + OVERDUE_SHARE) * usual_s + OVERDUE_S,
             workers=self._workers,
-            bursts=tuple(peer for peer in active if peer != me),
+            bursts=tuple(successors[:MOST_BURSTS] if forecast.flows > 1 else successors),
             burst_s=self._link_caution * stall_s if forecast.can_abort else LONGEST_STALL_S * self._link_caution,
             queued_bytes=forecast.queued_bytes,
+            flows=forecast.flows,
             echoes=echoes,
             bypass_s=STALL_S + 2 * forecast.step_s,
             reserves=tuple(peer for peer in echoes if peer not in active),

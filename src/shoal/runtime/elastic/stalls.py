@@ -32,7 +32,7 @@ class Limits:
     Args:
         workers: those of the last decision, in the order in which they may bypass others.
         bursts: the members whose links carry this member's steps.
-        burst_s, queued_bytes: as for `LinkTests.first_stalled`.
+        burst_s, queued_bytes, flows: as for `LinkTests.first_stalled`.
         echoes: the members that may be bypassed → the deadline of their echo.
         bypass_s: for how long this member waits for a bypass before it asks all for a ballot.
         reserves: those of `echoes` that are tested even if nothing is overdue.
@@ -44,6 +44,7 @@ class Limits:
     bursts: tuple[Peer, ...] = ()
     burst_s: float = LONGEST_STALL_S
     queued_bytes: float = 0.0
+    flows: int = 1
     echoes: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     bypass_s: float = STALL_S
     reserves: tuple[Peer, ...] = ()
@@ -111,12 +112,12 @@ class Stalls:
         echoes = world.spawn(self._unresponsive(limits), PING)
         try:
             stalled = await self._tests.first_stalled(
-                limits.bursts, within=limits.burst_s, queued_bytes=limits.queued_bytes
+                limits.bursts, within=limits.burst_s, queued_bytes=limits.queued_bytes, flows=limits.flows
             )
             unresponsive = await echoes
         finally:
             echoes.cancel()
-        stalled = next((peer for peer in unresponsive if peer in limits.bursts), stalled)
+        stalled = next((peer for peer in unresponsive if peer in (*limits.bursts, *limits.workers)), stalled)
         if stalled is not None:
             self._note(stalled)
             raise PeerLost(world.me, 0, "has a stalled link")

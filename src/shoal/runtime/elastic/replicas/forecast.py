@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from shoal.core.world import Peer
+from shoal.mixing.agreed import OVERLAP
 from shoal.runtime.elastic.forecast import Forecast
 from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.tuning import Choice, Tuner
@@ -28,6 +29,7 @@ class ReplicaForecast(Forecast):
         """For the member `me`, which has reported `compute`."""
         choice = assignment.choice
         is_compared = len(tuner.speeds) > 1 and me in tuner.speeds
+        flows = max(1, len(tuner.by_machine(choice.shares)) - 1) if choice.period else 1
         return cls(
             tuner=tuner,
             choice=choice,
@@ -36,6 +38,8 @@ class ReplicaForecast(Forecast):
             is_compared=is_compared,
             is_provisional=is_compared and compute.is_rough and not compute.speed,
             lag=choice.period,
+            queued_bytes=OVERLAP * choice.method.received_bytes(tuner.sizes, flows - 1) if flows > 1 else 0.0,
+            flows=flows,
             can_measure=not assignment.catching_up,
             dispensable=tuple(choice.shares) if choice.period and not tuner.everyone else (),
         )
