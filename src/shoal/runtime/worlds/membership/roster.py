@@ -301,7 +301,9 @@ class Roster:
             self._view.leavers |= set(note["leavers"])
             self._renewing |= bool(note["renew"])
             for other, why in note["torn"].items():
-                self._tear(NOBODY if other == self._me else other, f"{why} (says {peer!r})")  # may start a ballot
+                # The sender waits for a ballot, also if it has lost a former member that only it still needed.
+                is_known = other != self._me and self._is_needed(other)
+                self._tear(other if is_known else NOBODY, f"{why} (says {peer!r})")
         if reported is None and self._view.was_just_admitted(peer, note["answered"]):
             self._notify(peer)
             return
@@ -524,12 +526,13 @@ class Roster:
             self._tear(peer, "takes part in another run of these members")
             self._notify(peer)
 
+    def _is_needed(self, peer: Peer) -> bool:
+        """Whether `peer` is a member, or is leaving but still part of the step in progress."""
+        return self._view.is_member(peer) or (self._current is not None and peer in self._current.peers)
+
     def _tear(self, peer: Peer, why: str) -> None:
-        """Record the failure of `peer` if it is a member, or is leaving but still part of the step in progress."""
-        needed = (
-            peer == NOBODY or self._view.is_member(peer) or (self._current is not None and peer in self._current.peers)
-        )
-        if needed and peer != self._me and peer not in self._torn:
+        """Record the failure of `peer`, if it is needed."""
+        if (peer == NOBODY or self._is_needed(peer)) and peer != self._me and peer not in self._torn:
             self._torn[peer] = why
             self._interrupt(peer, why)
             self._changed.ring()
