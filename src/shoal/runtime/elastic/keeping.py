@@ -13,7 +13,6 @@ from dataclasses import replace
 from shoal.core.world import Members, Peer, Work, World
 from shoal.errors import PeerLost
 from shoal.job import Job
-from shoal.runtime.elastic.layout import is_pooled
 from shoal.runtime.elastic.meeting import has_begun
 from shoal.runtime.loop.epoch import RunOptions
 from shoal.runtime.loop.history import History
@@ -46,7 +45,7 @@ class Keeper:
         world = self._world
         if not world.open or outcome.stopped or outcome.checkpoint is None or self._run_options.should_stop():
             return outcome
-        if is_pooled(self._job) and not self._is_owed_to_host and await self._has_admitted_latecomer():
+        if not self._is_owed_to_host and await self._has_admitted_latecomer():
             await self._hand_over()
         while self._is_owed_to_host and world.me in world.peers and not self._has_given_up():
             await world.run(self._run_options.on_rest, Work("unload", slow=True))
@@ -74,8 +73,8 @@ class Keeper:
         return self._run_options.should_stop() or self._world.now() >= self._deadline
 
     async def _has_admitted_latecomer(self) -> bool:
-        """Whether the members agreed to admit another during the last step. A pool's member has no use for its part of
-        the state, so it would wait for them in vain."""
+        """Whether the members agreed to admit another during the last step. Left to itself, it would repeat the last
+        steps, or wait in vain with a part of a pool's state."""
         world = self._world
         before = world.peers
         if world.me not in before or not world.change_agreed():
