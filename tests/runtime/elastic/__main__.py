@@ -86,7 +86,9 @@ def judge(schedule: Schedule, *, verbose: bool) -> tuple[list[str], set[str]]:
 
 def timeline(played: Played) -> str:
     lines = [(event.at, f"** {event.kind} {', '.join(event.members)}") for event in played.schedule.events]
-    lines += [(e.at, f"{e.peer} event {e.kind} {dict(e.fields)}") for e in played.events if e.kind in SHOWN_EVENTS]
+    lines += [
+        (e.at, f"{e.peer} event {e.kind} {without_reports(e.fields)}") for e in played.events if e.kind in SHOWN_EVENTS
+    ]
     for launch in played.launches:
         for at, report in launch.reports:
             fields = {"step": report.fields["step"]} if report.kind in ("step", "checkpoint") else report.fields
@@ -94,6 +96,10 @@ def timeline(played: Played) -> str:
         ending = "".join(traceback.format_exception(launch.error)) if launch.error else launch.outcome or "killed"
         lines.append((launch.ended, f"{launch.member} ends: {ending}"))
     return "\n".join(f"{at:8.2f} {text}" for at, text in sorted(lines, key=lambda line: line[0]))
+
+
+def without_reports(fields: Mapping[str, object]) -> dict[str, object]:
+    return {key: value for key, value in fields.items() if key != "reports"}
 
 
 def table(counts: Mapping[str, Counter[str]]) -> str:

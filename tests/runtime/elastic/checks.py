@@ -29,7 +29,7 @@ TOLERANCE = 1e-9
 def problems(played: Played) -> list[str]:
     if found := [*_ending(played)]:
         return [*found, *_time(played)]
-    checks = _same_model, _shared_state, _samples, _no_setback, _time
+    checks = _same_model, _shared_state, _samples, _no_setback, _time, _no_needless_wait
     return [problem for check in checks for problem in check(played)]
 
 
@@ -236,6 +236,17 @@ def _time(played: Played) -> Iterator[str]:
         saved_at = min(at for at, report in launch.reports if _shows_result(report.kind, report.fields, schedule))
         if saved_at > due:
             yield f"time: {member} has the result at {saved_at:.0f} s instead of {due:.0f} s"
+
+
+def _no_needless_wait(played: Played) -> Iterator[str]:
+    """Nobody goes on keeping the result once the host has it."""
+    schedule = played.schedule
+    if schedule.latecomer is not None or (host := played.finishers.get(schedule.host)) is None:
+        return
+    due = host.ended + schedule.step_s + len(handed_over(played)) * materials.transfer_s(schedule)
+    for member in together(played):
+        if (ended := played.finishers[member].ended) > due and _is_in_time(played, member):
+            yield f"time: {member} ends at {ended:.0f} s, and the host at {host.ended:.0f} s"
 
 
 def _shows_result(kind: str, fields: dict[str, object], schedule: Schedule) -> bool:

@@ -87,9 +87,8 @@ def play(schedule: Schedule, root: Path) -> Played:
     last_event = max((event.until for event in schedule.events), default=0.0)
     alone_s = materials.alone(schedule).seconds / schedule.speeds[schedule.anchor]
     transfers_s = len(schedule.speeds) * materials.transfer_s(schedule)
-    played = Played(schedule, root, last_event + PATIENCE * (alone_s + schedule.host_step_s + transfers_s))
-
-    keep_s = schedule.step_s if schedule.returns_at(schedule.host) is None else played.limit_s
+    keep_s = (schedule.returns_at(schedule.host) or 0.0) + schedule.host_step_s + schedule.step_s
+    played = Played(schedule, root, last_event + keep_s + PATIENCE * (alone_s + schedule.host_step_s + transfers_s))
 
     async def program(world: World) -> None:
         me = world.me

@@ -212,7 +212,7 @@ def _with_arrivals(random: Random, schedule: Schedule) -> Schedule:
 
 
 def _with_late_member(random: Random, schedule: Schedule) -> Schedule:
-    """A friend comes after the end, or the host sleeps through it."""
+    """A friend comes after the end, or the host is away until then."""
     alone_s = schedule.steps * schedule.step_s / schedule.speeds[schedule.anchor]
     after_end = schedule.ready_at(schedule.anchor) + 1.5 * alone_s
     friends = [member for member in schedule.speeds if member not in (schedule.host, schedule.anchor)]
@@ -223,7 +223,10 @@ def _with_late_member(random: Random, schedule: Schedule) -> Schedule:
         return replace(schedule, latecomer=latecomer, events=events).with_events(Event(after_end, "join", (latecomer,)))
     if chance < 0.3 and schedule.host in _fallible(schedule):
         at = random.uniform(0.2, 0.9) * earliest_end(schedule)
-        return schedule.with_events(Event(at, "sleep", (schedule.host,), after_end - at))
+        host = (schedule.host,)
+        if chance < 0.26:
+            return schedule.with_events(Event(at, "sleep", host, after_end - at))
+        return schedule.with_events(Event(at, random.choice(GONE), host), Event(after_end, "relaunch", host))
     return schedule
 
 

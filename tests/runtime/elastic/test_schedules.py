@@ -18,7 +18,8 @@ COVERED = {
     7: {"ctrl-c"},
     31: {"200 epochs or more", "sleep", "equal to one process"},
     35: {"6 members", "crash", "host asleep at the end"},
-    121: {"4 members"},
+    55: {"hand-over"},  # a member is admitted during the last step
+    65: {"host asleep at the end"},  # it is admitted before it notices that a third member has gone
     132: {"weak host"},
     362: {"partition", "latecomer", "hand-over"},
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
