@@ -232,7 +232,8 @@ def _time(played: Played) -> Iterator[str]:
     for member in together(played):
         launch = played.finishers[member]
         returns_at = schedule.returns_at(member) or 0.0
-        due = max(bound_s, returns_at + schedule.step_s + 2 * DETECTION_S) + transfers_s
+        own_step_s = schedule.step_s / schedule.speeds[member]  # one that wakes may have begun a step alone
+        due = max(bound_s, returns_at + own_step_s + 2 * DETECTION_S) + transfers_s
         saved_at = min(at for at, report in launch.reports if _shows_result(report.kind, report.fields, schedule))
         if saved_at > due:
             yield f"time: {member} has the result at {saved_at:.0f} s instead of {due:.0f} s"

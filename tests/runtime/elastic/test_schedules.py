@@ -23,7 +23,7 @@ COVERED = {
     132: {"weak host"},
     362: {"partition", "latecomer", "hand-over"},
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
-    9: {"sleep", "host asleep at the end"},
+    102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
     85: {"weak host", "staggered arrivals", "power-cut"},
     235: {"relaunch", "latecomer", "hand-over"},
 }

@@ -54,6 +54,8 @@ DIAL_S = 60.0
 """How long other newcomers wait for a member to answer."""
 GUEST_S = 1.0
 """Time limit for a newcomer's answer."""
+READMISSION_S = 3.0
+"""A peer that has aborted its step to join other members, but too late for their ballot, waits so long for the next."""
 REMIND_S = 0.5
 """Retransmission interval while a change is undecided."""
 BACKOFF = (2, 6, 14)
@@ -163,6 +165,7 @@ class Roster:
             self._begun = min(self._begun, t)
         self._consider()
         try:
+            await self._await_readmission()
             while self.members is None or self._torn or (self._promised is not None and t >= self._begun):
                 if self._view.departs and (self.members is None or self._torn):
                     return Members(0, tuple(sorted(self.here - {self._me})))  # nothing to hand over: just leave
@@ -174,6 +177,15 @@ class Roster:
         if self._current is None or (self._coming and self._coming[0].mark != self._current.mark):
             self._current = self._coming.pop(0)
         return self._enter(t)
+
+    async def _await_readmission(self) -> None:
+        """Another step alone would make this peer miss the next ballot too."""
+        if self._interrupted is None or self._view.preferred() is None:
+            return
+        deadline = self._loop.time() + READMISSION_S
+        self._loop.call_at(deadline + GATHER_S, self._changed.ring)  # a timer may fire a little early
+        while self._loop.time() < deadline and self._view.preferred() is not None and not self._view.departs:
+            await self._changed.heard()
 
     def _enter(self, t: int) -> Members:
         while self._coming and self._coming[0].since <= t:
