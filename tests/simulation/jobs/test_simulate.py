@@ -57,6 +57,18 @@ def test_asked_to_stop_all_workers_stop_after_one_step(prepared: Prepare) -> Non
     assert len({end.step for end in ends}) == 1 and ends[0].step < 50 and ends[0].checkpoint is not None
 
 
+def test_all_members_of_an_elastic_run_can_leave_at_once(prepared: Prepare) -> None:
+    run = prepared("run.steps=50", "run.log_every=1")
+    told: list[Report] = []
+
+    def should_stop() -> bool:
+        return any(report.kind == "step" for report in told)
+
+    found = rehearse(run.job, run.cluster, run.plan, open=True, tell=told.append, should_stop=should_stop)
+    assert found.error is None
+    assert [outcome.stopped for outcome in found.outcomes.values()] == [True] * len(run.plan.peers)
+
+
 def test_resume_continues_from_the_checkpoint(prepared: Prepare) -> None:
     halves = prepared("run.steps=2", "run.checkpoint_every=2", 'schedule.name="constant"')
     whole = prepared("run.steps=4", 'schedule.name="constant"')

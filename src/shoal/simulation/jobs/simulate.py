@@ -85,7 +85,7 @@ def rehearse(
             nonlocal begun, taking_part
             if report.kind == "start":
                 begun, taking_part = begun + 1, True
-            if not open or (begun == 1 if report.kind == "start" else world.me == world.members.leader):
+            if not open or (begun == 1 if report.kind == "start" else world.me in world.peers[:1]):
                 tell(report)
 
         try:
