@@ -126,6 +126,8 @@ class PeerView:
 
     def adopt(self, members: Members) -> None:
         """Make `members` the newest membership."""
+        if self.members is not None and members.mark != self.members.mark:
+            self.leavers &= {self.me}  # another may have been relaunched; if not, it repeats its wish
         self.members = members
         self.guests -= set(members.peers)
         self.restarted = set()
