@@ -19,8 +19,8 @@ EXACT = ("all-reduce", "direct")
 EQUAL = (ADAPTIVE, "all-reduce", "coded", "direct", "power", "shards", "integers")
 """Algorithms whose members hold the same parameters. Those that are not `APART` either share DiLoCo's outer state."""
 APART = ("gossip", "local", "rounds", "estimates", "squeeze")
-GOSSIP = ("gossip", "rounds")
-UNCOMPRESSED = ("all-reduce", "direct", "local", "diloco", "streaming", "decoupled")
+GOSSIP = ("gossip", "rounds", "local")
+UNCOMPRESSED = ("all-reduce", "direct", "diloco", "streaming", "decoupled")
 """These and `GOSSIP` are the algorithms under which the mark of a sample changes only if that sample counts."""
 TOLERANCE = 1e-9
 """In float64, which no lost or repeated sample passes."""
@@ -155,6 +155,8 @@ def _shared_state(played: Played) -> Iterator[str]:
             return
         tensors = checkpoint.read_shard(stored, member).tensors
         shards[member] = {key: tensor for key, tensor in tensors.items() if key.startswith(prefixes)}
+    if handed_over(played) and schedule.method not in EQUAL:  # those that take part in it drop DiLoCo's outer state
+        shards = {member: shard for member, shard in shards.items() if shard} or shards
     (first, alike), *others = shards.items()
     if bool(alike) == (schedule.method in APART) and not handed_over(played):
         yield f"state: {first} has {len(alike)} tensors that begin with {prefixes}"

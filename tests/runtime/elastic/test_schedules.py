@@ -20,7 +20,7 @@ COVERED = {
     35: {"6 members", "crash", "host asleep at the end"},
     55: {"hand-over"},  # a member is admitted during the last step
     65: {"host asleep at the end"},  # it is admitted before it notices that a third member has gone
-    132: {"weak host"},
+    1009: {"weak host"},  # a member is relaunched before the others have agreed on its departure
     362: {"partition", "latecomer", "hand-over"},
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
