@@ -233,7 +233,9 @@ def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
     for line, side in sides.items():  # between equal sides, the host's goes on
         is_equal = len(side) >= len(sides[furthest]) and done[line] >= done[furthest] - FEW_STEPS
         if is_equal and any(report.is_host for report in side.values()):
-            furthest = line
+            # The run goes on from the furthest step, so a side that is ahead must not be abandoned.
+            if done[line] == done[furthest] or not _is_abandoned(sides[furthest], side):
+                furthest = line
             break
     return [line for line in sides if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
 
