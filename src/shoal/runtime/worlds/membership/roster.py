@@ -106,6 +106,7 @@ class Roster:
         self._reminding = False
         self._over = False
         self._finished: Peer | None = None  # the member that has most recently exited normally
+        self._unreached = set[Peer]()  # members that this peer has lost, and that may still be running
         self._changed = Notifier(loop)
         self._start(PeerView(me, members, {me}, preparing=True))
 
@@ -265,12 +266,15 @@ class Roster:
         """Handle a new connection to `peer`."""
         self.here.add(peer)
         self._finished = None
+        self._unreached.discard(peer)
         self._notes.begin(peer)
         self._notify(peer)
         self._consider()
 
     def lost(self, peer: Peer, why: str) -> None:
         """Handle the failure of the connection to `peer`; messages in flight are lost."""
+        if self._view.is_member(peer) or peer in self._view.elsewhere:
+            self._unreached.add(peer)
         self._view.gone(peer)
         self._proposals.pop(peer, None)
         self._tear(peer, why)
@@ -600,7 +604,7 @@ class Roster:
                 self._adopt(first_members([self._me]))
                 for peer in sorted(self.here):
                     self._notify(peer)
-        elif self._finished is not None:
+        elif self._finished is not None and not self._unreached:
             self._changed.ring(PeerLost(self._finished, 0, f"{FINISHED}, and nobody else is in the run"))
         elif self._alone_s >= DIAL_S:
             hint = "join again when one of them is running"
