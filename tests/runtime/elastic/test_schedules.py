@@ -9,17 +9,15 @@ import pytest
 
 from runtime.elastic import checks, materials
 from runtime.elastic.playing import Played, play
-from runtime.elastic.schedules import STEP_S, draw
+from runtime.elastic.schedules import STEP_S, Event, draw
 
 pytestmark = pytest.mark.system
 
 COVERED = {
     5: {"slow links", "streamed deltas", "staggered arrivals", "power-cut", "relaunch"},
-    7: {"ctrl-c"},
     31: {"200 epochs or more", "sleep", "equal to one process"},
     35: {"6 members", "crash", "host asleep at the end"},
     55: {"hand-over"},  # a member is admitted during the last step
-    65: {"host asleep at the end"},  # it is admitted before it notices that a third member has gone
     1009: {"weak host"},  # a member is relaunched before the others have agreed on its departure
     2026: {"equal to one process"},  # the host wakes one step behind its friend
     2014: {"sleep", "ctrl-c"},  # a joiner wakes cut off, and the last that it has heard is that another has left
@@ -43,6 +41,11 @@ def test_a_run_ends_well_and_in_time(tmp_path: Path, seed: int) -> None:
     played = play(draw(seed), tmp_path)
     assert checks.problems(played) == [], f"\n{played.schedule}"
     assert COVERED.get(seed, set()) <= checks.ingredients(played)
+
+
+def test_a_woken_host_is_admitted_before_it_notices_that_a_third_member_has_gone(tmp_path: Path) -> None:
+    events = Event(21.2, "join", ("a",)), Event(82.57, "sleep", ("c",), 277.43), Event(104.52, "crash", ("a",))
+    assert checks.problems(play(replace(draw(65), events=events), tmp_path)) == []
 
 
 @pytest.mark.parametrize("layout", STEP_S)
