@@ -53,7 +53,8 @@ ALONE_S = 5.0
 DIAL_S = 60.0
 """How long other newcomers wait for a member to answer."""
 GUEST_S = 1.0
-"""Time limit for a newcomer's answer."""
+LONGEST_GUEST_S = 8.0
+"""Time limit for a newcomer's answer. It doubles each time that it is missed, since the link may be that slow."""
 READMISSION_S = 3.0
 """A peer that has aborted its step to join other members, but too late for their ballot, waits so long for the next."""
 REMIND_S = 0.5
@@ -103,6 +104,7 @@ class Roster:
         self._notes = NoteChannel(me, send, address, on_address)
         self._number = 0
         self._gathered = False
+        self._guest_s = GUEST_S
         self._reminding = False
         self._over = False
         self._finished: Peer | None = None  # the member that has most recently exited normally
@@ -365,7 +367,7 @@ class Roster:
             return
         if (wanted := self._view.preferred()) is not None:
             self._put(None)
-            for peer in sorted(wanted.peers):  # ask to join
+            for peer in sorted({*wanted.peers} - self._proposals.keys()):  # ask to join, or else answer
                 self._notify(peer)
         elif self.members is not None:
             self._settle()
@@ -416,7 +418,7 @@ class Roster:
             if ballot.asks(self._me):
                 self._proposals[self._me] = ballot.proposal
             if ballot.guests:
-                self._loop.call_later(GUEST_S, self._give_up_guests, ballot)
+                self._loop.call_later(self._guest_s, self._give_up_guests, ballot)
             self._loop.call_later(self._patience, self._give_up, ballot)
         elif self._promised == self._me:
             self._promised = None
@@ -431,7 +433,9 @@ class Roster:
     def _give_up_guests(self, ballot: Ballot) -> None:
         """Drop the newcomers that have not answered; they may ask again."""
         if self._ballot is ballot and not self._over:
-            self._view.guests -= ballot.guests - ballot.steps.keys()
+            if late := ballot.guests - ballot.steps.keys():
+                self._view.guests -= late
+                self._guest_s = min(LONGEST_GUEST_S, 2 * self._guest_s)
             self._consider()
 
     def _answer(self) -> None:
@@ -510,6 +514,7 @@ class Roster:
         self._coming.append(members)
         self._torn = {}
         self._torn_reminders = 0
+        self._guest_s = GUEST_S
         self._renewing = False
         self._votes = BypassVotes()
         self._proposals = {}
