@@ -348,6 +348,8 @@ class Controller(Membership, Generic[HeldT, OrderT]):
     def reported(self, report: Report) -> None:
         self._layout.reported(report)
         self._closing.observe(report)
+        if report.kind == "serving":  # no step is overdue any more
+            self._member.monitor.stop()
         if report.kind in self._layout.forwarded:
             self._member.notices.forward(report, self._member.job.run.steps)
 

@@ -120,7 +120,7 @@ class Stalls:
         stalled = next((peer for peer in unresponsive if peer in (*limits.bursts, *limits.workers)), stalled)
         if stalled is not None:
             self._note(stalled)
-            raise PeerLost(world.me, 0, "has a stalled link")
+            raise PeerLost(world.me, 0, f"has a stalled link to {stalled}")
 
     async def _unresponsive(self, limits: Limits) -> list[Peer]:
         """The members that do not answer, if no bypass of them has ended the attempt."""
