@@ -169,7 +169,8 @@ def _streamed_steps(session: Session) -> set[int]:
         for event in read_events(log):
             if event.kind == "synchronisation":
                 mixing = event.fields["mixing"]
-                streams = mixing["name"] == "adaptive" and "period" in mixing and len(event.fields["shares"]) > 1
+                is_adaptive = isinstance(mixing, dict) and mixing["name"] == "adaptive"  # or only a name
+                streams = is_adaptive and "period" in mixing and len(event.fields["shares"]) > 1
             elif event.kind == "step" and streams:
                 steps.add(event.fields["step"])
     return steps
