@@ -21,6 +21,8 @@ COVERED = {
     1009: {"weak host"},  # a member is relaunched before the others have agreed on its departure
     2026: {"equal to one process"},  # the host wakes one step behind its friend
     2014: {"sleep", "ctrl-c"},  # a joiner wakes cut off, and the last that it has heard is that another has left
+    3006: {"streamed deltas"},  # an evaluation is due just after joiners have set the agreed weights back
+    3009: {"host asleep at the end", "slow links"},  # its link is too slow to answer a ballot within a second
     362: {"partition", "latecomer", "hand-over"},
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it

@@ -81,6 +81,7 @@ class Epoch:
         ends_serving: whether serving is over once these peers were asked to stop; None if they do not serve.
         baseline: evaluate the pretrained model before the first step.
         baseline_from: the batches of that evaluation which a member has done already.
+        evaluates_from: periodic evaluations before this step are left out, since the model lacks part of its training.
         progress: the fraction of an exact step's progress that each step is expected to make.
         note: shown to the user when the epoch begins.
         fields: added to the report that announces the epoch.
@@ -94,6 +95,7 @@ class Epoch:
     checkpoint_pending: bool = False
     baseline: bool = False
     baseline_from: int = 0
+    evaluates_from: int = 0
     saves_last: bool = False
     saves_on_change: bool = False
     keeps_parts: bool = True

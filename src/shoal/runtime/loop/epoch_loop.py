@@ -322,7 +322,7 @@ class Training:
 
     async def _evaluate_and_save(self, done: int) -> None:
         run = self.job.run
-        if run.evaluation_period and done % run.evaluation_period == 0:
+        if run.evaluation_period and done % run.evaluation_period == 0 and done >= self.epoch.evaluates_from:
             with self.history.interval.untimed():
                 await self._evaluate(done)
             if self.history.best is not None and self.history.best.step == done:

@@ -289,6 +289,7 @@ class Replicas(Layout[MemberState, Assignment]):
             parts=parts,
             baseline=not moves.plan.lines or baseline_from > 0,
             baseline_from=baseline_from,
+            evaluates_from=moves.repaired_at,
             progress=moves.assignment.choice.progress,
             saves_last=finished or self._history.is_at_end,
             is_alone=len(self._world.peers) == 1,

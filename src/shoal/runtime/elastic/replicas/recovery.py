@@ -19,6 +19,7 @@ from shoal.runtime.elastic.layout import Member
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.agreed_weights import begin_agreed_weights, return_to_common_round
 from shoal.runtime.elastic.replicas.assignment import Assignment
+from shoal.runtime.elastic.replicas.bases import repair_steps
 from shoal.runtime.elastic.replicas.catch_up import CatchUp
 from shoal.runtime.elastic.replicas.final_model import FinalModel
 from shoal.runtime.elastic.replicas.late_joiners import first_step
@@ -53,6 +54,14 @@ class Moves:
     def is_local(self) -> bool:
         """`MemberState.local` of the lineage that begins."""
         return bool(self.assignment.choice.period or self.assignment.get_weights)
+
+    @property
+    def repaired_at(self) -> int:
+        """The step at which agreed weights that were set back are about as recent as usual."""
+        admission = self.assignment.admission
+        period = self.assignment.choice.period
+        lag = self.step - admission.base_step if admission.promoted else max(each.lag for each in self.states.values())
+        return self.step + repair_steps(lag, period) if period and lag > 0 else 0
 
 
 class Recovery:
