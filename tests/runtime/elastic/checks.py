@@ -197,13 +197,18 @@ def _marks_are_reliable(played: Played) -> bool:
 
 
 def _no_setback(played: Played) -> Iterator[str]:
-    """The held-out loss falls from each evaluation to the next, unless the sides of a partition are averaged."""
+    """The held-out loss falls from each evaluation to the next, unless the sides of a partition are averaged.
+
+    Where replicas stay `APART`, it is the loss of their mean, which a member that goes takes its part of.
+    """
     schedule = played.schedule
     if _has_partition(schedule):
         return
-    losses = {fields["step"]: fields["loss"] for fields in played.last_launch(schedule.anchor).fields("eval")}
+    launch = played.last_launch(schedule.anchor)
+    losses = {fields["step"]: fields["loss"] for fields in launch.fields("eval")}
+    departures = [fields["step"] for fields in launch.fields("members") if fields["left"] and schedule.method in APART]
     for (before, low), (after, high) in pairwise(sorted(losses.items())):
-        if high > low:
+        if high > low and not any(before <= step <= after for step in departures):
             yield f"setback: the held-out loss rises from {low:.4f} at step {before} to {high:.4f} at step {after}"
 
 
