@@ -147,6 +147,8 @@ def _shared_state(played: Played) -> Iterator[str]:
     prefixes = ("model/", "optimizer.") if schedule.method in EQUAL else ("mixing.diloco.",)
     if schedule.method == ADAPTIVE and not _summed_exact_gradients(played):
         prefixes = ("model/",)  # local steps have an optimizer each
+    if schedule.method == ADAPTIVE and schedule.slow_bits and handed_over(played):
+        prefixes = ("model/",)  # a slow hand-over sends only the weights
     shards = {}
     for member in together(played):
         stored = checkpoint.find(played.root / member / "checkpoints", schedule.steps)
