@@ -137,7 +137,7 @@ style: $(READY)
 	@$(BIN)/lint-imports
 
 # With a larger young generation, Node spends less of the check on collecting garbage.
-types: $(READY)
+types: $(MANAGERS)
 	@NODE_OPTIONS=--max-semi-space-size=128 $(BIN)/pyright
 
 format: $(READY) ## apply ruff's fixes and formatting
