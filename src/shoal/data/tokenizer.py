@@ -20,7 +20,7 @@ from shoal.errors import UserError
 from shoal.utils.hub import PROCESSOR_TEMPLATE, TOKENIZER_FILES, VOCABULARIES
 from shoal.utils.installation import install_command
 
-RENDERING = 2
+RENDERING = 3
 """The default of ``data.rendering``. Increase it, and keep the old code, when the same data would give other tokens."""
 
 CHUNK = 1 << 20

@@ -130,10 +130,10 @@ class Data(Table):
         ' `chat_template_kwargs` override them. "auto" sets `enable_thinking` to whether the answers have reasoning;'
         " for GRPO it sets nothing.",
     )
-    rendering: Literal[1, 2] = Field(
-        default=2,
-        description="Version of the rules that turn data into tokens. A resumed run keeps its own. Version 1, of Shoal"
-        " 0.1.0, has no beginning-of-text token and ignores system fields, tools and marks.",
+    rendering: Literal[1, 2, 3] = Field(
+        default=3,
+        description="Version of the rules that turn data into tokens. A resumed run keeps its own: 1 is that of Shoal"
+        " 0.1.0, and 2 that of 0.2.0 to 0.4.0.",
     )
     pack: bool | Literal["dynamic"] = Field(
         default=True,
@@ -198,7 +198,7 @@ class Data(Table):
                 f'only used with source = "files", but source is "{self.source}"', 'write source = "files"', key="files"
             )
         if self.validation and self.rendering == 1:
-            raise WrongValueError("needs rendering = 2", "leave it out, or start a new run", key="validation")
+            raise WrongValueError("needs rendering = 2 or later", "leave it out, or start a new run", key="validation")
         if self.source not in ("stdlib", *of_files) and ":" not in self.source:
             hint = schema.nearest(self.source, ["stdlib", *of_files, "package.module:callable"])
             raise WrongValueError("no such source", hint, key="source")

@@ -11,7 +11,7 @@ from shoal.data.chat.formatted import FormattingOnce
 from shoal.data.records import RecordFile, open_records
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.splits import Splits
-from shoal.data.tokenizer import Tokenizer
+from shoal.data.tokenizer import RENDERING, Tokenizer
 
 UNKNOWN_SHARE = 0.2
 
@@ -24,6 +24,7 @@ class Request:
         records: the files hold records, not plain text.
         limit: the most tokens in a row.
         template: for tasks that render conversations.
+        rendering: the job's ``data.rendering``.
     """
 
     splits: Splits
@@ -36,6 +37,7 @@ class Request:
     accounting: Accounting
     system_prompts: SystemPrompts
     csv_numbers: bool = True
+    rendering: int = RENDERING
 
     def files(self) -> list[RecordFile]:
         return open_records(self.splits, self.encoding, self.accounting)

@@ -23,7 +23,7 @@ from shoal.data.splits import Splits, find_splits
 from shoal.data.tasks import labelled, masked, preferences, prompts, seq2seq, store
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, SequenceCorpus
-from shoal.data.tokenizer import Tokenizer, load_tokenizer
+from shoal.data.tokenizer import RENDERING, Tokenizer, load_tokenizer
 from shoal.errors import UserError
 
 FORMAT = 5
@@ -57,6 +57,7 @@ def load_sequences(
     system: str | None = None,
     variables: Variables = None,
     csv_numbers: bool = True,
+    rendering: int = RENDERING,
 ) -> SequenceCorpus:
     """The corpus for one of `TEXT_TASKS`, from the cache or written there first. Arguments as for `shoal.data.load`.
 
@@ -108,6 +109,7 @@ def load_sequences(
             template=renderer,
             limit=limit,
             csv_numbers=csv_numbers,
+            rendering=rendering,
             accounting=accounting,
             system_prompts=SystemPrompts(system, usage),
         )
@@ -125,7 +127,7 @@ def load_sequences(
         )
 
     key = (FORMAT, task, source, words.digest, renderer and renderer.digest, float(held_out), encoding, fields, system)
-    key += (csv_numbers, variables or None, [*saved_labels], *(labels or ()))
+    key += (rendering, csv_numbers, variables or None, [*saved_labels], *(labels or ()))
     rows = _cached_records(splits, key, limit, write) if records else text.cached(splits, (*key, limit), write)
     corpus = SequenceCorpus(rows, layout, lambda: words, splits.unalias)
     corpus.accounting.warn()

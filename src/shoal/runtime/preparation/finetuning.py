@@ -25,6 +25,7 @@ from shoal.data.chat.reply_format import THINKING
 from shoal.data.hub_datasets import names as dataset_names
 from shoal.data.packing import DYNAMIC
 from shoal.data.tasks.prompts import answer_lengths
+from shoal.data.tokenizer import RENDERING
 from shoal.data.turns import USER, Turn
 from shoal.errors import Notice, UserError
 from shoal.job import Job, published
@@ -244,6 +245,7 @@ def _choose_reading(draft: _Draft, invocation: Invocation, resumed: Job | None) 
     else:
         values = {key: value_of(resumed, key) for key in _KEPT_ON_RESUME}
         values["data.held_out"] = 0 if resumed.data.held_out == 0 else None
+        values["data.rendering"] = None if resumed.data.rendering == RENDERING else resumed.data.rendering
         choices = {key: (value, "as in the run that is resumed") for key, value in values.items() if value is not None}
     for key, (value, reason) in choices.items():
         draft.default(key, value, reason)
