@@ -14,7 +14,7 @@ from cables import Cables, MemoryLinks
 from runtime.worlds.test_open import counting
 from shoal.core.world import Peer, Tag, Work, World
 from shoal.errors import PeerLost
-from shoal.runtime.worlds.membership import roster
+from shoal.runtime.worlds.membership import newcomer_wait
 from shoal.runtime.worlds.process import take_part
 from shoal.transport import Frame
 
@@ -89,7 +89,7 @@ def test_recovery_from_a_failure_does_not_wait_for_sends_in_flight() -> None:
 
 
 def test_a_returning_founder_admits_a_newcomer_that_has_no_membership_either(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(roster, "ALONE_S", 0.5)
+    monkeypatch.setattr(newcomer_wait, "ALONE_S", 0.5)
 
     async def program(world: World) -> tuple[Peer, ...]:
         return (await counting(world, 10))[-1][1].peers

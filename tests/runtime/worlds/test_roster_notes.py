@@ -20,7 +20,7 @@ from shoal.simulation.virtual.clock import VirtualLoop
 def test_a_newcomer_dropped_right_after_its_admission_is_notified(monkeypatch: pytest.MonkeyPatch) -> None:
     """A note from before its answer, delivered late, makes it look restarted. It sorts first, so it ignores the
     question that follows, and would wait for the other forever."""
-    monkeypatch.setattr("shoal.runtime.worlds.membership.roster.GUEST_S", 0.05)
+    monkeypatch.setattr("shoal.runtime.worlds.membership.voting.GUEST_S", 0.05)
 
     async def test() -> None:
         loop = asyncio.get_running_loop()
