@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeVar, cast
 
 import torch
@@ -15,6 +15,7 @@ from shoal.core.world import Key, Message, Payload, Peer, Tag, Task, Work
 from shoal.errors import UserError
 from shoal.mixing._guard import Guard
 from shoal.mixing._protocol import Context, Traits
+from shoal.mixing._reach import reach
 from shoal.topology import Topology
 
 OptionsT = TypeVar("OptionsT", bound=BaseModel)
@@ -23,6 +24,12 @@ T = TypeVar("T")
 
 def _nothing() -> Any:
     """The default for `then` in `Base.step`."""
+
+
+def _reach_in(context: Context, exchanges: int) -> dict[Peer, int]:
+    if context.topology is None or not context.blocks:
+        return {}
+    return reach(context.topology, context.blocks[0].owners, context.world.me, exchanges)
 
 
 class Base:
@@ -38,6 +45,7 @@ class Base:
         self._released: list[Block] = []
         """The buckets that the gate has released, and that `_stepping` has yet to take."""
         self._stepping: Task[None] | None = None
+        self._reach = lru_cache(maxsize=2)(partial(_reach_in, context))
         self.guard = Guard(self.world, getattr(context.options, "mean", "plain"), self._refuse)
         """Validates contributions, for algorithms that read them individually."""
 
@@ -60,6 +68,11 @@ class Base:
 
     def merged(self, done: int, peer: Peer) -> int:
         return done
+
+    def reached(self, exchanges: int, peer: Peer) -> int:
+        """For `merged`: of this worker's `exchanges`, those of `peer` that have affected it. They are fewer if `peer`
+        is several hops away."""
+        return self._reach(exchanges).get(peer, exchanges)
 
     def awaited(self, t: int) -> int:
         return t

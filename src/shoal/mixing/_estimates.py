@@ -113,7 +113,7 @@ class Estimates(Base):
 
     def merged(self, done: int, peer: Peer) -> int:
         """Neighbours receive a step's message during the next step."""
-        return max(0, done - 1)
+        return max(0, self.reached(done, peer) - 1)
 
     async def _start(self, block: Block, t: int) -> None:
         """Initialise the estimates, unless they were restored for the same owners."""

@@ -66,6 +66,9 @@ class DeepSqueeze(Base):
         for send in sends:
             await send
 
+    def merged(self, done: int, peer: Peer) -> int:
+        return self.reached(done, peer)
+
     def _encode(self, block: Block, t: int) -> Payload:
         """Encode the updated parameters plus the residual."""
         memory = block.mixing_state.setdefault(MEMORY, torch.zeros_like(block.g))

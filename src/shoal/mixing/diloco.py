@@ -217,7 +217,7 @@ class DiLoCo(Averaging):
     def merged(self, done: int, peer: Peer) -> int:
         """Up to the last outer step that every fragment has taken."""
         period, late = self.options.period, self.options.overlap + max(self._offset.values(), default=0)
-        return max(0, (done - late) // period * period)
+        return self.reached(max(0, done - late) // period, peer) * period
 
     def awaited(self, t: int) -> int:
         return min((t + (at - t - 1) % self.options.period for at in self._offset.values()), default=t)

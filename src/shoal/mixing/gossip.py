@@ -111,8 +111,9 @@ class Gossip(Averaging):
                 await self.place(block, await self.mix(block, t, row))
 
     def merged(self, done: int, peer: Peer) -> int:
-        """In the default order, neighbours receive a step's result during the next step."""
-        return max(0, done - 1) if self.order == "adapt-while-combine" else done
+        """Unless a step ends with the exchange, neighbours receive its result during the next step."""
+        exchanges = self.reached(done, peer)
+        return exchanges if self.order == "adapt-then-combine" else max(0, exchanges - 1)
 
     def _launch(self, block: Block, t: int) -> None:
         row = self.row(block.owners, t)

@@ -92,7 +92,7 @@ class LocalSGD(Averaging):
             await self.compute("reset", block.reset_optimizer, 0.0)
 
     def merged(self, done: int, peer: Peer) -> int:
-        return done // self.period * self.period
+        return self.reached(done // self.period, peer) * self.period
 
     def awaited(self, t: int) -> int:
         return t + (-t - 1) % self.period

@@ -65,7 +65,7 @@ class OLDSGD(Averaging):
 
     def merged(self, done: int, peer: Peer) -> int:
         """A round's progress is sent during the next round."""
-        return max(0, done // self.period - 1) * self.period
+        return max(0, self.reached(done // self.period, peer) - 1) * self.period
 
     async def _launch(self, block: Block, r: int, *, fresh: bool) -> None:
         """Send the starting parameters of round `r`; if `fresh`, record them first."""
