@@ -50,6 +50,8 @@ class Closing:
             attendance.merge(report.progress.attendance)
         if hosts := tuple(peer for peer, report in reports.items() if report.wishes.is_host):
             attendance.hosts = hosts
+        elif not attendance.hosts and self._run_options.keep_s and reports.keys().isdisjoint(self._member.plan.peers):
+            attendance.hosts = self._member.plan.peers  # it has begun the run, and went before it could report
         if holders := _result_holders(reports):
             final = reports[holders[0]].progress.attendance
             attendance.adopt_work(final)
