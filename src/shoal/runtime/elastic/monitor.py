@@ -149,7 +149,7 @@ class Monitor:
         self._outline = outline
         self._forecast = forecast
         self._is_judging = forecast is not None
-        self._began = self._probe_at = self._world.now()
+        self._began = self._world.now()
         self._first_step = self._done
         self._could_gain = None
         self.links.is_outdated = self._tests.was_slow = False

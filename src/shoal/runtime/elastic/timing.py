@@ -16,6 +16,8 @@ MEASURED = 2
 CPU_PROBE_FLOPS = 1e11
 GPU_PROBE_FLOPS = 5e13
 """A few seconds of computing at most. A micro-batch with more is measured on fewer samples, after a single warm-up."""
+LONG_PASS_S = 10.0
+"""On a CPU, warming up is a small part of a pass that takes this long, unless modules are compiled."""
 NOTABLE = 1.25
 """Passes have a fixed cost if one sample alone takes this many times as long as in a larger pass."""
 GROWTH = 3
@@ -103,6 +105,9 @@ class Probes:
     async def _measure_first(self, sizes: Sequence[int]) -> None:
         """Warm up on a single sample and `measure`. If even that cold pass shows no fixed cost, there is none."""
         cold = await self._timed(_probe_batch(self._pipeline, 1))
+        if self._is_timing_enough(cold):
+            self._speed.record(*cold)
+            return
         await self.measure(sizes)
         self._speed.has_compared_sizes = self._is_larger_than(cold) and not self._shows_fixed_cost(cold)
         await self._measure_fixed_cost()
@@ -128,6 +133,11 @@ class Probes:
             speed.pass_cost = PassCost.fitted(timings, len(full))
             speed.record(*timings[-1])
         speed.has_compared_sizes = True
+
+    def _is_timing_enough(self, cold: Timing) -> bool:
+        """Whether a second pass would only keep the others waiting for a weak member."""
+        is_plain_cpu = self._trainer.world.device.type == "cpu" and not self._pipeline.job.plan.fuse
+        return is_plain_cpu and cold.seconds >= LONG_PASS_S
 
     def _is_larger_than(self, single: Timing) -> bool:
         """Whether the last timing is of clearly more samples than `single`."""

@@ -32,6 +32,7 @@ from shoal.runtime.elastic.replicas.replica_transfer import state_digest
 from shoal.runtime.elastic.replicas.rules import ReplicaRules, states_of, superseded
 from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
 from shoal.runtime.elastic.reports import MemberReport, Reports, final_holders
+from shoal.runtime.elastic.timing import LONG_PASS_S
 from shoal.runtime.elastic.views import among, without_bypassed
 from shoal.runtime.hooks.omnilearn import by_speed
 from shoal.runtime.loop import attendance
@@ -96,7 +97,13 @@ class Replicas(Layout[MemberState, Assignment]):
             self._resume(parts, meta)
             world.event("resume", step=step)
         if measures and self.tunes:
-            await self._participant(parts).measure(self._monitor.speed, waiting=0)
+            await self._measure(self._participant(parts), waiting=0)
+
+    async def _measure(self, participant: Participant, *, waiting: int) -> None:
+        began = self._world.now()
+        await participant.measure(self._monitor.speed, waiting=waiting)
+        if (seconds := self._world.now() - began) >= LONG_PASS_S:  # after a failure, all would wait for another
+            self._monitor.probed(seconds)
 
     def _executor(self, world: World, plan: Plan) -> Executor:
         return self._run_options.executor(world, self._job, plan)
@@ -126,7 +133,7 @@ class Replicas(Layout[MemberState, Assignment]):
     async def report(self, last: Parts | None, common: MemberReport[Any]) -> MemberReport[MemberState]:
         participant = self._participant(last)
         if self.tunes and len(self._world.peers) > 1:
-            await participant.measure(self._monitor.speed, waiting=len(self._world.peers) - 1)
+            await self._measure(participant, waiting=len(self._world.peers) - 1)
         initial = await self._initial_digest(participant)
         self._lineage.update_durations()
         state = self._lineage.report(participant, self._history.done)
