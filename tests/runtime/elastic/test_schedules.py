@@ -23,6 +23,8 @@ COVERED = {
     2014: {"sleep", "ctrl-c"},  # a joiner wakes cut off, and the last that it has heard is that another has left
     3006: {"streamed deltas"},  # an evaluation is due just after joiners have set the agreed weights back
     3009: {"host asleep at the end", "slow links"},  # its link is too slow to answer a ballot within a second
+    5102: {"ctrl-c", "sleep"},  # on a ring, one survivor is two hops from a member that is lost
+    5246: {"weak host", "ctrl-c"},  # the others wait for each pass that the host times
     362: {"partition", "latecomer", "hand-over"},
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
@@ -48,6 +50,23 @@ def test_a_run_ends_well_and_in_time(tmp_path: Path, seed: int) -> None:
 def test_a_woken_host_is_admitted_before_it_notices_that_a_third_member_has_gone(tmp_path: Path) -> None:
     events = Event(21.2, "join", ("a",)), Event(82.57, "sleep", ("c",), 277.43), Event(104.52, "crash", ("a",))
     assert checks.problems(play(replace(draw(65), events=events), tmp_path)) == []
+
+
+def test_the_result_is_kept_for_a_host_that_sleeps_before_the_first_meeting(tmp_path: Path) -> None:
+    speeds = {"a": 0.02, "b": 1.0}
+    schedule = replace(draw(5246), steps=8, speeds=speeds, events=(Event(1.0, "sleep", ("a",), 200.0),))
+    played = play(schedule, tmp_path)
+    assert checks.problems(played) == []
+    assert checks.handed_over(played) == ["a"]
+
+
+def test_samples_are_drawn_again_if_a_member_leaves_after_an_outer_step_that_a_failure_has_prevented(
+    tmp_path: Path,
+) -> None:
+    played = play(replace(draw(5230), method="diloco"), tmp_path)
+    assert checks.problems(played) == []
+    changes = [(fields["step"], fields["kept"]) for fields in played.finishers["a"].fields("members")]
+    assert changes[:2] == [(8, {"c": 4}), (9, {"b": 4})]
 
 
 @pytest.mark.parametrize("layout", STEP_S)

@@ -62,6 +62,16 @@ def completed(reports: Mapping[Peer, MemberState], addenda: Mapping[Peer, Member
     return whole
 
 
+def _merged_steps(mixing: Mixing, drawn: Drawn, synchronised: int) -> dict[Peer, int]:
+    """`MemberState.merged`. An algorithm that only counts steps is believed from its first exchange in this lineage on,
+    since the failure before it may have prevented the last one."""
+    workers = sorted({peer for _, shares in drawn.shares for peer in shares})
+    merged = {peer: mixing.merged(synchronised, peer) for peer in workers}
+    if mixing.traits.weighs:  # it records whose work each round has counted
+        return merged
+    return {peer: steps if steps > mixing.merged(drawn.since, peer) else 0 for peer, steps in merged.items()}
+
+
 class Lineage:
     """This member's lineage, over all epochs.
 
@@ -143,8 +153,7 @@ class Lineage:
         if not self._digests and (digests := participant.digests()):
             self._digests = digests | {"number of steps": str(self._job.run.steps)}
         drawn = None if self.is_new else participant.drawn
-        workers = () if drawn is None else {peer for _, shares in drawn.shares for peer in shares}
-        merged = {peer: mixing.merged(done - self._lacks_last_sync, peer) for peer in sorted(workers)}
+        merged = {} if drawn is None else _merged_steps(mixing, drawn, done - self._lacks_last_sync)
         if self.state.local and mixing.traits.replicas_equal:  # it has resumed
             merged = {peer: self.state.merged.get(peer, 0) for peer in merged}
         return replace(
