@@ -62,6 +62,8 @@ def main() -> int:
     for schedule in schedules:
         problems, ingredients = judge(schedule, verbose=arguments.verbose)
         counts[schedule.layout].update(["schedules", *ingredients])
+        gc.collect()
+        gc.freeze()  # libraries are imported as they are needed, and each later collection would scan them
         if problems:
             failed.append(schedule.seed)
             say("\n".join([str(schedule), *(f"FAILED {each}" for each in problems)]))
