@@ -17,6 +17,7 @@ from analysis.report.test_summary import _outcome, _progress
 from shoal.analysis.report import Metrics, Summary, metrics, summarize
 from shoal.analysis.report.next_commands import Commands
 from shoal.analysis.report.progress import Live
+from shoal.runtime.processes.processes import Ending
 from shoal.runtime.worker import Report, RunFolder
 
 
@@ -82,6 +83,14 @@ def test_only_a_host_that_leaves_others_in_the_run_is_told_how_to_stop_them(tmp_
     assert left.next == (f"shoal join {tmp_path}",)
     assert not summary_of(tmp_path, 130, commands, stopped=True).end_command
     assert "ended       by b, for all members" in summary_of(tmp_path, 143, stopped=True, ended_by="b").lines()
+
+
+def test_a_member_that_a_finished_run_has_left_out_is_done_and_has_no_result(tmp_path: Path) -> None:
+    outcome = replace(_outcome("a"), stopped=True, left_out=True)
+    assert Ending(outcomes={"a": outcome}).exit_status == 0
+    summary = summary_of(tmp_path, stopped=True, left_out=True)
+    assert (summary.status, summary.checkpoint, summary.next) == ("done", None, ())
+    assert any(line.startswith("model       not sent here") for line in summary.lines())
 
 
 def test_the_shares_are_those_of_the_final_model(tmp_path: Path) -> None:

@@ -374,6 +374,7 @@ def test_a_member_that_cannot_be_given_the_final_model_is_told_how_to_get_it(job
     assert session.outcomes[A].missing == (B,)
     assert session.fields(B, "note")[-1]["text"] == LEFT_OUT
     assert session.fields(B, "step")[-1]["step"] == STEPS
+    assert [session.outcomes[peer].left_out for peer in (A, B)] == [False, True]
 
 
 def test_the_run_ends_at_the_deadline_if_no_handover_is_agreed(job, tmp_path, monkeypatch):

@@ -56,6 +56,7 @@ class Summary:
         missing: the members of a finished elastic run that are not known to have its model.
         ended_by: the host, if it has ended the elastic run for all members.
         end_command: does that, if this machine is the host and has left the others in the run.
+        left_out: the elastic run has finished without sending its model to this machine.
         work_shares: member of an elastic run → its fraction of the computation that is in the model.
         speed_up: of an elastic run over this machine alone; see `shoal.analysis.report.speed_up`.
         lowest: the lowest held-out loss, unless the last evaluation had it.
@@ -114,6 +115,7 @@ class Summary:
     held_out_compressed_loss: float | None = None
     ended_by: str = ""
     end_command: str = ""
+    left_out: bool = False
 
     def write(self, folder: RunFolder) -> None:
         """Write ``summary.json`` atomically."""
@@ -201,6 +203,11 @@ class Summary:
         ]
 
     def _missing(self) -> list[tuple[str, str]]:
+        if self.left_out:
+            return [
+                ("model", "not sent here; to get it, ask a member that has it to run `shoal join` with --serve"),
+                ("", f"and then run: shoal join {quoted(self.folder)}"),
+            ]
         if not self.missing:
             return []
         return [
@@ -291,7 +298,7 @@ def summarize(
     """
     ends = [outcomes[peer] for peer in sorted(outcomes)]
     status: Literal["done", "stopped", "failed"] = "done"
-    finished = bool(ends) and not failures and not any(e.stopped for e in ends)  # a signal may end its serving
+    finished = bool(ends) and not failures and not any(e.is_unfinished for e in ends)  # a signal may end its serving
     if exit_status != 0 and not finished:
         stopped = any(e.stopped for e in ends) and not any(f.cause for f in failures)
         status = "stopped" if stopped or exit_status > 128 else "failed"
@@ -304,6 +311,8 @@ def summarize(
     seconds = max([progress.seconds, *(e.seconds for e in ends)])
     steps_per_s = max(0, step - progress.first_step) / seconds if seconds > 0 else 0.0
     kept = next((e.checkpoint for e in ends if e.checkpoint), None) or progress.checkpoint or checkpoint
+    left_out = finished and all(e.left_out for e in ends)
+    kept = None if left_out else kept  # an earlier checkpoint would be taken for the result
     metrics = reported(folder)
     before = progress.held_out_before or metrics.held_out.get(0)  # from an earlier session, if resumed
     before = progress.held_out_before if progress.held_out_members else before  # then of the same members
@@ -373,6 +382,7 @@ def summarize(
         member_rounds=next((e.member_rounds for e in ends), {}),
         missing=sorted({progress.overall.machines.get(peer, peer) for e in ends[:1] for peer in e.missing}),
         ended_by=progress.overall.machines.get(ended_by, ended_by),
+        left_out=left_out,
         end_command=end(commands, folder) if goes_on else "",
         work_shares=Contributions(flops=work, machines=progress.overall.machines).shares,
         lowest=lowest,

@@ -124,6 +124,7 @@ class Outcome:
         work: member of an elastic run → its FLOPs in the model that this worker has ended with.
         ended_by: the host, if it has ended the elastic run for all members.
         goes_on: this worker has left an elastic run in which other machines remain.
+        left_out: the elastic run has finished without sending its model to this worker, which was on standby.
     """
 
     peer: str
@@ -144,6 +145,12 @@ class Outcome:
     work: Mapping[str, float] = field(default_factory=dict[str, float])
     ended_by: str = ""
     goes_on: bool = False
+    left_out: bool = False
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether this worker has stopped before the run's end."""
+        return self.stopped and not self.left_out
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "missing", tuple(self.missing))  # it is a list after JSON

@@ -62,7 +62,7 @@ class Ending:
             return 0
         if self.failures:
             return self.failures[0].exit_status
-        return STOPPED if any(o.stopped for o in self.outcomes.values()) else 0
+        return STOPPED if any(o.is_unfinished for o in self.outcomes.values()) else 0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -256,7 +256,7 @@ class _Supervisor:
         )
 
     def _pass_on_signals(self) -> None:
-        leaving = self._as_one and any(child.outcome and child.outcome.stopped for child in self._children)
+        leaving = self._as_one and any(child.outcome and child.outcome.is_unfinished for child in self._children)
         if (self._signals.asked or leaving) and not self._forwarded:
             self._forwarded = True
             self._signalled_at = time.monotonic()

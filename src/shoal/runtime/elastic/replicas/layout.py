@@ -82,6 +82,7 @@ class Replicas(Layout[MemberState, Assignment]):
         """Whether this worker joins a run that already exists."""
         self._restored = False
         self._finished_with: tuple[Peer, ...] = ()
+        self._is_left_out = False
         self._overdue_step = -1
         self._best_model = BestModel(member.job, member.run_options)
 
@@ -329,6 +330,7 @@ class Replicas(Layout[MemberState, Assignment]):
             monitor.probed(await self._participant(last).measure_again(monitor.speed))
             monitor.judge_own_speed(fields["step"])
         if notice.over:
+            self._is_left_out = True
             self._member.note(LEFT_OUT, notice.step)
 
     # ------------------------------------------------------------------------------------------------- while training
@@ -391,7 +393,7 @@ class Replicas(Layout[MemberState, Assignment]):
             self._history.move_to(await self._lineage.recover(self._participant(last), self._history.done))
 
     def outcome(self, outcome: Outcome) -> Outcome:
-        return replace(outcome, **self._repeated_samples())
+        return replace(outcome, left_out=self._is_left_out and outcome.stopped, **self._repeated_samples())
 
 
 def _held(reports: Reports[MemberState]) -> dict[Peer, MemberState]:
