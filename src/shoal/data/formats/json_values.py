@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from itertools import chain, islice
 from typing import Any, TextIO
 
@@ -21,11 +22,12 @@ _LONGEST_WORD = 16
 """An error this near the end of what was read may be a number, a keyword or an escape that continues."""
 _WRAPPERS, _ABOUT = ("data", "records", "examples", "items", "rows"), ("version", "schema", "metadata", "meta")
 _BETWEEN = re.compile(r"[\s,]*")
+_KEY = re.compile(r'[\s,]*"(\w+)"\s*:\s*')
 
 
 def read(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
     with opened(document) as file:
-        for line, value in _unwrapped(_values(file, document.path.name)):
+        for line, value in _unwrapped(_values(file, document.path.name, is_large=document.size > MOST)):
             if isinstance(value, str):
                 yield {"text": value}
             elif isinstance(value, dict):
@@ -59,16 +61,51 @@ def _unwrapped(values: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
     return chain(first, values)
 
 
-def _values(file: TextIO, name: str) -> Iterator[tuple[int, Any]]:
-    """(first line, value) for each top-level value, or for each element of a top-level array."""
+def _wrapped_records(head: str) -> int:
+    """Where the records begin in a table for `_unwrapped` that does not end within `head`; 0 if it is no such table."""
+    decode = json.JSONDecoder(strict=False).raw_decode
+    at = _between(head, 0)
+    with suppress(ValueError, RecursionError):
+        decode(head, at)
+        return 0
+    at = at + 1 if head.startswith("{", at) else len(head)
+    with suppress(ValueError, RecursionError):
+        while (key := _KEY.match(head, at)) and key[1] in _ABOUT:
+            at = decode(head, key.end())[1]
+        if key and key[1] in _WRAPPERS and head.startswith("[", key.end()):
+            first = decode(head, _between(head, key.end() + 1))[0]
+            return key.end() + 1 if isinstance(first, dict) and not _has_role(first) else 0
+    return 0
+
+
+def _check_end_of_wrapper(rest: str, name: str, line: int) -> None:
+    """`rest` follows the records of a table that has been streamed."""
+    with suppress(ValueError, RecursionError):
+        if json.loads('{"version": 0' + rest, strict=False).keys() <= {*_ABOUT}:
+            return
+    problem = f"{name}:{line} ends too early" if not rest.strip() else f"{name}:{line} has more after its records"
+    raise UserError(problem, key="data.files", hint="write each record on a line of its own, as JSON Lines")
+
+
+def _values(file: TextIO, name: str, *, is_large: bool) -> Iterator[tuple[int, Any]]:
+    """(first line, value) for each top-level value, or for each element of a top-level array.
+
+    Args:
+        is_large: a table around all records would be too long to read at once, so it is treated like an array.
+    """
     decode = json.JSONDecoder(strict=False).raw_decode
     text, at, line, size = file.read(CHUNK), 0, 1, CHUNK
-    depth = int(_is_one_array(text))
-    at = text.index("[") + 1 if depth else 0
+    wrapped = _wrapped_records(text) if is_large else 0
+    at = text.index("[") + 1 if _is_one_array(text) else wrapped
+    depth = int(at > 0)
+    line += text.count("\n", 0, at)
     while True:
         start = _between(text, at)
         line += text.count("\n", at, start)
         at = start
+        if wrapped and text.startswith("]", at):
+            _check_end_of_wrapper(text[at + 1 :] + file.read(MOST), name, line)
+            return
         if depth and text.startswith("]", at):
             depth, at = 0, at + 1
             continue
@@ -79,7 +116,7 @@ def _values(file: TextIO, name: str) -> Iterator[tuple[int, Any]]:
         except json.JSONDecodeError as error:
             unfinished = error.msg.startswith("Unterminated") or len(text) - error.pos <= _LONGEST_WORD
             if unfinished and len(text) - at > MOST:
-                raise too_long(name, line) from None
+                raise too_long(name, line, may_hold_records=not depth and line == 1) from None
             more = file.read(min(size, MOST + 1 - (len(text) - at))) if unfinished else ""
             if more:
                 text, at, size = text[at:] + more, 0, 4 * size
@@ -108,8 +145,10 @@ def is_too_deep(value: Any) -> bool:
     return True
 
 
-def too_long(name: str, line: int) -> UserError:
+def too_long(name: str, line: int, *, may_hold_records: bool = False) -> UserError:
     hint = 'split it, or save it as plain text and write source = "files"'
+    if may_hold_records:
+        hint = f"if it holds many records, write each on a line of its own, as JSON Lines; otherwise {hint}"
     return UserError(f"{name}:{line} is a record of more than {MOST:,} characters", key="data.files", hint=hint)
 
 
