@@ -23,7 +23,7 @@ def turn(role: str, content: Any, **more: Any) -> dict[str, Any]:
 
 
 def write(path: Path, rows: list[Any]) -> None:
-    path.parent.mkdir(exist_ok=True)
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
@@ -142,7 +142,7 @@ def test_mixed_forms_and_each_reason_to_drop_also_from_the_cache(
     pair = {"prompt": "Q", "completion": "A"}
     rows = [
         *[{"question": "Q", "answer": "A"}] * 100,
-        {"messages": [turn("user", [{"type": "image"}, {"text": "Q"}]), {**A, "weight": 0.5}]},
+        {"messages": [turn("user", [{"type": "text", "text": "Q", "lang": "en"}]), {**A, "weight": 0.5}]},
         {"text": "T", "label": 0},
         {"question": None, "answer": "B"},
         *({**pair, "label": label} for label in (True, False, "False")),
@@ -155,7 +155,7 @@ def test_mixed_forms_and_each_reason_to_drop_also_from_the_cache(
     corpus, notices = load(tmp_path, rows, sequence=30)
     assert shown(corpus) == [*[QA] * 101, "T[]", QA, f"user: Q assistant: [{'A' * 11}]"]
     assert notices == [
-        'ignored fields "messages.content.image", "messages.weight" in 1 record (a.jsonl, record 101);'
+        'ignored fields "messages.content.lang", "messages.weight" in 1 record (a.jsonl, record 101);'
         ' "label" in 1 record (a.jsonl, record 102); "other" in 1 record (a.jsonl, record 109)',
         "truncated 1 record: longer than data.sequence = 30 tokens (a.jsonl, record 110)",
         'dropped 1 record: "question" is missing or empty (a.jsonl, record 103)',

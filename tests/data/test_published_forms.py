@@ -73,7 +73,7 @@ def test_preference_fields_are_recognised_by_their_words():
     ("messages", "note"),
     [
         ([Q, A, Q, turn("assitant", "B")], 'a message has the unknown role "assitant", and is not learned'),
-        ([{"role": "user", "message": "Q"}, A], "a message of the user has no text"),
+        ([turn("user", ""), A], "a message of the user has no text"),
     ],
 )
 def test_doubtful_message_is_counted(tmp_path, messages, note):

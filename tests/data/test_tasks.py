@@ -71,6 +71,37 @@ def test_pairs_of_texts_are_what_the_tokenizer_makes_of_them(read: Read, file: s
     assert corpus.labels == ["0", "1", "2"] and counts(corpus.accounting.truncated) == {"text longer than 12 tokens": 2}
 
 
+@pytest.mark.parametrize(("family", "task"), [("llama", "dpo"), ("t5", "seq2seq"), ("bert", "masked-lm")])
+def test_every_task_refuses_an_image_unless_the_text_alone_is_asked_for(read: Read, family: str, task: str) -> None:
+    parts = [{"type": "image"}, {"type": "text", "text": "cod"}]
+    records = [{"prompt": [{"role": "user", "content": parts}], "chosen": "oak", "rejected": "cod"}]
+    with pytest.raises(UserError, match=r'has an image in "prompt\.content\.image"'):
+        read(family, records, task=task)
+    alone = everything(read(family, records, task=task, text_only=True).train)
+    assert alone == everything(read(family, records, task=task, rendering=2).train)
+    assert alone == everything(read(family, [{**records[0], "prompt": "cod"}], task=task).train)
+
+
+def test_a_task_without_a_template_refuses_tool_calls(read: Read) -> None:
+    answer = {"role": "assistant", "content": "oak", "tool_calls": [{"name": "f"}]}
+    records = [{"messages": [{"role": "user", "content": "cod"}, answer]}]
+    with pytest.raises(UserError, match="record 1 has a tool call"):
+        read("t5", records)
+    assert [*read("t5", records, text_only=True).accounting.ignored] == ["tool_calls"]
+
+
+def test_a_validation_file_has_its_own_names_of_classes(read: Read, tmp_path: Path) -> None:
+    import datasets
+
+    def labelled(*names: str) -> Any:
+        return datasets.Dataset.from_dict({"text": names, "label": names}).class_encode_column("label")
+
+    labelled("fine", "oak").to_parquet(tmp_path / "more.parquet")
+    records = [{"text": name, "label": name} for name in ("cod", "fine", "oak")]
+    corpus = read("bert", records, validation=["more.parquet"], labels=["cod", "fine", "oak"])
+    assert corpus.class_counts() == {"cod": (1, 0), "fine": (1, 1), "oak": (1, 1)}
+
+
 def test_a_tight_batch_only_has_less_padding(read: Read) -> None:
     texts = read("bert", [*FILMS, {"text": "cod " * 30, "label": "fine"}]).train
     wide, tight = texts.batch([0, 2]), texts.tight_batch([0, 2])

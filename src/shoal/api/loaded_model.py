@@ -73,13 +73,15 @@ class LoadedModel:
             predict = source.local(use).predictor()
         return _predicted(predict, prompt)
 
-    def evaluate(self, paths: Sequence[str], *, limit: int | None, max_tokens: int | None) -> dict[str, Any]:
+    def evaluate(
+        self, paths: Sequence[str], *, limit: int | None, max_tokens: int | None, text_only: bool
+    ) -> dict[str, Any]:
         from shoal.analysis.evaluation.runs import evaluate_run
 
         _check_positive(limit=limit, max_tokens=max_tokens)
         source = self._current_source()
         with waiting("reading the data", silent=self._quiet) as tell:
-            result = evaluate_run(source, paths, tell, limit=limit, max_tokens=max_tokens)
+            result = evaluate_run(source, paths, tell, limit=limit, max_tokens=max_tokens, text_only=text_only)
         if not self._quiet:
             print(*result.lines(), f"wrote {result.predictions}", sep="\n")  # noqa: T201
         return result.to_json()

@@ -206,7 +206,12 @@ class Run:
         return self._loaded().module()
 
     def evaluate(
-        self, data: Data | None = None, *, limit: int | None = None, max_tokens: int | None = None
+        self,
+        data: Data | None = None,
+        *,
+        limit: int | None = None,
+        max_tokens: int | None = None,
+        text_only: bool = False,
     ) -> dict[str, Any]:
         """Score the base model and the trained one, print the table, and return what ``shoal evaluate --json`` prints.
 
@@ -214,6 +219,7 @@ class Run:
             data: in the form of the training data (default: what was held out).
             limit: the most samples (default: 200; 2,000 to classify).
             max_tokens: the longest answer (default: somewhat more than the data's longest).
+            text_only: leave out the images, audio and video in `data`, instead of refusing it.
 
         Raises:
             UserError: the run has no checkpoint, or the data has nothing to score.
@@ -221,7 +227,7 @@ class Run:
         from shoal.integrations import in_memory
 
         paths = () if data is None else in_memory.paths_of(data, self.folder)
-        return self._loaded().evaluate(paths, limit=limit, max_tokens=max_tokens)
+        return self._loaded().evaluate(paths, limit=limit, max_tokens=max_tokens, text_only=text_only)
 
     def export(self, out: PathLike | None = None, *, merge: bool = False, **options: Any) -> Path:
         """Write the adapter or the model for ``from_pretrained``, by default into the run's folder; return the folder.

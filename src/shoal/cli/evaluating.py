@@ -40,6 +40,9 @@ def evaluate(
         int | None,
         typer.Option("--max-tokens", min=1, help="The longest answer (default: as in chat, or what the data needs)."),
     ] = None,
+    text_only: Annotated[
+        bool, typer.Option("--text-only", help="Leave out the images, audio and video in DATA, instead of refusing it.")
+    ] = False,
     stages: Stages = None,
     step: CheckpointStep = None,
     peer: AskedPeer = None,
@@ -55,7 +58,7 @@ def evaluate(
         from shoal.analysis.evaluation.runs import evaluate_run
 
         with waiting("reading the data", silent=as_json) as tell:
-            result = evaluate_run(source, data or (), tell, limit=limit, max_tokens=max_tokens)
+            result = evaluate_run(source, data or (), tell, limit=limit, max_tokens=max_tokens, text_only=text_only)
     if as_json:
         typer.echo(json.dumps(result.to_json()))
         return

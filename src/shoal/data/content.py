@@ -1,25 +1,63 @@
-"""The content of a message or a field: a text, a list of content parts, or structured data that is learned as JSON."""
+"""The values in a record: texts, marks and structured data that is learned as JSON; and what is left out of it."""
 
 from __future__ import annotations
 
 import json
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from shoal.data.accounting import is_empty
 
 REASONING = ("reasoning_content", "thinking", "reasoning")
 """Names of the reasoning that precedes an answer."""
-_TEXT_KEYS = ("text", "value", "content")
-_TEXT_TYPES = ("text", "input_text", "output_text")
-_ATTACHMENT = re.compile("image|audio|video|file|document|tool|function|refusal|redacted|inline_?data")
-"""Occurs in the type of a part without text, or in its only key."""
+MARKS = ("weight", "train", "training", "loss", "loss_mask", "loss_weight", "label")
+"""Names of a mark that is false or 0 on what is not to be learned."""
+
+
+class NotText(ValueError):
+    """A record has something that cannot be read, and that ``data.text_only`` would leave out."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Omissions:
+    """Collects the `names` of what is left out of some messages.
+
+    Args:
+        prefix: begins each name.
+        text_only: the job's ``data.text_only``.
+    """
+
+    names: list[str]
+    prefix: str = ""
+    text_only: bool = False
+
+    def inside(self, key: str) -> Omissions:
+        """The same, for what the value of `key` holds."""
+        return replace(self, prefix=f"{self.prefix}{key}.")
+
+    def quoted(self, name: str) -> str:
+        return json.dumps(f"{self.prefix}{name}"[:60], ensure_ascii=False)
+
+    def ignore(self, name: str) -> None:
+        self.names.append(f"{self.prefix}{name}")
+
+    def refuse(self, name: str, what: str) -> None:
+        """As `ignore`, for `what` would change the meaning of a message. Raises `NotText` unless `text_only`."""
+        if not self.text_only:
+            raise NotText(f"has {what} in {self.quoted(name)}, which cannot be given to the model")
+        self.ignore(name)
 
 
 def plain(name: Any) -> str:
     """The name of a field or a role, as it is compared."""
     return str(name).strip().casefold()
+
+
+def words_in(name: str) -> set[str]:
+    """The words of a name in snake case or camel case."""
+    return {word.casefold() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
 
 
 def text_of(value: Any) -> str:
@@ -43,57 +81,12 @@ def is_flat_list(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(item, str | int | float) for item in value)
 
 
-def are_parts(content: Any) -> bool:
-    """Whether `content` is a list of content parts, as opposed to data that happens to have such keys."""
-    if not isinstance(content, list):
+def mark_of(value: Any) -> bool | None:
+    """Whether a mark says to learn; None if it is neither true nor false, like a weight of 0.5."""
+    word = value.strip().casefold() if isinstance(value, str) else value
+    if word in (False, "false", "no", "0", "0.0"):
         return False
-    if len(content) > 1 and all(isinstance(part, str) for part in content):
-        return False
-    return all(map(_is_part, content))
-
-
-def _is_part(part: Any) -> bool:
-    if not isinstance(part, Mapping):
-        return isinstance(part, str)
-    keys = _filled_keys(part)
-    if "type" not in keys:
-        return keys in (["text"], []) or {*keys} == {"text", "thought"} or is_attachment(keys[0])
-    if part["type"] in (*_TEXT_TYPES, *REASONING):
-        return True
-    return "text" not in keys and is_attachment(part["type"])
-
-
-def is_attachment(name: Any) -> bool:
-    return _ATTACHMENT.search(str(name).casefold()) is not None
-
-
-def _filled_keys(part: Mapping[str, Any]) -> list[str]:
-    """Arrow gives every part the keys of all parts."""
-    return [key for key, value in part.items() if value is not None]
-
-
-def joined(parts: Sequence[Any], ignored: list[str]) -> tuple[str, str]:
-    """The text and the reasoning in a list of content parts.
-
-    Args:
-        ignored: receives the types or keys of the parts that are left out.
-    """
-    texts = list[str]()
-    thoughts = list[str]()
-    for part in parts:
-        if not isinstance(part, Mapping):
-            texts.append(text_of(part))
-            continue
-        kind = part.get("type")
-        if kind in REASONING or part.get("thought") is True:
-            thoughts.append(text_of(first_of(part, (*REASONING, *_TEXT_KEYS))))
-        elif kind not in (None, *_TEXT_TYPES):
-            ignored.append(f"content.{kind}")
-        elif (text := first_of(part, _TEXT_KEYS)) is not None:
-            texts.append(text_of(text))
-        else:
-            ignored += [f"content.{key}" for key in _filled_keys(part) if key != "type"]
-    return "".join(texts), "".join(thoughts)
+    return True if word in (True, "true", "yes", "1", "1.0") else None
 
 
 def first_of(values: Mapping[str, Any], keys: Sequence[str]) -> Any:

@@ -42,6 +42,7 @@ def load(
     rendering: int = RENDERING,
     system: str | None = None,
     variables: Variables = None,
+    text_only: bool = False,
     labels: Sequence[str] | None = None,
     private: bool = False,
     min_members: int | None = None,
@@ -60,7 +61,7 @@ def load(
         held_out: share of the text that is held out.
         encoding: the fallback for files that declare none; ``"bytes"`` reads all files raw.
         collate: ``package.module:callable`` that collates a dataset's samples; None uses torch's default.
-        fields, template, pack, system, variables: for ``"records"``; see `shoal.data.records`.
+        fields, template, pack, system, variables, text_only: for ``"records"``; see `shoal.data.records`.
         validation: paths and globs of files that are held out, instead of a share of `files`.
         rendering: the version of the rules by which data becomes tokens.
         labels, private, min_members, clients: concern the task and the run, not the corpus. They are accepted so that
@@ -117,7 +118,7 @@ def load(
             renderer = load_template(template, how["tokenizer"], base)
             how["template"] = renderer if rendering == 1 else FormattingOnce(renderer)
         how |= {"fields": fields, "pack": pack, "rendering": rendering, "system": system, "variables": variables}
-        corpus = load_records(splits, **how, held_out=held_out, encoding=encoding)
+        corpus = load_records(splits, **how, held_out=held_out, encoding=encoding, text_only=text_only)
     else:
         if all(formats.reader(path) for path in splits.train):
             problem = _named(splits.train, "read as plain text, including field names", base)

@@ -13,41 +13,35 @@ from dataclasses import dataclass, field
 from typing import Any, NotRequired, TypedDict
 
 from shoal.data.accounting import is_empty
-from shoal.data.content import REASONING, are_parts, first_of, joined, plain, text_of, text_or_json
+from shoal.data.content import REASONING, Omissions, first_of, mark_of, plain, text_of, text_or_json
 from shoal.data.formats.json_values import MOST_DEPTH, is_too_deep
+from shoal.data.parts import ID_KEYS, NAME_KEYS, Content, Keys, are_parts
 
 SYSTEM, USER, ASSISTANT, TOOL = "system", "user", "assistant", "tool"
 """Only the assistant's turns count towards the loss."""
-MARKS = ("weight", "train", "training", "loss", "loss_mask", "loss_weight", "label")
-"""Names of a mark that is false or 0 on what is not to be learned."""
 MOST_TURNS = 10_000
 """Messages in a list."""
 
 _USUAL_ROLES = (SYSTEM, USER, ASSISTANT)
-_CALLS = ("function_call", "tool_call")
-_ROLES = {
+CALLING_ROLES = ("function_call", "tool_call")
+ROLES = {
     **dict.fromkeys((SYSTEM, "developer"), SYSTEM),
     **dict.fromkeys((USER, "human", "prompter"), USER),
-    **dict.fromkeys((ASSISTANT, "gpt", "chatgpt", "bot", "model", "ai", *_CALLS), ASSISTANT),
+    **dict.fromkeys((ASSISTANT, "gpt", "chatgpt", "bot", "model", "ai", *CALLING_ROLES), ASSISTANT),
     **dict.fromkeys((TOOL, "function", "observation", "ipython", "function_response", "tool_response"), TOOL),
 }
 _ROLE_KEYS = ("role", "from", "speaker")
 _CONTENT_KEYS = ("content", "value", "text", "parts")
-_KNOWN = {
-    *_ROLE_KEYS,
-    *_CONTENT_KEYS,
-    *REASONING,
-    *MARKS,
-    "masked",
-    "tool_calls",
-    "function_call",
-    "tool_call_id",
-    "name",
-}
+_CALL_KEYS = ("tool_calls", "function_call", "toolcalls", "functioncall")
+_ARGUMENT_KEYS = ("arguments", "parameters", "args", "input")
 
 
 class Turn(TypedDict):
-    """A message. ``learned`` is False on an answer that is only context."""
+    """A message.
+
+    ``learned`` is False on an answer that is only context. Otherwise ``context`` may have the ranges of characters in
+    its content that are.
+    """
 
     role: str
     content: str
@@ -56,6 +50,7 @@ class Turn(TypedDict):
     tool_call_id: NotRequired[str]
     name: NotRequired[str]
     learned: NotRequired[bool]
+    context: NotRequired[list[tuple[int, int]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,77 +84,152 @@ def oddities(turns: Sequence[Turn]) -> list[str]:
 
 def as_context(turns: Sequence[Turn]) -> list[Turn]:
     """`turns` with none of their answers learned."""
-    return [{**turn, "learned": False} if turn["role"] == ASSISTANT else turn for turn in turns]
+    made: list[Turn] = [{**turn, "learned": False} if turn["role"] == ASSISTANT else turn for turn in turns]
+    for turn in made:
+        turn.pop("context", None)
+    return made
 
 
-def read_turns(messages: Sequence[Any], ignored: list[str] | None = None) -> list[Turn]:
-    """Normalise messages in the formats of OpenAI, Gemini, ShareGPT and `transformers`.
+def read_turns(
+    messages: Sequence[Any], ignored: list[str] | None = None, *, prefix: str = "", text_only: bool = False
+) -> list[Turn]:
+    """Normalise messages in the formats of OpenAI, Anthropic, Gemini, LangChain, ShareGPT and `transformers`.
+
+    Each key and each part is read, added to `ignored` or refused. Results of tools become turns of their own.
 
     Args:
-        ignored: receives the names of keys, and the types of content parts, that are left out.
+        ignored: receives the names of the keys and parts that are left out.
+        prefix: begins those names.
+        text_only: leave out images and the like, instead of refusing them.
 
     Raises:
-        ValueError: a message is malformed. The text continues a sentence that begins with the record.
+        ValueError: a message is malformed, or `NotText`. The text continues a sentence that begins with the record.
     """
+    check_length(messages)
+    omissions = Omissions(names=[] if ignored is None else ignored, prefix=prefix, text_only=text_only)
+    return [turn for message in messages for turn in _turns(message, omissions)]
+
+
+def check_length(messages: Sequence[Any]) -> None:
     if len(messages) > MOST_TURNS:
         raise ValueError(f"has {len(messages):,} messages, and the limit is {MOST_TURNS:,}")
-    return [_turn(message, [] if ignored is None else ignored) for message in messages]
 
 
-def _turn(message: Any, ignored: list[str]) -> Turn:
+def _turns(message: Any, omissions: Omissions) -> list[Turn]:
     if not isinstance(message, Mapping):
         raise ValueError("has a list where one text or a list of messages is expected; join or choose its items")
     if len(message) == 2 and isinstance(text := message.get("content"), str) and message.get("role") in _USUAL_ROLES:
-        return Turn(role=message["role"], content=text)  # as below, but ten times as fast
-    given = {plain(key): value for key, value in message.items()}
-    if not isinstance(role := first_of(given, _ROLE_KEYS), str):
+        return [Turn(role=message["role"], content=text)]  # as below, but ten times as fast
+    keys = Keys(message)
+    if not isinstance(role := keys.take(_ROLE_KEYS), str):
         raise ValueError('has a message without a role; write each as {"role": "user", "content": "…"}')
-    turn = Turn(role=_ROLES.get(plain(role), role), content="")
-    content, reasoning = first_of(given, _CONTENT_KEYS), text_of(first_of(given, REASONING))
-    calls = first_of(given, ("tool_calls", "function_call"))
-    if plain(role) in _CALLS and calls is None:
-        calls = content
-    elif are_parts(content) or (isinstance(content, list) and content is given.get("parts")):
-        turn["content"], thought = joined(content, ignored)
-        reasoning = reasoning or thought
-    else:
-        turn["content"] = text_or_json(content)
-    if not is_empty(reasoning):
+    turn = Turn(role=ROLES.get(plain(role), role), content="")
+    content = _content(keys, role, omissions)
+    turn["content"] = content.text
+    if reasoning := content.reasoning:
         turn["reasoning_content"] = reasoning
-    if not is_empty(calls) and (calls := json_list(calls, "tool calls")):
-        turn["tool_calls"] = [_call(call) for call in calls]
-    for key in ("tool_call_id", "name"):
-        if not is_empty(given.get(key)):
-            turn[key] = text_of(given[key])
+    if content.calls and turn["role"] != ASSISTANT:
+        omissions.refuse("tool_calls", "a tool call outside an answer")
+    elif content.calls:
+        turn["tool_calls"] = [_call(call, omissions.inside("tool_calls")) for call in content.calls]
+    turn |= _origin(keys.take(("tool_call_id",)), keys.take(("name", "tool_name")))
     if turn["role"] == ASSISTANT:
-        marks = {key: mark_of(given[key]) for key in MARKS if not is_empty(given.get(key))}
-        ignored += [key for key, mark in marks.items() if mark is None]
-        if False in marks.values() or given.get("masked") is True:
-            turn["learned"] = False
-    ignored += [key for key, value in given.items() if key not in _KNOWN and not is_empty(value)]
-    return turn
+        _mark(turn, keys, content)
+    else:
+        keys.take_marks(only=False)
+    if content.is_absent and (unread := keys.left()):
+        problem = f"has a message without content, and {omissions.quoted(next(iter(unread)))} is not read"
+        raise ValueError(f'{problem}; write each as {{"role": "user", "content": "…"}}')
+    keys.account(omissions)
+    results = [Turn(role=TOOL, content=each.text) | _origin(each.call_id, each.name) for each in content.results]
+    has_only_results = results and is_empty(turn["content"]) and not (content.calls or reasoning)
+    if has_only_results:
+        return results
+    if results and turn["role"] == ASSISTANT:
+        raise ValueError("has the result of a tool inside an answer; give it a message of its own")
+    return [*results, turn]
 
 
-def _call(call: Any) -> dict[str, Any]:
+def _content(keys: Keys, role: str, omissions: Omissions) -> Content:
+    """All that a message says, whether in its own keys or in parts."""
+    name = keys.find(_CONTENT_KEYS)
+    value = keys.take(_CONTENT_KEYS)
+    calls = keys.take(_CALL_KEYS)
+    content = Content(is_absent=value is None)
+    if plain(role) in CALLING_ROLES and calls is None:
+        calls = value
+    elif (name == "parts" and isinstance(value, list)) or are_parts(value, is_result=ROLES.get(plain(role)) == TOOL):
+        content.add_parts(value, omissions.inside("content"))
+    else:
+        content.text = text_or_json(value)
+    if not is_empty(calls):
+        content.calls += [call for call in json_list(calls, "tool calls") if call not in content.calls]
+    content.text += text_of(keys.take(("refusal",)))
+    reasoning = text_of(keys.take(REASONING))
+    if not is_empty(reasoning) and reasoning != content.reasoning:
+        content.reasoning = reasoning + content.reasoning
+    if is_empty(content.reasoning):
+        content.reasoning = ""
+    content.is_absent &= not (content.text or content.calls or content.reasoning)
+    return content
+
+
+def _origin(call_id: Any, name: Any) -> Any:
+    """The keys of a turn that say which call it answers, and who speaks."""
+    values = {"tool_call_id": call_id, "name": name}
+    return {key: text_of(value) for key, value in values.items() if not is_empty(value)}
+
+
+def _mark(turn: Turn, keys: Keys, content: Content) -> None:
+    """Set what of an answer is only context."""
+    marks = keys.take_marks()
+    is_masked = mark_of(keys.peek("masked"))
+    if is_masked is not None:
+        keys.take(("masked",))
+    has_only_context = sum(stop - start for start, stop in content.context) == len(content.text) and not content.calls
+    if False in marks or is_masked or (content.context and has_only_context):
+        turn["learned"] = False
+    elif content.context:
+        turn["context"] = content.context
+
+
+def _call(call: Any, omissions: Omissions) -> dict[str, Any]:
     """A tool call with its arguments as a table: templates would quote a string of JSON once more."""
-    function = (call.get("function") or call) if isinstance(call, Mapping) else None
-    if not isinstance(function, Mapping) or not isinstance(function.get("name"), str):
+    outer = Keys(call if isinstance(call, Mapping) else {})
+    inner = Keys(outer.take(("function",))) if isinstance(outer.peek("function"), Mapping) else outer
+    if not isinstance(name := inner.take(NAME_KEYS), str):
         raise ValueError('has a tool call without a name; write it as {"name": "…", "arguments": {…}}')
-    arguments = first_of(function, ("arguments", "parameters"))
+    arguments = (inner if inner.find(_ARGUMENT_KEYS) else outer).take(_ARGUMENT_KEYS)
+    call_id = outer.take(ID_KEYS)
+    outer.take(("type",))
+    outer.take(("index",))
+    if arguments is None and (unread := inner.left() | outer.left()):
+        problem = f"has a tool call without arguments, and {omissions.quoted(next(iter(unread)))} is not read"
+        raise ValueError(f'{problem}; write it as {{"name": "…", "arguments": {{…}}}}')
+    for keys in (outer,) if inner is outer else (outer, inner):
+        keys.account(omissions)
     if isinstance(arguments, str) and arguments.lstrip().startswith('"'):  # encoded as JSON twice
         with suppress(ValueError):
             arguments = json.loads(arguments)
     arguments = {} if is_empty(arguments) else parsed(arguments)
-    made = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
-    return made | ({"id": call["id"]} if call.get("id") else {})
+    made = {"type": "function", "function": {"name": name, "arguments": arguments}}
+    return made | ({"id": call_id} if call_id else {})
 
 
-def mark_of(value: Any) -> bool | None:
-    """Whether a mark says to learn; None if it is neither true nor false, like a weight of 0.5."""
-    word = value.strip().casefold() if isinstance(value, str) else value
-    if word in (False, "false", "no", "0", "0.0"):
-        return False
-    return True if word in (True, "true", "yes", "1", "1.0") else None
+def read_tools(tools: Sequence[Any]) -> list[Any]:
+    """Anthropic's and Gemini's descriptions of tools in OpenAI's form, which templates expect. Others are unchanged."""
+    made = []
+    for tool in tools:
+        keys = Keys(tool if isinstance(tool, Mapping) else {})
+        declarations = keys.take(("function_declarations", "functiondeclarations"))
+        if isinstance(declarations, list) and not keys.left():
+            made += [{"type": "function", "function": function} for function in declarations]
+        elif keys.find(("input_schema",)):
+            function = {"parameters" if key == "input_schema" else key: value for key, value in tool.items()}
+            made.append({"type": "function", "function": function})
+        else:
+            made.append(tool)
+    return made
 
 
 def is_messages(value: Any) -> bool:
@@ -193,7 +263,7 @@ def messages_or_text(value: Any) -> Any:
 def _is_known_message(message: Mapping[Any, Any]) -> bool:
     given = {plain(key): value for key, value in message.items()}
     has_content = not given.keys().isdisjoint((*_CONTENT_KEYS, "tool_calls", "function_call"))
-    return has_content and plain(first_of(given, _ROLE_KEYS)) in _ROLES
+    return has_content and plain(first_of(given, _ROLE_KEYS)) in ROLES
 
 
 def parsed(value: Any) -> Any:

@@ -130,6 +130,11 @@ class Data(Table):
         ' `chat_template_kwargs` override them. "auto" sets `enable_thinking` to whether the answers have reasoning;'
         " for GRPO it sets nothing.",
     )
+    text_only: bool = Field(
+        default=False,
+        description='For source = "records": leave out images, audio, video and other parts of messages that cannot be'
+        " read, instead of refusing their records.",
+    )
     rendering: Literal[1, 2, 3] = Field(
         default=3,
         description="Version of the rules that turn data into tokens. A resumed run keeps its own: 1 is that of Shoal"

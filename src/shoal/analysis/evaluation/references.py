@@ -14,7 +14,7 @@ from shoal.analysis.evaluation.samples import Samples
 from shoal.core.prompts import Prompting
 from shoal.core.tasks import task_of
 from shoal.data.chat.replies import ParsedReply
-from shoal.data.records import Forms, RecordFile, open_records
+from shoal.data.records import Forms, RecordFile, Rules, open_records
 from shoal.data.splits import find_splits
 from shoal.data.tasks import fields
 from shoal.data.tasks.prompts import record_of
@@ -85,7 +85,8 @@ def _answers_in_files(samples: Samples, indices: Collection[int]) -> dict[int, s
         for index in indices:
             wanted[origins[index].file][origins[index].number] = index
         splits = find_splits(data.files, data.validation, job.base, held_out=data.held_out)
-        for file in open_records(splits, data.encoding, splits.accounting()):
+        rules = Rules(rendering=data.rendering, text_only=data.text_only)
+        for file in open_records(splits, data.encoding, splits.accounting(), rules):
             if numbers := wanted.get(file.name):
                 answers |= {numbers[number]: text for number, text in _last_answers(job, file, numbers).items()}
     return answers
@@ -99,7 +100,7 @@ def _last_answers(job: Job, file: RecordFile, numbers: Collection[int]) -> dict[
         names = fields.preference_fields(file.first, file.name, names)[0]
     elif task == "seq2seq":
         names = names or fields.source_and_target(file.first)
-    forms = Forms(file.first, file.name, names)
+    forms = Forms(file.first, file.name, names, rules=file.rules)
     answers = {}
     for place, record in islice(file, max(numbers)):
         if place.number in numbers and isinstance(conversation := forms.read(record).sample, Conversation):

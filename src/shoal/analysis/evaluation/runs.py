@@ -33,7 +33,13 @@ class StoredEvaluation:
 
 
 def evaluate_run(
-    source: ModelSource, data: Sequence[str], tell: Tell, *, limit: int | None, max_tokens: int | None
+    source: ModelSource,
+    data: Sequence[str],
+    tell: Tell,
+    *,
+    limit: int | None,
+    max_tokens: int | None,
+    text_only: bool = False,
 ) -> StoredEvaluation:
     """Score the base model and the trained one on the files `data`, or else on the run's held-out data.
 
@@ -47,7 +53,7 @@ def evaluate_run(
         raise UserError("it has neither answers nor classes to score", key="model.task", value=task.name, hint=hint)
     if task.classifies and max_tokens is not None:
         raise UserError("a classifier writes no tokens", key="--max-tokens", hint="leave it out")
-    chosen = samples.from_files(job, data) if data else samples.held_out(job)
+    chosen = samples.from_files(job, data, text_only=text_only) if data else samples.held_out(job)
     evaluations = source.prepared.folder.evaluations
     try:
         evaluations.mkdir(exist_ok=True)

@@ -31,6 +31,7 @@ _ARGUMENT = "DATA"
 _ERRORS = {
     "data.files": ("", ""),
     "data.labels": ("", "the model knows only the classes of its training, so leave such samples out"),
+    "data.text_only": ("", "to leave such parts out and score the text alone, add --text-only"),
     "data.system": ("it has no prompts with answers", "name records that have them"),
 }
 """Errors about these keys are about the files, and get another problem or hint."""
@@ -63,8 +64,11 @@ def held_out(job: Job) -> Samples:
     return Samples(job=job, corpus=corpus, dataset=corpus.held_out, name=HELD_OUT, folder_name=HELD_OUT)
 
 
-def from_files(job: Job, patterns: Sequence[str]) -> Samples:
+def from_files(job: Job, patterns: Sequence[str], *, text_only: bool = False) -> Samples:
     """All samples in these files, folders, globs or datasets on the Hub. Of several splits, the test or validation one.
+
+    Args:
+        text_only: set ``data.text_only``, even if the run has not.
 
     Raises:
         UserError: they cannot be read, or do not suit the run's task.
@@ -79,6 +83,7 @@ def from_files(job: Job, patterns: Sequence[str]) -> Samples:
         values: dict[str, Any] = {"data.files": [str(file) for file in files], "data.validation": None}
         values |= {"data.held_out": 0.0, "data.labels": getattr(outline, "labels", None)}
         values["data.source"] = "images" if is_images else "records"
+        values["data.text_only"] = text_only or job.data.text_only
         if load_task(job).generates:
             values["data.sequence"] = max(job.data.sequence, LONGEST_RECORD)
             values["data.system"] = system_prompt_of(outline) or job.data.system

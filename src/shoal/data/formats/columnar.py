@@ -2,40 +2,95 @@
 
 from __future__ import annotations
 
-import json
+import math
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from shoal.data.documents import Document
+from shoal.data.formats import json_values
+from shoal.data.formats.column_types import features_of, record_decoder
+from shoal.data.formats.values import size_of
 from shoal.errors import UserError
 from shoal.utils.installation import install_command
 
 ROWS = 256
-"""Records in memory at a time."""
+BATCH_BYTES = 1 << 27
+"""A batch has at most so many records, and at most so many bytes unless it is a single record."""
+_BUFFER_BYTES = 1 << 20
 
 
 def read_parquet(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
-    with _explained(document):
-        from pyarrow import parquet
-
-        with parquet.ParquetFile(document.path) as file:
-            there = file.schema_arrow.names
-            wanted = None if fields is None else [name for name in there if name in fields]
-            for batch in file.iter_batches(ROWS, columns=wanted):
-                yield from batch.to_pylist()
+    return _records(document, _parquet_batches(document, fields))
 
 
 def read_arrow(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
-    with _explained(document):
-        import pyarrow
+    return _records(document, _arrow_batches(document, fields))
 
-        with pyarrow.memory_map(str(document.path)) as file:
-            for batch in _batches(pyarrow, file):
-                wanted = [name for name in batch.schema.names if fields is None or name in fields]
-                for start in range(0, batch.num_rows, ROWS):
-                    yield from batch.select(wanted).slice(start, ROWS).to_pylist()
+
+def read_as_stored(document: Document, fields: Collection[str] | None = None) -> Iterator[dict[str, Any]]:
+    """The rows of either kind of file with Arrow's own values, as ``data.rendering`` 1 and 2 take them."""
+    batches = _parquet_batches if document.path.suffix.lower() == ".parquet" else _arrow_batches
+    with _explained(document):
+        for _, batch in batches(document, fields):
+            yield from batch.to_pylist()
+
+
+def _records(document: Document, batches: Iterator[tuple[Any, Any]]) -> Iterator[dict[str, Any]]:
+    decode = None
+    number = 0
+    with _explained(document):
+        for schema, batch in batches:
+            decode = decode or record_decoder(schema)
+            may_be_long = batch.get_total_buffer_size() > json_values.MOST
+            for row in batch.to_pylist():
+                number += 1
+                record = decode(row)
+                if may_be_long and size_of(record) > json_values.MOST:
+                    raise json_values.too_long(document.path.name, number)
+                yield record
+
+
+def _parquet_batches(document: Document, fields: Collection[str] | None) -> Iterator[tuple[Any, Any]]:
+    """The file's schema with each batch."""
+    from pyarrow import parquet
+
+    with parquet.ParquetFile(document.path, buffer_size=_BUFFER_BYTES, pre_buffer=False) as file:
+        schema = file.schema_arrow
+        wanted = None if fields is None else [name for name in schema.names if name in fields]
+        for group in range(file.num_row_groups):
+            rows = _rows_within_limit(_largest_row(file.metadata.row_group(group)))
+            for batch in file.iter_batches(rows, row_groups=[group], columns=wanted, use_threads=False):
+                yield schema, batch
+
+
+def _largest_row(group: Any) -> int:
+    """A bound on the bytes of a row in a row group, if its lists have the usual length.
+
+    A text that repeats is stored once, so each text in a column may be as long as all that is stored for it.
+    """
+    nbytes = 0
+    for column in map(group.column, range(group.num_columns)):
+        value_bytes = column.total_uncompressed_size if column.physical_type.endswith("BYTE_ARRAY") else 8
+        nbytes += value_bytes * math.ceil(column.num_values / max(1, group.num_rows))
+    return nbytes
+
+
+def _rows_within_limit(row_bytes: int) -> int:
+    return max(1, min(ROWS, BATCH_BYTES // max(1, row_bytes)))
+
+
+def _arrow_batches(document: Document, fields: Collection[str] | None) -> Iterator[tuple[Any, Any]]:
+    """As `_parquet_batches`. The file is mapped, so only the values that become Python's take memory."""
+    import pyarrow
+
+    with pyarrow.memory_map(str(document.path)) as file:
+        for batch in _batches(pyarrow, file):
+            wanted = batch.select([name for name in batch.schema.names if fields is None or name in fields])
+            rows = _rows_within_limit(wanted.nbytes)
+            for start in range(0, batch.num_rows, rows):
+                yield batch.schema, wanted.slice(start, rows)
 
 
 def class_names(path: Path, field: str) -> list[str] | None:
@@ -49,7 +104,7 @@ def class_names(path: Path, field: str) -> list[str] | None:
         else:
             with pyarrow.memory_map(str(path)) as file:
                 schema = next(_batches(pyarrow, file)).schema
-        return [str(name) for name in json.loads(schema.metadata[b"huggingface"])["info"]["features"][field]["names"]]
+        return [str(name) for name in features_of(schema)[field]["names"]]
     return None
 
 
@@ -71,6 +126,6 @@ def _explained(document: Document) -> Iterator[None]:
     except ImportError as error:
         hint = f"{install_command('parquet')}, or save it as JSON Lines"
         raise UserError(f"{name} needs the pyarrow library", key="data.files", hint=hint) from error
-    except (ValueError, OSError) as error:  # ArrowInvalid is a ValueError
+    except (ValueError, OSError, OverflowError, NotImplementedError) as error:  # Arrow's errors derive from these
         problem = f"{name} cannot be read ({' '.join(str(error).split())[:200]})"
         raise UserError(problem, key="data.files", hint="is the file complete?") from error

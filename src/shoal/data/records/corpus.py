@@ -18,6 +18,8 @@ from shoal.data.accounting import Accounting
 from shoal.data.packing import MARKS, Marking, Origins, Packing
 from shoal.data.records import forms, legacy
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
+from shoal.data.records.marked_parts import with_context
+from shoal.data.records.rules import Rules
 from shoal.data.records.spool import Spool
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.records.template_usage import (
@@ -57,6 +59,7 @@ def load_records(
     rendering: int = RENDERING,
     system: str | None = None,
     variables: Variables = None,
+    text_only: bool = False,
 ) -> TextCorpus:
     """The corpus of the records in `splits`. Tokens and accounting are read from the cache, or written there first.
 
@@ -66,7 +69,7 @@ def load_records(
         encoding: the fallback encoding; see `shoal.data.documents`.
         fields: the fields to read; None detects them by name.
         pack: whether samples share windows; see `shoal.data.packing`.
-        rendering: the job's ``data.rendering``.
+        rendering, text_only: the job's ``data.rendering`` and ``data.text_only``.
         system: the system prompt of conversations that have none.
         variables: the job's ``data.variables``.
 
@@ -76,8 +79,9 @@ def load_records(
 
     def write(path: Path, usage: UsageCounter) -> None:
         accounting = splits.accounting()
-        files = open_records(splits, encoding, accounting)
-        reader = legacy.Forms if rendering == 1 else forms.Forms
+        rules = Rules(rendering=rendering, text_only=text_only)
+        files = open_records(splits, encoding, accounting, rules)
+        reader = legacy.Forms if rendering == 1 else partial(forms.Forms, rules=rules)
         readers = [(file, reader(file.first, file.name, fields)) for file in files]
         system_prompts = SystemPrompts(system, usage)
         samples = _Samples(accounting, _Writer(tokenizer, template, rendering, system_prompts))
@@ -97,7 +101,7 @@ def load_records(
             tokens.write(path, [spool.chosen(~held)], [spool.chosen(held)], writer, about, marks=MARKS)
 
     key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields, system)
-    key += (variables or None,)
+    key += (variables or None, *["text only"] * text_only)
     found = text.cached(splits, key, lambda path: read_with_variables(partial(write, path), variables, template))
     corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack, splits=splits)
     return text.checked(corpus, held_out, validation=bool(splits.validation))
@@ -114,7 +118,8 @@ class _Writer:
 
     def __call__(self, sample: str | Conversation, notes: list[str]) -> list[Part]:
         if isinstance(sample, Conversation):
-            return self._template.parts(self._system_prompts.applied(sample), notes)
+            parts = self._template.parts(self._system_prompts.applied(sample), notes)
+            return with_context([parts], sample.turns)[0]
         end = "" if sample.endswith(self._end) and not self._always_ends else self._end
         return [(sample + end, True)]
 

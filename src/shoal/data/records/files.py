@@ -17,13 +17,18 @@ from numpy.typing import NDArray
 
 from shoal.data import documents, formats
 from shoal.data.accounting import Accounting, Place
+from shoal.data.content import NotText
 from shoal.data.documents import Document
 from shoal.data.file_kinds import refuse_known_kind
+from shoal.data.formats import columnar
+from shoal.data.formats.values import size_of
+from shoal.data.records.rules import DEFAULT_RULES, Rules
 from shoal.data.splits import Splits
 from shoal.errors import UserError
 
 FIRST = 100
-"""Number of records inspected to detect a file's fields."""
+FIRST_CHARACTERS = 1 << 24
+"""The records that are inspected to detect a file's fields end at either of these."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +37,8 @@ class RecordFile:
 
     Args:
         validation: it is one of the validation files.
-        first: its first `FIRST` records.
+        first: its first records; see `FIRST`.
+        rules: by which it is read.
     """
 
     name: str
@@ -40,13 +46,16 @@ class RecordFile:
     first: Sequence[formats.Record]
     document: Document
     reader: formats.Reader
+    rules: Rules = DEFAULT_RULES
 
     def __iter__(self) -> Iterator[tuple[Place, formats.Record]]:
         for number, record in enumerate(self.reader(self.document, None), 1):
             yield Place(self.name, number), record
 
 
-def open_records(splits: Splits, encoding: str | None, accounting: Accounting) -> list[RecordFile]:
+def open_records(
+    splits: Splits, encoding: str | None, accounting: Accounting, rules: Rules = DEFAULT_RULES
+) -> list[RecordFile]:
     """The training files and then the validation files. Those without records are counted as skipped.
 
     Raises:
@@ -58,15 +67,40 @@ def open_records(splits: Splits, encoding: str | None, accounting: Accounting) -
         for document in _documents(
             paths, splits, encoding, accounting, "data.validation" if validation else "data.files"
         ):
-            name, reader = splits.name(document.path), formats.reader(document.path)
-            assert reader is not None
-            if first := list(islice(reader(document, None), FIRST)):
+            name = splits.name(document.path)
+            reader = _reader(document.path, rules)
+            if first := _first(reader(document, None), rules):
                 made.append(
-                    RecordFile(name=name, validation=bool(validation), first=first, document=document, reader=reader)
+                    RecordFile(
+                        name=name,
+                        validation=bool(validation),
+                        first=first,
+                        document=document,
+                        reader=reader,
+                        rules=rules,
+                    )
                 )
             else:
                 accounting.skip(name, "no records")
     return made
+
+
+def _reader(path: Path, rules: Rules) -> formats.Reader:
+    reader = formats.reader(path)
+    assert reader is not None
+    is_columnar = reader in (columnar.read_parquet, columnar.read_arrow)
+    return columnar.read_as_stored if is_columnar and rules.are_earlier else reader
+
+
+def _first(records: Iterator[formats.Record], rules: Rules) -> list[formats.Record]:
+    first = list[formats.Record]()
+    characters = 0
+    for record in islice(records, FIRST):
+        first.append(record)
+        characters += size_of(record)
+        if characters > FIRST_CHARACTERS and not rules.are_earlier:
+            break
+    return first
 
 
 def _documents(
@@ -97,6 +131,9 @@ def blaming(place: Place) -> Iterator[None]:
     """Turn a `ValueError` about a record ("has …") into a `UserError` that names it."""
     try:
         yield
+    except NotText as error:
+        hint = "to leave such parts out and use the text alone, write --set data.text_only=true"
+        raise UserError(f"{place.file}: record {place.number} {error}", key="data.text_only", hint=hint) from error
     except ValueError as error:
         raise UserError(f"{place.file}: record {place.number} {error}", key="data.files") from error
 

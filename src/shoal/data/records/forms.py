@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import chain, product, takewhile
 from string import ascii_uppercase
 from typing import Any
 
+from shoal.data import attachments
 from shoal.data.accounting import Accounting, Place, is_empty
-from shoal.data.content import REASONING, is_flat_list, joined, plain, text_of
+from shoal.data.content import MARKS, REASONING, is_flat_list, mark_of, plain, text_of
+from shoal.data.parts import Keys, are_parts, has_clear_part, text_in
+from shoal.data.records import earlier_messages
 from shoal.data.records.names import (
     ANSWERS,
     CHOICES,
@@ -29,9 +32,9 @@ from shoal.data.records.names import (
     preference_pair,
     side_of,
 )
+from shoal.data.records.rules import DEFAULT_RULES, Rules
 from shoal.data.turns import (
     ASSISTANT,
-    MARKS,
     SYSTEM,
     USER,
     Conversation,
@@ -40,11 +43,10 @@ from shoal.data.turns import (
     is_learned,
     is_messages,
     json_list,
-    mark_of,
     messages_or_text,
     oddities,
     parsed,
-    read_turns,
+    read_tools,
     unpacked,
 )
 from shoal.errors import UserError
@@ -104,7 +106,15 @@ class Forms:
         UserError: it is not clear which fields to read, or a given one does not exist.
     """
 
-    def __init__(self, first: Sequence[Mapping[str, Any]], name: str, given: Sequence[str] | None = None) -> None:
+    def __init__(
+        self,
+        first: Sequence[Mapping[str, Any]],
+        name: str,
+        given: Sequence[str] | None = None,
+        *,
+        rules: Rules = DEFAULT_RULES,
+    ) -> None:
+        self._rules = rules
         there = list(dict.fromkeys(key for record in first for key in record))
         check_given(given, there, name)
         self._name, self._given = name, None if given is None else tuple(given)
@@ -135,14 +145,14 @@ class Forms:
         if len(whole) > 1:
             raise unclear(list(record), self._name)
         if whole:
-            return read_form(record, whole[0], exact=self._given is not None)
+            return read_form(record, whole[0], exact=self._given is not None, rules=self._rules)
         nearest = max(chain(*self._tiers(record)), key=lambda form: _filled(record, form), default=None)
         if nearest is None:
             return Reading(dropped="no known fields")
         return Reading(used=nearest, dropped=f'"{_missing(record, nearest)[:60]}" is missing or empty')
 
 
-def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False) -> Reading:
+def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False, rules: Rules = DEFAULT_RULES) -> Reading:
     """The sample in the fields `form` of `record`, with the system prompt, history, tools and marks beside them.
 
     ``read_form(record, ("prompt", "rejected"))`` reads the other answer of a preference pair.
@@ -153,12 +163,12 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False) -> 
     Raises:
         ValueError: as `Forms.read`.
     """
-    fields = _Fields(_with_unnested_prompt(record, form), form, exact=exact)
+    fields = _Fields(_with_unnested_prompt(record, form), form, exact=exact, rules=rules)
     if len(form) == 1:
         answer = unpacked(record.get(form[0]))
         answer = [answer] if is_messages([answer]) else answer
     else:
-        answer = messages_or_text(record.get(form[-1]))
+        answer = fields.messages_or_text(form[-1], ASSISTANT)
     sample: str | Conversation
     if len(form) == 1 and not isinstance(answer, list):
         sample = text_of(answer)
@@ -168,11 +178,14 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False) -> 
         if not isinstance(variables, dict):
             raise ValueError("has chat_template_kwargs that cannot be read as a JSON table")
         tools = json_list(fields.take(_TOOLS, always=True) or [], "tools")
+        tools = tools if rules.are_earlier else read_tools(tools)
         sample = Conversation(turns, tools, {key: value for key, value in variables.items() if value is not None})
     dropped = _marked(fields, conversation=not isinstance(sample, str))
+    if not dropped and not rules.are_earlier:
+        sample = _without_attachments(sample, fields)
     if not dropped and isinstance(sample, Conversation) and not any(map(is_learned, sample.turns)):
         dropped = _why_nothing_is_learned(sample, fields.ignored)
-    return Reading(used=fields.used, ignored=fields.ignored, sample=None if dropped else sample, dropped=dropped)
+    return Reading(used=fields.used, ignored={*fields.ignored}, sample=None if dropped else sample, dropped=dropped)
 
 
 def _with_unnested_prompt(record: Mapping[str, Any], form: Form) -> Mapping[str, Any]:
@@ -183,17 +196,41 @@ def _with_unnested_prompt(record: Mapping[str, Any], form: Form) -> Mapping[str,
     return {"tools": prompt.get("tools"), **record, form[0]: prompt["messages"]}
 
 
+def _without_attachments(sample: str | Conversation, fields: _Fields) -> str | Conversation:
+    """Refuse a field with an image or the like. If the job asks for the text alone, their placeholders go instead.
+
+    Beside a plain text, a link only says where a page had its picture.
+    """
+    omissions = fields.rules.omissions([])  # the accounting names unused fields
+    for name, value in fields.record.items():
+        kind = None if name in fields.used else attachments.in_field(name, value)
+        if kind is not None and not (isinstance(sample, str) and attachments.is_link(name)):
+            omissions.refuse(name, attachments.DESCRIPTIONS[kind])
+    if not fields.rules.text_only:
+        return sample
+    if isinstance(sample, str):
+        return attachments.PLACEHOLDER.sub("", sample) if omissions.names else sample
+    if not omissions.names and not any(attachments.kind_named(name.rpartition(".")[2]) for name in fields.ignored):
+        return sample
+    turns = [turn.copy() for turn in sample.turns]
+    for turn in turns:
+        if turn["role"] != ASSISTANT:
+            turn["content"] = attachments.PLACEHOLDER.sub("", turn["content"])
+    return replace(sample, turns=turns)
+
+
 def _why_nothing_is_learned(conversation: Conversation, ignored: Collection[str]) -> str:
-    causes = [*oddities(conversation.turns), *(f'"{name[:60]}" is not read' for name in sorted(ignored))]
+    causes = [*oddities(conversation.turns), *(f'"{name[:60]}" is not read' for name in sorted({*ignored}))]
     return "no assistant message to learn" + (f", and {causes[0]}" if causes else "")
 
 
 class _Fields:
     """A record whose optional fields count as used once they are taken."""
 
-    def __init__(self, record: Mapping[str, Any], form: Form, *, exact: bool) -> None:
+    def __init__(self, record: Mapping[str, Any], form: Form, *, exact: bool, rules: Rules) -> None:
         self.record, self.form, self.names, self._exact = record, form, _names(tuple(record)), exact
-        self.used, self.ignored = set(form), set[str]()
+        self.used, self.ignored = set(form), list[str]()
+        self.rules = rules
 
     def take(self, names: Iterable[str], *, always: bool = False) -> Any:
         """The first of these fields that is not empty. Where the job lists fields, only those, unless `always`."""
@@ -208,10 +245,29 @@ class _Fields:
         return None
 
     def turns(self, name: str, messages: Sequence[Any]) -> list[Turn]:
-        ignored = list[str]()
-        turns = read_turns(messages, ignored)
-        self.ignored.update(f"{name}.{key}" for key in ignored)
-        return turns
+        return self.rules.turns(messages, self.ignored, f"{name}.")
+
+    def messages_or_text(self, name: str, role: str) -> Any:
+        """As `shoal.data.turns.messages_or_text` for the field `name`. Content parts are a message of `role`."""
+        value = self.record.get(name)
+        items = value if isinstance(value, list) else [value]
+        if not self.rules.are_earlier and not is_messages(items) and has_clear_part(items):
+            return [{"role": role, "content": value}]
+        return messages_or_text(value)
+
+    def text_of_parts(self, name: str, value: Any) -> str | None:
+        """None unless `value`, of the field `name`, is content parts or Gemini's table of them."""
+        is_table = isinstance(value, dict) and isinstance(value.get("parts"), list)
+        if self.rules.are_earlier:
+            return earlier_messages.joined(value["parts"], [])[0] if is_table else None
+        omissions = self.rules.omissions(self.ignored, f"{name}.")
+        if not is_table:
+            return text_in(value, omissions) if are_parts(value) else None
+        keys = Keys(value)
+        keys.take(("role",))
+        text = text_in(keys.take(("parts",)), omissions)
+        keys.account(omissions)
+        return text
 
 
 def _turns(fields: _Fields, answer: Any) -> list[Turn]:
@@ -222,7 +278,11 @@ def _turns(fields: _Fields, answer: Any) -> list[Turn]:
         pair = preference_pair(tuple(fields.record))
         if pair is not None and last in pair:  # their common start is the prompt
             rival = unpacked(fields.record[pair[1 - pair.index(last)]])
-            shared = min(_shared(read_turns(rival), turns), len(turns) - 1) if is_messages(rival) else 0
+            shared = (
+                min(_shared(replace(fields.rules, text_only=True).turns(rival), turns), len(turns) - 1)
+                if is_messages(rival)
+                else 0
+            )
             turns = [*as_context(turns[:shared]), *turns[shared:]]
     else:
         turns = [*as_context(prompt), Turn(role=ASSISTANT, content=text_of(answer))]
@@ -250,17 +310,23 @@ def _asked(form: Form) -> list[str]:
 
 def _prompt(fields: _Fields, asked: Sequence[str]) -> list[Turn]:
     """A context follows an instruction, as in Alpaca and Dolly, and precedes a question."""
-    values = [messages_or_text(fields.record.get(name)) for name in asked]
+    values = [fields.messages_or_text(name, USER) for name in asked]
     values[1:] = map(_list_as_lines, asked[1:], values[1:])
     turns = list[Turn]()
     if values and isinstance(values[0], list):
         turns = fields.turns(asked[0], values.pop(0))
-    texts = [text_of(value) for value in values]
+    later = zip(asked[len(asked) - len(values) :], values, strict=True)
+    texts = [_text_in_prompt(fields, name, value) for name, value in later]
     if texts and not turns:
         contexts = [_optional_text(fields, (name,)) for name in CONTEXTS]
         texts = [*texts, *contexts] if plain(asked[0]) == "instruction" else [*contexts, *texts]
     question = "\n\n".join(filter(None, texts))
     return turns + [Turn(role=USER, content=question)] * bool(question)
+
+
+def _text_in_prompt(fields: _Fields, name: str, value: Any) -> str:
+    text = fields.text_of_parts(name, fields.record.get(name)) if isinstance(value, list) else None
+    return text_of(value) if text is None else text
 
 
 def _list_as_lines(name: str, value: Any) -> Any:
@@ -276,8 +342,8 @@ def _optional_text(fields: _Fields, names: Sequence[str]) -> str:
     """The text of the first of these fields. A list of texts is joined; other values are left unused."""
     before = set(fields.used)
     value = fields.take(names)
-    if isinstance(value, dict) and isinstance(value.get("parts"), list):  # Gemini's system instruction
-        return joined(value["parts"], [])[0]
+    if (text := fields.text_of_parts(min(fields.used - before, default=names[0]), value)) is not None:
+        return text
     if isinstance(value, list) and all(isinstance(each, str) for each in value):
         return "\n\n".join(value)
     if isinstance(value, list | dict | bool | bytes):

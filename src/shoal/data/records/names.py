@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
-from shoal.data.content import plain
+from shoal.data.content import plain, words_in
 
 CONVERSATIONS = ("messages", "conversations", "conversation")
 TEXTS = ("text", "content")
@@ -21,11 +20,6 @@ REJECTED = "rejected"
 _REJECTED_WORDS = {"rejected", "dispreferred", "unpreferred", "nonpreferred", "non", "loser"}
 _CHOSEN_WORDS = {"chosen", "preferred", "accepted", "winner"}
 _ANSWER_WORDS = {*ANSWERS, *CONVERSATIONS, "text", "reply", "summary"}
-
-
-def words_in(name: str) -> set[str]:
-    """The words of a name in snake case or camel case."""
-    return {word.casefold() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
 
 
 def side_of(name: str) -> str | None:

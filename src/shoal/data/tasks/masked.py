@@ -73,14 +73,14 @@ def entries(request: Request) -> Iterator[Entry]:
 def _of_records(request: Request) -> Iterator[Entry]:
     frame = _Frame(request)
     for file in request.files():
-        forms = Forms(file.first, file.name, request.fields)
+        forms = Forms(file.first, file.name, request.fields, rules=file.rules)
         for place, record in file:
             with blaming(place):
                 reading = forms.read(record)
             request.accounting.fields(place, record, reading.used)
             reading.account(request.accounting, place)
             whole = reading.sample or ""
-            whole = whole if isinstance(whole, str) else "\n\n".join(turn["content"] for turn in whole.turns)
+            whole = whole if isinstance(whole, str) else "\n\n".join(request.contents(place, whole.turns))
             if windows := [(window,) for window in frame.windows(request.tokenizer.encode(whole))]:
                 request.note_unknown_tokens(place, "text", windows[0][0])
                 length = sum(len(window) for (window,) in windows)

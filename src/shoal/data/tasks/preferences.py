@@ -77,7 +77,7 @@ def _tokenised(
 ) -> Tokenised | None:
     """None if the record is dropped."""
     accounting = request.accounting
-    readings = [read_form(record, form, exact=request.fields is not None) for form in forms]
+    readings = [read_form(record, form, exact=request.fields is not None, rules=request.rules) for form in forms]
     accounting.fields(place, record, {name for reading in readings for name in reading.used})
     ignored = {name for reading in readings for name in reading.ignored}
     replace(readings[0], ignored=ignored).account(accounting, place)
@@ -102,6 +102,7 @@ def _of_conversations(chosen: Conversation, rejected: Conversation, request: Req
     assert template is not None
     chosen = request.system_prompts.applied(chosen)
     rejected = request.system_prompts.applied(rejected)
+    request.note_marked_parts(place, [*chosen.turns, *rejected.turns])
     first = next(k for k, turn in enumerate(chosen.turns) if is_learned(turn))
     texts = [template.prompt(replace(chosen, turns=chosen.turns[:first]))]
     texts += ["".join(text for text, _ in template.parts(each, notes)) for each in (chosen, rejected)]

@@ -15,14 +15,14 @@ from torch import Tensor
 from shoal.data.accounting import Place, is_empty
 from shoal.data.content import REASONING, is_flat_list, plain, text_or_json
 from shoal.data.formats import separated
-from shoal.data.records import blaming, digest_of, read_form
+from shoal.data.records import Rules, blaming, digest_of, read_form
 from shoal.data.records.names import CHOICES
 from shoal.data.records.number_columns import NumberColumns
 from shoal.data.tasks import fields
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, Rows
 from shoal.data.tokenizer import Part, Tokenizer
-from shoal.data.turns import ASSISTANT, Conversation, is_messages, messages_or_text, parsed, read_turns
+from shoal.data.turns import ASSISTANT, Conversation, is_messages, messages_or_text, parsed
 
 Record = dict[str, Any]
 """See `record_of`."""
@@ -138,7 +138,8 @@ def _read(
     form = source.form
     named = [*form] if source.answer is None else [*form, source.answer]
     record = dict.fromkeys(named) | fields.with_nested(columns, named)
-    reading = read_form({**record, _PLACEHOLDER: _PLACEHOLDER}, (*form, _PLACEHOLDER), exact=request.fields is not None)
+    answered = {**record, _PLACEHOLDER: _PLACEHOLDER}
+    reading = read_form(answered, (*form, _PLACEHOLDER), exact=request.fields is not None, rules=request.rules)
     used = {name: value for name, value in record.items() if name in named or name in reading.used}
     request.accounting.fields(place, used, used)
     reading.account(request.accounting, place)
@@ -161,7 +162,7 @@ def _read(
     stored = {
         "number": place.number,
         "prompt": messages if has_messages else turns[-1]["content"],
-        "answer": last_message if source.answer is None else _answer_text(answer),
+        "answer": last_message if source.answer is None else _answer_text(answer, request.rules),
         "pattern": next((text_or_json(value) for name, value in record.items() if plain(name) == "pattern"), ""),
         "columns": {name: source.numbers.value(name, value) for name, value in columns.items() if name != "prompt"},
     }
@@ -170,9 +171,9 @@ def _read(
     return request.system_prompts.applied(replace(reading.sample, turns=turns)), stored
 
 
-def _answer_text(value: Any) -> str:
+def _answer_text(value: Any, rules: Rules) -> str:
     answer = messages_or_text(value)
-    return read_turns(answer)[-1]["content"] if is_messages(answer) else text_or_json(answer)
+    return rules.turns(answer)[-1]["content"] if is_messages(answer) else text_or_json(answer)
 
 
 def _accepted_answers(answer: Any, *, is_csv: bool) -> list[str]:

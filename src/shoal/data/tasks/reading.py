@@ -8,10 +8,12 @@ from typing import Any
 
 from shoal.data.accounting import Accounting, Place
 from shoal.data.chat.formatted import FormattingOnce
-from shoal.data.records import RecordFile, open_records
+from shoal.data.records import RecordFile, blaming, open_records
+from shoal.data.records.rules import DEFAULT_RULES, Rules
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.splits import Splits
-from shoal.data.tokenizer import RENDERING, Tokenizer
+from shoal.data.tokenizer import Tokenizer
+from shoal.data.turns import Turn
 
 UNKNOWN_SHARE = 0.2
 
@@ -24,7 +26,6 @@ class Request:
         records: the files hold records, not plain text.
         limit: the most tokens in a row.
         template: for tasks that render conversations.
-        rendering: the job's ``data.rendering``.
     """
 
     splits: Splits
@@ -37,10 +38,27 @@ class Request:
     accounting: Accounting
     system_prompts: SystemPrompts
     csv_numbers: bool = True
-    rendering: int = RENDERING
+    rules: Rules = DEFAULT_RULES
 
     def files(self) -> list[RecordFile]:
-        return open_records(self.splits, self.encoding, self.accounting)
+        return open_records(self.splits, self.encoding, self.accounting, self.rules)
+
+    def contents(self, place: Place, turns: Sequence[Turn]) -> list[str]:
+        """The texts of `turns`, for a task without a template. Tool calls are refused, and reasoning is named."""
+        omissions = self.rules.omissions([])
+        with blaming(place):
+            if any("tool_calls" in turn for turn in turns):
+                omissions.refuse("tool_calls", "a tool call")
+        if any("reasoning_content" in turn for turn in turns):
+            omissions.ignore("reasoning")
+        for name in omissions.names:
+            self.accounting.ignore(place, name)
+        self.note_marked_parts(place, turns)
+        return [turn["content"] for turn in turns]
+
+    def note_marked_parts(self, place: Place, turns: Sequence[Turn]) -> None:
+        if any("context" in turn for turn in turns):
+            self.accounting.note(place, "this task learns whole answers, also their parts that are marked as context")
 
     @property
     def transformers(self) -> Any:

@@ -37,7 +37,7 @@ def entries(request: Request) -> Iterator[Entry]:
     accounting, unknown = request.accounting, request.transformers.unk_token_id
     keeps_lines = "\n" in request.tokenizer.decode(request.tokenizer.encode("a\na"))
     for file in request.files():
-        forms = Forms(file.first, file.name, request.fields or fields.source_and_target(file.first))
+        forms = Forms(file.first, file.name, request.fields or fields.source_and_target(file.first), rules=file.rules)
         for place, record in file:
             with blaming(place):
                 reading = forms.read(record)
@@ -53,7 +53,7 @@ def entries(request: Request) -> Iterator[Entry]:
                 continue
             if earlier:
                 accounting.note(place, "only the last of several answers is learned")
-            prompt = "\n\n".join(turn["content"] for turn in turns[:last])
+            prompt = "\n\n".join(request.contents(place, turns[: last + 1])[:last])
             source, length = request.framed(place, "prompt", text=prompt)
             target, answer_length = request.framed(place, "answer", text_target=turns[last]["content"])
             if unknown in target["input_ids"][:-1]:  # the end token may double as the unknown one

@@ -13,6 +13,7 @@ from shoal.data import stdlib, text, tokens
 from shoal.data.accounting import Accounting
 from shoal.data.chat import load_template
 from shoal.data.chat.formatted import FormattingOnce
+from shoal.data.records import Rules
 from shoal.data.records.system_prompts import SystemPrompts
 from shoal.data.records.template_usage import (
     UsageCounter,
@@ -58,6 +59,7 @@ def load_sequences(
     variables: Variables = None,
     csv_numbers: bool = True,
     rendering: int = RENDERING,
+    text_only: bool = False,
 ) -> SequenceCorpus:
     """The corpus for one of `TEXT_TASKS`, from the cache or written there first. Arguments as for `shoal.data.load`.
 
@@ -109,7 +111,7 @@ def load_sequences(
             template=renderer,
             limit=limit,
             csv_numbers=csv_numbers,
-            rendering=rendering,
+            rules=Rules(rendering=rendering, text_only=text_only),
             accounting=accounting,
             system_prompts=SystemPrompts(system, usage),
         )
@@ -127,7 +129,7 @@ def load_sequences(
         )
 
     key = (FORMAT, task, source, words.digest, renderer and renderer.digest, float(held_out), encoding, fields, system)
-    key += (rendering, csv_numbers, variables or None, [*saved_labels], *(labels or ()))
+    key += (rendering, text_only, csv_numbers, variables or None, [*saved_labels], *(labels or ()))
     rows = _cached_records(splits, key, limit, write) if records else text.cached(splits, (*key, limit), write)
     corpus = SequenceCorpus(rows, layout, lambda: words, splits.unalias)
     corpus.accounting.warn()

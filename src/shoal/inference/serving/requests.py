@@ -14,7 +14,6 @@ from shoal.core.prompts import Prompting
 from shoal.data.chat.preambles import REASONING
 from shoal.data.chat.reply_format import THINKING, ReplyFormat
 from shoal.data.chat.tool_calls import Tools
-from shoal.data.content import is_attachment
 from shoal.data.turns import SYSTEM, USER, Turn, oddities, read_turns
 from shoal.inference.serving.grammars import Grammar
 from shoal.inference.serving.parameters import (
@@ -134,10 +133,7 @@ def _request(parameters: Parameters, prompting: Prompting, prompts: Sequence[Pro
 
 def _turns(parameters: ChatParameters, prompting: Prompting) -> list[Turn]:
     """The messages, after the system prompt of training unless they have one. An empty one is left out."""
-    ignored = list[str]()
-    turns = read_turns(parameters.messages, ignored)
-    if attachments := [name for name in ignored if is_attachment(name)]:
-        raise ValueError(f"has {attachments[0][:40]}, and the model reads only text")
+    turns = read_turns(parameters.messages)
     if problems := oddities(turns):
         raise ValueError(f"cannot be read: {problems[0]}")
     if turns and turns[0]["role"] == SYSTEM:

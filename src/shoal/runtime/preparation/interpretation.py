@@ -18,7 +18,7 @@ from shoal.data import conversion, formats
 from shoal.data.accounting import Accounting, is_empty
 from shoal.data.content import plain
 from shoal.data.formats import columnar
-from shoal.data.records import Forms
+from shoal.data.records import Forms, Rules
 from shoal.data.records.names import ANSWERS, PROMPTS, SYSTEMS, preference_pair
 from shoal.data.splits import find_files, find_splits
 from shoal.data.tasks import fields
@@ -321,7 +321,7 @@ def _form(job: Job, invocation: Invocation, task: str, file: _File) -> list[str]
     if known_pair is not None and task == "seq2seq":
         return None
     try:
-        forms = Forms(file.records, file.path.name)
+        forms = Forms(file.records, file.path.name, rules=Rules(text_only=True))  # loading refuses the rest
     except UserError as error:
         if known_pair is not None:
             return [*known_pair]
