@@ -5,6 +5,7 @@ import json
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import datasets
@@ -14,7 +15,7 @@ import pytest
 import hub_repositories
 from cli.test_joining import machines, started, until, until_each
 from shoal import job as jobs
-from shoal.data.hub_datasets import names, source
+from shoal.data.hub_datasets import copies, names, source
 from shoal.errors import Notice
 from shoal.utils import hub as hub_client
 from shoal.utils.installation import install_command
@@ -222,6 +223,22 @@ def test_labels_keep_their_names_and_their_order(shoal, hub, capsys):
     assert classes_of(shoal, capsys, "bert", "zoo/films") == [("worse", 1), ("better", 2)]
 
 
+def test_only_an_earlier_run_keeps_the_nulls_of_its_copy(hub, monkeypatch):
+    records = [{"answer": {"x": 1}}, {"answer": {"y": 2}}]
+    hub.add("zoo/calls", {"train.parquet": parquet(datasets.Dataset.from_list(records))})
+    fetch = partial(copies.fetch, names.parse("zoo/calls"), key="DATA", default_splits=["train"])
+    present = fetch()
+    stored_path = present.path.with_name("train.jsonl")
+    resumed = fetch(earlier=names.origins_of([str(stored_path)]))
+    assert resumed.path == stored_path and records_in([stored_path])[0] == {"answer": {"x": 1, "y": None}}
+    present.path.unlink()
+    assert records_in([fetch().path]) == records
+    present.path.unlink()
+    go_offline(monkeypatch)
+    with pytest.warns(Notice, match="an earlier version's copy of zoo/calls"):
+        assert fetch().path == stored_path
+
+
 def test_images_in_parquet_are_classified_by_the_chosen_column(shoal, hub, capsys, tmp_path):
     images = [{"bytes": path.read_bytes(), "path": path.name} for path in write_images(tmp_path / "images", 2)]
     columns = {"img": images, "fine": [0, 0, 0, 1], "coarse": [0, 0, 1, 1]}
@@ -234,8 +251,8 @@ def test_images_in_parquet_are_classified_by_the_chosen_column(shoal, hub, capsy
     assert "it is not clear which is the class of an image" in shoal("data", "vit", "zoo/clothes").err
     for label, counts in (("fine", [("T-shirt / top", 3), ("Coat", 1)]), ("coarse", [("up", 2), ("down", 2)])):
         assert classes_of(shoal, capsys, "vit", "zoo/clothes", "--set", f'data.fields=["img","{label}"]') == counts
-    copies = names.origins_of(map(str, names.folder_of("zoo/clothes").rglob("train*")))
-    assert {copy.fields for copy in copies} == {("img", "fine"), ("img", "coarse")}
+    pinned = names.origins_of(map(str, names.folder_of("zoo/clothes").rglob("train*")))
+    assert {copy.fields for copy in pinned} == {("img", "fine"), ("img", "coarse")}
 
 
 def test_a_repository_of_image_folders_is_trained_on_and_evaluated(shoal, hub, tmp_path):
@@ -245,8 +262,8 @@ def test_a_repository_of_image_folders_is_trained_on_and_evaluated(shoal, hub, t
     ran = shoal("finetune", "vit", "zoo/stripes", "--validation", "zoo/stripes", "--steps", 1)
     assert ran.status == 0, ran.err
     job = jobs.load("runs/stripes/1/job.toml")
-    copies = {path.read_bytes() for path in Path(job.data.files[0]).glob("*/*.png")}
-    assert job.data.labels == ["across", "upright"] and copies == {path.read_bytes() for path in paths[:6]}
+    copied = {path.read_bytes() for path in Path(job.data.files[0]).glob("*/*.png")}
+    assert job.data.labels == ["across", "upright"] and copied == {path.read_bytes() for path in paths[:6]}
     ran = shoal("evaluate", "runs/stripes", "zoo/stripes", "--json")
     assert ran.status == 0, ran.err
     assert len(Path(json.loads(ran.out)["predictions"]).read_text().splitlines()) == 2

@@ -254,8 +254,7 @@ def test_class_label_column_keeps_its_names(stored):
     data = {"parquet": ["films.parquet"], "folder": ["films"], "memory": in_memory.paths_of(dataset, Path())}[stored]
     names = in_memory.class_names(dataset) if stored == "memory" else {}
     job = finetuning.chosen_job(finetuning.choose("bert", data, ["data.held_out=0"], class_names=names))
-    with pytest.warns(Notice):
-        assert loading.load_corpus(job).class_counts() == {"worse": (1, 0), "better": (2, 0)}
+    assert [*loading.load_corpus(job).class_counts().items()] == [("worse", (1, 0)), ("better", (2, 0))]
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ def stored_records(data):
 def test_data_in_memory_becomes_records():
     table = pandas.DataFrame({"answer": [0, None], "created": [pandas.Timestamp("2024-01-01"), pandas.NaT]})
     assert json.dumps(stored_records(table)) == json.dumps(
-        [{"answer": 0, "created": "2024-01-01 00:00:00"}, {"answer": None, "created": None}]
+        [{"answer": 0, "created": "2024-01-01"}, {"answer": None, "created": None}]
     )
     with pytest.warns(Notice, match="'scan'"):
         assert stored_records([{"text": "cod", "scan": b"\0"}]) == [{"text": "cod"}]
@@ -111,5 +111,5 @@ def test_images_without_a_class_are_refused_and_leave_no_files():
     with pytest.raises(UserError, match='"image", "size", and it is not clear which is the class'):
         in_memory.paths_of([{"image": picture(1), "size": 8}], Path("runs"))
     assert not [*Path("runs/data").iterdir()]
-    with pytest.warns(Notice, match="images without a class"):
-        assert stored_records([{"image": picture(1), "text": "a cod"}]) == [{"text": "a cod"}]
+    records = stored_records([{"image": picture(1), "text": "a cod"}])
+    assert records == [{"image": {"type": "image"}, "text": "a cod"}]

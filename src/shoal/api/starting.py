@@ -92,8 +92,8 @@ def finetune(
     runs = Path(runs)
     data, validation = in_memory.splits_of(data, validation)
     source = FinetuneSource(
-        data=tuple(in_memory.paths_of(data, runs)),
-        validation=() if validation is None else tuple(in_memory.paths_of(validation, runs)),
+        data=tuple(in_memory.paths_of(data, runs, resumes=resume)),
+        validation=() if validation is None else tuple(in_memory.paths_of(validation, runs, resumes=resume)),
         model=path_of(model, tokenizer, runs),
         task=task,
         rewards=reward_code.names_of(rewards),
@@ -197,7 +197,7 @@ def join(
     if data is not None:
         from shoal.integrations import in_memory
 
-        paths = in_memory.paths_of(data, Path(runs))
+        paths = in_memory.paths_of(data, Path(runs), resumes=os.path.isdir(invitation))
     spec = LaunchSpec(
         source=JoinSource(
             invitation=os.fspath(invitation),

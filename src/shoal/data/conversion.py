@@ -1,6 +1,6 @@
 """Writes records, such as those of a ``datasets.Dataset``, to files that the readers of data understand.
 
-    NAME.jsonl      the fields that JSON can hold
+    NAME.jsonl      the fields that JSON can hold, and a stand-in for each image, recording or video
     NAME/           if the records have an image and a class: a numbered folder of images for each class
 
 Images have no ``NAME.jsonl`` beside them unless their records also have text. Records are streamed, so they need not
@@ -9,14 +9,10 @@ fit into memory.
 
 from __future__ import annotations
 
-import datetime
-import decimal
 import hashlib
 import io
 import json
 import os
-import sys
-import uuid
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -25,9 +21,10 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from shoal.data.content import plain
+from shoal.data import attachments, earlier_tables
+from shoal.data.content import plain, words_in
+from shoal.data.formats.values import is_image, json_value
 from shoal.data.records.files import FIRST
-from shoal.data.records.names import words_in
 from shoal.data.tasks import fields, labels
 from shoal.data.tasks.image_folders import CLASS_NAMES, FORMATS
 from shoal.errors import Notice, UserError
@@ -85,21 +82,6 @@ def _records_of(stem: Path) -> Path:
     return stem.parent / f"{stem.name}.jsonl"
 
 
-def class_names(dataset: Any) -> dict[str, Sequence[str]]:
-    """The names of the classes in each ``ClassLabel`` column of a ``datasets.Dataset``."""
-    return {column: feature.names for column, feature in _features(dataset).items() if hasattr(feature, "names")}
-
-
-def image_columns(dataset: Any) -> list[str]:
-    """The ``Image`` columns of a ``datasets.Dataset``."""
-    return [column for column, feature in _features(dataset).items() if type(feature).__name__ == "Image"]
-
-
-def _features(dataset: Any) -> Mapping[str, Any]:
-    features = getattr(dataset, "features", None)
-    return features if isinstance(features, Mapping) else {}
-
-
 def class_field(names: Iterable[str], classes: ClassNames, given: Sequence[str] = ()) -> str | None:
     """Which of the fields `names` holds the class of an image; None if that is not clear.
 
@@ -133,6 +115,7 @@ def convert(
     images: Sequence[str] = (),
     given_fields: Sequence[str] = (),
     read: Callable[[str], bytes] = read_file,
+    as_earlier: bool = False,
 ) -> Converted:
     """Write `records` into the empty `folder`. Fields that cannot be stored are left out, with a `Notice`.
 
@@ -141,6 +124,7 @@ def convert(
         images: the fields that hold an image as ``{"bytes": …, "path": …}``. Pillow's images are recognised.
         given_fields: ``data.fields``, which select the image and its class.
         read: returns the content of an image that has only a path.
+        as_earlier: write the values as `shoal.data.earlier_tables` does, and no stand-ins.
 
     Raises:
         UserError: there are no records, nothing of them can be stored, or their images have no classes.
@@ -151,7 +135,7 @@ def convert(
     if not first:
         raise UserError("there are no records", key=key)
     names = list(dict.fromkeys(name for record in first for name in record))
-    images = [name for name in names if name in images or any(_is_image(record.get(name)) for record in first)]
+    images = [name for name in names if name in images or any(is_image(record.get(name)) for record in first)]
     label = class_field(names, classes, given_fields) if images else None
     if label is not None and any(isinstance(record.get(label), list | Mapping) for record in first):
         label = None
@@ -164,7 +148,7 @@ def convert(
     if label is not None:
         image = next((name for name in given_fields if name in images), images[0])
         image_writer = _ImageWriter(folder / _IMAGES, image=image, label=label, names=classes.get(label), read=read)
-    encoder = _Encoder(images, are_stored=image_writer is not None)
+    encoder = _Encoder(images, as_earlier=as_earlier)
     has_records = has_text or image_writer is None
     digest = hashlib.sha256()
     with (folder / _RECORDS).open("wb") as file:
@@ -205,20 +189,24 @@ class _Encoder:
 
     Args:
         images: the fields of images, which are never encoded.
-        are_stored: the images are written to files.
     """
 
-    def __init__(self, images: Sequence[str], *, are_stored: bool) -> None:
+    def __init__(self, images: Sequence[str], *, as_earlier: bool) -> None:
         self._images = images
-        self._left_out = dict.fromkeys(() if are_stored else images, "images without a class")
+        self._as_earlier = as_earlier
+        self._dumps = json.JSONEncoder(default=earlier_tables.encodable if as_earlier else None).encode
+        self._left_out = dict[str, str]()
         self._has_content = False
 
     def line(self, record: Record) -> bytes:
-        kept = {name: value for name, value in record.items() if name not in self._images}
+        if self._as_earlier:
+            values = {name: value for name, value in record.items() if name not in self._images}
+        else:
+            values = json_value({**record, **{name: _stand_in(record.get(name)) for name in self._images}})
         try:
-            text = json.dumps(kept, default=_plain)
+            text = self._dumps(values)
         except TypeError:
-            text = json.dumps(self._storable(kept), default=_plain)
+            text = self._dumps(self._storable(values))
         self._has_content |= text != "{}"
         return f"{text}\n".encode()
 
@@ -226,7 +214,7 @@ class _Encoder:
         kept = {}
         for name, value in record.items():
             try:
-                json.dumps({name: value}, default=_plain)
+                self._dumps({name: value})
             except TypeError:
                 self._left_out[name] = type(value).__name__
             else:
@@ -242,15 +230,9 @@ class _Encoder:
             warnings.warn(f"{key}: left out the fields that cannot be stored as JSON: {listed}", Notice, stacklevel=2)
 
 
-def _plain(value: Any) -> Any:
-    """A value of NumPy, torch or pandas, or a date, as JSON holds it."""
-    if type(value).__name__ in ("NaTType", "NAType"):
-        return None
-    if isinstance(value, datetime.date | datetime.time | datetime.timedelta | decimal.Decimal | uuid.UUID | Path):
-        return str(value)
-    if not hasattr(value, "tolist"):
-        raise TypeError(f"it holds a {type(value).__name__}")
-    return value.tolist()
+def _stand_in(image: Any) -> dict[str, str] | None:
+    is_there = any(image.values()) if isinstance(image, Mapping) else is_image(image)
+    return attachments.stand_in(attachments.IMAGE) if is_there else None
 
 
 class _ImageWriter:
@@ -294,11 +276,11 @@ class _ImageWriter:
             return ""
         if self._names is not None and isinstance(label, int):
             return self._names[label] if 0 <= label < len(self._names) else ""
-        return labels.name_of(label)
+        return label if self._names is not None and label in self._names else labels.name_of(label)
 
     def _content_of(self, image: Any) -> bytes | None:
         if not isinstance(image, Mapping):
-            return _as_png(image) if _is_image(image) else None
+            return _as_png(image) if is_image(image) else None
         if image.get("bytes") is None and image.get("path"):
             return self._read(image["path"])
         return image.get("bytes")
@@ -311,11 +293,6 @@ class _ImageWriter:
         if self._incomplete:
             text = f"left out the records that lack an image or a class: {self._incomplete:,}"
             warnings.warn(f"{key}: {text}", Notice, stacklevel=2)
-
-
-def _is_image(value: Any) -> bool:
-    pillow = sys.modules.get("PIL.Image")  # whoever has an image has imported it
-    return pillow is not None and isinstance(value, pillow.Image)
 
 
 def _as_png(image: Any) -> bytes:

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import glob
 import os
+import re
 import tempfile
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from shoal.data import conversion
+from shoal.data import conversion, earlier_tables, tables
 from shoal.data.splits import SPLIT_NAMES
 from shoal.errors import Notice, UserError
 from shoal.utils import progress
 
 _LONGEST_PATH = 4096
+_FOLDER = "data"
+_COPY = re.compile(r"(?:records|images)-[0-9a-f]{8}")
 
 
 def splits_of(data: Any, validation: Any = None) -> tuple[Any, Any]:
@@ -41,11 +45,15 @@ def splits_of(data: Any, validation: Any = None) -> tuple[Any, Any]:
 
 def class_names(data: Any) -> dict[str, Sequence[str]]:
     """The names of the classes in each ``ClassLabel`` column of a ``datasets.Dataset``."""
-    return conversion.class_names(data)
+    return tables.class_names(data)
 
 
-def paths_of(data: Any, runs: Path) -> list[str]:
+def paths_of(data: Any, runs: Path, *, resumes: bool = False) -> list[str]:
     """The paths that `data` names, or that of a file or folder in `runs` with its records, named after their content.
+
+    Args:
+        resumes: if only the copy that an earlier version made of `data` has a run in `runs`, return that one. An
+            iterator may then be read into memory.
 
     Raises:
         UserError: it is neither, or its records cannot be stored.
@@ -54,7 +62,29 @@ def paths_of(data: Any, runs: Path) -> list[str]:
         return [os.fspath(data)]
     if not isinstance(data, Iterable) and not hasattr(data, "__getitem__"):
         raise _neither()
-    rest = iter(_table_rows(data) if hasattr(data, "iterrows") else _undecoded(data))
+    copies = _copies_with_runs(runs) if resumes else set[str]()
+    if copies and isinstance(data, Iterator):
+        data = list(data)
+    paths = _paths(data, runs)
+    if not copies or Path(paths[0]).parent != runs / _FOLDER or Path(paths[0]).stem in copies:
+        return paths
+    with suppress(UserError, ImportError), warnings.catch_warnings(action="ignore", category=Notice):
+        return _paths(data, runs, earlier_copies=copies) or paths
+    return paths
+
+
+def _copies_with_runs(runs: Path) -> set[str]:
+    """The names of the copies that the jobs of stored runs mention."""
+    names = set[str]()
+    for job in runs.glob("*/*/job.toml"):
+        with suppress(OSError):
+            names.update(_COPY.findall(job.read_text("utf-8", "replace")))
+    return names
+
+
+def _paths(data: Any, runs: Path, earlier_copies: Collection[str] = ()) -> list[str]:
+    """With `earlier_copies`, the one of those that an earlier version makes of `data`, or nothing."""
+    rest = iter((earlier_tables if earlier_copies else tables).rows_of(data))
     first = list(islice(rest, 1))
     if not first:
         raise _neither()
@@ -66,18 +96,11 @@ def paths_of(data: Any, runs: Path) -> list[str]:
         if not _are_texts(items):
             return [os.fspath(item) for item in items]
         items = [{"text": item} for item in items]
-    return [str(_write(_records(items), runs / "data", source=data))]
+    return _write(_records(items), runs / _FOLDER, source=data, earlier_copies=earlier_copies)
 
 
 def _neither() -> UserError:
     return UserError("neither paths nor records", key="data", hint="give a path, or a list of dicts")
-
-
-def _undecoded(data: Any) -> Any:
-    """A ``datasets.Dataset`` that gives the files of its images, which then need not be encoded again."""
-    for column in conversion.image_columns(data):
-        data = data.with_format(None).cast_column(column, type(data.features[column])(decode=False))
-    return data
 
 
 def _records(items: Iterable[Any]) -> Iterator[conversion.Record]:
@@ -87,14 +110,22 @@ def _records(items: Iterable[Any]) -> Iterator[conversion.Record]:
         yield {"messages": item} if isinstance(item, list) else item
 
 
-def _write(records: Iterable[conversion.Record], folder: Path, *, source: Any) -> Path:
+def _write(
+    records: Iterable[conversion.Record], folder: Path, *, source: Any, earlier_copies: Collection[str]
+) -> list[str]:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix=".", dir=folder) as aside:
-            images = conversion.image_columns(source)
-            converted = conversion.convert(records, Path(aside), key="data", classes=class_names(source), images=images)
-            kind = "records" if converted.images is None else "images"
-            return converted.move_to(folder / f"{kind}-{converted.digest[:8]}")
+            converted = conversion.convert(
+                records,
+                Path(aside),
+                key="data",
+                classes=class_names(source),
+                images=tables.image_columns(source),
+                as_earlier=bool(earlier_copies),
+            )
+            name = f"{'records' if converted.images is None else 'images'}-{converted.digest[:8]}"
+            return [] if earlier_copies and name not in earlier_copies else [str(converted.move_to(folder / name))]
     except OSError as error:
         raise UserError(f"it cannot be copied to {folder} ({error})", key="data") from error
 
@@ -111,13 +142,3 @@ def _names_a_file(text: str) -> bool:
         return False
     pattern = os.path.expanduser(text)
     return os.path.exists(pattern) or ("*" in text and next(glob.iglob(pattern), None) is not None)
-
-
-def _table_rows(table: Any) -> list[dict[str, Any]]:
-    """pandas stores whole numbers as floats if one is missing."""
-    rows = table.to_dict("records")
-    for name, column in table.select_dtypes("float").items():
-        if column.isna().any() and (column.dropna() % 1 == 0).all():
-            for row, is_missing in zip(rows, column.isna(), strict=True):
-                row[name] = None if is_missing else int(row[name])
-    return rows

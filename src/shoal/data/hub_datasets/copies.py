@@ -15,7 +15,7 @@ import tempfile
 import warnings
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -64,7 +64,8 @@ def fetch(
     Args:
         key: the argument that has named them, for errors.
         default_splits: keys of `SPLIT_NAMES`, by preference, for a name without a split.
-        earlier: datasets that the run has used, by preference. The same repository keeps its commit.
+        earlier: datasets that the run has used, by preference. The same repository keeps its commit, and the same
+            records keep the version of their copy.
         fields: ``data.fields``, which may select an image and its class.
 
     Raises:
@@ -89,7 +90,8 @@ class _Fetcher:
         self._branch = self._folder / "revisions" / file_name(name.revision or "main")
         self._has_access = False
         self._unreachable: Unreachable | None = None
-        self._commit = _known_commit(name, earlier) or self._present_commit()
+        self._earlier = list(earlier)
+        self._commit = _known_commit(name, self._earlier) or self._present_commit()
 
     def _present_commit(self) -> str:
         try:
@@ -130,6 +132,7 @@ class _Fetcher:
             rows=self._name.rows,
             fields=tuple(fields or ()) if selects_image else (),
         )
+        dataset = self._with_version(dataset)
         path = conversion.find(dataset.stem) or self._download(dataset)
         if is_present:
             self._branch.parent.mkdir(exist_ok=True)
@@ -141,6 +144,24 @@ class _Fetcher:
         held_out = None if other is None else self._name.with_words(*words, other)
         classes = {field: names for field, names in columns["classes"].items() if field in (dataset.fields or [field])}
         return Copy(dataset=dataset, path=path, classes=classes, images=columns["images"], held_out=held_out)
+
+    def _with_version(self, dataset: PinnedDataset) -> PinnedDataset:
+        """A new run takes a copy of version 1 only if it has nothing but images, or if the Hub cannot replace it."""
+        for each in self._earlier:
+            if replace(each, version=dataset.version) == dataset:
+                return each
+        first = replace(dataset, version=1)
+        if conversion.find(dataset.stem) or (path := conversion.find(first.stem)) is None:
+            return dataset
+        if path.is_dir() and conversion.texts_beside(path) is None:
+            return first
+        try:
+            self._online()
+        except Unreachable:
+            text = "may lack images, and have nulls that are not in the dataset; run this again when the Hub answers"
+            warnings.warn(f"an earlier version's copy of {dataset.repository} {text}", Notice, stacklevel=4)
+            return first
+        return dataset
 
     def _configuration(self) -> tuple[str, str | None]:
         """The configuration, and the split if the name has one."""

@@ -24,7 +24,8 @@ _FILE_SUFFIX = re.compile(r"\.[A-Za-z][A-Za-z0-9]{0,7}$")
 _ROWS = re.compile(r"(?:([0-9]{1,15})-)?([0-9]{1,15})")
 _COPY = re.compile(
     rf"/{_FOLDER}/(?P<repository>[^/]+/[^/]+)/(?P<commit>[0-9a-f]{{40}})/(?P<configuration>[^/]+)"
-    r"/(?P<split>[^/-]+?)(?:-(?P<start>[0-9]+)-(?P<stop>[0-9]+))?(?:-by-(?P<fields>[^/]+?))?(?:\.jsonl)?$"
+    r"/(?P<split>[^/-]+?)(?:-(?P<start>[0-9]+)-(?P<stop>[0-9]+))?(?:-by-(?P<fields>[^/]+?))?"
+    r"(?:@(?P<version>[0-9]))?(?:\.jsonl)?$"
 )
 
 
@@ -64,6 +65,7 @@ class PinnedDataset:
 
     Args:
         fields: the image and its class, if the user has selected them.
+        version: of its copy. `shoal.data.earlier_tables` writes version 1.
     """
 
     repository: str
@@ -72,6 +74,7 @@ class PinnedDataset:
     split: str
     rows: range | None = None
     fields: tuple[str, ...] = ()
+    version: int = 2
 
     def __str__(self) -> str:
         name = f"{self.repository}@{self.commit}:{self.configuration}:{self.split}"
@@ -87,6 +90,8 @@ class PinnedDataset:
             name += f"-{self.rows.start}-{self.rows.stop}"
         if self.fields:
             name += f"-by-{'+'.join(map(file_name, self.fields))}"
+        if self.version > 1:
+            name += f"@{self.version}"
         return folder_of(self.repository) / self.commit / file_name(self.configuration) / name
 
 
@@ -115,6 +120,7 @@ def _origin_of(path: str) -> PinnedDataset | None:
         split=unquote(match["split"]),
         rows=None if match["stop"] is None else range(int(match["start"]), int(match["stop"])),
         fields=() if match["fields"] is None else tuple(map(unquote, match["fields"].split("+"))),
+        version=int(match["version"] or 1),
     )
 
 

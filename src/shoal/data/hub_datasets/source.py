@@ -10,12 +10,11 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
-from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, TypedDict, TypeVar
 
-from shoal.data import conversion
+from shoal.data import conversion, earlier_tables, tables
 from shoal.data.hub_datasets.names import DatasetName, PinnedDataset
 from shoal.errors import UserError
 from shoal.utils import hub, progress
@@ -94,17 +93,19 @@ class DatasetSource:
 
         def download(datasets: Any, options: dict[str, str], transfer: hub.Transfer) -> conversion.Converted:
             stream = self._open(datasets, dataset.configuration, options)[dataset.split]
-            classes = conversion.class_names(stream)
-            images = conversion.image_columns(stream)
-            if any(getattr(feature, "decode", False) for feature in (stream.features or {}).values()):
-                stream = stream.decode(False)  # images are copied as they are, and recordings need further libraries
-            records = transfer.watched(stream)
+            as_earlier = dataset.version == 1
+            records = transfer.watched(earlier_tables.hub_rows(stream) if as_earlier else tables.rows_of(stream))
             if dataset.rows is not None:
                 records = islice(records, dataset.rows.start, dataset.rows.stop)
-            name = self._name.text
-            named = map(partial(_with_class_names, classes), progress.counted(records, f"downloading {name}"))
             return conversion.convert(
-                named, folder, key=name, classes=classes, images=images, given_fields=dataset.fields, read=_read_image
+                progress.counted(records, f"downloading {self._name.text}"),
+                folder,
+                key=self._name.text,
+                classes=tables.class_names(stream),
+                images=tables.image_columns(stream),
+                given_fields=dataset.fields,
+                read=_read_image,
+                as_earlier=as_earlier,
             )
 
         return self._run(download, dataset.commit)
@@ -177,16 +178,7 @@ class DatasetSource:
 
 
 def _columns(stream: Any) -> Columns:
-    return Columns(classes=conversion.class_names(stream), images=conversion.image_columns(stream))
-
-
-def _with_class_names(classes: conversion.ClassNames, record: conversion.Record) -> conversion.Record:
-    """A record without a class, which has -1, gets None."""
-    named = dict(record)
-    for field, names in classes.items():
-        if isinstance(number := record.get(field), int):
-            named[field] = names[number] if 0 <= number < len(names) else None
-    return named
+    return Columns(classes=tables.class_names(stream), images=tables.image_columns(stream))
 
 
 def _read_image(path: str) -> bytes:
