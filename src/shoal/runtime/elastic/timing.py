@@ -135,9 +135,10 @@ class Probes:
         speed.has_compared_sizes = True
 
     def _is_timing_enough(self, cold: Timing) -> bool:
-        """Whether a second pass would only keep the others waiting for a weak member."""
+        """Whether a second pass would only keep the others waiting for a weak member. If the sample is cheap, it was
+        the warming up that took long."""
         is_plain_cpu = self._trainer.world.device.type == "cpu" and not self._pipeline.job.plan.fuse
-        return is_plain_cpu and cold.seconds >= LONG_PASS_S
+        return is_plain_cpu and cold.seconds >= LONG_PASS_S and not self._quick_size(1)
 
     def _is_larger_than(self, single: Timing) -> bool:
         """Whether the last timing is of clearly more samples than `single`."""
