@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import re
 import tomllib
-from bisect import bisect_right
 from collections.abc import Mapping
 from typing import Any
 
@@ -20,18 +19,28 @@ import tomli_w
 KeyPath = tuple[str | int, ...]
 """The location of a value, as table keys and array indices: ``("host", 0, "up")``."""
 
-_BLANK = re.compile(r"(?:[ \t\r\n]|#[^\n]*)*")
+# No pattern repeats a group: the matcher would keep over 100 bytes for each repetition.
+_BLANK = re.compile(r"[ \t\r\n]*")
+_COMMENT = re.compile(r"#[^\n]*[ \t\r\n]*")
 _SPACE = re.compile(r"[ \t]*")
 _BARE = re.compile(r"[A-Za-z0-9_-]+")
-_BASIC = re.compile(r'"(?:[^"\\]|\\.)*"', re.DOTALL)
-_LITERAL = re.compile(r"'[^']*'")
-_LONG_BASIC = re.compile(r'"""(?:[^"\\]|\\.|"{1,2}(?!"))*"""(?:"{0,2})', re.DOTALL)
-_LONG_LITERAL = re.compile(r"'''(?:[^']|'{1,2}(?!'))*'''(?:'{0,2})", re.DOTALL)
 _SCALAR = re.compile(r"[^,\]}#\n]*")
-_STRUCTURE = re.compile(
-    "|".join([*(text.pattern for text in (_LONG_BASIC, _LONG_LITERAL, _BASIC, _LITERAL)), r"#[^\n]*|[\"'\[\]{}.,=\n]"]),
-    re.DOTALL,
-)
+_STRUCTURE = re.compile(r"#[^\n]*|[\"'\[\]{}.,=\n]")
+_CLOSING = {
+    '"""': re.compile(r'\\.|("{3,5})', re.DOTALL),
+    "'''": re.compile(r"('{3,5})"),
+    '"': re.compile(r'\\.|(")', re.DOTALL),
+    "'": re.compile(r"(')"),
+}
+"""By the quotes that open a string: a pattern for its escapes, with a group for its end."""
+
+
+def _string_end(text: str, start: int) -> int | None:
+    """The position after the string that begins at `start`; None if there is none, or it is not closed."""
+    for opening, closing in _CLOSING.items():
+        if text.startswith(opening, start):
+            return next((found.end() for found in closing.finditer(text, start + len(opening)) if found[1]), None)
+    return None
 
 
 def too_deep(text: str, limit: int) -> int | None:
@@ -40,10 +49,10 @@ def too_deep(text: str, limit: int) -> int | None:
     ``tomllib`` recurses into brackets and takes quadratic time for a dotted key, so this check comes before it.
     """
     brackets = dots = 0
-    for token in _STRUCTURE.finditer(text):
+    at: int | None = 0
+    while at is not None and (token := _STRUCTURE.search(text, at)):  # the parser stops at an unclosed string too
         mark = token[0]
-        if mark in ('"', "'"):  # an unclosed string, which the parser reports before it reads further
-            return None
+        at = _string_end(text, token.start()) if mark in ('"', "'") else token.end()
         if mark in ("[", "{", "]", "}", ",", "=", "\n"):
             brackets, dots = max(0, brackets + (mark in "[{") - (mark in "]}")), 0
         dots += mark == "."
@@ -131,7 +140,8 @@ class _Scanner:
     def __init__(self, text: str) -> None:
         self.text, self.at = text, 0
         self.found: dict[KeyPath, int] = {}
-        self._starts = [0, *(n + 1 for n, char in enumerate(text) if char == "\n")]
+        self._counted = 0  # the position up to which lines are counted
+        self._line = 1
         self._entries: dict[KeyPath, int] = {}  # array of tables → entries so far
 
     def scan(self) -> dict[KeyPath, int]:
@@ -195,12 +205,14 @@ class _Scanner:
         elif self._take("{"):
             while not self._close("}"):
                 self._pair(path)
-        else:
-            start = self.at
-            for pattern in (_LONG_BASIC, _LONG_LITERAL, _BASIC, _LITERAL, _SCALAR):
-                self._skip(pattern)
-                if self.at > start:
-                    return
+        elif not self._string():
+            self._skip(_SCALAR)
+
+    def _string(self) -> str:
+        """Skip a string, and return it as it is written; empty if none starts here."""
+        start = self.at
+        self.at = _string_end(self.text, start) or start
+        return self.text[start : self.at]
 
     def _close(self, bracket: str) -> bool:
         """Skip blanks and commas between entries; true if the array or inline table ends here."""
@@ -210,10 +222,8 @@ class _Scanner:
         return self._take(bracket)
 
     def _name(self) -> str:
-        for pattern in (_BASIC, _LITERAL):
-            if found := pattern.match(self.text, self.at):
-                self.at = found.end()
-                return tomllib.loads(f"value = {found[0]}")["value"]
+        if quoted := self._string():
+            return tomllib.loads(f"value = {quoted}")["value"]
         found = _BARE.match(self.text, self.at)
         if found is None:
             raise ValueError(f"{self.text[self.at :]!r} does not start with a key")
@@ -221,7 +231,10 @@ class _Scanner:
         return found[0]
 
     def _record(self, path: KeyPath, at: int) -> None:
-        self.found.setdefault(path, bisect_right(self._starts, at))
+        """`at` never decreases."""
+        self._line += self.text.count("\n", self._counted, at)
+        self._counted = at
+        self.found.setdefault(path, self._line)
 
     def _take(self, mark: str) -> bool:
         if self.text.startswith(mark, self.at):
@@ -237,6 +250,8 @@ class _Scanner:
     def _blank(self) -> int:
         """Skip white space, comments and line ends."""
         self._skip(_BLANK)
+        while self.text.startswith("#", self.at):
+            self._skip(_COMMENT)
         return self.at
 
     def _space(self) -> None:
