@@ -284,3 +284,10 @@ def test_limits_are_named(
     (tmp_path / name).write_text(content)
     with pytest.raises(UserError, match=problem):
         load(tmp_path, files=[name])
+
+
+def test_a_record_counts_once_among_the_fields_that_share_a_name(tmp_path: Path) -> None:
+    unused = {f"{'long' * 15}{k}": k for k in range(3)} | {f"key{k}": k for k in range(300)}
+    corpus, _ = load(tmp_path, [{"text": f"T{k}", **unused} for k in range(20)])
+    counts = {name: each.count for name, each in corpus.accounting.ignored.items()}
+    assert {"…", "long" * 15} < counts.keys() and set(counts.values()) == {20}

@@ -42,6 +42,8 @@ class Count:
 
     count: int
     first: Place
+    last: Place | None = field(default=None, compare=False, repr=False)
+    """The latest record, of a count that several findings share."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -92,8 +94,10 @@ class Accounting:
         _add(self.dropped, reason, place, count)
 
     def note(self, place: Place, description: str) -> None:
-        is_counted = description in self.notes or len(self.notes) < MOST_NOTES
-        _add(self.notes, description if is_counted else "other findings", place)
+        if description in self.notes or len(self.notes) < MOST_NOTES:
+            _add(self.notes, description, place)
+        else:
+            _add_once(self.notes, "other findings", place)
 
     def skip(self, file: str, reason: str) -> None:
         _add(self.skipped, reason, Place(file))
@@ -208,7 +212,14 @@ def _add(counts: dict[str, Count], name: str, place: Place, count: int = 1) -> N
 
 def _add_name(counts: dict[str, Count], name: str, place: Place) -> None:
     name = name[:60]
-    _add(counts, name if name in counts or len(counts) < MOST_NAMES else OTHERS, place)
+    _add_once(counts, name if name in counts or len(counts) < MOST_NAMES else OTHERS, place)
+
+
+def _add_once(counts: dict[str, Count], name: str, place: Place) -> None:
+    """Count the record at `place`, unless another of its findings with this name has just done so."""
+    if name not in counts or counts[name].last != place:
+        _add(counts, name, place)
+        counts[name].last = place
 
 
 def _quoted(name: str) -> str:
