@@ -16,6 +16,10 @@ class ShoalError(Exception):
     code: str = "error"
     exit_status: int = 1
 
+    def report(self) -> str:
+        """The message as a command prints it, with one line for each problem."""
+        return " ".join(str(self).split())
+
 
 class Notice(UserWarning):
     """A one-line warning for the user."""
@@ -60,6 +64,13 @@ class UserError(ShoalError):
         parts = [where, key or "", problem if value is None else f"{problem}, got {value!r}"]
         text = ": ".join(part for part in parts if part)
         super().__init__(f"{text}; {hint}" if hint else text)
+
+
+class Problems(UserError):
+    """Several mistakes in one file. The first line counts them, and the others describe one each."""
+
+    def report(self) -> str:
+        return str(self)
 
 
 FINISHED = "has finished"

@@ -14,7 +14,6 @@ import torch
 import transformers
 
 import forks
-from shoal.cli import conversation
 from shoal.data.detokenizer import Detokenizer
 from shoal.data.tokenizer import Bytes
 from shoal.inference import answer_weights, answering
@@ -225,11 +224,7 @@ def test_a_classifier_prints_the_labels_that_both_of_its_exports_give(
     assert ran.status == 2 and len(ran.err.splitlines()) == 1
 
 
-def test_text_is_streamed_in_whole_characters_and_without_control_codes() -> None:
+def test_text_is_streamed_in_whole_characters() -> None:
     text = Detokenizer(Bytes(), b"a ")
     assert [text.add(byte) for byte in "é魚".encode()] == ["", "é", "", "", "魚"]
     assert (text.add(0xC3), text.rest(), text.whole()) == ("", "\ufffd", "é魚\ufffd")
-    assert (
-        conversation.harmless("a\x1b]0;b\x07\r\x9b\u202e\n\tمی\u200cرود")
-        == "a\\x1b]0;b\\x07\\r\\x9b\\u202e\n\tمی\u200cرود"
-    )

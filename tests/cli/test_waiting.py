@@ -26,7 +26,7 @@ def test_a_log_hears_of_what_takes_long_once(monkeypatch: pytest.MonkeyPatch) ->
     """Also while nothing is told; each new line ends the wait for it."""
     said: Queue[str] = Queue()
     monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 0.01)
-    monkeypatch.setattr("shoal.utils.waiting.typer.echo", lambda line, err: said.put(line.partition(" (")[0]))
+    monkeypatch.setattr("shoal.utils.waiting.echo", lambda line, err: said.put(line.partition(" (")[0]))
     with waiting("planning", silent=False) as tell:
         assert said.get(timeout=60) == "planning"
         for told, line in (((0, 0, "measuring"), "measuring"), ((1, 3, "gossip"), "1/3  gossip")):

@@ -180,7 +180,7 @@ def test_a_download_is_shown_by_shoal_alone(
     monkeypatch.setattr("shoal.utils.waiting.QUIET_S", 0.02)
     shown = Queue[str]()
     if not is_followed:
-        monkeypatch.setattr("shoal.utils.waiting.typer.echo", lambda line, err: shown.put(line))
+        monkeypatch.setattr("shoal.utils.waiting.echo", lambda line, err: shown.put(line))
     transfer = hub.Transfer("downloading")
 
     def download() -> None:

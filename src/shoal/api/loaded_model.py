@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from shoal.errors import UserError
 from shoal.launcher.model_source import model_source
-from shoal.utils.text import printable
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class LoadedModel:
         with waiting("reading the data", silent=self._quiet) as tell:
             result = evaluate_run(source, paths, tell, limit=limit, max_tokens=max_tokens, text_only=text_only)
         if not self._quiet:
-            print(*result.lines(), f"wrote {result.predictions}", sep="\n")  # noqa: T201
+            echo("\n".join([*result.lines(), f"wrote {result.predictions}"]))
         return result.to_json()
 
     def _current_source(self) -> ModelSource:
@@ -120,7 +120,7 @@ class LoadedModel:
         tokens = list[int]()
         with closing(answerer([prompt])) as replies, waiting("answering", silent=self._quiet) as progress:
             for reply in replies:
-                progress(0, 0, printable(reply.waiting) or "answering")
+                progress(0, 0, reply.waiting or "answering")
                 if reply.token is not None:
                     tokens.append(reply.token)
         return prompting.reply(ids, tokens, tools=None).answer

@@ -13,7 +13,8 @@ import typer
 from shoal.cli.options import AsJson
 from shoal.errors import UserError
 from shoal.utils.cache import cache_folder, limit_bytes, set_limit
-from shoal.utils.text import aligned, printable, size
+from shoal.utils.terminal import echo
+from shoal.utils.text import aligned, size
 from shoal.utils.units import byte_count, parse_option
 
 if TYPE_CHECKING:
@@ -63,11 +64,11 @@ def cache(
     used = cache_space.used_bytes()
     if as_json:
         totals = {"folder": str(cache_folder()), "bytes": used, "limit_bytes": limit_bytes()}
-        typer.echo(json.dumps({**totals, "entries": [*map(asdict, left)], "deleted": [*map(asdict, deleted)]}))
+        echo(json.dumps({**totals, "entries": [*map(asdict, left)], "deleted": [*map(asdict, deleted)]}))
         return
     if clear or deleted:
-        typer.echo(f"deleted {size(sum(entry.bytes for entry in deleted))}")
-    typer.echo("\n".join([*_table(left), f"{size(used)} in {cache_folder()}; the limit is {size(limit_bytes())}"]))
+        echo(f"deleted {size(sum(entry.bytes for entry in deleted))}")
+    echo("\n".join([*_table(left), f"{size(used)} in {cache_folder()}; the limit is {size(limit_bytes())}"]))
 
 
 def _shown_name(entry: CacheEntry) -> str:
@@ -88,7 +89,7 @@ def _table(entries: Sequence[CacheEntry]) -> list[str]:
     for entry in entries:
         if entry.kind != "other":
             used = time.strftime("%Y-%m-%d %H:%M", time.localtime(entry.used_at))
-            rows.append((printable(_shown_name(entry)), entry.kind, size(entry.bytes), used, printable(entry.kept)))
+            rows.append((_shown_name(entry), entry.kind, size(entry.bytes), used, entry.kept))
     if others := [entry for entry in entries if entry.kind == "other"]:
         rows.append(("", "other", size(sum(entry.bytes for entry in others)), "", ""))
     return aligned([("name", "kind", "size", "last used", "kept"), *rows]) if rows else []

@@ -15,6 +15,7 @@ import typer
 from shoal.cli.options import AskedPeer, CheckpointStep, Exact, RunOrRuns, Stages
 from shoal.errors import ShoalError, UserError
 from shoal.launcher.model_source import model_source
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
@@ -133,7 +134,7 @@ def _piped() -> str:
 
 
 def _converse(partner: Partner) -> None:
-    typer.echo(f"Ctrl-C stops an answer, {RESET} forgets the history, Ctrl-D quits.", err=True)
+    echo(f"Ctrl-C stops an answer, {RESET} forgets the history, Ctrl-D quits.", err=True)
     for line in _typed():
         if line.strip() == RESET:
             partner.reset()
@@ -153,6 +154,6 @@ def _typed() -> Iterator[str]:
             if sys.stdout.isatty():
                 yield input("> ")
             else:
-                typer.echo("> ", nl=False, err=True)
+                echo("> ", nl=False, err=True)
                 yield input()
-    typer.echo(err=True)
+    echo(err=True)

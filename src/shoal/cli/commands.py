@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import typer
 from typer.core import TyperGroup
 
 from shoal.errors import UserError
+from shoal.utils.terminal import echo
+from shoal.utils.text import harmless
 
 FIRST = (
     ("shoal finetune MODEL DATA", "fine-tune a published model"),
@@ -38,12 +42,23 @@ WHOLE = 1000
 """A length limit so high that command summaries are never truncated."""
 
 
+@contextmanager
+def _harmless_usage_errors() -> Iterator[None]:
+    """typer prints these itself, with the words that it did not expect."""
+    try:
+        yield
+    except Exception as error:
+        if hasattr(error, "exit_code") and isinstance(message := vars(error).get("message"), str):
+            vars(error)["message"] = harmless(message)
+        raise
+
+
 class Group(TyperGroup):
     """A command group that prints its help when called without arguments."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if not args and not ctx.resilient_parsing:
-            typer.echo(self.alone(ctx))
+            echo(self.alone(ctx))
             ctx.exit()
         return super().parse_args(ctx, args)
 
@@ -66,7 +81,8 @@ class Shoal(Group):
         """Wrap help to a narrow terminal; typer never goes below 50 columns by itself."""
         if (columns := shutil.get_terminal_size().columns) < NARROW:
             extra.setdefault("terminal_width", columns)
-        return super().make_context(info_name, args, parent, **extra)
+        with _harmless_usage_errors():
+            return super().make_context(info_name, args, parent, **extra)
 
     def alone(self, ctx: Any) -> str:
         formatter = ctx.make_formatter()
@@ -101,7 +117,8 @@ class Shoal(Group):
     def invoke(self, ctx: Any) -> Any:
         """Turn a missing job argument into a `UserError` that says how to create a job."""
         try:
-            return super().invoke(ctx)
+            with _harmless_usage_errors():
+                return super().invoke(ctx)
         except typer.BadParameter as error:
             if type(error).__name__ != "MissingParameter" or getattr(error.param, "name", None) != "job":
                 raise

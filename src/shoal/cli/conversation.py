@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import json
-import re
-import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from typing import Any
-
-import typer
 
 from shoal.core.prompts import Prompting
 from shoal.core.tasks import load_task
@@ -27,10 +23,9 @@ from shoal.models.decoding import Prompt
 from shoal.runtime.loop.chat_session import Reply
 from shoal.tasks import Task
 from shoal.utils.imports import explained
+from shoal.utils.terminal import echo, echo_answer
 from shoal.utils.waiting import waiting
 
-_CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
-"""What could move a terminal's cursor, change its state or reorder its text. Tabs and line ends cannot."""
 _CUT_OFF = {
     "length": "the answer was cut off after {} tokens (--max-tokens, or the model's context)",
     "time": "the answer was cut off after {} tokens, so that the run's workers do not time out (run.wait_deadline)",
@@ -61,7 +56,7 @@ class Partner(ABC):
         """Forget the history."""
 
     def note(self, text: str) -> None:
-        typer.echo(f"shoal: {harmless(' '.join(text.split()))}", err=True)
+        echo(f"shoal: {' '.join(text.split())}", err=True)
 
 
 def partner(source: ModelSource, settings: Settings) -> Partner:
@@ -86,11 +81,6 @@ def partner(source: ModelSource, settings: Settings) -> Partner:
         raise UserError("the model continues text, without a chat template", key="--system", hint="leave it out")
     answerer = source.answerer(use)
     return _Writer(limited(prompting, job, answerer), answerer, settings)
-
-
-def harmless(text: str) -> str:
-    """`text` with control characters written as escapes, such as ``\\x1b``."""
-    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 class _Writer(Partner):
@@ -154,7 +144,7 @@ class _Writer(Partner):
         if settings.as_json:
             fields = {"model": model, "step": last.step, "text": reply.answer, "ending": last.ending, "tokens": tokens}
             fields |= {"reasoning": reply.reasoning, "tool_calls": [asdict(call) for call in reply.tool_calls]}
-            typer.echo(json.dumps(fields | {"prompt_tokens": len(prompt.ids), "seconds": time.monotonic() - began}))
+            echo(json.dumps(fields | {"prompt_tokens": len(prompt.ids), "seconds": time.monotonic() - began}))
         elif last.ending in _CUT_OFF and not self._continues:
             self.note(_CUT_OFF[last.ending].format(f"{len(tokens):,}"))
         return reply
@@ -163,7 +153,7 @@ class _Writer(Partner):
         """The replies that hold a token. Until the first one, say what the answer waits for."""
         with waiting("waiting for the first token", silent=self._settings.as_json) as progress:
             while (first := next(replies)).token is None:
-                progress(0, 0, harmless(first.waiting))
+                progress(0, 0, first.waiting)
         yield first
         yield from (reply for reply in replies if reply.token is not None)
 
@@ -211,7 +201,7 @@ class _Screen:
 
     def show(self, part: ParsedReply) -> None:
         if part.reasoning and not self._silent:
-            typer.secho(harmless(part.reasoning), nl=False, err=True, dim=True)
+            echo(part.reasoning, nl=False, err=True, dim=True)
             self._is_reasoning = True
         self.write(part.answer)
         for call in part.tool_calls:
@@ -222,15 +212,10 @@ class _Screen:
         if self._silent or not text:
             return
         if self._is_reasoning:
-            typer.echo(err=True)
+            echo(err=True)
         self._is_reasoning = False
         self._is_within_line = not text.endswith("\n")
-        _show(text)
-
-
-def _show(text: str) -> None:
-    sys.stdout.write(harmless(text))
-    sys.stdout.flush()
+        echo_answer(text)
 
 
 class _Predicting(Partner):
@@ -250,7 +235,7 @@ class _Predicting(Partner):
             return False
         for prediction in predictions:
             if self._as_json:
-                typer.echo(json.dumps({"step": self._step, **prediction.fields}))
+                echo(json.dumps({"step": self._step, **prediction.fields}))
             else:
-                typer.echo(harmless(prediction.text))
+                echo_answer(f"{prediction.text}\n")
         return True

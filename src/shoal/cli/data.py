@@ -14,6 +14,7 @@ from shoal.cli.completion import complete_toml
 from shoal.cli.options import AsJson, Overrides
 from shoal.errors import Notice, UserError
 from shoal.utils.system import command_line
+from shoal.utils.terminal import echo
 from shoal.utils.text import plural, to_json
 from shoal.utils.waiting import starting, waiting
 
@@ -75,7 +76,7 @@ def data(
     if as_json:
         report = {"data": accounting and accounting.to_json(lengths=False), "sizes": sizes, "steps": steps}
         report |= {"epochs": epochs, "classes": samples.classes_json(classes)}
-        typer.echo(to_json({**report, "samples": [samples.example_json(each) for each in examples]}))
+        echo(to_json({**report, "samples": [samples.example_json(each) for each in examples]}))
         return
     length = f" of {corpus.tokens_per_sample:,} tokens" if corpus.tokens_per_sample > 1 else ""
     training = "an endless stream of samples" if endless else plural(len(corpus.train), "training sample")

@@ -12,6 +12,7 @@ import typer
 
 from shoal.cli.completion import complete_run, complete_toml
 from shoal.errors import UserError
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
@@ -113,10 +114,11 @@ def _check_options(
 
 def _printer(as_json: bool) -> Callable[[Finding], None]:
     """Print findings as JSON, in colour on a terminal, or as plain lines."""
-    from rich.console import Console
     from rich.text import Text
 
-    console = Console(highlight=False)
+    from shoal.utils.console import Console
+
+    console = Console()
 
     def colour(finding: Finding) -> None:
         line = Text(finding.line())
@@ -126,8 +128,8 @@ def _printer(as_json: bool) -> Callable[[Finding], None]:
         console.print(line, soft_wrap=True)
 
     if as_json:
-        return lambda finding: typer.echo(json.dumps(asdict(finding)))
-    return colour if console.is_terminal else lambda finding: typer.echo(finding.line())
+        return lambda finding: echo(json.dumps(asdict(finding)))
+    return colour if console.is_terminal else lambda finding: echo(finding.line())
 
 
 async def _show_all(findings: AsyncIterator[Finding], show: Callable[[Finding], None]) -> None:
@@ -193,7 +195,7 @@ def _listen(listen: str, lasting: float | None, as_json: bool) -> None:
     at = parse_listening(listen, key="--listen")
 
     def tell(kind: str, text: str, **more: object) -> None:
-        typer.echo(json.dumps({"kind": kind, "text": text, **more}) if as_json else text)
+        echo(json.dumps({"kind": kind, "text": text, **more}) if as_json else text)
 
     def ready(where: Endpoint) -> None:
         known = (

@@ -10,6 +10,7 @@ import typer
 from shoal.cli.options import AsJson, AskedPeer, CheckpointStep, RunOrRuns, Stages
 from shoal.launcher.model_source import model_source
 from shoal.utils.system import command_line
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
 EXAMPLES = """\
@@ -60,7 +61,7 @@ def evaluate(
         with waiting("reading the data", silent=as_json) as tell:
             result = evaluate_run(source, data or (), tell, limit=limit, max_tokens=max_tokens, text_only=text_only)
     if as_json:
-        typer.echo(json.dumps(result.to_json()))
+        echo(json.dumps(result.to_json()))
         return
     report = command_line(["shoal", "report", str(source.prepared.folder.root)])
-    typer.echo("\n".join([*result.lines(), f"wrote {result.predictions}; to see some side by side: {report}"]))
+    echo("\n".join([*result.lines(), f"wrote {result.predictions}; to see some side by side: {report}"]))

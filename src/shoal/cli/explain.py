@@ -10,6 +10,7 @@ import typer
 
 from shoal.cli.options import AsJson, RunOrRuns
 from shoal.errors import UserError
+from shoal.utils.terminal import echo
 
 EXAMPLES = """\
 \b
@@ -55,7 +56,7 @@ def explain(
     folder = run_folder(run)
     with waiting("explaining", silent=as_json):
         found = why(folder, what_if=what_if or (), advice=not what_if)
-    typer.echo(to_json(found.to_json()) if as_json else "\n".join(explanation_lines(found)))
+    echo(to_json(found.to_json()) if as_json else "\n".join(explanation_lines(found)))
 
 
 def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json: bool) -> None:
@@ -76,4 +77,4 @@ def _profiled(traces: Sequence[Path], what_if: Sequence[str] | None, *, as_json:
                 yield path
 
         ranks = read_ranks(announced())
-    typer.echo(to_json(ranks_json(ranks)) if as_json else "\n".join(rank_lines(ranks)))
+    echo(to_json(ranks_json(ranks)) if as_json else "\n".join(rank_lines(ranks)))

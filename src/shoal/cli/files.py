@@ -13,6 +13,7 @@ from shoal.cli.descriptions import cluster_text
 from shoal.cli.options import ClusterArgument
 from shoal.errors import UserError
 from shoal.utils.system import quoted
+from shoal.utils.terminal import echo
 
 if TYPE_CHECKING:
     pass
@@ -49,8 +50,8 @@ def init(
     except OSError as error:
         raise UserError(f"cannot write here: {error.strerror}", file=str(folder), hint="name another folder") from error
     for path in texts:
-        typer.echo(f"wrote {path}")
-    typer.echo(f"next: shoal train {quoted(str(folder / 'job.toml'))}")
+        echo(f"wrote {path}")
+    echo(f"next: shoal train {quoted(str(folder / 'job.toml'))}")
 
 
 def show(
@@ -58,4 +59,4 @@ def show(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object, with numbers in base units.")] = False,
 ) -> None:
     """Show a cluster's devices, hosts and links, with every default filled in."""
-    typer.echo(cluster_text(file, as_json=as_json))
+    echo(cluster_text(file, as_json=as_json))

@@ -40,6 +40,7 @@ from shoal.launcher.spec import (
     ResourceOptions,
     placement_of,
 )
+from shoal.utils.terminal import echo
 from shoal.utils.units import bandwidth, parse_option
 
 HOST_EXAMPLES = """\
@@ -218,7 +219,7 @@ def relay(
         usage = (
             f"forwarding at {where}; to start a run, type on its host:\n\n  shoal host JOB --relay {relay_invitation}\n"
         )
-        typer.echo(json.dumps({"invitation": str(relay_invitation), "address": where}) if as_json else usage)
+        echo(json.dumps({"invitation": str(relay_invitation), "address": where}) if as_json else usage)
 
     serve(
         Invitation.find(" ".join(invitation)) if invitation else None,
@@ -226,5 +227,5 @@ def relay(
         reach=Reach(port=port, address=address),
         limit=None if limit is None else parse_option("--limit", limit, bandwidth),
         ready=ready,
-        say=lambda line: typer.echo(line, err=True),
+        say=lambda line: echo(line, err=True),
     )

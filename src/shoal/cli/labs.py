@@ -15,6 +15,7 @@ from shoal.cli.commands import Group
 from shoal.cli.completion import complete_lab, complete_toml
 from shoal.cli.options import AsJson, ClusterArgument
 from shoal.errors import UserError
+from shoal.utils.terminal import echo
 from shoal.utils.text import plural
 from shoal.utils.units import parse_option
 
@@ -98,14 +99,14 @@ def up(
     )
     made = start(described, settings, name=name)
     if as_json:
-        typer.echo(json.dumps(made.status()))
+        echo(json.dumps(made.status()))
         return
-    typer.echo(f"lab {made.name!r} is up: {plural(len(made.hosts), 'host')}")
+    echo(f"lab {made.name!r} is up: {plural(len(made.hosts), 'host')}")
     for host, (v4, v6) in made.addresses.items():
-        typer.echo(f"  {host:<16} {v4:<12} {v6}")
+        echo(f"  {host:<16} {v4:<12} {v6}")
     for note in made.notes:
-        typer.echo(f"  note: {note}")
-    typer.echo(f"run a command in it: shoal lab run {made.hosts[0]} -- COMMAND")
+        echo(f"  note: {note}")
+    echo(f"run a command in it: shoal lab run {made.hosts[0]} -- COMMAND")
 
 
 @lab.command(
@@ -133,12 +134,12 @@ def status(
 
     labs = [find(which)] if which is not None else running()
     if not labs and not as_json:
-        typer.echo("no lab is up; bring one up with shoal lab up CLUSTER.toml")
+        echo("no lab is up; bring one up with shoal lab up CLUSTER.toml")
     for found in labs:
         if not found.alive():
-            typer.echo(f"lab {found.name!r} is gone; clean up with shoal lab down {found.name}")
+            echo(f"lab {found.name!r} is gone; clean up with shoal lab down {found.name}")
         elif as_json:
-            typer.echo(json.dumps({"name": found.name, **found.status()}))
+            echo(json.dumps({"name": found.name, **found.status()}))
         else:
             _show(found)
 
@@ -227,7 +228,7 @@ def play(
     if any(change.do == "join" for change in changes) and not joining:
         hint = f"add it: shoal lab play {script} -- COMMAND"
         raise UserError("its join events need a command", file=str(script), hint=hint)
-    typer.echo(f"{plural(len(changes), 'change')}, the last in {changes[-1].at:g} s")
+    echo(f"{plural(len(changes), 'change')}, the last in {changes[-1].at:g} s")
     found.play(changes, joining=joining or ())
 
 
@@ -242,7 +243,7 @@ def down(
     known = {found.name: found for found in running()}
     for found in known.values() if everything else [known[name] if name in known else find(name)]:
         found.down()
-        typer.echo(f"lab {found.name!r} is down")
+        echo(f"lab {found.name!r} is down")
 
 
 def _change(change: Any, which: str | None) -> None:
@@ -265,11 +266,11 @@ def _show(found: Lab) -> None:
     from shoal.utils.units import show_bandwidth, show_bytes, show_seconds
 
     told = found.status()
-    typer.echo(f"lab {found.name!r}: up for {told['seconds']:.0f} s, {found.priority} priority")
+    echo(f"lab {found.name!r}: up for {told['seconds']:.0f} s, {found.priority} priority")
     for host in told["hosts"]:
         processes = "1 process" if host["processes"] == 1 else f"{host['processes']} processes"
         moved = f"{show_bytes(host['sent_bytes'])} sent, {show_bytes(host['received_bytes'])} received"
-        typer.echo(f"  {host['name']:<16} {processes}, {moved}")
+        echo(f"  {host['name']:<16} {processes}, {moved}")
     for way in told["ways"]:
         figures = f"{show_bandwidth(way['bandwidth_bytes_per_s'])}, {show_seconds(way['latency_s'])}"
         if way["jitter_s"]:
@@ -278,9 +279,9 @@ def _show(found: Lab) -> None:
             figures += f", {way['loss']:.2%} lost"
         state = "" if way["up"] else "  CUT"
         waiting = f", {show_bytes(way['queued_bytes'])} waiting, {way['dropped_packets']} dropped"
-        typer.echo(f"  {way['from']} > {way['to']}: {figures}{waiting}{state}")
+        echo(f"  {way['from']} > {way['to']}: {figures}{waiting}{state}")
     if told["late_turns"]:
         share = told["late_turns"] / told["turns"]
-        typer.echo(f"  the emulation ran late in {share:.2%} of its ticks, by {1e3 * told['latest_s']:.1f} ms at most")
+        echo(f"  the emulation ran late in {share:.2%} of its ticks, by {1e3 * told['latest_s']:.1f} ms at most")
     for note in told["notes"]:
-        typer.echo(f"  note: {note}")
+        echo(f"  note: {note}")

@@ -12,6 +12,7 @@ from shoal.cli.measuring import PROFILE_FILE
 from shoal.cli.options import AsJson, ClusterFile, Overrides, Workers, check_target
 from shoal.launcher.job_settings import settled
 from shoal.utils.progress import Tell
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
@@ -61,13 +62,13 @@ def learn(
         ]
     save(Profile.of(cases=cases), out)
     if as_json:
-        typer.echo(json.dumps({"out": str(out), "cases": [case.model_dump() for case in cases]}))
+        echo(json.dumps({"out": str(out), "cases": [case.model_dump() for case in cases]}))
         return
     for path, case in zip(sources, cases, strict=True):
         told = ", ".join(f"{name} {slower:.3g} ×" for name, slower in case.slower.items() if slower)
-        typer.echo(f"{path}, {'measured' if case.measured else 'simulated'}: {told} the pure compute time")
-    typer.echo(f"\nwrote {out}\n\nto choose a planner from it, add to a job:\n")
-    typer.echo(f'[plan]\nname = "metainf"\nprofile = {json.dumps(str(out))}')
+        echo(f"{path}, {'measured' if case.measured else 'simulated'}: {told} the pure compute time")
+    echo(f"\nwrote {out}\n\nto choose a planner from it, add to a job:\n")
+    echo(f'[plan]\nname = "metainf"\nprofile = {json.dumps(str(out))}')
 
 
 def _of_run(path: Path) -> Case:

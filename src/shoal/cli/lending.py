@@ -13,6 +13,7 @@ from shoal.errors import UserError
 from shoal.launcher.spec import LAST_PORT, RUNS, Elastic, JoinSource, LaunchSpec, ResourceOptions
 from shoal.launcher.terminal import Terminal
 from shoal.utils import cache
+from shoal.utils.terminal import echo
 from shoal.utils.text import aligned, to_json
 from shoal.utils.units import byte_count, parse_option
 from shoal.utils.waiting import starting, waiting
@@ -74,7 +75,7 @@ def lend(
         from shoal.launcher import lending
 
     def show(report: dict[str, Any]) -> None:
-        typer.echo(to_json(report) if as_json else report["text"])
+        echo(to_json(report) if as_json else report["text"])
 
     raise typer.Exit(lending.lend(spec, disk_bytes, show, as_json=as_json))
 
@@ -109,17 +110,17 @@ def borrow(
             ended, unreached = borrowing.end(end)
         lines = [f"ended: {', '.join(ended) or 'none'}"]
         lines += [f"{peer} did not answer, and gets no more runs" for peer in unreached]
-        typer.echo(json.dumps({"ended": ended, "unreached": unreached}) if as_json else "\n".join(lines))
+        echo(json.dumps({"ended": ended, "unreached": unreached}) if as_json else "\n".join(lines))
     elif listed:
         loans = borrowing.standing_loans()
-        typer.echo(json.dumps({"loans": loans}) if as_json else _table(loans))
+        echo(json.dumps({"loans": loans}) if as_json else _table(loans))
     else:
         with Terminal(as_json=as_json) as terminal:
             invitation, advice = borrowing.invite(placement, terminal)
         name = invitation.admits.name
         text = f"this command lends a machine to all runs that you host, until `shoal borrow --end {name}`"
         text += f"\n\n  shoal lend {invitation}\n\n{advice}"
-        typer.echo(json.dumps({"invitation": str(invitation), "name": name, "advice": advice}) if as_json else text)
+        echo(json.dumps({"invitation": str(invitation), "name": name, "advice": advice}) if as_json else text)
 
 
 def _table(loans: list[dict[str, Any]]) -> str:

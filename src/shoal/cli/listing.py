@@ -10,6 +10,7 @@ import typer
 from shoal.cli.completion import complete_seam
 from shoal.cli.descriptions import recipe_text
 from shoal.errors import UserError
+from shoal.utils.terminal import echo
 
 if TYPE_CHECKING:
     pass
@@ -54,12 +55,12 @@ def list_strategies(
         strategies = entries(name)
         if as_json:
             for entry in strategies:
-                typer.echo(json.dumps({"seam": entry.seam, "name": entry.name, "summary": entry.summary}))
+                echo(json.dumps({"seam": entry.seam, "name": entry.name, "summary": entry.summary}))
             continue
-        typer.echo(f"{name}: {SEAMS[name]}")
+        echo(f"{name}: {SEAMS[name]}")
         width = max((len(entry.name) for entry in strategies), default=0)
         for entry in strategies:
-            typer.echo(f"  {entry.name:<{width}}  {entry.summary}")
+            echo(f"  {entry.name:<{width}}  {entry.summary}")
 
 
 def list_recipes(
@@ -69,7 +70,7 @@ def list_recipes(
     from shoal.job import recipes
 
     for name in recipes.names():
-        typer.echo(recipe_text(name, as_json=as_json))
+        echo(recipe_text(name, as_json=as_json))
 
 
 def show_version(requested: bool) -> None:
@@ -84,4 +85,4 @@ def version() -> None:
     from shoal import PROTOCOL
     from shoal.utils.installation import full_version
 
-    typer.echo(f"shoal {full_version()} (protocol {PROTOCOL})")
+    echo(f"shoal {full_version()} (protocol {PROTOCOL})")

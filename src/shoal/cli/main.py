@@ -53,6 +53,8 @@ from shoal.runtime.processes.external.ranks import place
 from shoal.utils.heap import reserve_less
 from shoal.utils.imports import own_lines
 from shoal.utils.signals import exit_on_second_interrupt
+from shoal.utils.terminal import echo
+from shoal.utils.text import harmless
 
 app = typer.Typer(
     name="shoal",
@@ -130,9 +132,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if isinstance(error, PeerLost) and _another_rank_reports(os.environ):
             time.sleep(REPORTER_PRINT_SECONDS)  # let the reporting rank print first
         elif _debug(arguments):
-            traceback.print_exception(error)
+            echo("".join(traceback.format_exception(error)), err=True, nl=False)
         else:
-            print(*own_lines(error), f"shoal: {' '.join(str(error).split())}", sep="\n", file=sys.stderr)  # noqa: T201
+            echo("\n".join([*own_lines(error), f"shoal: {error.report()}"]), err=True)
         sys.exit(error.exit_status)
 
 
@@ -166,11 +168,11 @@ def _warning(
 ) -> str:
     """Format a `Notice` as one line, like an error, and only once: a command may load its data several times."""
     if not issubclass(kind, Notice):
-        return as_usual(message, kind, *where)
+        return harmless(as_usual(message, kind, *where))
     if (line := f"shoal: {message}\n") in shown:
         return ""
     shown.add(line)
-    return line
+    return harmless(line)
 
 
 def _debug(arguments: Sequence[str]) -> bool:

@@ -16,6 +16,7 @@ from shoal.cli.launching import launch_and_exit
 from shoal.cli.options import AsJson, JsonLines
 from shoal.errors import UserError
 from shoal.launcher.spec import Elastic, JoinSource, LaunchSpec
+from shoal.utils.terminal import echo
 from shoal.utils.units import parse_option, seconds
 from shoal.utils.waiting import waiting
 
@@ -59,7 +60,7 @@ def leave(run: ElasticRun = None) -> None:
     with waiting("leaving", silent=False):
         while is_going_on(there.folder):
             time.sleep(0.1)
-    typer.echo(f"left {there.folder}")
+    echo(f"left {there.folder}")
 
 
 def end(
@@ -88,7 +89,7 @@ def end(
     with waiting("ending the run", silent=as_json):
         while is_going_on(active.folder):
             time.sleep(0.1)
-    typer.echo(json.dumps({"kind": "ended", "folder": str(active.folder)}) if as_json else f"ended {active.folder}")
+    echo(json.dumps({"kind": "ended", "folder": str(active.folder)}) if as_json else f"ended {active.folder}")
 
 
 def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
@@ -102,9 +103,9 @@ def peers(run: ElasticRun = None, as_json: AsJson = False) -> None:
     former = network.former_members()
     if as_json:
         left = [member.peer for member in former]
-        typer.echo(json.dumps({"folder": str(there.folder), "workers": [asdict(view) for view in views], "left": left}))
+        echo(json.dumps({"folder": str(there.folder), "workers": [asdict(view) for view in views], "left": left}))
     else:
-        typer.echo("\n".join(peer_lines(views, former) if views else ["this machine's worker is still starting"]))
+        echo("\n".join(peer_lines(views, former) if views else ["this machine's worker is still starting"]))
 
 
 def invite(
@@ -132,18 +133,18 @@ def invite(
     if revoke:
         names = [_name_of(word) for word in revoke]
         network.revoke(names)
-        typer.echo(json.dumps({"revoked": names}) if as_json else f"revoked: {', '.join(names)}")
+        echo(json.dumps({"revoked": names}) if as_json else f"revoked: {', '.join(names)}")
     elif listed:
         made, gone = network.invitations(), network.revoked()
         rows = [{"name": name, "expires": end, "revoked": name in gone} for name, end in made.items()]
         lines = [f"{row['name']}  {_until(row['expires'], revoked=row['revoked'])}" for row in rows]
-        typer.echo(json.dumps(rows) if as_json else "\n".join(lines or ["no invitation was created here"]))
+        echo(json.dumps(rows) if as_json else "\n".join(lines or ["no invitation was created here"]))
     else:
         span = parse_option("--for", lasting, seconds)
         made = network.invite(time.time() + span)
         access = access_of(made, network)
         text = f"{invitation_text(made, span)}\n{conditions_text(access, network.needs)}"
-        typer.echo(json.dumps(invitation_json(made, access, network.needs)) if as_json else text)
+        echo(json.dumps(invitation_json(made, access, network.needs)) if as_json else text)
 
 
 def expel(
@@ -175,7 +176,7 @@ def expel(
         network.revoke([ended])
     network.await_workers()
     text = f"expelled: {name}" + (f"; its invitation, {ended}, is revoked" if ended else "")
-    typer.echo(json.dumps({"expelled": name, "revoked": [ended] if ended else []}) if as_json else text)
+    echo(json.dumps({"expelled": name, "revoked": [ended] if ended else []}) if as_json else text)
 
 
 def _name_of(word: str) -> str:

@@ -14,6 +14,7 @@ import typer
 from shoal.cli.measuring import PROFILE_FILE, named_device
 from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers, check_target
 from shoal.launcher.job_settings import all_overrides
+from shoal.utils.terminal import echo
 from shoal.utils.text import plural
 from shoal.utils.waiting import waiting
 
@@ -66,9 +67,9 @@ def graph(
         write_whole(dot, as_dot(found))
     if as_json:
         layers = [{"name": layer.name, "ops": list(layer.ops)} for layer in found.layers]
-        typer.echo(json.dumps({**found.to_dict(), "layers": layers}))
+        echo(json.dumps({**found.to_dict(), "layers": layers}))
         return
-    typer.echo("\n".join(op_lines(found) if ops else layer_lines(found)))
+    echo("\n".join(op_lines(found) if ops else layer_lines(found)))
 
 
 def profile(
@@ -125,11 +126,11 @@ def profile(
     if as_json:
         layers = [{**timing.model_dump(mode="json"), "efficiency": timing.efficiency} for timing in timings]
         compiled = {"fusion": fusion.model_dump(mode="json")} if fusion else {}
-        typer.echo(json.dumps({"out": str(target), "layers": layers, **compiled}))
+        echo(json.dumps({"out": str(target), "layers": layers, **compiled}))
         return
     written = f"wrote {target} ({plural(count, 'timing')})"
     gain = [f"compiling takes {fusion.compile_s:.1f} s and saves {fusion.gain:.1%} of a block's time"] if fusion else []
-    typer.echo("\n".join([*_table(timings), "", *gain, written, *_next(loaded, job, target)]))
+    echo("\n".join([*_table(timings), "", *gain, written, *_next(loaded, job, target)]))
 
 
 def _table(timings: Sequence[Timing]) -> list[str]:

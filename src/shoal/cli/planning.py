@@ -15,6 +15,7 @@ from shoal.cli.options import ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.errors import UserError
 from shoal.launcher.job_settings import all_overrides, settled
 from shoal.utils.progress import Tell
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import Silence, starting, waiting
 
 if TYPE_CHECKING:
@@ -86,7 +87,7 @@ def plan(
         found = [_make(*load(job, each, cluster, workers), rehearse=rehearse, tell=tell) for each in asked]
     for made in found:
         if as_json:
-            typer.echo(json.dumps({"planner": made.planner, **plan_json(made.plan, made.cluster), "notes": made.notes}))
+            echo(json.dumps({"planner": made.planner, **plan_json(made.plan, made.cluster), "notes": made.notes}))
             continue
         lines = plan_lines(made.plan, made.cluster)
         if made.plan.prediction is None:
@@ -97,13 +98,13 @@ def plan(
         lines += remarks(made.before, made.job, made.cluster, made.plan)
         inputs = constants(made.plan, made.cluster) if explain else ()
         by = f": {made.plan.found_by}" if made.plan.found_by else ""
-        typer.echo("\n".join([f"{made.planner}{by}\n", *lines, *inputs, ""]))
+        echo("\n".join([f"{made.planner}{by}\n", *lines, *inputs, ""]))
     best = min(found, key=lambda made: made.step_s)
     if len(found) > 1 and not as_json and best.plan.prediction is not None:
         for made in found:
             if made.plan.prediction is not None:
                 ratio = made.step_s / best.step_s
-                typer.echo(f"{made.planner:16} {made.step_s:10.4g} s a step   {ratio:5.2f} x the fastest")
+                echo(f"{made.planner:16} {made.step_s:10.4g} s a step   {ratio:5.2f} x the fastest")
     if out is not None:
         write_whole(out, best.plan.to_json() + "\n")
 

@@ -15,6 +15,7 @@ from shoal.cli.completion import complete_toml
 from shoal.cli.options import AsJson, ClusterFile, JobFile, Overrides, Recipe, Workers
 from shoal.errors import UserError
 from shoal.launcher.job_settings import all_overrides, settled
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
@@ -168,10 +169,10 @@ def predict(
             "left_out": dict(found.refused),
             "chart": table and table.to_json(),
         }
-        typer.echo(to_json(told))
+        echo(to_json(told))
         raise typer.Exit(130 if found.left else 0)
     lines = forecast_lines(found, asked, least, workers=len(plan.peers), everything=everything, columns=_columns())
-    typer.echo("\n".join([*lines, *(["", *crossover_lines(table)] if table else [])]))
+    echo("\n".join([*lines, *(["", *crossover_lines(table)] if table else [])]))
     _end(found.left)
 
 
@@ -189,9 +190,9 @@ def _by_planner(
         ranked = [each.to_json() for each in found.ranked(least)]
         refused = {name: error.problem for name, error in found.refused.items()}
         told = {"objective": least, "best": ranked[0], "planners": ranked, "left_out": refused, "not_asked": found.slow}
-        typer.echo(to_json(told))
+        echo(to_json(told))
     else:
-        typer.echo("\n".join(candidate_lines(found, job, least, columns=_columns())))
+        echo("\n".join(candidate_lines(found, job, least, columns=_columns())))
     _end(found.left)
 
 
@@ -201,5 +202,5 @@ def _columns() -> int | None:
 
 def _end(left: int) -> None:
     if left:
-        typer.echo(f"stopped with {left} more to evaluate", err=True)
+        echo(f"stopped with {left} more to evaluate", err=True)
         raise typer.Exit(130)

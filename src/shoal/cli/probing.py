@@ -15,6 +15,7 @@ from shoal.cli.completion import complete_toml
 from shoal.cli.options import check_target
 from shoal.errors import UserError
 from shoal.utils import limits
+from shoal.utils.terminal import echo
 from shoal.utils.text import plural
 from shoal.utils.units import parse_option
 
@@ -253,13 +254,13 @@ def _devices(peers: list[str], named: Cluster | None) -> tuple[dict[str, str], d
 @contextmanager
 def _shown(as_json: bool, *, leads: bool) -> Iterator[Callable[[Progress], None]]:
     """Progress as JSON lines, as a bar on a terminal, or as plain lines."""
-    from rich.console import Console
+    from shoal.utils.console import Console
 
     console = Console()
     if not leads:
         yield lambda at: None
     elif as_json:
-        yield lambda at: typer.echo(json.dumps({"kind": "progress", **asdict(at)}))
+        yield lambda at: echo(json.dumps({"kind": "progress", **asdict(at)}))
     elif console.is_terminal:
         from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsedColumn
         from rich.progress import Progress as Bar
@@ -269,7 +270,7 @@ def _shown(as_json: bool, *, leads: bool) -> Iterator[Callable[[Progress], None]
             task = bar.add_task("starting", total=None)
             yield lambda at: bar.update(task, completed=at.done, total=at.total, description=at.text)
     else:
-        yield lambda at: typer.echo(f"{at.done}/{at.total}  {at.text}")
+        yield lambda at: echo(f"{at.done}/{at.total}  {at.text}")
 
 
 def _finish(survey: Survey, out: Path, old: Cluster | None, precision: str, as_json: bool) -> None:
@@ -293,13 +294,13 @@ def _finish(survey: Survey, out: Path, old: Cluster | None, precision: str, as_j
     islands = {name: [h.name for h in cluster.hosts.values() if h.island == name] for name in cluster.islands}
     if as_json:
         told: dict[str, Any] = {"kind": "survey", "out": str(out), "islands": islands}
-        typer.echo(json.dumps({**told, "changes": [asdict(change) for change in changes], **survey.to_json()}))
+        echo(json.dumps({**told, "changes": [asdict(change) for change in changes], **survey.to_json()}))
         return
-    typer.echo(matrix_text(cluster))
+    echo(matrix_text(cluster))
     for name, hosts in islands.items():
-        typer.echo(f"{name}: {', '.join(hosts)}")
+        echo(f"{name}: {', '.join(hosts)}")
     for change in changes:
-        typer.echo(str(change))
+        echo(str(change))
     if old is not None and not changes:
-        typer.echo("nothing has changed by more than 5 %")
-    typer.echo(f"wrote {out}")
+        echo("nothing has changed by more than 5 %")
+    echo(f"wrote {out}")

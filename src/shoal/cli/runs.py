@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -14,6 +13,7 @@ import typer
 from shoal.cli.options import AsJson, CheckpointStep, Run, RunOrRuns
 from shoal.errors import UserError
 from shoal.utils.system import command_line
+from shoal.utils.terminal import echo
 from shoal.utils.text import plural
 from shoal.utils.waiting import waiting
 
@@ -62,8 +62,6 @@ def replay(
 
     Works on runs that failed or were killed, up to the last logged step.
     """
-    from rich.console import Console
-
     from shoal.analysis.report import Live, Progress
     from shoal.runtime.preparation.prepare import read
     from shoal.runtime.processes.logs import last_session, read_events
@@ -71,6 +69,7 @@ def replay(
     from shoal.runtime.worker import RunFolder
     from shoal.simulation.jobs import Recording
     from shoal.simulation.jobs import replay as run_again
+    from shoal.utils.console import Console
     from shoal.utils.signals import StopSignals
 
     prepared = read(RunFolder(run))
@@ -91,16 +90,16 @@ def replay(
     if as_json:
         difference = None if found.difference is None else str(found.difference)
         line: dict[str, Any] = {"equal": found.equal, "steps": found.steps, "workers": found.workers}
-        typer.echo(json.dumps({**line, "difference": difference, "run_ended": ending}))
+        echo(json.dumps({**line, "difference": difference, "run_ended": ending}))
     elif found.difference is None:
-        typer.echo(f"replayed {compared}: losses and parameters equal to the bit")
+        echo(f"replayed {compared}: losses and parameters equal to the bit")
     else:
-        typer.echo(f"replayed {compared}; the first difference: {found.difference}")
+        echo(f"replayed {compared}; the first difference: {found.difference}")
     if ending and not as_json:
-        typer.echo(f"the original run failed: {'; '.join(ending)}")
+        echo(f"the original run failed: {'; '.join(ending)}")
     if found.error is not None and not found.equal:
         why = failure("the replay", found.error)
-        print(f"shoal: {why.peer} ended early: {why.text}", file=sys.stderr)  # noqa: T201
+        echo(f"shoal: {why.peer} ended early: {why.text}", err=True)
     if signals.first is not None:
         raise typer.Exit(128 + signals.first)
     raise typer.Exit(0 if found.equal else 1)
@@ -181,7 +180,7 @@ def export(
             push=push,
             public=public,
         )
-    typer.echo(json.dumps(_export_json(result)) if as_json else "\n".join(_export_lines(result)))
+    echo(json.dumps(_export_json(result)) if as_json else "\n".join(_export_lines(result)))
 
 
 def _export_json(result: ExportResult) -> dict[str, Any]:
@@ -216,18 +215,17 @@ def compare(
 
     Also works on failed, killed and active runs, as far as their logs reach.
     """
-    from rich.console import Console
-
     from shoal.analysis.report.compare import compare as side_by_side
     from shoal.analysis.report.measured import run_folder, summarise
     from shoal.analysis.report.side_by_side import show
+    from shoal.utils.console import Console
     from shoal.utils.text import to_json
 
     folders = [run_folder(a), run_folder(b)]
     with waiting("reading the logs", silent=as_json):
         found = side_by_side(*map(summarise, folders))
     if as_json:
-        typer.echo(to_json(found.to_json()))
+        echo(to_json(found.to_json()))
     else:
         show(found, Console())
 
@@ -253,4 +251,4 @@ def report(
     folder = run_folder(run)
     with waiting("reading the logs", silent=as_json):
         page = write_page(folder, out)
-    typer.echo(json.dumps({"path": str(page)}) if as_json else f"wrote {page}: open it in a browser")
+    echo(json.dumps({"path": str(page)}) if as_json else f"wrote {page}: open it in a browser")

@@ -12,6 +12,7 @@ from shoal.cli.options import AskedPeer, CheckpointStep, Exact, RunOrRuns, Stage
 from shoal.errors import UserError
 from shoal.launcher.model_source import model_source
 from shoal.utils.installation import install_command
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
 EXAMPLES = """\
@@ -67,7 +68,6 @@ def serve(
     with model_source(run, step=step, peer=peer, stages=stages, silent=as_json) as source:
         import asyncio
 
-        from shoal.cli.conversation import harmless
         from shoal.core.tasks import load_task
         from shoal.inference.answer_weights import Use
         from shoal.inference.answering import limited, prompting_of
@@ -85,11 +85,13 @@ def serve(
         url = listening.url_of(listener)
 
         def on_ready() -> None:
+            if notice := listening.exposure(address):
+                echo(f"shoal: {notice}", err=True)
             ready = {"url": url, "model": job.name}
-            typer.echo(json.dumps(ready) if as_json else f"serving the model {job.name} at {url} until Ctrl-C")
+            echo(json.dumps(ready) if as_json else f"serving the model {job.name} at {url} until Ctrl-C")
 
         def on_failure(text: str) -> None:
-            typer.echo(f"shoal: {harmless(text)}", err=True)
+            echo(f"shoal: {text}", err=True)
 
         with Scheduler(answerer) as scheduler:
             server = Server(job.name, limited(prompting, job, answerer), scheduler, key, on_failure, origins)

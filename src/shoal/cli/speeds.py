@@ -13,6 +13,7 @@ from shoal.cli.measuring import PROFILE_FILE, named_device
 from shoal.cli.options import AsJson, Overrides, RunOrRuns, check_target
 from shoal.errors import UserError
 from shoal.utils import limits
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import waiting
 
 if TYPE_CHECKING:
@@ -127,18 +128,18 @@ def operators(
     save(Profile.of(operators=learned), out)
     if as_json:
         told = [{"operator": c.operator, "sizes": len(c.sizes), **_errors(c)} for c in learned]
-        typer.echo(json.dumps({"out": str(out), "operators": told}))
+        echo(json.dumps({"out": str(out), "operators": told}))
         return
     width = max(len(curve.operator) for curve in learned)
-    typer.echo(f"{'operator':{width}}  sizes   error: forward  backward")
+    echo(f"{'operator':{width}}  sizes   error: forward  backward")
     for curve in learned:
         sides = [f"{side.error:.0%}, {side.error_95:.0%}" if side else "–" for side in (curve.forward, curve.backward)]
-        typer.echo(f"{curve.operator:{width}}  {len(curve.sizes):5}  {sides[0]:>15}  {sides[1]:>8}")
-    typer.echo("error: median and 95th percentile, on held-out sizes")
-    typer.echo(f"\nwrote {out}\n\nto use it for planning and simulation, add to a job:\n")
+        echo(f"{curve.operator:{width}}  {len(curve.sizes):5}  {sides[0]:>15}  {sides[1]:>8}")
+    echo("error: median and 95th percentile, on held-out sizes")
+    echo(f"\nwrote {out}\n\nto use it for planning and simulation, add to a job:\n")
     if loaded is not None:
         out = Path(out.name) if out.parent.samefile(folder) else out.resolve()
-    typer.echo(f"[plan]\nprofile = {json.dumps(str(out))}")
+    echo(f"[plan]\nprofile = {json.dumps(str(out))}")
 
 
 def _calls(job: Job) -> list[tuple[str, Sizes]]:
@@ -181,11 +182,11 @@ def attained(
     write_whole(out, clusters.dump(found))
     if as_json:
         told = {d.name: {"flops": d.flops, "memory_bandwidth": d.memory_bandwidth_bytes_per_s} for d in found.devices}
-        typer.echo(json.dumps({"out": str(out), "devices": told}))
+        echo(json.dumps({"out": str(out), "devices": told}))
         return
     rows = [["device", "speed", "before", "memory bandwidth", "before"]]
     for device, old in zip(found.devices, before.devices, strict=True):
         speeds = [f"{text.count(each.flops)}FLOP/s" for each in (device, old)]
         widths = [f"{text.size(each.memory_bandwidth_bytes_per_s)}/s" for each in (device, old)]
         rows.append([device.name, *speeds, *widths])
-    typer.echo("\n".join([*text.aligned(rows), "", f"wrote {out}"]))
+    echo("\n".join([*text.aligned(rows), "", f"wrote {out}"]))

@@ -16,6 +16,7 @@ from shoal.cli.descriptions import cluster_text, recipe_text
 from shoal.cli.options import AsJson
 from shoal.errors import UserError
 from shoal.utils import limits
+from shoal.utils.terminal import echo
 from shoal.utils.units import parse_option
 
 if TYPE_CHECKING:
@@ -99,7 +100,7 @@ def _show_topology(
     shape = shape_of(shown, made, peers, island, nbytes=parse_option("--bytes", size, byte_count), underlay=underlay)
     if dot is not None:
         write_whole(dot, shape_dot(shape))
-    typer.echo(to_json(shape_json(shape)) if as_json else "\n".join(shape_lines(shape)))
+    echo(to_json(shape_json(shape)) if as_json else "\n".join(shape_lines(shape)))
 
 
 @wraps(_show_topology)
@@ -109,12 +110,12 @@ def show_any(name: str, *, as_json: bool, **options: Any) -> None:
 
     if name.endswith(".toml") or Path(name).is_file():
         _refuse(options, "a cluster file")
-        typer.echo(cluster_text(Path(name), as_json=as_json))
+        echo(cluster_text(Path(name), as_json=as_json))
     elif name in registry.names("topology") or name not in recipes.names():
         _show_topology(name, as_json=as_json, **options)
     else:
         _refuse(options, "a recipe")
-        typer.echo(recipe_text(name, as_json=as_json))
+        echo(recipe_text(name, as_json=as_json))
 
 
 show_any.__doc__ = """Show a topology, a recipe or a cluster file.

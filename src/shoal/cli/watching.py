@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 from shoal.cli.options import RunOrRuns
+from shoal.utils.terminal import echo
 
 EXAMPLES = """\
 \b
@@ -45,14 +46,14 @@ def watch(
 
     here = text or as_json or (port is None and not has_screen(os.environ))
     try:
-        follower = await_run(lambda: run_folder(run), tell=lambda waits: typer.echo(waits, err=True))
+        follower = await_run(lambda: run_folder(run), tell=lambda waits: echo(waits, err=True))
         if here:
             _lower_priority()
             watch_text(follower, as_json=as_json)
         else:
             watch_page(follower, port=port or 0, ready=lambda address: _open(address, port))
     except KeyboardInterrupt:
-        typer.echo("", err=True)
+        echo("", err=True)
 
 
 def has_screen(environment: Mapping[str, str]) -> bool:
@@ -63,11 +64,11 @@ def has_screen(environment: Mapping[str, str]) -> bool:
 
 
 def _open(address: str, port: int | None) -> None:
-    typer.echo(f"{address}  (Ctrl-C stops watching; the run continues)")
+    echo(f"{address}  (Ctrl-C stops watching; the run continues)")
     if has_screen(os.environ):
         webbrowser.open(address)
     elif port:
-        typer.echo(f"from another machine: ssh -L {port}:localhost:{port} THIS-HOST, and open the same address there")
+        echo(f"from another machine: ssh -L {port}:localhost:{port} THIS-HOST, and open the same address there")
     _lower_priority()
 
 

@@ -14,6 +14,7 @@ import typer
 
 from shoal.cli.options import AsJson, Overrides
 from shoal.errors import UserError
+from shoal.utils.terminal import echo
 from shoal.utils.units import BANDWIDTH, parse_option
 from shoal.utils.waiting import starting, waiting
 
@@ -80,9 +81,9 @@ def worth(
         prediction = predict_worth(job, cards, uplink_bytes_per_s, may_quantise=may_quantise)
     if as_json:
         inputs = {"uplink_bytes_per_s": uplink_bytes_per_s, "assumed_data": not data}
-        typer.echo(to_json({"kind": "prediction", "worth": prediction.worth, **asdict(prediction), **inputs}))
+        echo(to_json({"kind": "prediction", "worth": prediction.worth, **asdict(prediction), **inputs}))
     else:
-        typer.echo("\n".join(worth_lines(prediction, uplink=uplink, has_data=bool(data))))
+        echo("\n".join(worth_lines(prediction, uplink=uplink, has_data=bool(data))))
 
 
 @contextmanager

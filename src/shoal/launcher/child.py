@@ -28,6 +28,7 @@ from shoal.errors import Notice, ShoalError, UserError, explaining_a_full_disk
 from shoal.utils import heap, system
 from shoal.utils.imports import own_lines
 from shoal.utils.signals import exit_on_second_interrupt
+from shoal.utils.terminal import echo
 
 if TYPE_CHECKING:
     from shoal.analysis.report import Progress
@@ -56,7 +57,7 @@ def _fields_of(error: Exception) -> dict[str, Any]:
     if not isinstance(error, ShoalError):
         return {"text": f"{type(error).__name__}: {error}", "code": "crash", "exit_status": 1}
     details = {name: getattr(error, name) for name in _DETAILS} if isinstance(error, UserError) else {}
-    text = " ".join(str(error).split())
+    text = error.report()
     return {"text": text, "type": type(error).__name__, "code": error.code, "exit_status": error.exit_status, **details}
 
 
@@ -113,7 +114,7 @@ class _Caller:
             self._show_other_warning(message, category, *place)
         elif (text := str(message)) not in self._notices:
             self._notices.add(text)
-            print(f"shoal: {text}", file=sys.stderr)  # noqa: T201
+            echo(f"shoal: {text}", err=True)
             self.send(report={"kind": "notice", "text": text})
 
 
@@ -149,7 +150,7 @@ def main(display: str) -> int:
         return 128 + signal.SIGINT
     except Exception as error:
         details = own_lines(error) if isinstance(error, ShoalError) else traceback.format_exc().splitlines()
-        sys.stderr.writelines(f"{line}\n" for line in details)
+        echo("".join(f"{line}\n" for line in details), err=True, nl=False)
         fields = _fields_of(error)
         caller.send(error=fields)
         return fields["exit_status"]

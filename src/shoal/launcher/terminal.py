@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, assert_never
 
-import typer
-
 from shoal.launcher import events
 from shoal.utils.progress import Tell
+from shoal.utils.terminal import echo
 from shoal.utils.waiting import LOADING, Heartbeat, Silence, starting, waiting
 
 if TYPE_CHECKING:
@@ -36,7 +34,7 @@ class Terminal(ExitStack):
     def __call__(self, event: events.Event) -> None:
         match event:
             case events.Prompt(text):
-                typer.echo(text, err=True)
+                echo(text, err=True)
             case events.Problem(text):
                 _complain(text)
             case events.Summarised(summary):
@@ -56,7 +54,7 @@ class Terminal(ExitStack):
             case events.Phase(text):
                 self._show_phase(text)
             case events.Advice(text):
-                typer.echo(text, err=True)
+                echo(text, err=True)
             case events.JobWritten():
                 self._show_job(event)
             case events.AttemptBegan(progress=progress):
@@ -90,7 +88,7 @@ class Terminal(ExitStack):
     def _show_job(self, job: events.JobWritten) -> None:
         from shoal.runtime.preparation.job_writing import describe
 
-        typer.echo("\n".join(describe(job.settings, job.file)))
+        echo("\n".join(describe(job.settings, job.file)))
         job.preview.show()
         self._silence = Silence()
 
@@ -114,7 +112,7 @@ class Terminal(ExitStack):
 
     def _show_note(self, text: str) -> None:
         if self._display is None:
-            typer.echo(text)
+            echo(text)
             return
         self._display.note(text)
         if self._heartbeat is not None:
@@ -122,10 +120,8 @@ class Terminal(ExitStack):
 
 
 def _show_summary(summary: Summary) -> None:
-    from rich.console import Console
-
-    Console().print("\n".join(summary.lines()), markup=False, highlight=False, soft_wrap=True)
+    echo("\n".join(summary.lines()))
 
 
 def _complain(text: str) -> None:
-    print(f"shoal: {text}", file=sys.stderr)  # noqa: T201
+    echo(f"shoal: {text}", err=True)

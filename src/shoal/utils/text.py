@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+_CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+"""What could move a terminal's cursor, change its state or reorder its text, and the bytes of a name that is not UTF-8.
+Tabs and line ends cannot."""
 
 
 def count(number: float) -> str:
@@ -58,13 +63,19 @@ def baselines(table: Mapping[str, float]) -> str:
     return ", ".join(f"{name} {value:.4f}" for name, value in sorted(table.items(), key=lambda item: -item[1]))
 
 
+def harmless(text: str) -> str:
+    """`text` with control characters written as escapes, such as ``\\x1b``."""
+    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
 def printable(line: str) -> str:
-    """`line` without control characters, which could affect a terminal."""
+    """`line` with only visible characters and spaces, for text that is sent or stored as one line."""
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in line.expandtabs(4))
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
     """One line per row, with the columns aligned."""
+    rows = [[harmless(cell).replace("\n", "\\n") for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 

@@ -11,14 +11,15 @@ from functools import partial
 from threading import Event, Thread
 from typing import TYPE_CHECKING
 
-import typer
-
 from shoal.utils import progress
 from shoal.utils.progress import Tell
+from shoal.utils.terminal import echo
 from shoal.utils.text import stopwatch
 
 if TYPE_CHECKING:
-    from rich.console import Console, RenderableType
+    from rich.console import RenderableType
+
+    from shoal.utils.console import Console
 
 QUIET_S = 3.0
 """The time without output after which a log is told of a new activity."""
@@ -132,12 +133,12 @@ def _status_line(activity: Callable[[], str], console: Console, *, redirects: bo
 def _indicator(
     activity: Callable[[], str], silence: Silence | None, *, redirects: bool
 ) -> AbstractContextManager[object]:
-    from rich.console import Console
+    from shoal.utils.console import Console
 
     console = Console(stderr=True)
     if console.is_terminal:
         return _status_line(activity, console, redirects=redirects)
-    return Heartbeat(activity, partial(typer.echo, err=True), silence)
+    return Heartbeat(activity, partial(echo, err=True), silence)
 
 
 def starting(*, silent: bool, silence: Silence | None = None) -> AbstractContextManager[object]:

@@ -9,7 +9,7 @@ from shoal.analysis.explain.change import has_stages
 from shoal.analysis.report.planning import stages_held
 from shoal.core.plan import Plan
 from shoal.runtime.elastic.stages.placement import layers_of
-from shoal.utils.text import Table, plural, printable
+from shoal.utils.text import Table, plural
 
 WHOLE = "the whole model"
 MOST_LINES = 16
@@ -53,7 +53,7 @@ def plan_log_lines(plan: Plan) -> list[str]:
     table, headline = plan_table(plan), f"plan: {plan_headline(plan)}"
     if len({tuple(row[1:]) for row in table.rows}) == 1 and not has_stages(plan):
         return [headline]
-    return [headline, *(f"  {printable(line)}" for line in table.first(MOST_LINES).lines())]
+    return [headline, *(f"  {line}" for line in table.first(MOST_LINES).lines())]
 
 
 def _layers(plan: Plan, peer: str) -> str:

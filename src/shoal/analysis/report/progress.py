@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any, TextIO
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.live import Live as RichLive
 from rich.progress_bar import ProgressBar
 from rich.table import Table
@@ -25,6 +25,7 @@ from shoal.analysis.report.task_metrics import example_lines, metrics_in, metric
 from shoal.core.tasks import described_task
 from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
+from shoal.utils.console import Console
 from shoal.utils.text import baselines, clock, nats, plural, size, stopwatch, to_json
 from shoal.utils.waiting import spinner, with_time
 

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from rich.console import Console
 from rich.text import Text
 
 from shoal.core import loading
@@ -15,6 +14,7 @@ from shoal.data.accounting import escaped
 from shoal.data.corpus import Corpus, Example
 from shoal.errors import Notice
 from shoal.job import Job
+from shoal.utils.console import Console
 
 OPENS = "⟦"
 CLOSES = "⟧"
@@ -56,7 +56,7 @@ class Preview:
 
 
 def plain_console() -> Console:
-    return Console(markup=False, highlight=False, emoji=False, soft_wrap=True)
+    return Console(soft_wrap=True)
 
 
 def show_examples(examples: Sequence[Example], console: Console) -> None:

@@ -7,12 +7,11 @@ import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from rich.console import Console
-
 from shoal.analysis.report.compare import Comparison, Figures, Row, Worker
 from shoal.analysis.report.measured import Measured
 from shoal.analysis.steps import WARMUP
 from shoal.runtime.processes.log_reader import UNKNOWN
+from shoal.utils.console import Console
 from shoal.utils.text import Table, plural
 from shoal.utils.units import show_bytes, show_seconds, show_share
 
@@ -28,7 +27,7 @@ def show(found: Comparison, console: Console) -> None:
     """Print `found`; on a terminal, with the heading and the step time in bold."""
     for n, line in enumerate(lines(found)):
         style = "bold" if n == 0 or line.startswith("step time") else None
-        console.print(line, style=style, markup=False, highlight=False, soft_wrap=True)
+        console.print(line, style=style, soft_wrap=True)
 
 
 def lines(found: Comparison) -> list[str]:

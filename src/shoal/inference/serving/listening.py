@@ -62,6 +62,14 @@ def is_loopback(host: str) -> bool:
     return host == "localhost"
 
 
+def exposure(address: str) -> str:
+    """A notice for a server that listens on `address`; empty if only this machine can connect."""
+    if is_loopback(address):
+        return ""
+    problem = "other machines can connect, and the key, prompts and answers travel unencrypted"
+    return f"{problem}; beyond your own network, use a tunnel or a proxy with TLS"
+
+
 def url_of(listener: socket.socket) -> str:
     """The base URL for clients."""
     host, port = listener.getsockname()[:2]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import get_args
 
-from rich.console import Console, Group
+from rich.console import Group
 from rich.text import Text
 
 from shoal.analysis.report.live.following import Follower
@@ -20,6 +20,7 @@ from shoal.runtime.loop.report_fields import PlanFields, StartFields
 from shoal.runtime.loop.reporting import Kind
 from shoal.runtime.processes.log_reader import Tail
 from shoal.runtime.worker import Report
+from shoal.utils.console import Console
 
 MOST_WORKERS, MOST_CAUSES = 12, 3
 """Only the slowest workers and the largest causes fit into a terminal."""

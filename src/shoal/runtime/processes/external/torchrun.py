@@ -34,6 +34,7 @@ from shoal.runtime.worlds.rendezvous import Coordinator
 from shoal.runtime.worlds.rounds import wait_for_key
 from shoal.transport.engines import Store
 from shoal.utils.signals import StopSignals
+from shoal.utils.terminal import echo
 
 PLAN_SECONDS = 1800.0
 """How long the other ranks wait for rank 0 to plan the run."""
@@ -123,7 +124,7 @@ class RankedRun:
                     if not isinstance(error, ShoalError):
                         traceback.print_exc()
                     if not self.place.leads:
-                        print(f"shoal: {failed.peer}: {failed.text}", file=sys.stderr)  # noqa: T201
+                        echo(f"shoal: {failed.peer}: {failed.text}", err=True)
                 return Ending(outcomes={}, failures=(failed,), signal=signals.first)
         return Ending(outcomes={self.peer: outcome}, signal=signals.first)
 
@@ -220,7 +221,7 @@ def _receive(store: Store, here: RankInfo, errors: ErrorDeduplicator, home: Path
     payload = json.loads(run)
     if "failure" in payload:
         if errors.should_print(payload["failure"]):
-            print(f"shoal: {payload['failure']}", file=sys.stderr)  # noqa: T201
+            echo(f"shoal: {payload['failure']}", err=True)
         sys.exit(payload["status"])
     folder = RunFolder(Path(payload["folder"])).make()
     shared = folder.job.is_file() and folder.job.read_text(encoding="utf-8") == payload["files"][0]
