@@ -115,8 +115,8 @@ def test_cluster_show_writes_out_the_whole_matrix(shoal: Shoal, tmp_path: Path) 
     assert devices.splitlines()[0].split() == ["device", "host", "island", "kind", "speed", "memory"]
     assert devices.splitlines()[1].split()[:3] == ["a", "a", "oslo"] and "10 TFLOP/s" in devices and "16 GiB" in devices
     assert len(hosts.splitlines()) == 3
-    assert matrix.splitlines()[0].split() == ["from", "\\", "to", "a", "b"]
-    assert matrix.count("20 ms 100 Mbps") == 2
+    assert matrix.splitlines()[0].split() == ["from", "\\", "to", "a", "b", "up", "down"]
+    assert matrix.count("100 Mbps 20 ms") == 2
 
 
 def test_cluster_show_json_is_in_plain_units(shoal: Shoal, tmp_path: Path) -> None:

@@ -1,14 +1,16 @@
 """Input past a limit is refused with one line that names it, before it costs time or memory."""
 
 import tomllib
+import tracemalloc
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal import cluster
+from shoal.cluster.cluster import Links
 from shoal.errors import UserError
-from shoal.utils import limits, toml
+from shoal.utils import limits, schema, toml
 from shoal.utils.files import Source
 
 DEVICE = '[[device]]\nname = "gpu"\nspeed = "1 TFLOP/s"\nmemory = "1 GB"\n'
@@ -114,3 +116,57 @@ def test_brackets_and_dots_in_text_and_comments_are_not_nesting(text):
     assert tomllib.loads(written)["a"][text][0] == text
     assert toml.too_deep(written, 2) is None
     assert toml.too_deep(written + "c = [[[1]]]", 2) == written.count("\n") + 1
+
+
+@pytest.mark.parametrize("count", [50, 500])
+def test_equal_hosts_share_a_row(shoal, tmp_path, monkeypatch, count):
+    (tmp_path / "c.toml").write_text(f"{DEVICE}count = {count}\n{NETWORK}")
+    pairs = []
+    find = Links.find
+    monkeypatch.setattr(Links, "find", lambda links, *pair: pairs.append(pair) or find(links, *pair))
+    lines = shoal("show", tmp_path / "c.toml").out.splitlines()
+    assert len(lines) == 8 and f"0 and {count - 1} more" in lines[1] and f"({count} hosts)" in lines[-1]
+    assert len(pairs) < 10
+
+
+def test_the_links_of_many_unequal_hosts_are_counted(shoal, tmp_path, monkeypatch):
+    hosts = [f'[[host]]\nname = "h{n}"\nup = "{n + 1} Mbps"\n{DEVICE}host = "h{n}"\n' for n in range(70)]
+    (tmp_path / "c.toml").write_text("".join(text.replace("gpu", f"g{n}") for n, text in enumerate(hosts)) + NETWORK)
+    assert shoal("show", tmp_path / "c.toml").out.endswith("\nand 6 more hosts\n")
+    monkeypatch.setattr(limits, "PAIRED_HOSTS", 69)
+    assert "at most 69 hosts, and there are 70" in refusal(shoal("show", tmp_path / "c.toml", "--json"))
+
+
+@pytest.mark.parametrize(("count", "rest"), [(2, []), (1200, ["  and 1,190 more"])])
+def test_the_first_problems_of_a_file_get_a_line_each(shoal, tmp_path, monkeypatch, count, rest):
+    (tmp_path / "c.toml").write_text(f"{DEVICE}cuont = 1\n" * count)
+    described = []
+    suggest = schema.suggest
+    monkeypatch.setattr(schema, "suggest", lambda *key, **more: described.append(key) or suggest(*key, **more))
+    ran = shoal("show", tmp_path / "c.toml")
+    head, *lines = ran.err.splitlines()
+    assert ran.status == 2 and head.endswith(f"c.toml: {count:,} problems") and lines[10:] == rest
+    assert all(f"c.toml:{5 * n + 5}: device[{n}].cuont: unknown key" in line for n, line in enumerate(lines[:10]))
+    assert len(described) == len(lines[:10]) == min(count, 10)
+
+
+@pytest.mark.parametrize(
+    ("opening", "repeated", "closing"),
+    [
+        ('"', "x", '"'),
+        ('"', "\\n", '"'),
+        ('"""', 'x"x', '"""'),
+        ("'''", "x'x", "'''"),
+        ("1", "\n#", ""),
+        ("1", "\n", ""),
+    ],
+)
+def test_a_long_value_takes_memory_in_proportion(opening, repeated, closing):
+    text = f"a = {opening}{repeated * 10_000}{closing}\nb = 2\n"
+    tracemalloc.start()
+    try:
+        source = Source.parse(text, file="job.toml")
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert source.line(("b",)) == text.count("\n") and peak < 8 * len(text)

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from shoal.errors import UserError
+from shoal.utils import limits
 from shoal.utils.text import aligned
 
 if TYPE_CHECKING:
-    from shoal.cluster import Cluster
+    from shoal.cluster import Cluster, Device
+
+LISTED = 8
+"""Equal devices or hosts that have a row each. More of them share one."""
 
 
 def recipe_text(name: str, *, as_json: bool) -> str:
@@ -28,45 +34,51 @@ def recipe_text(name: str, *, as_json: bool) -> str:
 
 
 def cluster_text(file: Path, *, as_json: bool) -> str:
-    """A cluster's devices, hosts and links, with every default filled in."""
+    """A cluster's devices, hosts and links, with every default filled in. Equal ones share a row."""
     from shoal import cluster
 
     loaded = cluster.load(file)
-    if as_json:
-        return json.dumps(_plain(loaded))
-    return "\n".join([*_devices(loaded), "", *_hosts(loaded), "", *_matrix(loaded)])
+    if not as_json:
+        return "\n".join([*_devices(loaded), "", *_hosts(loaded), "", cluster.matrix_text(loaded)])
+    if len(loaded.hosts) > limits.PAIRED_HOSTS:
+        problem = f"it lists the pairs of at most {limits.PAIRED_HOSTS:,} hosts, and there are {len(loaded.hosts):,}"
+        raise UserError(problem, file=str(file), key="--json", hint="leave it out")
+    return json.dumps(_plain(loaded))
 
 
 def _devices(cluster: Cluster) -> list[str]:
     from shoal.utils.units import show_bytes, show_flops
 
+    groups: dict[tuple[str, ...], list[Device]] = {}
+    for device in cluster.devices:
+        island = cluster.hosts[device.host].island
+        cells = (island, device.kind, show_flops(device.flops), show_bytes(device.memory_bytes))
+        groups.setdefault(cells, []).append(device)
     rows = [("device", "host", "island", "kind", "speed", "memory")]
-    for d in cluster.devices:
-        island = cluster.hosts[d.host].island
-        rows.append((d.name, d.host, island, d.kind, show_flops(d.flops), show_bytes(d.memory_bytes)))
+    for cells, devices in groups.items():
+        if len(devices) <= LISTED:
+            rows += [(device.name, device.host, *cells) for device in devices]
+        else:
+            rows.append((_span(device.name for device in devices), _span(device.host for device in devices), *cells))
     return aligned(rows)
 
 
 def _hosts(cluster: Cluster) -> list[str]:
     from shoal.utils.units import show_bandwidth
 
+    groups = dict[tuple[str, ...], list[str]]()
+    for host in cluster.hosts.values():
+        rates = (show_bandwidth(host.up_bytes_per_s), show_bandwidth(host.down_bytes_per_s))
+        groups.setdefault((*rates, f"{host.price_per_hour:g}"), []).append(host.name)
     rows = [("host", "up", "down", "price per hour")]
-    for h in cluster.hosts.values():
-        up, down = show_bandwidth(h.up_bytes_per_s), show_bandwidth(h.down_bytes_per_s)
-        rows.append((h.name, up, down, f"{h.price_per_hour:g}"))
+    for cells, names in groups.items():
+        rows += [(name, *cells) for name in (names if len(names) <= LISTED else [_span(names)])]
     return aligned(rows)
 
 
-def _matrix(cluster: Cluster) -> list[str]:
-    """One-way latency and bandwidth from each row's host to each column's."""
-    from shoal.utils.units import show_bandwidth, show_seconds
-
-    def cell(a: str, b: str) -> str:
-        link = cluster.links.get((a, b))
-        return f"{show_seconds(link.latency_s)} {show_bandwidth(link.bandwidth_bytes_per_s)}" if link else "–"
-
-    names = list(cluster.hosts)
-    return aligned([("from \\ to", *names), *((a, *(cell(a, b) for b in names)) for a in names)])
+def _span(names: Iterable[str]) -> str:
+    first, *others = dict.fromkeys(names)
+    return f"{first} and {len(others):,} more" if others else first
 
 
 def _plain(cluster: Cluster) -> dict[str, Any]:

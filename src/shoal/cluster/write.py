@@ -20,6 +20,9 @@ from shoal.utils.units import (
     show_seconds,
 )
 
+MOST_ROWS = 64
+"""Of a table of links, which has as many columns."""
+
 
 def dump(cluster: Cluster) -> str:
     """`cluster` as a complete cluster file, nothing left to defaults; it loads back to an equal cluster.
@@ -53,6 +56,8 @@ def matrix_text(cluster: Cluster) -> str:
     ``*`` marks bandwidth that several pairs of hosts share, and ``~`` the default link between islands.
     """
     groups = _alike(cluster)
+    left_out = sum(map(len, groups[MOST_ROWS:]))
+    groups = groups[:MOST_ROWS]
     labels = [_label(cluster, hosts) for hosts in groups]
     rows = [["from \\ to", *labels, "up", "down"]]
     for label, hosts in zip(labels, groups, strict=True):
@@ -62,7 +67,8 @@ def matrix_text(cluster: Cluster) -> str:
     lines = aligned(rows)
     notes = {"*": "bandwidth shared by all pairs of hosts", "~": "the default between islands"}
     used = [f"{mark} {meaning}" for mark, meaning in notes.items() if any(f" {mark}" in line for line in lines[1:])]
-    return "\n".join([*lines, *used])
+    rest = [f"and {left_out:,} more hosts"] if left_out else []
+    return "\n".join([*lines, *rest, *used])
 
 
 def _alike(cluster: Cluster) -> list[list[str]]:

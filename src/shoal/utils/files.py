@@ -1,7 +1,7 @@
 """Read users' TOML files with precise error messages, and write files atomically.
 
-`Source.validate` returns a pydantic model, or raises a `UserError` with file, line, key, value and hint for every
-problem. A `Source` remembers each key's line, so that checks beyond the schema can point at it (`Source.error`).
+`Source.validate` returns a pydantic model, or raises a `UserError` with file, line, key, value and hint for its
+problems. A `Source` remembers each key's line, so that checks beyond the schema can point at it (`Source.error`).
 Overrides (``--set run.steps=20``) are applied before validation; their errors name the flag.
 
 `write_whole` and `writing` write a temporary file and rename it, so readers never see a partial file.
@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from shoal.errors import UserError
+from shoal.errors import Problems, UserError
 from shoal.utils import limits, schema
 from shoal.utils.system import IS_WINDOWS, rename, sync
 from shoal.utils.toml import KeyPath, dotted, inline, is_table, key_path, positions, too_deep
@@ -31,6 +31,8 @@ from shoal.utils.units import FILE, WrongValueError
 
 M = TypeVar("M", bound=BaseModel)
 
+SHOWN_PROBLEMS = 10
+"""The problems of a file that an error describes. It counts the others."""
 _AT_LINE = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _RANGES = {
     "greater_than": "must be more than {gt:,.15g}",
@@ -52,6 +54,15 @@ _TYPES = {
     "string_too_short": "must not be empty",
     "too_short": "must not be empty",
 }
+
+
+class _Detail(NamedTuple):
+    """One of pydantic's errors, at its path in the file."""
+
+    path: KeyPath
+    kind: str
+    message: str
+    context: Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,12 +108,14 @@ class Source:
         """The content as a `model`.
 
         Raises:
-            UserError: all problems.
+            UserError: its problems.
         """
         try:
             return model.model_validate(dict(self.raw), context=FILE)
         except ValidationError as failed:
-            raise several(self.problems(failed, model), file=self.file) from None
+            details = self._details(failed, ())
+        first = [self._to_error(detail, model, None, 0) for detail in details[:SHOWN_PROBLEMS]]
+        raise several(first, file=self.file, count=len(details))
 
     def error(self, key: str | KeyPath, problem: str, *, hint: str = "", shown: bool = True) -> UserError:
         """An error about the value at `key` (``"run.steps"``, or its parts), with its file and line, or its flag.
@@ -114,10 +127,13 @@ class Source:
         value = self.value(path) if shown else None
         if is_table(value) or len(str(value)) > 80:
             value = None
-        flag = next((self.flags[path[:n]] for n in range(len(path), 0, -1) if path[:n] in self.flags), None)
+        flag = self._flag(path)
         line = None if flag else self.line(path)
         file = flag or self.file or None
         return UserError(problem, hint=hint, file=file, key=dotted(path), value=value, line=line)
+
+    def _flag(self, path: KeyPath) -> str | None:
+        return next((self.flags[path[:n]] for n in range(len(path), 0, -1) if path[:n] in self.flags), None)
 
     def line(self, path: KeyPath) -> int | None:
         """The line of `path`, or of the nearest enclosing table that the file has."""
@@ -148,27 +164,38 @@ class Source:
             at: path of the table that was validated, if not the whole file.
             options: a strategy's option schema, which the table at `at` has besides its own.
         """
-        # A default factory is skipped only because of another error, which is reported.
-        told = [each for each in failed.errors(include_url=False) if each["type"] != "default_factory_not_called"]
-        found = [(str(each["type"]), self._to_error(dict(each), model, at, options)) for each in told]
-        return sorted(_without_duplicates(found), key=lambda problem: problem.line or 0)
+        return [self._to_error(detail, model, options, len(at)) for detail in self._details(failed, at)]
+
+    def _details(self, failed: ValidationError, at: KeyPath) -> list[_Detail]:
+        """Those worth reporting, in the order of the file. Describing one costs far more than finding it."""
+        by_path = dict[KeyPath, list[_Detail]]()
+        for error in failed.errors(include_url=False):
+            kind = error["type"]
+            if kind == "default_factory_not_called":  # only because of another error, which is reported
+                continue
+            path = (*at, *error["loc"])
+            while path and kind != "missing" and self.value(path) is None:
+                path = path[:-1]  # pydantic adds the names of alternatives
+            context = error.get("ctx", {})
+            if isinstance(wrong := context.get("error"), WrongValueError) and wrong.key:
+                path = (*path, *key_path(wrong.key))
+            by_path.setdefault(path, []).append(_Detail(path, kind, error["msg"], context))
+        details = [detail for rivals in by_path.values() for detail in _without_duplicates(rivals)]
+        return sorted(details, key=lambda detail: 0 if self._flag(detail.path) else self.line(detail.path) or 0)
 
     def _to_error(
-        self, detail: dict[str, Any], model: type[BaseModel], at: KeyPath, options: type[BaseModel] | None
+        self, detail: _Detail, model: type[BaseModel], options: type[BaseModel] | None, depth: int
     ) -> UserError:
-        path, kind, ctx = (*at, *detail["loc"]), detail["type"], detail.get("ctx", {})
-        while path and kind != "missing" and self.value(path) is None:
-            path = path[:-1]  # pydantic adds the names of alternatives
-        wrong = ctx.get("error")
-        if isinstance(wrong, WrongValueError):
-            inner = key_path(wrong.key) if wrong.key else ()
-            return self.error((*path, *inner), wrong.problem, hint=wrong.hint)
+        """`depth` is that of the table with the `options`."""
+        path, kind, message, ctx = detail
+        if isinstance(wrong := ctx.get("error"), WrongValueError):
+            return self.error(path, wrong.problem, hint=wrong.hint)
         if kind == "extra_forbidden":
             value = self.value(path)
             line = f"{path[-1]} = {_short(value)}"
             problem = "unknown table" if is_table(value) else f"unknown key in `{line}`"
             return self.error(path, problem, hint=schema.suggest(model, path, options=options), shown=False)
-        known = schema.field_at(options, path[len(at) :]) if options else schema.field_at(model, path)
+        known = schema.field_at(options, path[depth:]) if options else schema.field_at(model, path)
         name = path[-1] if path else None
         example = f"write e.g. {schema.example_line(known, name)}" if known and isinstance(name, str) else ""
         if kind == "missing":
@@ -180,26 +207,33 @@ class Source:
             return self.error(path, "invalid format", hint=f"{example}{meaning}")
         if kind in _RANGES:
             return self.error(path, _RANGES[kind].format(**ctx))
-        return self.error(path, _TYPES.get(kind) or str(detail["msg"]).removeprefix("Value error, "), hint=example)
+        return self.error(path, _TYPES.get(kind) or message.removeprefix("Value error, "), hint=example)
 
 
-def _without_duplicates(found: Sequence[tuple[str, UserError]]) -> Iterator[UserError]:
+def _without_duplicates(rivals: Sequence[_Detail]) -> list[_Detail]:
     """Report one error for a value that fits no member of a union (a number or ``"auto"``): that of its own type."""
-    for kind, problem in found:
-        others = [other for other, same in found if same.key == problem.key and same is not problem]
-        of_no_kind = kind.endswith(("_parsing", "_type"))
-        if kind == "literal_error" and not all(other.endswith(("_parsing", "_type")) for other in others):
-            continue
-        if not (of_no_kind and "literal_error" in others):
-            yield problem
+    kinds = {detail.kind for detail in rivals}
+    if "literal_error" not in kinds:
+        return list(rivals)
+    mistyped = {kind for kind in kinds if kind.endswith(("_parsing", "_type"))}
+    if others := [detail for detail in rivals if detail.kind not in {*mistyped, "literal_error"}]:
+        return others
+    return [detail for detail in rivals if detail.kind == "literal_error"][:1]
 
 
-def several(problems: Sequence[UserError], *, file: str = "") -> UserError:
-    """One error for all `problems` (at least one), a line each."""
-    if len(problems) == 1:
+def several(problems: Sequence[UserError], *, file: str = "", count: int = 0) -> UserError:
+    """One error for `problems` (at least one), with a line for each of the first few.
+
+    Args:
+        count: of all problems, if only the first ones are given.
+    """
+    count = max(count, len(problems))
+    if count == 1:
         return problems[0]
-    lines = "\n".join(f"  {problem}" for problem in problems)
-    return UserError(f"{len(problems)} problems\n{lines}", file=file or None)
+    lines = [f"  {problem.report()}" for problem in problems[:SHOWN_PROBLEMS]]
+    if count > len(lines):
+        lines.append(f"  and {count - len(lines):,} more")
+    return Problems("\n".join([f"{count:,} problems", *lines]), file=" ".join(file.splitlines()) or None)
 
 
 def check(problems: Iterable[UserError], *, file: str = "") -> None:

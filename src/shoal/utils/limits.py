@@ -9,6 +9,8 @@ NESTING = 32
 """Depth of the tables and arrays in such a file."""
 DEVICES = 16_384
 """Devices in a cluster."""
+PAIRED_HOSTS = 1_024
+"""Hosts of a cluster whose links are listed pair by pair."""
 PROCESSES = 256
 """Worker processes that one command starts."""
 THREADS = 4_096
