@@ -2,7 +2,9 @@
 
 import asyncio
 import json
+import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -11,14 +13,18 @@ import openai
 import pytest
 from openai.lib.streaming.chat import ChatCompletionStreamState
 
+from chat_styles import STYLES, save_tokenizer
+from shoal.core.constraints import Constraints
 from shoal.core.prompts import Prompting
 from shoal.data.chat import load_template
-from shoal.data.tokenizer import Bytes
+from shoal.data.tokenizer import Bytes, load_tokenizer
 from shoal.errors import LACKS_MEMBERS, UserError
-from shoal.inference.serving import listening, scheduler, server
+from shoal.inference.serving import grammars, listening, scheduler, server
+from shoal.models.sampling import Prompt
 from shoal.runtime.loop.chat_session import Reply
 from shoal.runtime.processes.answerer import Answerer
 from shoal.runtime.processes.mailbox import NoAnswer
+from shoal.utils import grammar_trial
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore:deprecated")]  # the client calls completions so
 ANSWER = "Süß, a cod."
@@ -325,3 +331,115 @@ def test_origins_are_checked_and_written_as_browsers_do():
     for name in ("*", "localhost:3000", f"{PAGE}/chat"):
         with pytest.raises(UserError, match="--allow-origin"):
             listening.allowed_origins([name], None)
+
+
+def reference(number):
+    return {"$ref": f"#/$defs/d{number}"}
+
+
+def chain(length, link):
+    """Each definition is the `link` of a reference to the next."""
+    definitions = {f"d{n}": link(reference(n + 1)) for n in range(length)}
+    return {"$defs": definitions | {f"d{length}": {"type": "object"}}, **reference(0)}
+
+
+def asking_for(schema):
+    return {"response_format": {"type": "json_schema", "json_schema": {"name": "a", "schema": schema}}}
+
+
+def calling_with(schema, *, strict):
+    return {"tools": [{"type": "function", "function": {"name": "find", "parameters": schema, "strict": strict}}]}
+
+
+def test_a_schema_past_a_limit_costs_only_its_request(monkeypatch):
+    deep = chain(1500, lambda inner: {"type": "array", "items": inner})
+    doubling = chain(30, lambda inner: {"properties": {key: {"type": "object", **inner} for key in "ab"}})
+    anchored = {"$defs": {f"d{n}": {"$anchor": f"a{n}", "$ref": f"#a{n + 1}"} for n in range(3000)}, "$ref": "#a0"}
+    patterns = {"type": "object", "patternProperties": {f"^a{n}$": True for n in range(20_000)}}
+    monkeypatch.setattr(grammar_trial, "CPU_S", 0.5)
+    monkeypatch.setattr(grammars, "MOST_CHARACTERS", 500_000)
+    cases = [
+        (asking_for(deep), "response_format", "1,000 deep"),
+        (calling_with(deep, strict=True), "tools", "1,000 deep"),
+        (calling_with(deep, strict=False), "tools", "1,000 deep"),
+        (asking_for(doubling), "response_format", "50,000 parts"),
+        (asking_for({"const": "a" * 500_000}), "response_format", "500,000 characters"),
+        (asking_for(anchored), "response_format", "too complex"),
+        (asking_for(patterns), "response_format", "to compile"),
+    ]
+
+    async def check(client, model):
+        for options, parameter, reason in cases:
+            with pytest.raises(openai.BadRequestError, match=reason) as refused:
+                await client.post("/chat/completions", body={"messages": QUESTION, **options}, cast_to=object)
+            assert refused.value.param == parameter
+        assert (await client.completions.create(model="fish", prompt="a")).choices[0].text == ANSWER
+
+    run(check)
+
+
+def test_recursive_schemas_and_shared_definitions_are_enforced():
+    tree = {"type": "object", "properties": {"children": {"type": "array", "items": {"$ref": "#"}}}}
+    kinds = {f"d{n}": {"type": "object", "properties": {f"a{k}": reference(k) for k in range(30)}} for n in range(30)}
+    shared = chain(40, lambda inner: {"type": "object", "properties": dict.fromkeys("ab", inner | {"title": "a"})})
+
+    async def check(client, model):
+        for schema in (tree, {"$defs": kinds, **reference(0)}, shared):
+            await client.post("/chat/completions", body={"messages": QUESTION, **asking_for(schema)}, cast_to=object)
+            allowed = Constraints(Bytes).of(model.batches[-1][0])(())
+            assert allowed[ord("{")] and not allowed[ord("a")]
+
+    run(check)
+
+
+def test_a_worker_survives_a_grammar_that_no_server_has_checked():
+    rules = "".join(f'r{n}: "a" r{n + 1}\n' for n in range(20_000))
+    prompt = Prompt(ids=(1,), max_tokens=1, context=9, stop=(0,), grammar=f'start: r0\n{rules}r20000: "b"')
+    with pytest.raises(ValueError, match="cannot be enforced"):
+        Constraints(Bytes).check(prompt)
+
+
+def test_other_clients_are_answered_while_a_prompt_is_tokenised(monkeypatch):
+    has_begun = threading.Event()
+    may_end = threading.Event()
+    encode = Bytes.encode
+
+    def held(tokenizer, text):
+        if text == "long":
+            has_begun.set()
+            assert may_end.wait(30)
+        return encode(tokenizer, text)
+
+    monkeypatch.setattr(Bytes, "encode", held)
+
+    async def check(client, model):
+        first = asyncio.create_task(client.completions.create(model="fish", prompt="long"))
+        await until(has_begun.is_set)
+        assert (await client.models.retrieve("fish")).id == "fish"
+        assert (await client.completions.create(model="fish", prompt="a")).choices[0].text == ANSWER
+        may_end.set()
+        assert (await first).choices[0].text == ANSWER
+
+    run(check)
+
+
+def test_a_tokenizer_lets_other_threads_run_and_encode_during_a_long_text(tmp_path):
+    save_tokenizer(tmp_path, next(iter(STYLES)))
+    tokenizer = load_tokenizer(str(tmp_path), tmp_path)
+    short = tokenizer.encode("a cod")
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1000)  # a thread now runs until it gives way
+    try:
+        with ThreadPoolExecutor(1) as executor:
+            long = executor.submit(tokenizer.encode, "a cod " * 30_000)
+            assert tokenizer.encode("a cod") == short and long.running()
+    finally:
+        sys.setswitchinterval(interval)
+    assert long.result()[: len(short)] == short
+
+
+def test_an_open_address_is_announced():
+    assert [listening.exposure(address) for address in ("127.0.0.1", "::1", "localhost")] == [""] * 3
+    for address in ("0.0.0.0", "::", "192.0.2.1"):
+        assert "other machines can connect" in listening.exposure(address)
+        assert "unencrypted" in listening.exposure(address)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache, partial
 from typing import Any
 
 import torch
@@ -11,6 +11,7 @@ from torch import Tensor
 
 from shoal.data.tokenizer import Bytes, Tokenizer
 from shoal.models.sampling import Constraint, Prompt
+from shoal.utils.grammar_trial import ByteTokens, new_matcher
 from shoal.utils.installation import install_command
 
 
@@ -20,10 +21,11 @@ class Constraints:
     def __init__(self, load_tokenizer: Callable[[], Tokenizer]) -> None:
         self._load_tokenizer = load_tokenizer
         self._vocabularies = dict[tuple[int, ...], Any]()
+        self._compiled = lru_cache(maxsize=1)(self._compile)  # the answers to one request share it
 
     def of(self, prompt: Prompt) -> Constraint | None:
         """None if `prompt` has no grammar."""
-        return _Matcher(prompt.grammar, lambda: self.vocabulary(prompt.stop)) if prompt.grammar else None
+        return _Matcher(partial(self._compiled, prompt.grammar, prompt.stop)) if prompt.grammar else None
 
     def check(self, prompt: Prompt) -> None:
         """Compile the grammar of `prompt`, and find its first tokens."""
@@ -36,18 +38,22 @@ class Constraints:
             self._vocabularies = {ends: _vocabulary(self._load_tokenizer(), ends)}
         return self._vocabularies[ends]
 
+    def _compile(self, grammar: str, ends: tuple[int, ...]) -> Any:
+        vocabulary = self.vocabulary(ends)
+        try:
+            return new_matcher(vocabulary, grammar)
+        except ValueError as error:
+            raise ValueError(f"the format cannot be enforced ({error})") from error
+
 
 class _Matcher:
-    def __init__(self, grammar: str, vocabulary: Callable[[], Any]) -> None:
-        self._grammar = grammar
-        self._vocabulary = vocabulary
+    def __init__(self, compiled: Callable[[], Any]) -> None:
+        self._compiled = compiled
         self._consumed = 0
 
     @cached_property
     def _inner(self) -> Any:
-        library = _library()
-        limits = library.LLParserLimits(verbose_errors=False)
-        return library.LLMatcher(self._vocabulary(), self._grammar, log_level=0, limits=limits)
+        return self._compiled().deep_copy()
 
     def __call__(self, written: Sequence[int]) -> Tensor:
         self._inner.consume_tokens(list(written[self._consumed :]))
@@ -59,22 +65,10 @@ class _Matcher:
         return torch.frombuffer(bytearray(bias), dtype=torch.uint8) > 0
 
 
-class _ByteTokens:
-    """`Bytes`, as llguidance takes a tokenizer."""
-
-    eos_token_id = 0
-    bos_token_id = None
-    special_token_ids = (0,)
-    tokens = (b"<end>", *(bytes([byte]) for byte in range(1, 256)))
-
-    def __call__(self, text: bytes) -> list[int]:
-        return list(text)
-
-
 def _vocabulary(tokenizer: Tokenizer, ends: Sequence[int]) -> Any:
     library = _library()
     if isinstance(tokenizer, Bytes):
-        return library.LLTokenizer(library.TokenizerWrapper(_ByteTokens()))
+        return library.LLTokenizer(library.TokenizerWrapper(ByteTokens()))
     from llguidance.hf import from_tokenizer
 
     try:

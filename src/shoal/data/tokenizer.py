@@ -32,6 +32,9 @@ END_OF_TEXT = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[SEP]")
 PARALLEL_FROM = 64
 """Fewer documents are not worth starting the library's threads."""
 
+LONG_TEXT = 10_000
+"""From this many characters, a text is encoded as a batch: only then does the library let other threads run."""
+
 Part = tuple[str, bool]
 """A piece of text, and whether it counts towards the loss (a prompt does not)."""
 
@@ -201,11 +204,15 @@ class HuggingFace:
         return self._encoding(text, special=True).ids
 
     def _encoding(self, text: str, *, special: bool = False) -> Any:
-        return self._unlimited().encode(_encodable(text), add_special_tokens=special)
+        if len(text) < LONG_TEXT:
+            return self._unlimited().encode(_encodable(text), add_special_tokens=special)
+        return self._unlimited().encode_batch([_encodable(text)], add_special_tokens=special)[0]
 
     def _unlimited(self) -> Any:
-        self._inner.no_truncation()  # calls of `transformers` leave their settings behind
-        self._inner.no_padding()
+        """Calls of `transformers` leave their settings behind. Resetting them needs every other thread to be idle."""
+        if self._inner.truncation is not None or self._inner.padding is not None:
+            self._inner.no_truncation()
+            self._inner.no_padding()
         return self._inner
 
 

@@ -14,6 +14,8 @@ from shoal.data.chat.tool_calls import ArgumentTags, CallFormat, types_of
 from shoal.data.tokenizer import Tokenizer
 from shoal.inference.serving.parameters import Function
 
+MOST_CHARACTERS = 4_000_000
+"""Of a grammar. Each argument between tags has its own copy of the definitions."""
 _ANY_TEXT = "/(?s:.*)/"
 _JSON_LEXEME = re.compile(r'"[^"]*"|[:,] ?|.', re.DOTALL)
 _JSON_STYLE = {"whitespace_flexible": False, "item_separator": ", ?", "key_separator": ": ?", "coerce_one_of": True}
@@ -32,6 +34,7 @@ class Grammar:
         self._tokenizer = tokenizer
         self._vocabulary = vocabulary
         self._rules = list[str]()
+        self._characters = 0
 
     def source(self, choices: Sequence[str], prompt: str, *, may_reason: bool) -> str:
         """The grammar of a reply to `prompt` that is one of `choices`. The reasoning before it is free."""
@@ -108,6 +111,9 @@ class Grammar:
         return self._rule("%json " + json.dumps({**schema, "x-guidance": _JSON_STYLE}))
 
     def _rule(self, expression: str, attributes: str = "") -> str:
+        self._characters += len(expression)
+        if self._characters > MOST_CHARACTERS:
+            raise ValueError(f"the schemas make a grammar of more than {MOST_CHARACTERS:,} characters")
         name = f"rule{len(self._rules)}"
         self._rules.append(f"{name}{attributes}: {expression}")
         return name

@@ -26,6 +26,7 @@ from shoal.inference.serving.parameters import (
     Tool,
     read_parameters,
 )
+from shoal.inference.serving.schemas import check_schema
 from shoal.models.decoding import Prompt
 
 LOWEST_TEMPERATURE = 1e-4
@@ -74,10 +75,15 @@ def chat_request(content: bytes, prompting: Prompting, constraints: Constraints)
     parameters = read_parameters(content, ChatParameters)
     functions = _callable_functions(parameters, prompting)
     tools = json.loads(content)["tools"] if functions else ()  # with all their keys, in the client's order
+    schema = _schema(parameters)
+    with _blaming("response_format", "response_format:"):
+        check_schema(schema or {})
+    with _blaming("tools", "tools:"):
+        for function in functions:
+            check_schema(function.parameters or {})
     variables = _variables(parameters, prompting)
     with _blaming("messages", "the conversation"):
         prompt = _prompt(parameters, prompting, prompting.ids(_turns(parameters, prompting), tools, variables))
-    schema = _schema(parameters)
     if schema is not None or _must_call(parameters) or any(function.strict for function in functions):
         name = "tools" if schema is None else "response_format"
         with _blaming(name, f"{name}:"):

@@ -8,6 +8,7 @@ import secrets
 import socket
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -31,6 +32,8 @@ CLIENT_S = 60.0
 REPLY_S = 3600.0
 """The longest wait for a token, which includes the time in the queue."""
 SHUTDOWN_S = 0.5
+READERS = 4
+"""Requests that are tokenised and compiled at once, in threads, so that other clients do not wait for that."""
 
 
 class Server:
@@ -53,6 +56,7 @@ class Server:
     ) -> None:
         self._origins = origins
         self._constraints = Constraints(lambda: prompting.tokenizer)
+        self._readers = ThreadPoolExecutor(READERS, "requests")
         self._name = name
         self._prompting = prompting
         self._scheduler = scheduler
@@ -71,6 +75,7 @@ class Server:
             return await received.get()
         finally:
             await runner.cleanup()
+            self._readers.shutdown(wait=False, cancel_futures=True)
 
     async def start(self, listener: socket.socket) -> web.AppRunner:
         """A client that disconnects cancels its handler."""
@@ -159,8 +164,8 @@ class Server:
             content = await asyncio.wait_for(request.read(), CLIENT_S)
         except TimeoutError:
             raise Refusal(408, f"the request did not arrive within {CLIENT_S:g} s") from None
-        prompting = self._prompting
-        checked = chat_request(content, prompting, self._constraints) if is_chat else text_request(content, prompting)
+        read = partial(chat_request, constraints=self._constraints) if is_chat else text_request
+        checked = await asyncio.get_running_loop().run_in_executor(self._readers, read, content, self._prompting)
         response = Response(checked, self._name, is_chat=is_chat)
         with self._scheduler.places(checked.prompts) as places:
             if checked.streams:
