@@ -66,13 +66,6 @@ class UserError(ShoalError):
         super().__init__(f"{text}; {hint}" if hint else text)
 
 
-class Problems(UserError):
-    """Several mistakes in one file. The first line counts them, and the others describe one each."""
-
-    def report(self) -> str:
-        return str(self)
-
-
 FINISHED = "has finished"
 """Part of `PeerError.why` for a peer whose program has returned normally."""
 LACKS_MEMBERS = "waiting for members"

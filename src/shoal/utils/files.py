@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from shoal.errors import Problems, UserError
+from shoal.errors import UserError
 from shoal.utils import limits, schema
 from shoal.utils.system import IS_WINDOWS, rename, sync
 from shoal.utils.toml import KeyPath, dotted, inline, is_table, key_path, positions, too_deep
@@ -54,6 +54,13 @@ _TYPES = {
     "string_too_short": "must not be empty",
     "too_short": "must not be empty",
 }
+
+
+class _Problems(UserError):
+    """Several mistakes in one file. The first line counts them, and the others describe one each."""
+
+    def report(self) -> str:
+        return str(self)
 
 
 class _Detail(NamedTuple):
@@ -233,7 +240,7 @@ def several(problems: Sequence[UserError], *, file: str = "", count: int = 0) ->
     lines = [f"  {problem.report()}" for problem in problems[:SHOWN_PROBLEMS]]
     if count > len(lines):
         lines.append(f"  and {count - len(lines):,} more")
-    return Problems("\n".join([f"{count:,} problems", *lines]), file=" ".join(file.splitlines()) or None)
+    return _Problems("\n".join([f"{count:,} problems", *lines]), file=" ".join(file.splitlines()) or None)
 
 
 def check(problems: Iterable[UserError], *, file: str = "") -> None:
