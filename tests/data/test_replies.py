@@ -109,6 +109,29 @@ def test_the_built_in_templates_read_their_own_tags(tmp_path, name):
     assert parse(template, text.removesuffix("\0")) == message
 
 
+@pytest.mark.parametrize(
+    ("argument", "value"),
+    [
+        ({"$ref": "#/$defs/Size"}, "1"),
+        ({"anyOf": [{"$ref": "#/$defs/Size"}, {"type": "null"}]}, "1"),
+        ({"allOf": [{"$ref": "#/$defs/Code"}]}, "1"),
+        ({"oneOf": [{"const": "1"}, {"const": 2}]}, "1"),
+        ({"enum": [1, "2"]}, 1),
+        ({"$ref": "#/$defs/Loop"}, 1),
+        ({"$ref": "#/$defs/Missing"}, 1),
+    ],
+)
+def test_between_tags_the_whole_schema_tells_text_from_a_number(tmp_path, argument, value):
+    known = {
+        "Size": {"enum": ["1", "2"], "type": "string"},
+        "Code": {"type": "string"},
+        "Loop": {"$ref": "#/$defs/Loop"},
+    }
+    tools = [{"name": "f", "parameters": {"$defs": known, "properties": {"size": argument}}}]
+    text = "<tool_call>\n<function=f>\n<parameter=size>\n1\n</parameter>\n</function>\n</tool_call>"
+    assert parse(template_in(tmp_path, "qwen3.5"), [text], tools=tools).tool_calls == (ToolCall("f", {"size": value}),)
+
+
 def test_text_is_passed_on_before_the_end(tmp_path):
     parser = template_in(tmp_path, "qwen3").parser("")
     parts = [parser.feed(text) for text in ("<think>\nHm", "\n</think>\n\nA <", "b")]

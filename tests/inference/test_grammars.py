@@ -81,3 +81,11 @@ def test_valid_replies_and_their_reasoning_are_left_alone(prompting, style):
     if style not in ("llama3", "gpt-oss"):
         twice = ParsedReply("", reasoning, call.tool_calls * 2)
         assert constrained(prompting, twice, tools=TOOLS, tool_choice="required") == twice
+
+
+def test_an_enumeration_behind_a_reference_is_enforced(prompting):
+    schema = {**SCHEMA, "properties": {"size": {"$ref": "#/$defs/Size"}}, "required": ["size"]}
+    schema["$defs"] = {"Size": {"enum": ["1", "2"], "type": "string"}}
+    tools = [{"type": "function", "function": {"name": "count", "parameters": schema, "strict": True}}]
+    (call,) = constrained(prompting, tools=tools, tool_choice="required", parallel_tool_calls=False).tool_calls
+    assert call.arguments in ({"size": "1"}, {"size": "2"})

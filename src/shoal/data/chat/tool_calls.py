@@ -102,14 +102,44 @@ def parameters_of(name: str, tools: Tools) -> Mapping[str, Any]:
     return next((schema for schema in schemas if isinstance(schema, Mapping)), {})
 
 
-def types_of(schema: Any) -> list[Any]:
-    """The JSON types that `schema` names, also in its alternatives."""
-    if not isinstance(schema, Mapping):
-        return []
-    if isinstance(alternatives := schema.get("anyOf"), list):
-        return [name for alternative in alternatives for name in types_of(alternative)]
-    names = schema.get("type", [])
-    return names if isinstance(names, list) else [names]
+def alternatives_of(schema: Any, root: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """`schema`, and the schemas that it combines or refers to in `root`. Each is listed once, since they may recur."""
+    found = dict[int, Mapping[str, Any]]()
+    pending = [schema]
+    while pending:
+        each = pending.pop()
+        if not isinstance(each, Mapping) or id(each) in found:
+            continue
+        found[id(each)] = each
+        pending.append(_referred_to(each.get("$ref"), root))
+        for key in ("anyOf", "oneOf", "allOf"):
+            pending += reversed(each[key]) if isinstance(each.get(key), list) else ()
+    return [*found.values()]
+
+
+def _referred_to(reference: Any, root: Mapping[str, Any]) -> Any:
+    """None unless it is a pointer such as "#/$defs/Size" into `root`."""
+    if not isinstance(reference, str) or not reference.startswith("#/"):
+        return None
+    found: Any = root
+    for key in reference.split("/")[1:]:
+        found = found.get(key.replace("~1", "/").replace("~0", "~")) if isinstance(found, Mapping) else None
+    return found
+
+
+def types_of(schema: Any, root: Mapping[str, Any]) -> list[Any]:
+    """The JSON types that the `alternatives_of` `schema` name."""
+    names = [each.get("type", []) for each in alternatives_of(schema, root)]
+    return [name for some in names for name in (some if isinstance(some, list) else [some])]
+
+
+def values_of(schema: Any, root: Mapping[str, Any]) -> list[Any]:
+    """The values that they list."""
+    values = list[Any]()
+    for each in alternatives_of(schema, root):
+        values += each["enum"] if isinstance(each.get("enum"), list) else ()
+        values += [each["const"]] if "const" in each else ()
+    return values
 
 
 def _skip(marker: str, text: str) -> str:
@@ -121,8 +151,10 @@ def _skip(marker: str, text: str) -> str:
 def _is_text(schema: Mapping[str, Any], name: str, value: str) -> bool:
     """Between tags, only the schema tells the text "12" from the number."""
     with suppress(LookupError, TypeError):
-        types = types_of(schema["properties"][name])
-        return "string" in types and not ("null" in types and _literal(value) is None)
+        argument = schema["properties"][name]
+        types = types_of(argument, schema)
+        is_string = "string" in types and not ("null" in types and _literal(value) is None)
+        return is_string or value in values_of(argument, schema)
     return False
 
 

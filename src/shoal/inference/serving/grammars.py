@@ -10,7 +10,7 @@ from typing import Any
 
 from shoal.data.chat.markers import atoms
 from shoal.data.chat.reply_format import ReplyFormat
-from shoal.data.chat.tool_calls import ArgumentTags, CallFormat, types_of
+from shoal.data.chat.tool_calls import ArgumentTags, CallFormat, alternatives_of, types_of, values_of
 from shoal.data.tokenizer import Tokenizer
 from shoal.inference.serving.parameters import Function
 
@@ -90,10 +90,13 @@ class Grammar:
 
     def _tagged_value(self, tags: ArgumentTags, schema: Mapping[str, Any]) -> str:
         """Text has no quotes between tags."""
-        if isinstance(values := schema.get("enum"), list):
+        typed = [each for each in alternatives_of(schema, schema) if "type" in each]
+        free_types = [each["type"] for each in typed if "enum" not in each and "const" not in each]
+        if (values := values_of(schema, schema)) and all(name == "null" for name in free_types):
+            values += [None] * bool(free_types)
             texts = [value if isinstance(value, str) else json.dumps(value) for value in values]
             return f"({' | '.join(self._literal(text + tags.closing) for text in texts)})"
-        if "string" in types_of(schema):
+        if "string" in types_of(schema, schema):
             return self._text_until(tags.closing)
         return f"{self._json(schema)} {self._literal(tags.closing)}"
 
