@@ -19,6 +19,7 @@ from shoal.rewards.judge import CHECKS, problem_with
         ("7", [r"\boxed{7 \text{ cm}^2}", r"$7^\circ$", "7 m^2"], ["3 + 4", "14/2", r"\sqrt{7}", "2^7", "0 + 7"]),
         ("1/4", ["0.25", "about .25", r"It is \frac{1}{4}.", r"$\dfrac28$", "25 %"], ["3/4", "4", "1/0"]),
         (r"-\frac{1}{4}", ["-1/4", r"\frac{-1}{4}"], ["1/4", "-3/4"]),
+        ("5", ["5kg", r"\boxed{5m}", r"\boxed{5 h}", "5th", r"\boxed{5\text{ t}}"], [r"\boxed{5t}", "5ab"]),
         ("1/3", ["0.333333"], ["0.33"]),
         ("2e4", ["20,000", "2E+04", r"2 \times 10^{4}"], ["3/4", "4", "2e999999999"]),
         ("50%", ["50", "0.5", r"50\%", "1/2"], ["0.5%"]),
@@ -52,6 +53,18 @@ def test_any_number_is_read_in_the_notations_of_several_countries():
         (r"\boxed{1, 2}", [r"\boxed{2, 1}"], ["2", r"\boxed{3, 2}"]),
         (r"All 3 are \boxed{\text{even}}", [r"\boxed{even}"], ["3", r"\boxed{odd}"]),
         ("2^{10}", ["1,024"], ["10"]),
+        (r"\boxed{\pi r^2 h}", [r"\boxed{h \pi r^2}"], [r"\boxed{\pi r^2}"]),
+        (r"\boxed{5t^2+3t}", [r"\boxed{3t+5t^2}"], [r"\boxed{5t^2+3}"]),
+        (r"\boxed{a^2+2ab}", [r"\boxed{2ab+a^2}"], [r"\boxed{a^2+2}"]),
+        (r"\boxed{\frac{1}{2}h}", [r"\boxed{\frac{h}{2}}"], [r"\boxed{\frac{1}{2}}", "0.5"]),
+        ("2ab", [r"\boxed{2ba}", "The area is 2ab."], ["2", r"\boxed{2a}"]),
+        (
+            r"\boxed{2\sqrt{2}}",
+            [r"\boxed{2\sqrt{2}\text{ cm}}", r"$\sqrt{8}\,\mathrm{m}^2$", "2√2 m", "2√2 km"],
+            ["2√2 t"],
+        ),
+        (r"\boxed{x^2 m}", [r"\boxed{m x^2}"], [r"\boxed{x^2}"]),
+        (r"\frac{1}{2}", [r"\boxed{\frac{1}{2}\text{ h}}", r"\boxed{\frac{1}{2} kg}"], [r"\boxed{\frac{1}{2}h}"]),
     ],
 )
 def test_formulas_are_compared_by_value(reference, right, wrong):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import closing
+from dataclasses import replace
 
 import psutil
 import pytest
@@ -99,3 +101,18 @@ def test_a_function_that_hangs_in_c_is_killed(tmp_path):
     with pytest.raises(RewardFailed, match="did not return within 2 s"):
         functions.rewards("own:hangs", call("yes", "no"))
     assert not psutil.pid_exists(int(pid))
+
+
+WEATHER = {"name": "weather", "arguments": {"city": "Oslo", "days": 2}}
+TAGGED = f"<tool_call>{json.dumps(WEATHER)}</tool_call>"
+
+
+@pytest.mark.parametrize("name", ["json", "exact", "number"])
+def test_a_reference_with_a_tool_call_is_earned_only_by_that_call(functions, name):
+    same = {"name": "weather", "arguments": {"days": 2.0, "city": "Oslo"}}
+    answers = replace(call("{}", "2", "", "", calls=[WEATHER]), calls=[[], [], [{**WEATHER, "arguments": {}}], [same]])
+    assert functions.rewards(name, answers) == [0, 0, 0, 1]
+
+
+def test_a_tool_call_in_the_text_of_a_reference_is_no_licence_for_any_json(functions):
+    assert functions.rewards("json", call("{}", TAGGED.replace("Oslo", "Lima"), TAGGED, answer=TAGGED)) == [0, 0, 1]

@@ -9,10 +9,15 @@ from fractions import Fraction
 
 from shoal.utils import numerals
 
+_UNIT = r"(?:[ckm]m|[km]g|m[ls]|ft|in|yd|mi|lb|oz|hr)(?:/[hs])?"
+"""Units that are unlikely to be a product of variables. Longer ones count as words."""
+_POWER = r"(?: ?\^(?:[23]|\{[23]\}))?"
+_MARKED_UNIT = rf"\\(?:text\w*|mathrm|mbox)\{{[ ~]?(?![eixyz]\}})[a-zA-Z]{{1,2}}(?:/[hs])? ?\}}{_POWER}"
 _REWRITES = [
     (re.compile(pattern), replacement)
     for pattern, replacement in (
         ("\N{MINUS SIGN}|(?<![\\w)])\N{EN DASH}(?=\\d)", "-"),
+        (rf"(?<=[\w}})])(?:[ ~]|\\[,; ]){{0,3}}{_MARKED_UNIT}(?= ?(?:$|[$.]|\\[])]))", ""),
         (r"\\(?:text\w*|math(?:rm|bf|it)|mbox)\{([^{}]*)\}", r" \1 "),
         (r"\\(?:left|right|displaystyle)\b|\\!|\^\{\\circ\}|\^\\circ|\\(?=[$%])|(?<!\w)\*\*|\*\*(?!\w)", ""),
         (r"\{,\}", ","),
@@ -34,8 +39,14 @@ _FORMULA = re.compile(
     r"|(?!(?<=\d)[eE]\+\d)[\w)] ?[+*×÷] ?[\w(]|[\w)] - [\w(]|[a-z)][-/]\d"  # an operation
     r"|[(\[][^,()\[\]]+,(?!\d{3})[^()\[\]]+[)\]]"  # a point or an interval
 )
-_BOXED_FORMULA = re.compile(r"\d(?:, ?-|, \d|-\w|[abcinxyz]\b)")
-"""A list, a difference or a multiple. In a sentence, these would more likely be something else."""
+_BOXED_FORMULA = re.compile(r"\d(?:, ?-|, \d|-\w)")
+"""A list or a difference. In a sentence, these would more likely be something else."""
+_MULTIPLE = re.compile(
+    rf"\d(?:(?![ghklms]\b|(?:st|nd|rd|th|[ap]m)\b)|\}}(?!\sm\b)\s?)(?!{_UNIT}\b|e[-+]?\d)[a-z]{{1,2}}\b"
+)
+"""A number or a fraction before variables, as in 2ab."""
+_TRAILING_UNIT = re.compile(rf"(?:\s{{1,3}}|(?<=[\d}}]))(?:{_UNIT}|(?<=\s)(?P<metres>m(?:/s)?)){_POWER}$")
+_VARIABLE = re.compile(r"(?<![\\a-zA-Z])(?!sqrt|pi\b)[a-zA-Z]")
 _NUMBER = re.compile(
     r"(?P<sign>(?<![\w)])-)?(?:"
     r"(?<![/\d])(?:(?P<whole>\d{1,9}) {1,2})?(?P<numerator>\d{1,99}) ?/ ?(?P<denominator>[1-9]\d{0,99})(?![/.,]?\d)"
@@ -53,17 +64,32 @@ class Number:
     is_percentage: bool = False
 
 
-def final_value(text: str) -> Number | str | None:
-    """What the last ``\\boxed{}`` holds, or else the last number or formula. A formula is returned as LaTeX."""
+def final_value(text: str, *, expects_formula: bool = False) -> Number | str | None:
+    """What the last ``\\boxed{}`` holds, or else the last number or formula. A formula is returned as LaTeX.
+
+    Args:
+        expects_formula: 2ab is one also at the end of a sentence.
+    """
     box = _boxed(text)
     text = _VULGAR_FRACTION.sub(_as_latex_fraction, box or text)
     for pattern, replacement in _REWRITES:
         text = pattern.sub(replacement, text)
     passage = next(filter(_VALUE.search, reversed(_BOUNDARY.split(text))), "").strip(" ,;")
     if box and (not passage or _BOXED_FORMULA.search(passage)):
-        return passage or text.strip() or None
+        return _without_unit(passage) or text.strip() or None
     plain = _with_plain_fractions(passage)
-    return passage if _FORMULA.search(plain) else _last_number(plain)
+    may_be_multiple = box or expects_formula or passage == text.strip().strip("$")
+    if _FORMULA.search(plain) or (may_be_multiple and _MULTIPLE.search(passage)):
+        return _without_unit(passage)
+    return _last_number(plain)
+
+
+def _without_unit(formula: str) -> str:
+    """A last m is a variable if the formula has others."""
+    match = _TRAILING_UNIT.search(formula)
+    if match is None or (match["metres"] and _VARIABLE.search(formula, 0, match.start())):
+        return formula
+    return formula[: match.start()]
 
 
 def _boxed(text: str) -> str:

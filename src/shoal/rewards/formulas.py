@@ -9,6 +9,7 @@ import signal
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import NoReturn
 
 from shoal.utils.installation import install_command
@@ -34,9 +35,12 @@ def are_equal(answer: str, reference: str) -> bool:
     except ImportError as error:
         raise ImportError(f"formulas need the math-verify library: {install_command('hf')}") from error
     logging.getLogger("math_verify").setLevel(logging.ERROR)
+    usual = LatexExtractionConfig()
+    # Its units include h, t and ab, which may as well be variables.
+    config = replace(usual, normalization_config=replace(usual.normalization_config, units=False))
     with suppress(_Overdue), _deadline():
-        expected = parse(_in_box(reference), [LatexExtractionConfig()], parsing_timeout=0)
-        actual = parse(_in_box(answer), [LatexExtractionConfig()], parsing_timeout=0)
+        expected = parse(_in_box(reference), [config], parsing_timeout=0)
+        actual = parse(_in_box(answer), [config], parsing_timeout=0)
         return verify(expected, actual, timeout_seconds=None)
     return False
 

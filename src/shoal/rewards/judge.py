@@ -6,7 +6,7 @@ import ast
 import json
 import re
 import unicodedata
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from fractions import Fraction
 from typing import Any
@@ -44,7 +44,8 @@ def as_json(reference: str) -> str | None:
     return text if is_json(text) else None
 
 
-def _is_same_json(answer: str, reference: str) -> bool:
+def is_same_json(answer: str, reference: str) -> bool:
+    """By value. Any object or array will do if `reference` is none."""
     expected = as_json(reference)
     return is_json(answer) and (expected is None or _json_value(answer) == _json_value(expected))
 
@@ -52,6 +53,33 @@ def _is_same_json(answer: str, reference: str) -> bool:
 def _json_value(text: str) -> Any:
     """Numbers are wrapped, because in Python 1 equals true."""
     return json.loads(text, parse_int=lambda digits: (int(digits),), parse_float=lambda digits: (float(digits),))
+
+
+def call_texts(calls: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Tool calls, each a ``name`` and ``arguments``, as texts that are equal for equal values in any order."""
+
+    def number(digits: str) -> float:
+        value = float(digits)
+        return int(value) if value.is_integer() else value
+
+    texts = []
+    for call in calls:
+        arguments = json.loads(json.dumps(call.get("arguments", {}), default=str), parse_float=number)
+        texts.append(f"{call['name']}({json.dumps(arguments, ensure_ascii=False, sort_keys=True)})")
+    return sorted(texts)
+
+
+def tagged_calls(text: str) -> list[dict[str, Any]]:
+    """The calls that `text` has as JSON in ``<tool_call>`` tags."""
+    tables = (as_json(piece.partition("</tool_call>")[0]) for piece in text.split("<tool_call>")[1:])
+    return [call for call in map(json.loads, filter(None, tables)) if isinstance(call, dict) and "name" in call]
+
+
+def calls_for(check: str, record: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """The tool calls that `check` asks for instead of a text, if the record's answer has any."""
+    if check == "pattern" or check not in CHECKS:
+        return []
+    return record.get("calls") or (tagged_calls(record["answer"]) if check == "json" else [])
 
 
 def is_same_text(answer: str, reference: str) -> bool:
@@ -72,8 +100,8 @@ def _normalised(text: str) -> str:
 
 def _has_same_value(answer: str, reference: str) -> bool:
     """Where a number is expected, a calculation is wrong. Otherwise repeating the question would be right."""
-    actual = final_value(answer)
     expected = final_value(reference)
+    actual = final_value(answer, expects_formula=isinstance(expected, str))
     if actual is None or expected is None:
         return False
     if isinstance(expected, Number):
@@ -96,7 +124,7 @@ CHECKS: Mapping[str, Callable[[str, str], bool]] = {
     "exact": is_same_text,
     "number": _has_same_value,
     "pattern": lambda answer, reference: re.fullmatch(reference, answer, re.DOTALL) is not None,
-    "json": _is_same_json,
+    "json": is_same_json,
 }
 """Each takes an answer and one reference. "number" and "pattern" belong into `shoal.rewards.process`."""
 

@@ -18,13 +18,14 @@ import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 from shoal.errors import UserError
-from shoal.rewards.judge import CHECKS, END_OF_REASONING, references_for
+from shoal.rewards.judge import CHECKS, END_OF_REASONING, call_texts, calls_for, references_for, tagged_calls
 from shoal.utils.imports import resolve
 
 ORPHAN_S = 5.0
@@ -41,6 +42,7 @@ class Call:
         record: as `shoal.data.tasks.prompts.record_of`.
         texts: all that the model has written, which functions get.
         answers: the same without reasoning, which the built-in rewards judge.
+        calls: the tool calls of each, with ``name`` and ``arguments``; empty if they were not looked for.
         state: the attributes of ``trainer_state``.
         is_trial: find out which columns a function reads.
     """
@@ -51,6 +53,7 @@ class Call:
     tokens: list[list[int]]
     truncated: list[bool]
     state: dict[str, float]
+    calls: list[list[dict[str, Any]]] = field(default_factory=list)
     is_trial: bool = False
 
 
@@ -69,6 +72,10 @@ class _WatchedColumn(list[Any]):
 
 
 def _built_in(name: str, call: Call) -> list[float | None]:
+    if expected := call_texts(calls_for(name, call.record)):
+        made = [calls or tagged_calls(answer) for answer, calls in zip_longest(call.answers, call.calls)]
+        answers = zip(made, call.truncated, strict=True)
+        return [float(not truncated and call_texts(calls) == expected) for calls, truncated in answers]
     references = references_for(name, call.record)
     if not references:
         return [None] * len(call.texts)
@@ -83,7 +90,7 @@ def _arguments(call: Call) -> dict[str, Any]:
     """The keywords of TRL's ``GRPOTrainer``."""
     prompt = call.record["prompt"]
     count = len(call.texts)
-    messages = [[{"role": "assistant", "content": text}] for text in call.texts]
+    messages = [[_message(text, calls)] for text, calls in zip_longest(call.texts, call.calls)]
     column = _WatchedColumn if call.is_trial else list
     return {
         **{name: column([value] * count) for name, value in call.record["columns"].items()},
@@ -94,6 +101,13 @@ def _arguments(call: Call) -> dict[str, Any]:
         "log_extra": _log,
         "log_metric": _log,
     }
+
+
+def _message(text: str, calls: list[dict[str, Any]] | None) -> dict[str, Any]:
+    message: dict[str, Any] = {"role": "assistant", "content": text}
+    if calls:
+        message["tool_calls"] = [{"type": "function", "function": function} for function in calls]
+    return message
 
 
 def _called(function: Callable[..., Any], call: Call, runner: asyncio.Runner) -> dict[str, Any]:

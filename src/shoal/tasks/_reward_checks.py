@@ -15,7 +15,7 @@ from shoal.data.tasks.prompts import Record, answer_lengths, described, record_o
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.rewards.functions import RewardFailed, RewardFunctions
-from shoal.rewards.judge import CHECKS, as_json, is_same_text, problem_with, references_for
+from shoal.rewards.judge import CHECKS, as_json, calls_for, is_same_text, problem_with, references_for
 from shoal.rewards.process import Call
 from shoal.utils import progress
 from shoal.utils.text import plural
@@ -65,6 +65,8 @@ def _check_references(name: str, corpus: Any) -> None:
     lists = list[int]()
     not_json = list[int]()
     for record in _records(corpus):
+        if calls_for(name, record):
+            continue
         references = references_for(name, record)
         problems = [problem_with(name, reference) for reference in references]
         if not references:
@@ -115,7 +117,9 @@ def _try_reward(name: str, functions: RewardFunctions, job: Job, corpus: Any) ->
 
 
 def _own_answer(name: str, record: Record) -> str:
-    """As a model would have to write it. Empty if there is none."""
+    """As a model would have to write it. Empty if there is none, or it has tool calls."""
+    if calls_for(name, record) or (name not in CHECKS and "calls" in record):
+        return ""
     if name == "json":
         return as_json(references_for(name, record)[0]) or ""
     if name not in CHECKS and "accepted" not in record:

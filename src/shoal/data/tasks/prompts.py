@@ -22,7 +22,7 @@ from shoal.data.tasks import fields
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, Rows
 from shoal.data.tokenizer import Part, Tokenizer
-from shoal.data.turns import ASSISTANT, Conversation, is_messages, messages_or_text, parsed
+from shoal.data.turns import ASSISTANT, Conversation, Turn, is_messages, messages_or_text, parsed
 
 Record = dict[str, Any]
 """See `record_of`."""
@@ -60,8 +60,15 @@ class Prompted(Layout):
 
 def record_of(sample: Rows) -> Record:
     """Its ``number`` in its file, its ``prompt`` as text or messages, all other ``columns``, and the right ``answer``
-    and a ``pattern``, which may be empty. If the answer is a list, ``accepted`` has its items."""
+    and a ``pattern``, which may be empty. If the answer is a list, ``accepted`` has its items. If it has tool
+    calls, ``calls`` has the ``name`` and ``arguments`` of each."""
     return json.loads(sample[1].astype(np.uint8).tobytes())
+
+
+def tools_of(record: Record) -> list[Any]:
+    """The schemas of the tools that its prompt offers."""
+    listed = (parsed(value) for name, value in record["columns"].items() if plain(name) in ("tools", "functions"))
+    return [tool for tools in listed if isinstance(tools, list) for tool in tools if isinstance(tool, dict)]
 
 
 def question_of(record: Record) -> str:
@@ -87,6 +94,7 @@ def answer_lengths(corpus: Any) -> list[int]:
     for record in sampled_records(corpus.train, MEASURED):
         worked = [value for name, value in record["columns"].items() if plain(name) in ("solution", *REASONING)]
         texts = [text for text in (*record.get("accepted", [record["answer"]]), *worked) if isinstance(text, str)]
+        texts += [json.dumps(record["calls"])] if "calls" in record else []
         lengths.append(len(corpus.encode(max(texts, key=len))) + 1)
     return lengths
 
@@ -147,7 +155,8 @@ def _read(
         request.accounting.drop(place, reading.dropped)
         return None
     turns = [*reading.sample.turns[:-1]]
-    last_message = turns.pop()["content"] if turns and turns[-1]["role"] == ASSISTANT else ""
+    last_turns = [turns.pop()] if turns and turns[-1]["role"] == ASSISTANT else []
+    last_message = "".join(turn["content"] for turn in last_turns)
     if not turns or all(is_empty(record[name]) for name in form):
         request.accounting.drop(place, "the prompt is missing or empty")
         return None
@@ -168,12 +177,25 @@ def _read(
     }
     if accepted := _accepted_answers(answer, is_csv=source.is_csv):
         stored["accepted"] = accepted
+    answer_turns = last_turns if source.answer is None else _answer_turns(answer, request.rules)
+    if request.rules.rendering >= 3 and (calls := _calls_in(answer_turns)):
+        stored["calls"] = calls
     return request.system_prompts.applied(replace(reading.sample, turns=turns)), stored
 
 
 def _answer_text(value: Any, rules: Rules) -> str:
+    turns = _answer_turns(value, rules)
+    return turns[-1]["content"] if turns else text_or_json(messages_or_text(value))
+
+
+def _answer_turns(value: Any, rules: Rules) -> list[Turn]:
     answer = messages_or_text(value)
-    return rules.turns(answer)[-1]["content"] if is_messages(answer) else text_or_json(answer)
+    return rules.turns(answer) if is_messages(answer) else []
+
+
+def _calls_in(turns: Sequence[Turn]) -> list[dict[str, Any]]:
+    """Those of the first turn, which is the one that the prompt asks for."""
+    return [call["function"] for turn in turns[:1] for call in turn.get("tool_calls", ())]
 
 
 def _accepted_answers(answer: Any, *, is_csv: bool) -> list[str]:

@@ -18,7 +18,7 @@ from shoal.core import loading
 from shoal.core.decisions import LONG_WAIT_S, read, to_payload, validated
 from shoal.core.prompts import Prompting, prompting
 from shoal.core.world import Message, Peer, Tag, Work, World, patiently
-from shoal.data.tasks.prompts import described, record_of
+from shoal.data.tasks.prompts import described, record_of, tools_of
 from shoal.data.tasks.store import Rows
 from shoal.errors import BadMessage, PeerLost, UserError
 from shoal.job import Job
@@ -160,10 +160,13 @@ def trainer_state(job: Job, step: int, training_samples: int) -> dict[str, float
 def call_for(prompting: Prompting, sample: Rows, group: list[list[int]], state: dict[str, float]) -> Call:
     """What the rewards get for a `group` of answers to the prompt of `sample`."""
     prompt = sample[0].tolist()
+    record = record_of(sample)
+    tools = tools_of(record)
     return Call(
-        record=record_of(sample),
+        record=record,
         texts=[text_of(prompting, tokens) for tokens in group],
         answers=[prompting.reply(prompt, tokens, tools=None).answer for tokens in group],
+        calls=[[*map(asdict, prompting.reply(prompt, tokens, tools).tool_calls)] for tokens in group],
         tokens=group,
         truncated=[not tokens or tokens[-1] not in prompting.ends for tokens in group],
         state=state,
