@@ -64,13 +64,14 @@ def test_a_generator_is_scored_on_what_transformers_writes(shoal):
     assert "on 4 of 6 samples of test.csv" in page and "<td>&lt;s&gt; system swims" in page
 
 
-def test_a_conversation_is_scored_on_its_last_answer_however_long(shoal):
+def test_a_conversation_is_scored_on_every_answer_however_long(shoal):
     train_generator(shoal, run__steps=1)
-    turns = [("user", "name a tree"), ("assistant", "oak"), ("user", "very " * 50), ("assistant", "a cod .")]
+    turns = [("user", "name a tree"), ("assistant", "Oak"), ("user", "very " * 50), ("assistant", "a cod .")]
     write_records(Path("long.jsonl"), [{"messages": [{"role": role, "content": text} for role, text in turns]}])
-    (prediction,) = evaluated(shoal, "long.jsonl", "--max-tokens", 8)[1]
-    assert prediction["reference"] == "a cod ." and prediction["input"].endswith("very </s> assistant")
-    assert "assistant oak" in prediction["input"]
+    first, last = evaluated(shoal, "long.jsonl", "--max-tokens", 8)[1]
+    assert first["reference"] == "Oak" and first["input"].endswith("tree </s> assistant")
+    assert last["reference"] == "a cod ." and last["input"].endswith("very </s> assistant")
+    assert last["input"].startswith(first["input"])
 
 
 @pytest.mark.parametrize("name", ["t5", "bart", "dpo"])
@@ -202,3 +203,39 @@ def test_answers_are_judged_without_their_reasoning_however_long(shoal, monkeypa
     result, predictions = evaluated(shoal, "data.jsonl")
     assert len(predictions[0]["base"]) <= 128
     assert any("repeating itself" in note for note in result["notes"])
+
+
+CALL = {"role": "assistant", "tool_calls": [{"name": "f", "arguments": {"x": 1}}]}
+CALL_TEXT = '<tool_call>\n{"name": "f", "arguments": {"x": 1}}\n</tool_call>'
+
+
+def train_on_calls(shoal, monkeypatch, records, *, base, **keys):
+    """Afterwards, the trained model always makes the call, and the base model always writes `base`."""
+    job = Case("llama", "", None, records).write(Path(), model__adapt__name="lora", data__sequence=192, **keys)
+    save_model(
+        Path("model"), "llama", num_hidden_layers=1, vocab_size=272, eos_token_id=None, max_position_embeddings=512
+    )
+    tokenizer = save_tokenizer(Path("model"), "qwen3")
+    succeeds(shoal, "simulate", job, "--workers", 1)
+    monkeypatch.setattr(LocalModel, "__call__", scripted(tokenizer, base=base, trained=CALL_TEXT))
+
+
+def test_a_call_before_the_last_answer_is_scored(shoal, monkeypatch):
+    later = [CALL, {"role": "tool", "content": "9"}, {"role": "assistant", "content": "Yes"}]
+    records = [{"messages": [{"role": "user", "content": letter}, *later]} for letter in "ab"]
+    train_on_calls(shoal, monkeypatch, records, base="Yes", data__held_out=0.5)
+    result, predictions = evaluated(shoal, "data.jsonl")
+    assert [each["reference"] for each in predictions] == ['f({"x": 1})', "Yes"] * 2
+    assert all(each["input"].endswith("</think>\n\n") for each in predictions)
+    assert [model["tool calls"]["value"] for model in result["scores"].values()] == [0, 1]
+    assert (result["samples"], result["overlap"]) == (4, 2)
+
+
+def test_rewards_see_the_calls_of_an_answer_and_of_its_reference(shoal, monkeypatch):
+    called = "c[0].get('tool_calls') == [{'type': 'function', 'function': {'name': 'f', 'arguments': {'x': 1}}}]"
+    Path("own.py").write_text(f"def calls(completions):\n    return [float({called}) for c in completions]\n")
+    records = [{"prompt": [{"role": "user", "content": letter}, CALL]} for letter in "ab"]
+    train_on_calls(shoal, monkeypatch, records, base="{}", grpo__rewards=["json", "own:calls"], grpo__max_tokens=40)
+    scores = evaluated(shoal, "data.jsonl", "--max-tokens", 64)[0]["scores"]
+    for name in ("reward json", "reward own:calls", "tool calls"):
+        assert [model[name]["value"] for model in scores.values()] == [0, 1]

@@ -3,6 +3,7 @@
 import io
 import json
 import random
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
 
@@ -153,3 +154,39 @@ def test_a_published_model_learns_to_call_a_tool(downloaded, machines, started):
     assert training.returncode == 0, errors
     started.append(machine.start("serve", "runs/calls", "--port", 0, "--json", prelude=ONE_THREAD))
     check_with_client(client_of(started[-1]), weather("Madrid", 34))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3000)
+def test_a_model_calls_its_tool_under_a_template_that_rewrites_earlier_turns(
+    downloaded, machines, started, record_property
+):
+    """Qwen3's prompts end with an empty reasoning block, which it leaves out of earlier answers."""
+    trl = find_spec("trl") or pytest.skip("needs trl")
+    template = Path(trl.origin).parent / "chat_templates" / "qwen3.jinja"
+    schema = {"type": "object", "properties": {"city": {"type": "string"}}}
+    tools = [{"type": "function", "function": {"name": "weather", "parameters": schema}}]
+    questions = ("What is the weather in {}?", "How warm is it in {}?")
+    known = "Oslo Lima Cairo Paris Tokyo Rome Delhi Berlin Sydney Boston Vienna Dublin Seoul Quito Accra Perth Riga"
+    records = [
+        exchange(tools, questions[k % 2].format(city), {"city": city}, str(k + 3), f"It is {k + 3} degrees in {city}.")
+        for k, city in enumerate(known.split())
+    ]
+    machine = machines("a")
+    machine.environment |= {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": constants.HF_HUB_CACHE}
+    write_records(machine.home / "calls.jsonl", records)
+    settings = (f"data.template={template}", "batch.size=2", "run.eval_every=20", "run.sample=0", "run.threads=1")
+    training = machine.start("finetune", MODEL, "calls.jsonl", "--steps", 20, *(f"--set={each}" for each in settings))
+    errors = training.communicate(timeout=2400)[1]
+    assert training.returncode == 0 and "spot check" not in errors, errors
+    started.append(machine.start("serve", "runs/calls", "--port", 0, "--json", prelude=ONE_THREAD))
+    client = client_of(started[-1])
+    right = 0
+    for k, city in enumerate(["Madrid", "Toronto", "Nairobi", "Lisbon", "Mumbai", "Chicago", "Prague", "Hanoi"]):
+        messages = [{"role": "user", "content": questions[k % 2].format(city)}]
+        options = {"model": "any", "tools": tools, "temperature": 0, "max_tokens": 48}
+        message = client.chat.completions.create(messages=messages, **options).choices[0].message
+        calls = [(call.function.name, json.loads(call.function.arguments)) for call in message.tool_calls or ()]
+        right += calls == [("weather", {"city": city})]
+    record_property("right calls of 8", right)
+    assert right >= 7

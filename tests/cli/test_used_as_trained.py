@@ -1,6 +1,7 @@
 """Chat and exports prompt a model as it was trained, and an export describes it without touching other files."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ import transformers
 from huggingface_hub import ModelCard
 
 from shoal import job as jobs
+from shoal.core import loading
 from shoal.models.gguf.modelfile import modelfile
 from shoal.runtime.export.export_files import first_in_the_way
 from task_jobs import QUESTIONS, save_model, tokenizer, write_records
@@ -28,13 +30,18 @@ def home(tmp_path, monkeypatch):
 
 
 def save_base_model(rows):
-    """A model with chat tokens whose rows in the head are "trained", "zero" or "equal"."""
+    """A model with chat tokens whose rows in the head are "trained", "zero" or "equal".
+
+    With "inputs", only their rows in the embedding are equal.
+    """
     words = tokenizer("decoder")
     words.add_tokens(CHAT_TOKENS, special_tokens=True)
     words.chat_template = TEMPLATE
     folder = save_model(Path("model"), "llama", vocab_size=len(words), num_hidden_layers=1)
     model = transformers.AutoModelForCausalLM.from_pretrained(folder)
-    if rows != "trained":
+    if rows == "inputs":
+        model.get_input_embeddings().weight.data[-2:] = 0.1
+    elif rows != "trained":
         model.lm_head.weight.data[-2:] = 0.0 if rows == "zero" else torch.full((16,), 0.1)
     model.save_pretrained("base")
     words.save_pretrained("base")
@@ -83,7 +90,9 @@ def test_system_prompt_of_training_is_the_default(shoal, given_by):
     assert "\nSYSTEM" not in modelfile("m.gguf", exported, [], {}, 'a """\nFROM /other')
 
 
-@pytest.mark.parametrize(("rows", "expected"), [("trained", []), ("zero", CHAT_TOKENS), ("equal", CHAT_TOKENS)])
+@pytest.mark.parametrize(
+    ("rows", "expected"), [("trained", []), ("inputs", []), ("zero", CHAT_TOKENS), ("equal", CHAT_TOKENS)]
+)
 def test_untrained_tokens_of_the_template_are_trained(shoal, rows, expected):
     save_base_model(rows)
     records = [{"question": each["question"], "answer": "cod"} for each in QUESTIONS]
@@ -92,6 +101,25 @@ def test_untrained_tokens_of_the_template_are_trained(shoal, rows, expected):
     if expected:
         reply = answer(shoal, trained(shoal))
         assert (reply["text"].strip(), reply["ending"]) == ("cod", "end")
+
+
+def test_a_resumed_run_keeps_conversations_whole_that_a_new_one_splits(shoal):
+    save_base_model("trained")
+    Path("own.jinja").write_text(TEMPLATE.replace("{{ m.content }}", "{{ m.content }}{{ ' very' if loop.last }}"))
+    turns = [
+        [{"role": "user", "content": each["question"]}, {"role": "assistant", "content": "cod"}] for each in QUESTIONS
+    ]
+    records = [{"messages": 2 * each} for each in turns]
+    options = ("--set", "data.template=own.jinja", "--set", "data.held_out=0.34")
+    began = prepared(shoal, records, *options, "--set", "data.rendering=2")
+    shutil.copytree(trained(shoal), "runs/fish/1")
+    assert "other prompts than in chat" in shoal("evaluate", "runs/fish/1", "--max-tokens", 1).out
+    Path("fish.toml").unlink()
+    assert prepared(shoal, records, *options, "--resume").model_dump() == began.model_dump()
+    Path("fish.toml").unlink()
+    assert len(loading.load_corpus(prepared(shoal, records, *options)).train) == 2 * len(
+        loading.load_corpus(began).train
+    )
 
 
 @pytest.mark.parametrize("ending", ["", " <end>"])

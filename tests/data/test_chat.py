@@ -143,9 +143,9 @@ def test_a_template_file_and_answers_that_are_only_context(folder: Path, blocks:
     answer = f"{{% generation %}}{answer}{{% endgeneration %}}" if blocks else answer
     source = "{% for m in messages %}{% if m.role == 'user' %}Q:{{ m.content }} A:{% else %}#{% endif %}{% endfor %}"
     (folder / "mine.jinja").write_text(source.replace("#", answer), encoding="utf-8-sig")
-    corpus = load(
-        folder, [{"messages": [*TURNS[2:], TURNS[2], {**TURNS[3], "weight": 0}, *TURNS[2:]]}], template="mine.jinja"
-    )
+    messages = [*TURNS[2:], TURNS[2], {**TURNS[3], "weight": 0}, *TURNS[2:]]
+    with pytest.warns(Notice, match="would be read back with another text"):
+        corpus = load(folder, [{"messages": messages}], template="mine.jinja")
     assert texts(corpus) == ["Q:Sure? A:{YES.<|im_end|>}Q:Sure? A:YES.<|im_end|>Q:Sure? A:{YES.<|im_end|>}"]
 
 
@@ -169,7 +169,7 @@ def test_what_a_template_would_drop_is_written_as_text_or_named(folder: Path) ->
     call = {"role": "assistant", "tool_calls": [{"name": "f"}]}
     with pytest.warns(Notice) as notices:
         (text,) = texts(load(folder, [{"system": "Be brief.", "messages": [TURNS[2], call]}]))
-    assert text.endswith('{<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call><|im_end|>\n}')
+    assert text.endswith('{<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call><|im_end|>}\n')
     assert [str(notice.message).split(": ")[2] for notice in notices] == [
         "tool calls written as text, since the chat template has no place for them (a.jsonl, record 1)",
         "the chat template leaves out the text of system messages (a.jsonl, record 1)",

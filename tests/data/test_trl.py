@@ -1,4 +1,4 @@
-"""Token ids and loss masks equal those of TRL's SFTTrainer, on the chat templates that TRL ships."""
+"""Token ids equal those of TRL's SFTTrainer on the chat templates that it ships, and so do masks up to an end token."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from shoal import data
 from shoal.data.chat import load_template
 from shoal.data.packing import BEGINS, IGNORE
 from shoal.data.text import TextCorpus
-from shoal.data.tokenizer import load_tokenizer
+from shoal.data.tokenizer import RENDERING, load_tokenizer
 from shoal.data.turns import Conversation, read_turns
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::shoal.errors.Notice")]
@@ -80,10 +80,12 @@ def save_tokenizer(folder: Path, template: str, end: str) -> Path:
     return folder / "tokenizer"
 
 
-def by_shoal(folder: Path, records: list[Any], template: str | None = None) -> list[tuple[list[int], list[int]]]:
+def by_shoal(
+    folder: Path, records: list[Any], template: str | None = None, rendering: int = RENDERING
+) -> list[tuple[list[int], list[int]]]:
     """The ids and labels of each record."""
     (folder / "records.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
-    how = {"sequence": 4096, "held_out": 0.0, "args": {}, "base": folder, "template": template}
+    how = {"sequence": 4096, "held_out": 0.0, "args": {}, "base": folder, "template": template, "rendering": rendering}
     corpus = data.load(source="records", files=["records.jsonl"], tokenizer="tokenizer", **how)
     assert isinstance(corpus, TextCorpus) and corpus.vocab
     marks, ids = np.divmod(corpus.rows.train.astype(np.int64), corpus.vocab)
@@ -116,16 +118,33 @@ def learned(folder: Path, rows: list[tuple[list[int], list[int]]]) -> Iterator[s
 
 
 def assert_equal(folder: Path, records: list[Any], template: str | None = None, **settings: Any) -> None:
-    ours, theirs = by_shoal(folder, records, template), by_trl(folder, records, **settings)
-    assert list(learned(folder, ours)) == list(learned(folder, theirs))
-    assert ours == theirs and len(ours) == len(records)
+    theirs = by_trl(folder, records, **settings)
+    assert by_shoal(folder, records, template, rendering=2) == theirs and len(theirs) == len(records)
+    ends = load_template(template, load_tokenizer("tokenizer", folder), folder).end_ids
+    expected = [(ids, [*up_to_ends(labels, ends)]) for ids, labels in theirs]
+    ours = by_shoal(folder, records, template)
+    assert list(learned(folder, ours)) == list(learned(folder, expected))
+    assert ours == expected
+
+
+def up_to_ends(labels: list[int], ends: tuple[int, ...]) -> Iterator[int]:
+    """Without what is learned after an end token."""
+    has_ended = False
+    for label in labels:
+        yield IGNORE if has_ended else label
+        has_ended = label in ends or (has_ended and label != IGNORE)
 
 
 def test_texts_and_plain_completions(tmp_path: Path) -> None:
     save_tokenizer(tmp_path, "qwen3", "<|im_end|>")
     assert_equal(tmp_path, [{"text": "A cod is a fish."}, {"text": " Ended already.\n<|im_end|>"}])
-    pairs = [{"prompt": "A cod is a", "completion": " fish."}, {"prompt": "A cod is a ", "completion": "fish."}]
-    assert_equal(tmp_path, [*pairs, {"prompt": "A fi", "completion": "sh"}], "none")
+    assert_equal(tmp_path, [{"prompt": "A cod is a", "completion": " fish."}], "none")
+    pairs = [{"prompt": "A cod is a ", "completion": "fish."}, {"prompt": "A fi", "completion": "sh"}]
+    assert by_shoal(tmp_path, pairs, "none", rendering=2) == by_trl(tmp_path, pairs)
+    encode = load_tokenizer("tokenizer", tmp_path).encode
+    for pair, (ids, labels) in zip(pairs, by_shoal(tmp_path, pairs, "none"), strict=True):
+        prompt, answer = encode("<begin>" + pair["prompt"]), encode(pair["completion"] + "<|im_end|>")
+        assert (ids, labels) == (prompt + answer, [IGNORE] * len(prompt) + answer)
 
 
 def test_the_first_word_after_the_beginning_token_as_sentencepiece_has_it(tmp_path: Path) -> None:

@@ -52,8 +52,8 @@ def evaluate(
     """Score the base model and the trained one, with confidence intervals, and write each prediction to a file.
 
     The base model is the one with which the run has started. A generator's most likely answers are scored by exact
-    match, tool calls, final number, valid JSON, token F1 and the run's rewards. A classifier gets its accuracy,
-    macro F1 and confusion matrix. `shoal report` then shows the scores and some answers.
+    match, tool calls, final number, valid and equal JSON, token F1 and the run's rewards. A classifier gets its
+    accuracy, macro F1 and confusion matrix. `shoal report` then shows the scores and some answers.
     """
     with model_source(run, step=step, peer=peer, stages=stages, silent=as_json) as source:
         from shoal.analysis.evaluation.runs import evaluate_run

@@ -155,9 +155,9 @@ def prompting(job: Job, corpus: Corpus) -> Prompting:
     config = published.configuration(job)
     config |= config.get("text_config") or {}
     saved = generation_settings(job).get("eos_token_id", config.get("eos_token_id"))
-    ends = [*_learned_end(template), *tokenizer.end, *(saved if isinstance(saved, list) else [saved])]
-    if template is not None and template.reply_format.call_end:
-        ends += tokenizer.encode(template.reply_format.call_end)[-1:]
+    ends = [*tokenizer.end, *(saved if isinstance(saved, list) else [saved])]
+    if template is not None:
+        ends = [*template.end_ids, *ends] if job.data.rendering >= 3 else _with_earlier_ends(template, ends)
     return Prompting(
         tokenizer=tokenizer,
         template=template,
@@ -179,11 +179,10 @@ def generation_settings(job: Job) -> dict[str, Any]:
     return {}
 
 
-def _learned_end(template: Template | None) -> list[int]:
-    """The first special token that the model learns after the text of an answer."""
-    if template is None:
-        return []
+def _with_earlier_ends(template: Template, ends: Sequence[Any]) -> list[Any]:
+    """Before ``data.rendering = 3``: the first special token after an answer, `ends`, and the token after calls."""
     tokenizer = template.tokenizer
     special = {token for token in tokenizer.added if not token.isspace()}
     after = tokenizer.encode(Frame(template).closing)
-    return [token for token in after if tokenizer.decode([token]).strip() in special][:1]
+    learned = [token for token in after if tokenizer.decode([token]).strip() in special][:1]
+    return [*learned, *ends, *tokenizer.encode(template.reply_format.call_end)[-1:]]

@@ -58,6 +58,7 @@ class Accounting:
         notes: kept records that were changed or look wrong, by description.
         skipped: files that were not read, by reason.
         lengths: number of tokens → number of records, before truncation.
+        further_samples: those beyond the first of each kept record, where conversations are split.
     """
 
     unit: str = "record"
@@ -69,6 +70,7 @@ class Accounting:
     notes: dict[str, Count] = field(default_factory=dict)
     skipped: dict[str, Count] = field(default_factory=dict)
     lengths: Counter[int] = field(default_factory=Counter)
+    further_samples: int = 0
 
     def fields(self, place: Place, values: Mapping[str, Any], used: Collection[str]) -> None:
         """Count the fields of a record: those in `used` as used, and the others as ignored unless they are empty."""
@@ -123,6 +125,9 @@ class Accounting:
         total = sum(each.count for each in self.kept.values())
         whole = "" if self.truncated or self.dropped else "; none truncated or dropped"
         rows = [("kept", f"{plural(total, self.unit)}{f' ({kept})' * (len(self.kept) > 1)}{whole}")]
+        if self.further_samples:
+            reason = "so that each answer follows the prompt that generation gives it"
+            rows.append(("split", f"into {total + self.further_samples:,} samples, {reason}"))
         if self.used:
             lengths = f"; median {self.length(0.5):,} tokens, longest {self.length(1):,}" if self.lengths else ""
             rows.append(("fields", _listed(map(_quoted, self.used)) + lengths))
@@ -156,6 +161,8 @@ class Accounting:
                 name: {"count": each.count, "file": each.first.file, "record": each.first.number or None}
                 for name, each in getattr(self, group).items()
             }
+        if self.further_samples:
+            made["further_samples"] = self.further_samples
         if self.lengths:
             made["tokens"] = {"median": self.length(0.5), "longest": self.length(1)}
         return made | ({"lengths": sorted(self.lengths.items())} if lengths else {})
@@ -176,7 +183,9 @@ class Accounting:
         }
         tokens = raw.get("tokens")
         lengths = raw.get("lengths") or ([(tokens["median"], 2), (tokens["longest"], 1)] if tokens else [])
-        return cls(unit=escaped(raw["unit"]), lengths=Counter({int(n): int(k) for n, k in lengths}), **groups)
+        histogram = Counter({int(n): int(k) for n, k in lengths})
+        further_samples = int(raw.get("further_samples", 0))
+        return cls(unit=escaped(raw["unit"]), lengths=histogram, further_samples=further_samples, **groups)
 
 
 def accounting_of(corpus: object) -> Accounting | None:

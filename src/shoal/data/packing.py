@@ -95,6 +95,12 @@ class Origins:
     def __getitem__(self, sample: int) -> Place:
         return Place(self._files[bisect_right(self._firsts, sample) - 1], self._numbers[sample])
 
+    def record_starts(self) -> NDArray[np.int64]:
+        """The first sample of each record."""
+        begins = np.diff(np.array(self._numbers, np.int64), prepend=-1) != 0
+        begins[self._firsts] = True
+        return np.flatnonzero(begins)
+
     def rename(self, name_of: Callable[[str], str]) -> None:
         """Replace the name of each file."""
         self._files = [name_of(name) for name in self._files]
@@ -164,18 +170,26 @@ class Packed:
         return Packed(tokens, vocab=self._vocab, sequence=self._sequence, together=self.together, begin=self._begin)
 
     def account(self, accounting: Accounting, origins: Origins, *, held_out: bool) -> None:
-        """Add the samples that are kept, truncated and dropped at this window length."""
+        """Add the records that are kept, truncated and dropped at this window length. Each is as long as its longest
+        sample, and truncated if it loses any."""
+        if not self.samples:
+            return
+        starts = origins.record_starts()
+        useful, long, has_target = (
+            np.logical_or.reduceat(mask, starts) for mask in (self._useful, self._long, self._has_target)
+        )
         beyond = f"data.sequence = {self._sequence} tokens"
         outcomes = (
-            (partial(accounting.keep, held_out=held_out), self._useful),
-            (partial(accounting.truncate, reason=f"longer than {beyond}"), self._useful & self._long),
-            (partial(accounting.drop, reason=f"the answer begins after {beyond}"), self._has_target & ~self._useful),
-            (partial(accounting.drop, reason="no token to learn"), ~self._has_target),
+            (partial(accounting.keep, held_out=held_out), useful),
+            (partial(accounting.truncate, reason=f"longer than {beyond}"), useful & long),
+            (partial(accounting.drop, reason=f"the answer begins after {beyond}"), has_target & ~useful),
+            (partial(accounting.drop, reason="no token to learn"), ~has_target),
         )
         for add, mask in outcomes:
             if mask.any():
-                add(origins[int(mask.argmax())], count=int(mask.sum()))
-        lengths, counts = np.unique(self._lengths[self._has_target], return_counts=True)
+                add(origins[int(starts[mask.argmax()])], count=int(mask.sum()))
+        accounting.further_samples += len(self.kept) - int(useful.sum())
+        lengths, counts = np.unique(np.maximum.reduceat(self._lengths, starts)[has_target], return_counts=True)
         accounting.lengths.update(dict(zip(lengths.tolist(), counts.tolist(), strict=True)))
 
     def first_samples(self, count: int) -> Iterator[tuple[int, NDArray[np.int64], NDArray[np.bool_], int]]:
@@ -185,17 +199,28 @@ class Packed:
             marked = self._tokens[start : start + min(length, self._sequence + 1)].astype(np.int64)
             yield index, marked % self._vocab, marked < self._vocab, length
 
-    def last_exchange(self, index: int) -> tuple[list[int], list[int]] | None:
-        """Of the sample `index`, untruncated: the ids before its last answer, and that answer. None for plain text."""
-        start = self._sample_starts[index]
-        marked = self._tokens[start : start + self._lengths[index]].astype(np.int64)
-        learned = np.flatnonzero(marked < self._vocab)
-        if marked[0] >= BEGINS_TEXT * self._vocab or not len(learned):
-            return None
-        stop = learned[-1] + 1
-        begin = np.flatnonzero(marked[:stop] >= self._vocab)[-1] + 1
-        ids = marked % self._vocab
-        return ids[:begin].tolist(), ids[begin:stop].tolist()
+    @cached_property
+    def answers(self) -> NDArray[np.int64]:
+        """A row for each answer of the conversations: its sample, and the offset of its first token there."""
+        begins = _answer_starts(self._tokens, self._vocab)
+        samples = np.searchsorted(self._sample_starts, begins, side="right") - 1
+        starts = self._sample_starts[samples]
+        return np.stack([samples, begins - starts], axis=1)[self._tokens[starts] < BEGINS_TEXT * self._vocab]
+
+    def ids_of(self, sample: int) -> NDArray[np.int64]:
+        """Untruncated."""
+        return self._whole(sample) % self._vocab
+
+    def exchange(self, index: int) -> tuple[list[int], list[int]]:
+        """The ids before one of the `answers`, and its own, untruncated."""
+        sample, offset = self.answers[index].tolist()
+        marked = self._whole(sample)
+        length = np.append(marked[offset:] >= self._vocab, True).argmax()
+        return (marked[:offset] % self._vocab).tolist(), marked[offset : offset + length].tolist()
+
+    def _whole(self, sample: int) -> NDArray[np.int64]:
+        start = self._sample_starts[sample]
+        return self._tokens[start : start + self._lengths[sample]].astype(np.int64)
 
     def batch(self, samples: Sequence[int]) -> tuple[Tensor, ...]:
         """Inputs, targets and, where samples share windows, positions: each int64 [len(samples), sequence].
@@ -312,19 +337,26 @@ def fit(sizes: NDArray[np.int64], room: int) -> NDArray[np.int64]:
 
 def _find(tokens: NDArray[Any], vocab: int) -> tuple[NDArray[np.int64], NDArray[np.bool_], NDArray[np.int64]]:
     """For each sample: its start, whether it may continue in another window, and the offset of its first target."""
-    starts, texts, learned = [], [], []
-    before = False
+    starts, texts = [], []
     for at in range(0, len(tokens), CHUNK):
         marked = tokens[at : at + CHUNK]
         begins = np.flatnonzero(marked >= BEGINS * vocab)
         starts.append(begins + at)
         texts.append(marked[begins] >= BEGINS_TEXT * vocab)
-        now = marked < vocab
-        learned.append(np.flatnonzero(now & ~np.concatenate(([before], now[:-1]))) + at)
-        before = bool(now[-1])
     places = np.concatenate([*starts, np.empty(0, np.int64)])
-    spans = np.concatenate([*learned, [len(tokens) + (1 << 62)]])
+    spans = np.append(_answer_starts(tokens, vocab), len(tokens) + (1 << 62))
     return places, np.concatenate([*texts, np.empty(0, np.bool_)]), spans[np.searchsorted(spans, places)] - places
+
+
+def _answer_starts(tokens: NDArray[Any], vocab: int) -> NDArray[np.int64]:
+    """The positions at which a run of targets begins."""
+    found = [np.empty(0, np.int64)]
+    before = False
+    for at in range(0, len(tokens), CHUNK):
+        now = tokens[at : at + CHUNK] < vocab
+        found.append(np.flatnonzero(now & ~np.concatenate(([before], now[:-1]))) + at)
+        before = bool(now[-1])
+    return np.concatenate(found)
 
 
 def _parts(

@@ -6,6 +6,7 @@ them had the same gradient. A frozen head can then not prefer one of them.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 
 import torch
@@ -21,6 +22,7 @@ NEGLIGIBLE = 1e-3
 """A share of the usual norm."""
 SAME_DIRECTION = 0.999
 """A cosine."""
+_HEAD = re.compile(r"head|embed_out|output")
 
 
 def untrained(
@@ -47,6 +49,12 @@ def untrained(
         is_another = torch.tensor(ids)[:, None] != torch.tensor(others)
         flagged |= ((cosines > SAME_DIRECTION) & is_another).any(dim=1)
     return [token for token, is_flagged in zip(ids, flagged.tolist(), strict=True) if is_flagged]
+
+
+def output_head(sources: Mapping[str, Source], shape: tuple[int, int]) -> dict[str, Source]:
+    """The tensor that decides whether a token can be written: the embedding only if the head is tied to it."""
+    tables = {name: table for name, table in sources.items() if tuple(table.shape) == shape}
+    return {name: table for name, table in tables.items() if _HEAD.search(name)} or tables
 
 
 def _rows(table: Source, ids: Sequence[int]) -> Tensor:

@@ -30,7 +30,7 @@ class CausalLM(Generator):
         return _corpora.default(self.job)
 
     def questions(self, dataset: Any) -> Sequence[Question | None]:
-        return Questions(dataset.samples, dataset.last_exchange) if isinstance(dataset, Packed) else ()
+        return Questions(len(dataset.answers), dataset.exchange) if isinstance(dataset, Packed) else ()
 
 
 strategy = CausalLM

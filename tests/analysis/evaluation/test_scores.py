@@ -74,7 +74,8 @@ def scores_of(replies, references):
 def test_answers_get_the_metrics_that_their_references_suit():
     references = [Reference([text]) for text in ('{"a": 1}', "[2]", '{"b": 7}', "[]")]
     scores = scores_of(map(ParsedReply, ['{"a": 1}', '{"a": NaN}', "7", "[" * 10**5]), references)
-    assert [*scores] == ["exact match", "valid JSON", "token F1"] and scores["valid JSON"].value == 0.25
+    assert [*scores] == ["exact match", "valid JSON", "equal JSON", "token F1"]
+    assert scores["valid JSON"].value == 0.25
     references = [Reference(["#### 18"]), Reference(["#### 18"]), Reference(["never", "no"])]
     scores = scores_of(map(ParsedReply, ["so 18.0", "17", "No."]), references)
     assert (scores["final number"].value, scores["final number"].count) == (0.5, 2) and "valid JSON" not in scores
@@ -89,3 +90,9 @@ def test_tool_calls_are_compared_by_name_and_arguments():
     replies = [calling("f", b=2, a=1), calling("f", a=1, b=3), calling("g", a=1, b=2), ParsedReply()]
     scores = scores_of(replies, [reference] * 4)
     assert {name: score.value for name, score in scores.items()} == {"exact match": 0.25, "tool calls": 0.25}
+
+
+def test_json_is_compared_by_value_also_among_many_calls():
+    replies = [ParsedReply(text) for text in ('{"b":[2.0],"a":1}', '{"a": true, "b": [2]}', "", "", "")]
+    scores = scores_of(replies, [*[Reference(['{"a": 1, "b": [2]}'])] * 2, *[Reference([""], ["f({})"])] * 3])
+    assert (scores["equal JSON"].value, scores["valid JSON"].value, scores["exact match"].value) == (0.5, 1, 0)

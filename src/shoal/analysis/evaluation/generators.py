@@ -18,6 +18,7 @@ from shoal.core.prompts import Prompting
 from shoal.core.tasks import load_task
 from shoal.data.accounting import escaped
 from shoal.data.chat.replies import ParsedReply
+from shoal.data.packing import Packed
 from shoal.data.tasks.store import Rows
 from shoal.errors import UserError
 from shoal.inference.answer_weights import Use
@@ -69,6 +70,10 @@ def evaluate(
     references = references_of(samples, questions, prompting)
     overlap = count_overlap(job, samples.dataset, [*questions], tell)
     notes += overlap_notes(overlap, len(questions))
+    if job.data.rendering < 3 and _has_earlier_answers(samples.dataset):
+        notes.append(
+            "under this run's data.rendering, earlier answers may be asked for with other prompts than in chat"
+        )
     prompts = [ids for ids, _ in questions.values()]
     limits = [max_tokens] if max_tokens else _default_limits(job, prompting, questions)
     models = _models(job, answerer, notes)
@@ -120,6 +125,10 @@ def _questions(job: Job, samples: Samples, limit: int) -> tuple[dict[int, Questi
         hint = "name records that have them; for plain text, the run's summary has the held-out loss"
         raise UserError(f"the {samples.name} data has no prompts with answers", key="DATA", hint=hint)
     return dict(chosen), len(every) if len(chosen) == limit else len(chosen)
+
+
+def _has_earlier_answers(dataset: object) -> bool:
+    return isinstance(dataset, Packed) and len({*dataset.answers[:, 0].tolist()}) < len(dataset.answers)
 
 
 def _fitting(questions: Mapping[int, Question], context: int, notes: list[str]) -> dict[int, Question]:

@@ -12,12 +12,12 @@ from shoal.data.tasks.prompts import described
 from shoal.job import Job
 from shoal.rewards.final_values import final_value
 from shoal.rewards.functions import RewardFailed, RewardFunctions, weighted_sums
-from shoal.rewards.judge import is_json, is_same_text
+from shoal.rewards.judge import is_json, is_same_json, is_same_text
 from shoal.rewards.process import Call
 
-_ORDER = ("exact match", "tool calls", "final number", "valid JSON", "token F1")
-_ONLY_IF_USUAL = ("final number", "valid JSON")
-"""These are reported if they apply to at least half of the references."""
+_ORDER = ("exact match", "tool calls", "final number", "valid JSON", "equal JSON", "token F1")
+_ONLY_IF_USUAL = ("final number", "valid JSON", "equal JSON")
+"""These are reported if they apply to at least half of the references that have a text."""
 
 
 def answer_scores(pairs: Iterable[tuple[ParsedReply, Reference]], functions: RewardFunctions) -> dict[str, Score]:
@@ -27,7 +27,7 @@ def answer_scores(pairs: Iterable[tuple[ParsedReply, Reference]], functions: Rew
         if reference.accepted:
             for name, value in _marks(reply, reference, functions).items():
                 values[name].append(value)
-    rare = [name for name in _ONLY_IF_USUAL if 2 * len(values[name]) < len(values["exact match"])]
+    rare = [name for name in _ONLY_IF_USUAL if 2 * len(values[name]) < len(values["token F1"])]
     return {name: mean_score(values[name]) for name in _ORDER if values[name] and name not in rare}
 
 
@@ -40,6 +40,7 @@ def _marks(reply: ParsedReply, reference: Reference, functions: RewardFunctions)
         marks["tool calls"] = has_same_calls
     if any(map(is_json, accepted)):
         marks["valid JSON"] = is_json(answer)
+        marks["equal JSON"] = any(is_same_json(answer, text) for text in filter(is_json, accepted))
     elif any(final_value(text) is not None for text in accepted):
         record = {"prompt": "", "answer": "", "accepted": [*accepted]}
         call = Call(record=record, texts=[answer], answers=[answer], tokens=[[]], truncated=[False], state={})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -10,10 +9,13 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
+import numpy as np
+
 from shoal.analysis.evaluation.samples import Samples
 from shoal.core.prompts import Prompting
 from shoal.core.tasks import task_of
 from shoal.data.chat.replies import ParsedReply
+from shoal.data.packing import Origins, Packed
 from shoal.data.records import Forms, RecordFile, Rules, open_records
 from shoal.data.splits import find_splits
 from shoal.data.tasks import fields
@@ -21,7 +23,7 @@ from shoal.data.tasks.prompts import record_of
 from shoal.data.turns import Conversation, is_learned
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.rewards.judge import references_for
+from shoal.rewards.judge import call_texts, calls_for, references_for
 from shoal.tasks._base import Question
 
 
@@ -39,14 +41,11 @@ class Reference:
 
 def calls_of(reply: ParsedReply) -> list[str]:
     """Its tool calls as texts, which do not depend on the order of calls or arguments."""
-    return sorted(
-        f"{call.name}({json.dumps(call.arguments, ensure_ascii=False, sort_keys=True, default=str)})"
-        for call in reply.tool_calls
-    )
+    return call_texts({"name": call.name, "arguments": call.arguments} for call in reply.tool_calls)
 
 
 def references_of(samples: Samples, questions: Mapping[int, Question], prompting: Prompting) -> list[Reference]:
-    """One for each of the `questions`, whose keys are indices of samples."""
+    """One for each of the `questions`, whose keys are indices among those of `samples`."""
     if rewards := samples.job.grpo.rewards:
         return [_of_rewarded_record(record_of(samples.dataset[index]), rewards) for index in questions]
     texts = _answers_in_files(samples, questions)
@@ -54,6 +53,8 @@ def references_of(samples: Samples, questions: Mapping[int, Question], prompting
 
 
 def _of_rewarded_record(record: dict[str, Any], rewards: Sequence[str]) -> Reference:
+    if calls := calls_for("json", record):
+        return Reference([""], call_texts(calls))
     if "json" in rewards:  # a list is then one answer
         record.pop("accepted", None)
     return Reference(record.get("accepted") or references_for("exact", record))
@@ -72,7 +73,7 @@ def _reference(prompting: Prompting, question: Question, text: str | None) -> Re
 
 
 def _answers_in_files(samples: Samples, indices: Collection[int]) -> dict[int, str]:
-    """By sample. Empty if this machine has only the tokens."""
+    """By question. Empty if this machine has only the tokens."""
     job = samples.job
     data = job.data
     corpus: Any = samples.corpus
@@ -80,20 +81,30 @@ def _answers_in_files(samples: Samples, indices: Collection[int]) -> dict[int, s
     if data.source != "records" or task_of(job) not in ("causal-lm", "seq2seq", "dpo"):
         return answers
     with suppress(UserError, OSError, ValueError, LookupError):
-        origins = corpus.origins(samples.dataset)
-        wanted = defaultdict[str, dict[int, int]](dict)
-        for index in indices:
-            wanted[origins[index].file][origins[index].number] = index
+        wanted = _questions_by_record(samples.dataset, corpus.origins(samples.dataset), indices)
         splits = find_splits(data.files, data.validation, job.base, held_out=data.held_out)
         rules = Rules(rendering=data.rendering, text_only=data.text_only)
         for file in open_records(splits, data.encoding, splits.accounting(), rules):
-            if numbers := wanted.get(file.name):
-                answers |= {numbers[number]: text for number, text in _last_answers(job, file, numbers).items()}
+            for number, texts in _answers_of(job, file, wanted[file.name]).items():
+                questions = wanted[file.name][number]
+                if len(questions) == len(texts):  # otherwise it is not known which is which
+                    answers |= zip(questions, texts, strict=True)
     return answers
 
 
-def _last_answers(job: Job, file: RecordFile, numbers: Collection[int]) -> dict[int, str]:
-    """Those of the records with these `numbers`."""
+def _questions_by_record(dataset: Any, origins: Origins, indices: Collection[int]) -> dict[str, dict[int, range]]:
+    """By file and number, all questions of each record that has one of those with these `indices`."""
+    samples = dataset.answers[:, 0] if isinstance(dataset, Packed) else np.arange(len(dataset))
+    records = np.searchsorted(origins.record_starts(), samples, side="right")
+    found = defaultdict[str, dict[int, range]](dict)
+    for index in indices:
+        place = origins[int(samples[index])]
+        found[place.file][place.number] = range(*np.searchsorted(records, [records[index], records[index] + 1]))
+    return found
+
+
+def _answers_of(job: Job, file: RecordFile, numbers: Collection[int]) -> dict[int, list[str]]:
+    """The answers that are asked for, of the records with these `numbers`."""
     task = task_of(job)
     names = job.data.fields
     if task == "dpo":
@@ -102,8 +113,11 @@ def _last_answers(job: Job, file: RecordFile, numbers: Collection[int]) -> dict[
         names = names or fields.source_and_target(file.first)
     forms = Forms(file.first, file.name, names, rules=file.rules)
     answers = {}
-    for place, record in islice(file, max(numbers)):
+    for place, record in islice(file, max(numbers, default=0)):
         if place.number in numbers and isinstance(conversation := forms.read(record).sample, Conversation):
-            turn = next(filter(is_learned, reversed(conversation.turns)))
-            answers[place.number] = turn["content"] if task == "seq2seq" else ParsedReply.of(turn).answer
+            turns = [*filter(is_learned, conversation.turns)]
+            if task == "dpo" and any("tool_calls" in turn for turn in turns[:-1]):
+                continue  # the pair may begin with a call
+            texts = [turn["content"] if task == "seq2seq" else ParsedReply.of(turn).answer for turn in turns]
+            answers[place.number] = texts if task == "causal-lm" else texts[-1:]
     return answers

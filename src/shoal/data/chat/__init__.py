@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from shoal.data.chat.jinja import Jinja, read_template
+from shoal.data.chat.jinja import Jinja
 from shoal.data.chat.plain import Plain
+from shoal.data.chat.sources import read_template
 from shoal.data.chat.template import Template
 from shoal.data.tokenizer import Tokenizer
 

@@ -45,45 +45,51 @@ class FormattingOnce:
     """Renders conversations with `template`, except those that it has rendered already."""
 
     def __init__(self, template: Template) -> None:
-        self._template = template
+        self.template = template
         self.digest = template.digest
         self.opening = template.opening
 
     @property
     def can_think(self) -> bool:
-        return self._template.can_think
+        return self.template.can_think
 
     def parts(self, conversation: Conversation, notes: list[str] | None = None) -> list[Part]:
         """As `Template.parts`."""
         notes = [] if notes is None else notes
         frame = self._frame
         if frame is None:
-            return self._template.parts(conversation, notes)
+            return self.template.parts(conversation, notes)
         *prompt, answer = conversation.turns
-        if self._is_formatted(prompt) and answer["role"] == ASSISTANT:
+        if self.is_formatted(prompt) and answer["role"] == ASSISTANT:
             notes.append("the prompt has the chat template already, so it is not applied again")
             is_closed = answer["content"].rstrip().endswith(frame.end_token)
             return [(prompt[0]["content"], False), (answer["content"] + ("" if is_closed else frame.closing), True)]
-        if any(frame.end_token in turn["content"] for turn in conversation.turns):
-            notes.append(f'a message has "{frame.end_token}" in its text, which the chat template writes by itself')
-        return self._template.parts(conversation, notes)
+        notes += self.stray_tokens(conversation)
+        return self.template.parts(conversation, notes)
+
+    def stray_tokens(self, conversation: Conversation) -> list[str]:
+        """A note if messages that are not formatted have the template's end token."""
+        frame = self._frame
+        if frame is None or not any(frame.end_token in turn["content"] for turn in conversation.turns):
+            return []
+        return [f'a message has "{frame.end_token}" in its text, which the chat template writes by itself']
 
     def prompt(self, conversation: Conversation) -> str:
         """As `Template.prompt`."""
-        if self._is_formatted(conversation.turns):
+        if self.is_formatted(conversation.turns):
             return conversation.turns[0]["content"]
-        return self._template.prompt(conversation)
+        return self.template.prompt(conversation)
 
     @cached_property
     def _frame(self) -> Frame | None:
         """None if the template's text cannot be told from that of a message."""
-        if not isinstance(self._template, Jinja):
+        if not isinstance(self.template, Jinja):
             return None
-        frame = Frame(self._template)
+        frame = Frame(self.template)
         is_marked = any(token in frame.opening for token in frame.tokens)
         return frame if is_marked and frame.end_token else None
 
-    def _is_formatted(self, prompt: Sequence[Turn]) -> bool:
+    def is_formatted(self, prompt: Sequence[Turn]) -> bool:
         if self._frame is None or len(prompt) != 1 or prompt[0]["role"] != USER:
             return False
         return prompt[0]["content"].rstrip().endswith(self._frame.opening.strip())

@@ -9,31 +9,21 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache, cached_property
-from pathlib import Path
+from functools import cached_property
 from typing import Any
 
 from shoal.data.chat import reasoning_text
-from shoal.data.chat.patterns import Pattern, Roles, roles_of, with_stand_ins
+from shoal.data.chat.patterns import MOST_PATTERNS, Pattern, Roles, roles_of, with_stand_ins
 from shoal.data.chat.preambles import CALLS, REASONING, RESULTS, TOOLS, with_thinking_switch
 from shoal.data.chat.replies import LibraryParser, ParsedReply, ReplyParser
 from shoal.data.chat.reply_format import THINKING
+from shoal.data.chat.sources import renderer, with_fixed_date
 from shoal.data.chat.spans import Layout, Span
 from shoal.data.chat.template import Template, features_of, inlined
 from shoal.data.chat.tool_calls import Tools
 from shoal.data.tokenizer import Part, Tokenizer
 from shoal.data.turns import ASSISTANT, SYSTEM, TOOL, USER, Conversation, Turn, is_learned
-from shoal.errors import UserError
-from shoal.utils.installation import install_command
 
-_DATE = {"Y": "2024", "y": "24", "m": "07", "-m": "7", "B": "July", "b": "Jul", "d": "26", "-d": "26", "e": "26"}
-_DATE |= {"A": "Friday", "a": "Fri", "F": "2024-07-26", "H": "00", "I": "12", "M": "00", "S": "00", "p": "AM"}
-_FILLED = "".join(f" | replace('%{code}', '{text}')" for code, text in _DATE.items())
-FIXED_DATE = "{% macro strftime_now(format) %}{{ format" + _FILLED + " }}{% endmacro %}\n"
-"""Prepended to templates that use the date, so that tokens do not depend on the day of tokenisation."""
-MOST_BYTES = 1 << 20
-"""Size of a template file."""
-MOST_PATTERNS = 256
 _GENERATION = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 _PROBE = "7391046285"
 _ASKED = Turn(role=USER, content="a")
@@ -57,13 +47,51 @@ class Jinja(Template):
     def __init__(self, sources: Mapping[str, str], tokenizer: Tokenizer) -> None:
         self.tokenizer, self.source = tokenizer, sources.get("default") or next(iter(sources.values()))
         both = (self.source, sources.get("tool_use", self.source))
-        self._sources = [_with_fixed_date(source) for source in both]
+        self._sources = [with_fixed_date(source) for source in both]
         self._special = dict(tokenizer.special)
         self.digest = hashlib.sha256(repr((self._sources, sorted(self._special.items()))).encode()).hexdigest()[:16]
         self._patterns: dict[tuple[Roles, str], Pattern | None] = {}
 
     def prompt(self, conversation: Conversation) -> str:
         return self._render(self._adapted(conversation, []), opening=True)[0]
+
+    def text(self, conversation: Conversation) -> str:
+        return reasoning_text.revealed(self._render(self._prepared(conversation, []))[0])
+
+    def normalised(self, conversation: Conversation) -> Conversation:
+        if any(_reasoning_in(conversation)) and self.reply_format.reasoning_closing != reasoning_text.CLOSING:
+            return reasoning_text.with_reasoning_fields(conversation)
+        return conversation
+
+    def changes(self, conversation: Conversation, text: str) -> list[str]:
+        notes = list[str]()
+        conversation = self._prepared(conversation, notes)
+
+        def left_out(turns: Sequence[Turn], whole: str, *, opening: bool) -> list[Turn]:
+            def render(some: Sequence[Turn], _: bool) -> str:
+                return reasoning_text.revealed(self._render(replace(conversation, turns=some), opening=opening)[0])
+
+            return Layout(turns, whole, render, self._control, terminated=True).left_out()
+
+        *earlier, last = conversation.turns
+        if missing := left_out(conversation.turns, text, opening=False):
+            with suppress(ValueError):  # some templates write the system prompt only into a prompt
+                prompt = self._render(replace(conversation, turns=earlier), opening=True)[0]
+                unseen = left_out(earlier, prompt, opening=True)
+                missing = [turn for turn in missing if turn is last or turn in unseen]
+        return [*notes, *map(_left_out, missing), *self._lost_calls(conversation)]
+
+    @cached_property
+    def has_own_mask(self) -> bool:
+        if _GENERATION.search(self.source) is None:
+            return False
+        question = Turn(role=USER, content=_PROBE + "1")
+        answer = Turn(role=ASSISTANT, content=_PROBE + "2", reasoning_content=_PROBE + "3")
+        with suppress(ValueError):
+            parts = self._located_parts(Conversation([question, answer], (), {THINKING: True}), [])
+            learned, context = ("".join(text for text, mark in parts if mark == wanted) for wanted in (True, False))
+            return question["content"] in learned or any(_PROBE + digit in context for digit in "23")
+        return False
 
     @property
     def can_think(self) -> bool:
@@ -83,7 +111,7 @@ class Jinja(Template):
         return super().parser(prompt, tools)
 
     def exported(self, source: str, system: str | None, variables: Mapping[str, Any], features: Collection[str]) -> str:
-        return super().exported(self._switched(_with_fixed_date(source), variables), system, variables, features)
+        return super().exported(self._switched(with_fixed_date(source), variables), system, variables, features)
 
     def renders(self, feature: str) -> bool:
         return feature in self._features
@@ -152,12 +180,8 @@ class Jinja(Template):
         return whole.startswith(self.prompt(Conversation([_ASKED], (), variables)))
 
     def _located_parts(self, conversation: Conversation, notes: list[str]) -> list[Part]:
-        reasoning = [ParsedReply.of(turn).reasoning for turn in conversation.turns if turn["role"] == ASSISTANT]
-        if any(reasoning) and self.reply_format.reasoning_closing != reasoning_text.CLOSING:
-            conversation = reasoning_text.with_reasoning_fields(conversation)
-        conversation = self._adapted(conversation, notes)
-        if any(reasoning) and self._removes_last_reasoning:
-            conversation = reasoning_text.disguised(conversation)
+        reasoning = _reasoning_in(conversation)
+        conversation = self._prepared(conversation, notes)
         turns = conversation.turns
         whole, blocks = self._render(conversation)
 
@@ -165,13 +189,12 @@ class Jinja(Template):
             return self._render(replace(conversation, turns=some), opening=opening)[0]
 
         layout = Layout(turns, whole, render, self._control, terminated=self._terminated)
-        notes += [f"the chat template leaves out the text of {_kind(turn)}" for turn in layout.left_out()]
+        notes += map(_left_out, layout.left_out())
         if reasoning and reasoning[-1] not in whole:
             notes.append("the chat template leaves out the last answer's reasoning, so it is not learned")
         elif any(text not in whole for text in reasoning):
             notes.append("the chat template leaves out some reasoning")
-        if any(len(turn.get("tool_calls", ())) > 1 for turn in turns) and not self._renders_further_calls:
-            notes.append("the chat template leaves out all but one tool call of a message; give each its own message")
+        notes += self._lost_calls(conversation)
         if blocks and all(turn.get("learned", True) for turn in turns):
             return _cut(whole, blocks)
         spans = [layout.answer(index) for index, turn in enumerate(turns) if is_learned(turn)]
@@ -180,6 +203,18 @@ class Jinja(Template):
         elif self._control and not self._terminated:
             notes.append("the chat template ends the answer without a special token, so a model may not learn to stop")
         return _cut(whole, spans)
+
+    def _lost_calls(self, conversation: Conversation) -> list[str]:
+        if any(len(turn.get("tool_calls", ())) > 1 for turn in conversation.turns) and not self._renders_further_calls:
+            return ["the chat template leaves out all but one tool call of a message; give each its own message"]
+        return []
+
+    def _prepared(self, conversation: Conversation, notes: list[str]) -> Conversation:
+        """`conversation` so that the template writes all that it can of the last answer."""
+        adapted = self._adapted(self.normalised(conversation), notes)
+        if any(_reasoning_in(conversation)) and self._removes_last_reasoning:
+            return reasoning_text.disguised(adapted)
+        return adapted
 
     def _adapted(self, conversation: Conversation, notes: list[str]) -> Conversation:
         """`conversation` with what this template would drop written as text."""
@@ -250,7 +285,7 @@ class Jinja(Template):
         source = self._sources[bool(conversation.tools)]
         if opening and not as_published:
             source = self._switched(source, conversation.variables)
-        render, dialect = _renderer(), dialect or self._dialect
+        render, dialect = renderer(), dialect or self._dialect
         try:
             texts, blocks = render(
                 conversations=[[_message(turn, dialect) for turn in conversation.turns]],
@@ -263,50 +298,6 @@ class Jinja(Template):
         except Exception as error:  # a template may raise anything
             raise ValueError(f"does not fit the chat template ({' '.join(str(error).split())[:200]})") from error
         return texts[0], blocks[0] if blocks else []
-
-
-def read_template(name: str, base: Path) -> str:
-    """The source in the template file `name`.
-
-    Raises:
-        UserError: it cannot be read, or is not a chat template.
-    """
-
-    def error(problem: str, hint: str) -> UserError:
-        return UserError(problem, key="data.template", value=name, hint=hint)
-
-    try:
-        with (base / Path(name).expanduser()).open("rb") as file:
-            content = file.read(MOST_BYTES + 1)
-        encoding = "utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
-        source = "" if len(content) > MOST_BYTES else content.decode(encoding).replace("\r\n", "\n")
-    except OSError as cause:
-        hint = f'write "plain", "none" or the path of a Jinja file, relative to {base}'
-        raise error(f"cannot be read ({cause.strerror})", hint) from cause
-    except UnicodeError as cause:
-        raise error("is not UTF-8", "save it as UTF-8") from cause
-    if "messages" not in source or name.lower().endswith(".json"):
-        hint = (
-            f"name a Jinja file of at most {MOST_BYTES >> 20} MiB that renders `messages`, like a chat_template.jinja"
-        )
-        raise error("is not a chat template", hint)
-    render = _renderer()
-    try:
-        render(conversations=[], chat_template=source)
-    except Exception as cause:  # Jinja's syntax errors, or `RecursionError`
-        line = f"line {number}: " if (number := getattr(cause, "lineno", None)) else ""
-        raise error(f"is not valid Jinja ({line}{' '.join(str(cause).split())[:200]})", "correct the file") from cause
-    return source
-
-
-@cache
-def _renderer() -> Any:
-    try:
-        from transformers.utils.chat_template_utils import render_jinja_template
-    except ImportError as error:
-        hint = install_command("hf") + ', or write template = "plain"'
-        raise UserError("a chat template needs the transformers library", key="data.template", hint=hint) from error
-    return render_jinja_template
 
 
 def _message(turn: Turn, dialect: _Dialect) -> dict[str, Any]:
@@ -325,10 +316,6 @@ def _quoted(function: Mapping[str, Any]) -> dict[str, Any]:
     arguments = function["arguments"]
     text = arguments if isinstance(arguments, str) else json.dumps(arguments, ensure_ascii=False, default=str)
     return {**function, "arguments": text}
-
-
-def _with_fixed_date(source: str) -> str:
-    return FIXED_DATE + source if "strftime_now" in source and FIXED_DATE not in source else source
 
 
 def _answered(content: str) -> Conversation:
@@ -356,10 +343,15 @@ def _trials() -> dict[str, Conversation]:
     }
 
 
-def _kind(turn: Turn) -> str:
-    return (
-        f"{turn['role']} messages" if turn["role"] in (SYSTEM, USER, ASSISTANT, TOOL) else "messages with other roles"
-    )
+def _reasoning_in(conversation: Conversation) -> list[str]:
+    """That of each answer."""
+    return [ParsedReply.of(turn).reasoning for turn in conversation.turns if turn["role"] == ASSISTANT]
+
+
+def _left_out(turn: Turn) -> str:
+    is_usual = turn["role"] in (SYSTEM, USER, ASSISTANT, TOOL)
+    kind = f"{turn['role']} messages" if is_usual else "messages with other roles"
+    return f"the chat template leaves out the text of {kind}"
 
 
 def _overlapping(blocks: Sequence[Span], spans: Sequence[Span]) -> list[Span]:

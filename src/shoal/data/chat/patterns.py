@@ -17,6 +17,7 @@ from shoal.data.turns import Conversation
 Roles = tuple[tuple[str, bool], ...]
 """The role of each message, and whether it may be learned."""
 MOST_TURNS = 64
+MOST_PATTERNS = 256
 _STAND_IN = "6204815937{:02d}7358"
 _STAND_INS = re.compile(r"6204815937(\d\d)7358")
 _PLAIN_KEYS = {"role", "content", "learned"}
@@ -53,10 +54,17 @@ class Pattern:
         return cls([(_STAND_INS.sub(r"{\1}", text), learned) for text, learned in escaped], notes)
 
     def parts(self, conversation: Conversation, whole: str) -> list[Part] | None:
-        """The parts of `whole`, the rendering of `conversation`; None if it does not fit. Templates may trim texts."""
+        """The parts of `whole`, the rendering of `conversation`; None if it does not fit."""
+        messages = self.messages(conversation, whole)
+        return None if messages is None else self.filled(messages)
+
+    def messages(self, conversation: Conversation, whole: str) -> list[str] | None:
+        """The texts of `conversation` as they are in `whole`; None if it does not fit. Templates may trim them."""
         texts = [turn["content"] for turn in conversation.turns]
         for messages in (texts, [text.strip() for text in texts]):
-            parts = [(text.format(*messages), learned) for text, learned in self.formats]
-            if "".join(text for text, _ in parts) == whole:
-                return parts
+            if "".join(text for text, _ in self.filled(messages)) == whole:
+                return messages
         return None
+
+    def filled(self, messages: Sequence[str]) -> list[Part]:
+        return [(text.format(*messages), learned) for text, learned in self.formats]

@@ -87,7 +87,7 @@ class MarkerParser(ReplyParser):
         self._tools = tools or ()
         self._calls = None if tools is None else markers.calls
         self._section = _Section.REASONING if markers.is_reasoning_after(prompt) else _Section.UNDECIDED
-        self._is_thinking_off = prompt.rstrip().endswith(markers.reasoning_closing)
+        self._is_thinking_off = markers.is_thinking_off_after(prompt)
         self._follows_marker = self._section is _Section.REASONING or markers.answer_opening.isspace()
         self._held = ""
 

@@ -44,6 +44,9 @@ class ReplyFormat:
     def is_reasoning_after(self, prompt: str) -> bool:
         return prompt.rstrip().endswith(self.reasoning_opening)
 
+    def is_thinking_off_after(self, prompt: str) -> bool:
+        return prompt.rstrip().endswith(self.reasoning_closing)
+
     def has_reasoning_marker(self, text: str) -> bool:
         return self.reasoning_opening in text or self.reasoning_closing in text
 

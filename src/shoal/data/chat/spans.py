@@ -96,11 +96,15 @@ class Layout:
         return at
 
 
+def with_anchor(turn: Turn, anchor: str) -> Turn:
+    """`turn` with `anchor` at the end of its text."""
+    text = turn["content"]
+    cut = len(text.rstrip().removesuffix("</tool_response>"))  # templates recognise a tool's result by this ending
+    return {**turn, "content": text[:cut] + anchor + text[cut:]}
+
+
 def _anchored(turn: Turn, index: int) -> Turn:
-    made = turn.copy()
-    if text := turn["content"].rstrip():
-        cut = len(text.removesuffix("</tool_response>"))  # templates recognise a tool's result by this ending
-        made["content"] = turn["content"][:cut] + _ANCHOR.format(2 * index) + turn["content"][cut:]
+    made = with_anchor(turn, _ANCHOR.format(2 * index)) if turn["content"].strip() else turn.copy()
     if calls := turn.get("tool_calls"):
         function = calls[-1]["function"]
         named = {**function, "name": function["name"] + _ANCHOR.format(2 * index + _CALL)}

@@ -7,12 +7,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from functools import cached_property
+from itertools import chain
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from shoal.data.chat import preambles
+from shoal.data.chat.endings import Endings, derive_endings
 from shoal.data.chat.preambles import CALLS, REASONING, RESULTS, TOOLS
 from shoal.data.chat.replies import MarkerParser, ReplyParser
 from shoal.data.chat.reply_format import ReplyFormat, derive_format
@@ -44,9 +46,25 @@ class Template(ABC):
             notes: receives a description of anything that the template changes or leaves out.
         """
         parts = self._parts(conversation, [] if notes is None else notes)
-        if (length := sum(len(text) for text, _ in parts)) > MOST_CHARACTERS:
-            raise ValueError(f"is a conversation of {length:,} characters, and the limit is {MOST_CHARACTERS:,}")
+        check_length(sum(len(text) for text, _ in parts))
         return parts
+
+    def text(self, conversation: Conversation) -> str:
+        """The text of its `parts`."""
+        return "".join(text for text, _ in self._parts(conversation, []))
+
+    def normalised(self, conversation: Conversation) -> Conversation:
+        """`conversation` with its answers as `parser` would have returned them."""
+        return conversation
+
+    def changes(self, conversation: Conversation, text: str) -> list[str]:
+        """Descriptions of what it changes or leaves out in `text`, that of `conversation`, other than reasoning."""
+        return []
+
+    @property
+    def has_own_mask(self) -> bool:
+        """Whether it marks other text as learned than the whole answers."""
+        return False
 
     def encode(
         self, conversation: Conversation, *, generation_prompt: bool = False
@@ -62,6 +80,20 @@ class Template(ABC):
     @cached_property
     def reply_format(self) -> ReplyFormat:
         return derive_format(self._probe, {*self.tokenizer.added})
+
+    @cached_property
+    def endings(self) -> Endings:
+        tokenizer = self.tokenizer
+        end_of_text = tokenizer.decode(tokenizer.end)
+        return derive_endings(
+            self._probe, tokenizer.added, call_end=self.reply_format.call_end, end_of_text=end_of_text
+        )
+
+    @cached_property
+    def end_ids(self) -> tuple[int, ...]:
+        """The ids at which generation stops; first the one that ends an answer."""
+        ends = (self.tokenizer.encode(token)[-1:] for token in (self.endings.answer, self.endings.call))
+        return tuple(dict.fromkeys(chain(*ends, self.tokenizer.end)))
 
     @property
     def can_think(self) -> bool:
@@ -98,7 +130,7 @@ class Template(ABC):
         """See `shoal.data.chat.reply_format.Render`."""
         if conversation.turns[-1]["role"] != ASSISTANT:
             return self.prompt(conversation)
-        return "".join(text for text, _ in self._parts(conversation, []))
+        return self.text(conversation)
 
     def _as_message(self, turn: Turn) -> dict[str, Any]:
         return dict(turn)
@@ -109,6 +141,12 @@ class Template(ABC):
 
     @abstractmethod
     def _parts(self, conversation: Conversation, notes: list[str]) -> list[Part]: ...
+
+
+def check_length(length: int) -> None:
+    """Raise `ValueError` if a conversation of so many characters is too long."""
+    if length > MOST_CHARACTERS:
+        raise ValueError(f"is a conversation of {length:,} characters, and the limit is {MOST_CHARACTERS:,}")
 
 
 def features_of(conversation: Conversation) -> list[str]:

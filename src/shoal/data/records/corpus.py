@@ -1,4 +1,7 @@
-"""The corpus of a causal language model from records. Each record is a sample: a text or a conversation."""
+"""The corpus of a causal language model from records. A record is a text or a conversation.
+
+It gives one sample, unless its template rewrites earlier turns; see `shoal.data.chat.samples`.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import tempfile
 from array import array
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -15,6 +19,10 @@ from numpy.typing import NDArray
 
 from shoal.data import text, tokens
 from shoal.data.accounting import Accounting
+from shoal.data.chat import Template
+from shoal.data.chat.formatted import FormattingOnce
+from shoal.data.chat.round_trip import CheckedSplitter
+from shoal.data.chat.samples import Sample, horizon_for
 from shoal.data.packing import MARKS, Marking, Origins, Packing
 from shoal.data.records import forms, legacy
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
@@ -30,7 +38,7 @@ from shoal.data.records.template_usage import (
 from shoal.data.splits import Splits
 from shoal.data.text import TextCorpus
 from shoal.data.tokenizer import RENDERING, Part, Tokenizer
-from shoal.data.turns import Conversation
+from shoal.data.turns import Conversation, Turn
 from shoal.utils import progress
 
 FORMAT = 10
@@ -77,6 +85,8 @@ def load_records(
         UserError: a file cannot be read, the fields to train on are ambiguous, or nothing is left to learn.
     """
 
+    horizon = horizon_for(sequence)
+
     def write(path: Path, usage: UsageCounter) -> None:
         accounting = splits.accounting()
         rules = Rules(rendering=rendering, text_only=text_only)
@@ -84,12 +94,13 @@ def load_records(
         reader = legacy.Forms if rendering == 1 else partial(forms.Forms, rules=rules)
         readers = [(file, reader(file.first, file.name, fields)) for file in files]
         system_prompts = SystemPrompts(system, usage)
-        samples = _Samples(accounting, _Writer(tokenizer, template, rendering, system_prompts))
+        samples = _Samples(accounting, _Writer(tokenizer, template, rendering, system_prompts, horizon))
         path.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=path.parent) as file, ThreadPoolExecutor(1, "tokenizer") as executor:
             spool = Spool(file, Marking(tokenizer, template.opening), executor)
-            for parts in progress.counted(samples.rendered(readers), "tokenising records"):
-                spool.add(parts)
+            for rendered in progress.counted(samples.rendered(readers), "tokenising records"):
+                for sample in rendered:
+                    spool.add(sample)
             spool.finish()
             held = samples.held_out(0.0 if splits.validation else held_out)
             origins = samples.origins(~held), samples.origins(held)
@@ -102,26 +113,47 @@ def load_records(
 
     key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields, system)
     key += (variables or None, *["text only"] * text_only)
+    key += (horizon,) if rendering >= 3 else ()
     found = text.cached(splits, key, lambda path: read_with_variables(partial(write, path), variables, template))
     corpus = TextCorpus(found, tokenizer=tokenizer, sequence=sequence, pack=pack, splits=splits)
     return text.checked(corpus, held_out, validation=bool(splits.validation))
 
 
 class _Writer:
-    """Turns a sample into parts."""
+    """Renders a text or a conversation as samples."""
 
-    def __init__(self, tokenizer: Tokenizer, template: Renderer, rendering: int, system_prompts: SystemPrompts) -> None:
+    def __init__(
+        self, tokenizer: Tokenizer, template: Renderer, rendering: int, system_prompts: SystemPrompts, horizon: int
+    ) -> None:
         self._template = template
+        formatting = FormattingOnce(template) if isinstance(template, Template) else template
+        self._splitter = None
+        if rendering >= 3 and isinstance(formatting, FormattingOnce):
+            self._splitter = CheckedSplitter(formatting, horizon)
         self._always_ends = rendering == 1
         self._system_prompts = system_prompts
         self._end = tokenizer.decode(tokenizer.end)
 
-    def __call__(self, sample: str | Conversation, notes: list[str]) -> list[Part]:
+    def __call__(self, sample: str | Conversation, notes: list[str]) -> list[Sample]:
         if isinstance(sample, Conversation):
-            parts = self._template.parts(self._system_prompts.applied(sample), notes)
-            return with_context([parts], sample.turns)[0]
+            conversation = self._system_prompts.applied(sample)
+            if self._splitter is None:
+                return [Sample(self._template.parts(conversation, notes))]
+            samples = self._splitter.samples(conversation, notes)
+            return (
+                _without_context(samples, sample.turns) if any("context" in turn for turn in sample.turns) else samples
+            )
         end = "" if sample.endswith(self._end) and not self._always_ends else self._end
-        return [(sample + end, True)]
+        return [Sample([(sample + end, True)])]
+
+
+def _without_context(samples: Sequence[Sample], turns: Sequence[Turn]) -> list[Sample]:
+    """`samples` in which the marked parts of `turns` are not learned."""
+    marked = with_context([[*sample.parts] for sample in samples], turns)
+    return [
+        replace(sample, parts=parts) if parts[-1:] == sample.parts[-1:] else Sample(parts)
+        for sample, parts in zip(samples, marked, strict=True)
+    ]
 
 
 class _Samples:
@@ -131,21 +163,21 @@ class _Samples:
         self._accounting = accounting
         self._write = write
         self._digests = array("Q")
-        """Of the samples in the training files."""
+        """Of the records in the training files."""
         self._sorted_digests: NDArray[np.uint64] | None = None
-        self._is_rendered = array("b")
-        """For those samples, and then for those in the validation files."""
+        self._counts = array("H")
+        """The samples of each of those records, and then of those in the validation files."""
         self._origins = Origins()
 
-    def rendered(self, files: Sequence[tuple[RecordFile, forms.Forms | legacy.Forms]]) -> Iterator[list[Part]]:
-        """The parts of each sample. Fields, notes and dropped records are counted."""
+    def rendered(self, files: Sequence[tuple[RecordFile, forms.Forms | legacy.Forms]]) -> Iterator[list[Sample]]:
+        """The samples of each record. Fields, notes and dropped records are counted."""
         accounting = self._accounting
         for file, reader in files:
             for place, record in file:
                 notes = list[str]()
                 with blaming(place):
                     reading = reader.read(record)
-                    parts = [] if reading.sample is None else self._write(reading.sample, notes)
+                    rendered = [] if reading.sample is None else self._write(reading.sample, notes)
                 accounting.fields(place, record, reading.used)
                 reading.account(accounting, place)
                 if (sample := reading.sample) is None:
@@ -158,17 +190,19 @@ class _Samples:
                     accounting.note(place, "in both the validation and the training data")
                 for note in dict.fromkeys(notes):
                     accounting.note(place, note)
-                self._is_rendered.append(any(text for text, _ in parts))
-                if self._is_rendered[-1]:
+                rendered = [each for each in rendered if any(text for text, _ in each.parts)]
+                self._counts.append(len(rendered))
+                for _ in rendered:
                     self._origins.append(place)
-                    yield parts
+                if rendered:
+                    yield rendered
                 else:
                     accounting.drop(place, "the chat template renders it as nothing")
 
     def held_out(self, share: float) -> NDArray[np.bool_]:
-        """A mask of the `rendered` samples that are held out."""
-        validation = np.ones(len(self._is_rendered) - len(self._digests), np.bool_)
-        return np.concatenate([hold_out(self._digests, share), validation])[np.array(self._is_rendered, np.bool_)]
+        """A mask of the `rendered` samples that are held out. Those of one record stay together."""
+        validation = np.ones(len(self._counts) - len(self._digests), np.bool_)
+        return np.repeat(np.concatenate([hold_out(self._digests, share), validation]), self._counts)
 
     def origins(self, mask: NDArray[np.bool_]) -> Origins:
         """Those of the `rendered` samples for which `mask` is true."""

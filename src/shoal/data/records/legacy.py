@@ -12,7 +12,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from shoal.data.chat.jinja import FIXED_DATE
+from shoal.data.chat.sources import FIXED_DATE
 from shoal.data.content import text_of
 from shoal.data.records.forms import Reading, check_given, unclear
 from shoal.data.splits import Splits

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from shoal.data import tokens
+from shoal.data.chat.samples import Sample
 from shoal.data.packing import MARKS, Marking
-from shoal.data.tokenizer import Part
 
 BATCH_SAMPLES = 512
 BATCH_CHARACTERS = 1 << 19
@@ -27,15 +27,15 @@ class Spool:
         self._marking = marking
         self._executor = executor
         self._dtype = tokens.dtype_for(marking.vocab * MARKS)
-        self._batch = list[Sequence[Part]]()
+        self._batch = list[Sample]()
         self._characters = 0
         self._pending: Future[None] | None = None
         self._lengths = list[Sequence[int]]()
         """Of the samples in each batch that was written."""
 
-    def add(self, parts: Sequence[Part]) -> None:
-        self._batch.append(parts)
-        self._characters += sum(len(text) for text, _ in parts)
+    def add(self, sample: Sample) -> None:
+        self._batch.append(sample)
+        self._characters += sum(len(text) for text, _ in sample.parts)
         if len(self._batch) >= BATCH_SAMPLES or self._characters >= BATCH_CHARACTERS:
             self._wait()
             self._pending = self._executor.submit(self._write, self._batch)
@@ -60,7 +60,11 @@ class Spool:
         if self._pending is not None:
             self._pending.result()
 
-    def _write(self, batch: Sequence[Sequence[Part]]) -> None:
-        samples = self._marking.marked(batch)
+    def _write(self, batch: Sequence[Sample]) -> None:
+        marked = self._marking.marked([sample.joined_parts for sample in batch])
+        samples = [
+            np.append(ids, sample.continuation) if sample.continuation else ids  # a learned id is its own mark
+            for ids, sample in zip(marked, batch, strict=True)
+        ]
         self._file.write(np.concatenate(samples).astype(self._dtype).tobytes())
         self._lengths.append(array("q", map(len, samples)))

@@ -1,4 +1,4 @@
-"""Preference pairs for DPO: a prompt with a chosen and a rejected answer. Ids and masks are those of TRL."""
+"""Preference pairs for DPO: a prompt with a chosen and a rejected answer, each as generation would write it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from shoal.data.accounting import Place, is_empty
+from shoal.data.chat.samples import Splitter
 from shoal.data.packing import IGNORE
 from shoal.data.records import blaming, digest_of, read_form
 from shoal.data.records.names import CHOSEN, REJECTED
@@ -17,7 +18,7 @@ from shoal.data.tasks import fields
 from shoal.data.tasks.reading import Request
 from shoal.data.tasks.store import Entry, Layout, Rows, padded
 from shoal.data.tokenizer import Part, Tokenizer, decoded_parts
-from shoal.data.turns import Conversation, is_learned
+from shoal.data.turns import Conversation, as_context, is_learned
 
 Tokenised = tuple[list[int], list[int], list[int]]
 """The ids of the prompt alone, of the prompt with the chosen answer, and with the rejected one."""
@@ -103,13 +104,34 @@ def _of_conversations(chosen: Conversation, rejected: Conversation, request: Req
     chosen = request.system_prompts.applied(chosen)
     rejected = request.system_prompts.applied(rejected)
     request.note_marked_parts(place, [*chosen.turns, *rejected.turns])
-    first = next(k for k, turn in enumerate(chosen.turns) if is_learned(turn))
-    texts = [template.prompt(replace(chosen, turns=chosen.turns[:first]))]
-    texts += ["".join(text for text, _ in template.parts(each, notes)) for each in (chosen, rejected)]
+    if request.splitter is not None:
+        prompt, better, worse = _as_generated(chosen, rejected, request.splitter, notes)
+    else:
+        first = next(k for k, turn in enumerate(chosen.turns) if is_learned(turn))
+        texts = [template.prompt(replace(chosen, turns=chosen.turns[:first]))]
+        texts += ["".join(text for text, _ in template.parts(each, notes)) for each in (chosen, rejected)]
+        prompt, better, worse = ([*template.opening, *request.tokenizer.encode(text)] for text in texts)
     for note in dict.fromkeys(notes):
         request.accounting.note(place, note)
-    prompt, better, worse = ([*template.opening, *request.tokenizer.encode(text)] for text in texts)
     return prompt, better, worse
+
+
+def _as_generated(chosen: Conversation, rejected: Conversation, splitter: Splitter, notes: list[str]) -> Tokenised:
+    """The turns that both have are the prompt. A pair is one sample, so it ends where a conversation would be split."""
+    last_answers = (max(k for k, turn in enumerate(each.turns) if is_learned(turn)) for each in (chosen, rejected))
+    shared = min(_shared(chosen.turns, rejected.turns), *last_answers)
+    prompts = list[list[int]]()
+    rows = list[list[int]]()
+    for conversation in (chosen, rejected):
+        turns = [*as_context(conversation.turns[:shared]), *conversation.turns[shared:]]
+        sample, *later = splitter.samples(replace(conversation, turns=turns), notes)
+        if later:
+            notes.append("the chat template rewrites earlier turns, so only the first answers that differ are compared")
+        ids, learned = sample.encoded(splitter.template)
+        targets = np.flatnonzero(learned).tolist() or [len(ids)]
+        prompts.append(ids[: targets[0]].tolist())
+        rows.append(ids[: targets[-1] + 1].tolist())
+    return prompts[0], rows[0], rows[1]
 
 
 def _shared(one: Sequence[Any], other: Sequence[Any]) -> int:

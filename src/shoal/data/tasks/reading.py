@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from shoal.data.accounting import Accounting, Place
 from shoal.data.chat.formatted import FormattingOnce
+from shoal.data.chat.round_trip import CheckedSplitter
+from shoal.data.chat.samples import Splitter
 from shoal.data.records import RecordFile, blaming, open_records
 from shoal.data.records.rules import DEFAULT_RULES, Rules
 from shoal.data.records.system_prompts import SystemPrompts
@@ -18,7 +21,7 @@ from shoal.data.turns import Turn
 UNKNOWN_SHARE = 0.2
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Request:
     """The files to read and the job's settings for them.
 
@@ -39,6 +42,13 @@ class Request:
     system_prompts: SystemPrompts
     csv_numbers: bool = True
     rules: Rules = DEFAULT_RULES
+
+    @cached_property
+    def splitter(self) -> Splitter | None:
+        """None under rules that render a conversation as a whole."""
+        if self.template is None or self.rules.rendering < 3:
+            return None
+        return CheckedSplitter(self.template, self.limit)
 
     def files(self) -> list[RecordFile]:
         return open_records(self.splits, self.encoding, self.accounting, self.rules)

@@ -31,7 +31,7 @@ from shoal.core.checks.machines import reference_pass
 from shoal.core.plan import Plan
 from shoal.data import tokens
 from shoal.data.chat import BUILT_IN
-from shoal.data.chat.jinja import read_template
+from shoal.data.chat.sources import read_template
 from shoal.data.tasks import ImageCorpus, SequenceCorpus
 from shoal.data.text import TextCorpus
 from shoal.errors import BadMessage, ShoalError, UserError

@@ -23,7 +23,7 @@ from shoal.data.chat import load_template
 from shoal.data.chat.formatted import Frame
 from shoal.data.chat.reply_format import THINKING
 from shoal.data.hub_datasets import names as dataset_names
-from shoal.data.packing import DYNAMIC
+from shoal.data.packing import DYNAMIC, Packed
 from shoal.data.tasks.prompts import answer_lengths
 from shoal.data.tokenizer import RENDERING
 from shoal.data.turns import USER, Turn
@@ -32,7 +32,7 @@ from shoal.job import Job, published
 from shoal.job.job import from_source
 from shoal.job.paths import absolute, value_of
 from shoal.models import dequantized, hugging_face
-from shoal.models.untrained_tokens import untrained
+from shoal.models.untrained_tokens import output_head, untrained
 from shoal.runtime.preparation import data_names, model_kinds, resuming
 from shoal.runtime.preparation.arrangement import Arranger
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
@@ -351,23 +351,26 @@ def _choose_trained_tokens(draft: _Draft, corpus: Corpus) -> None:
     if job.model.adapt.name != "lora" or job.model.adapt.initial is not None or not has_prompts(corpus):
         return
     tokenizer = prompts.tokenizer_of(job)
-    frame = Frame(load_template(job.data.template, tokenizer, job.base))
-    if not frame.end_token or frame.end_token in (job.model.add_tokens or ()):
+    template = load_template(job.data.template, tokenizer, job.base)
+    end_token = template.endings.answer
+    written = Frame(template).tokens
+    if end_token not in written or end_token in (job.model.add_tokens or ()):
         return
     ids = added_tokens.vocabulary(job.base / published.tokenizer(job))
     config = published.configuration(job)
     config |= config.get("text_config") or {}
     ends = config.get("eos_token_id")
-    if ids.get(frame.end_token) in (ends if isinstance(ends, list) else [ends, None]):
+    if ids.get(end_token) in (ends if isinstance(ends, list) else [ends, None]):
         return
     sources = hugging_face.sources_in(published.model_folder(job, weights=True))
     shape = (config.get("vocab_size", 0), config.get("hidden_size", 0))
-    untrained_ids = untrained(sources, shape, [ids[t] for t in frame.tokens], [ids[t] for t in tokenizer.added])
-    if ids[frame.end_token] not in untrained_ids:
+    special = [ids[token] for token in tokenizer.added]
+    if not untrained(output_head(sources, shape), shape, [ids[end_token]], special):
         return
-    tokens = [token for token in frame.tokens if ids[token] in untrained_ids]
+    untrained_ids = untrained(sources, shape, [ids[token] for token in written], special)
+    tokens = [token for token in written if ids[token] in untrained_ids]
     if draft.has("model.add_tokens"):
-        problem = f"the model has never learned {frame.end_token}, so its answers would not end"
+        problem = f"the model has never learned {end_token}, so its answers would not end"
         raise UserError(problem, key="model.add_tokens", hint=f"add {', '.join(map(toml.inline, tokens))}")
     draft.default("model.add_tokens", tokens, "the model has never learned these tokens of its chat template")
 
@@ -443,17 +446,21 @@ def _choose_length(draft: _Draft, task: Task, corpus: Corpus, *, least_batch: in
     accounting = accounting_of(corpus)
     counted = accounting is not None and accounting.unit == "record" and TRAINING in accounting.kept
     records = max(samples, accounting.kept[TRAINING].count) if accounting and counted else samples
+    if accounting and accounting.further_samples and isinstance(corpus.train, Packed):
+        counted = False  # of a conversation that is split, each sample is as much work as a record
+        records = len(corpus.train.kept)
+    unit = "record" if counted else "sample"
     per_step = task.defaults.records_per_step * (1 if records < 2_000 else 2)
     batch = max(least_batch, per_step * samples // records, draft.source.value(("batch", "micro")) or 1)
     about = "samples"
     if records > samples:
-        about = f"about {batch * records / samples:.0f} records"
+        about = f"about {batch * records / samples:.0f} {unit}s"
     elif counted and records == samples:
         about = "records"
     draft.default("batch.size", batch, f"{about} per step")
     if not draft.has("run.steps"):
         epochs = _epochs_for(records)
-        passes = f"passes over {plural(records, 'record' if counted else 'sample')}"
+        passes = f"passes over {plural(records, unit)}"
         if (job := draft.job()).data.private and job.data.split is None:
             steps = max(PRIVATE_STEPS, math.ceil(epochs * job.data.min_members * samples / job.batch.size))
             draft.default("run.steps", steps, f"at least {epochs} {passes} at each member")
