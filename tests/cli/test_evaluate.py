@@ -1,6 +1,7 @@
 """``shoal evaluate`` predicts what transformers does with the export, on held-out data and on other files."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -133,6 +134,9 @@ def test_what_cannot_be_scored_is_refused_in_one_line(shoal):
     assert "DATA: no file matches" in refusal("absent.jsonl")
     write_records(Path("texts.jsonl"), [{"text": "a cod swims"}])
     assert "has no prompts with answers" in refusal("texts.jsonl")
+    write_records(Path("pictures.jsonl"), [{**QUESTIONS[0], "image": "a.png"}])
+    assert re.search('record 1 has an image in "image".* add --text-only', refusal("pictures.jsonl"))
+    assert len(evaluated(shoal, "pictures.jsonl", "--text-only", "--max-tokens", 1)[1]) == 1
 
 
 @pytest.mark.parametrize("frozen", ["published", "int8"])

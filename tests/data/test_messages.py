@@ -4,8 +4,10 @@ import json
 
 import pytest
 
-from data.test_accounting import CALL, CALLED, QA, A, B, Q, load, shown, turn
-from shoal.errors import UserError
+from data.test_accounting import CALL, CALLED, QA, A, B, Q, load, shown, turn, write
+from shoal.data.tasks import load_sequences
+from shoal.data.tasks.prompts import record_of
+from shoal.errors import Notice, UserError
 
 TEXT = {"type": "text", "text": "Q"}
 TOOL = {"tools": [{"name": "f"}]}
@@ -73,6 +75,17 @@ def test_attachments_of_a_system_prompt_a_result_and_a_plain_text_are_refused(tm
 def test_fields_that_hold_no_attachment_are_not_refused(tmp_path, more):
     corpus, _ = load(tmp_path, [{"messages": [Q, A], **more}, {"text": "T", "image_url": "a.png"}])
     assert shown(corpus) == [QA, "T[]"]
+
+
+def test_prompts_for_rewards_are_refused_likewise(tmp_path):
+    write(tmp_path / "a.jsonl", [{"prompt": "<image>Q", "images": ["a.png"], "answer": "A"}])
+    settings = {"source": "records", "files": ["a.jsonl"], "tokenizer": "bytes", "sequence": 64, "held_out": 0}
+    settings |= dict.fromkeys(["validation", "encoding", "fields", "template"])
+    with pytest.raises(UserError, match='has an image in "images"'):
+        load_sequences("grpo", **settings, base=tmp_path)
+    with pytest.warns(Notice, match='ignored field "images"'):
+        (sample,) = load_sequences("grpo", **settings, base=tmp_path, text_only=True).train
+    assert record_of(sample)["prompt"] == "Q"
 
 
 def exchange(call, result):
@@ -151,6 +164,7 @@ def test_parts_that_are_marked_as_context_are_not_learned(tmp_path):
     [
         ({"role": "user", "message": "Q"}, r'a message without content, and "messages\.message" is not read'),
         (turn("assistant", "", tool_calls=[{"name": "f", "kwargs": {"x": 1}}]), r'without arguments, and ".*kwargs"'),
+        (turn("user", [{"type": "tool_result", "content": [{"type": "tool_result"}]}]), "belongs in a message"),
         (turn("user", "Q", tool_calls=[CALL]), "a tool call outside an answer"),
         (turn("assistant", [{"type": "tool_result", "content": "2"}, TEXT]), "the result of a tool inside an answer"),
     ],
@@ -158,6 +172,11 @@ def test_parts_that_are_marked_as_context_are_not_learned(tmp_path):
 def test_message_that_would_lose_its_meaning_is_refused(tmp_path, message, problem):
     with pytest.raises(UserError, match=problem):
         load(tmp_path, [{"messages": [Q, message, A]}])
+
+
+def test_null_content_beside_other_keys_is_only_noted(tmp_path):
+    _, notices = load(tmp_path, [{"messages": [turn("user", None, language="en"), A]}])
+    assert '"messages.language"' in notices[0] and "a message of the user has no text" in notices[1]
 
 
 def test_second_values_are_named_and_a_refusal_is_an_answer(tmp_path):

@@ -221,6 +221,10 @@ def test_values_of_other_types_are_written_as_people_write_them(tmp_path):
     pairs = pyarrow.array([[("a", 1), ("b", None)]], pyarrow.map_(pyarrow.string(), pyarrow.int8()))
     parquet.write_table(pyarrow.table({"answer": pairs}), tmp_path / "a.parquet")
     assert answers(tmp_path / "a.parquet") == [{"a": 1, "b": None}]
+    endless = []
+    endless.append(endless)
+    with pytest.raises(UserError, match="contains itself"):
+        copy_of([{"answer": endless}], tmp_path)
     frame = pandas.DataFrame({"answer": ["A"], "question": ["Q"]}).set_index("answer")
     assert answers(copy_of(frame, tmp_path)) == ["A"]
 

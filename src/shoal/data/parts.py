@@ -103,7 +103,6 @@ class Content:
     Args:
         calls: as the record has them.
         context: the ranges of `text` that are marked as not to be learned.
-        is_absent: the message has nothing, not even an empty text.
     """
 
     text: str = ""
@@ -111,7 +110,6 @@ class Content:
     calls: list[Any] = field(default_factory=list)
     results: list[Result] = field(default_factory=list)
     context: list[tuple[int, int]] = field(default_factory=list)
-    is_absent: bool = False
 
     def add_parts(self, parts: Any, omissions: Omissions) -> None:
         """Add a list of parts, or one part. Raises `ValueError` as `shoal.data.turns.read_turns`."""
@@ -146,7 +144,7 @@ class Content:
 
     def _add_text(self, keys: Keys, *, is_thought: bool, omissions: Omissions) -> None:
         value = keys.take((*REASONING, *_TEXT_KEYS) if is_thought else _TEXT_KEYS)
-        text = text_in(value, omissions) if isinstance(value, list) else text_of(value)
+        text = text_in(value, omissions) if is_thought and isinstance(value, list) else text_of(value)
         if is_thought:
             self.reasoning += text
             return
@@ -166,9 +164,12 @@ def _result(keys: Keys, omissions: Omissions) -> Result:
 def text_in(parts: Any, omissions: Omissions) -> str:
     """The text of `parts` in a place that holds nothing else, such as a system prompt."""
     content = Content()
-    content.add_parts(parts, omissions)
-    if content.reasoning or content.calls or content.results:
-        omissions.refuse("parts", "reasoning or tools")
+    for part in parts if isinstance(parts, list) else [parts]:
+        kind, name = _classified(part) if isinstance(part, Mapping) else (_TEXT, "")
+        if kind in (_THOUGHT, _CALL, _RESULT):
+            omissions.refuse(name, "a part that belongs in a message")
+        else:
+            content.add_parts([part], omissions)
     return content.text
 
 
@@ -206,7 +207,7 @@ def _classified(part: Mapping[Any, Any]) -> tuple[str | None, str]:
     if name is not None:
         return _typed_kind(str(name), keys - {"type"}), str(name)
     if "text" in keys and keys <= _BESIDE_TEXT:
-        return _TEXT, ""
+        return _THOUGHT if values.get("thought") is True else _TEXT, ""
     for key, value in values.items():
         kind = _TYPES.get(_squeezed(key))
         if kind in (_CALL, _RESULT) and isinstance(value, Mapping):

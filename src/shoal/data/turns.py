@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, NotRequired, TypedDict
 
 from shoal.data.accounting import is_empty
-from shoal.data.content import REASONING, Omissions, first_of, mark_of, plain, text_of, text_or_json
+from shoal.data.content import REASONING, NotText, Omissions, first_of, mark_of, plain, text_of, text_or_json
 from shoal.data.formats.json_values import MOST_DEPTH, is_too_deep
 from shoal.data.parts import ID_KEYS, NAME_KEYS, Content, Keys, are_parts
 
@@ -137,9 +137,9 @@ def _turns(message: Any, omissions: Omissions) -> list[Turn]:
         _mark(turn, keys, content)
     else:
         keys.take_marks(only=False)
-    if content.is_absent and (unread := keys.left()):
-        problem = f"has a message without content, and {omissions.quoted(next(iter(unread)))} is not read"
-        raise ValueError(f'{problem}; write each as {{"role": "user", "content": "…"}}')
+    has_content = content.text or content.calls or reasoning or any(plain(key) in _CONTENT_KEYS for key in message)
+    if not has_content and not omissions.text_only and (unread := keys.left()):
+        raise NotText(f"has a message without content, and {omissions.quoted(next(iter(unread)))} is not read")
     keys.account(omissions)
     results = [Turn(role=TOOL, content=each.text) | _origin(each.call_id, each.name) for each in content.results]
     has_only_results = results and is_empty(turn["content"]) and not (content.calls or reasoning)
@@ -155,7 +155,7 @@ def _content(keys: Keys, role: str, omissions: Omissions) -> Content:
     name = keys.find(_CONTENT_KEYS)
     value = keys.take(_CONTENT_KEYS)
     calls = keys.take(_CALL_KEYS)
-    content = Content(is_absent=value is None)
+    content = Content()
     if plain(role) in CALLING_ROLES and calls is None:
         calls = value
     elif (name == "parts" and isinstance(value, list)) or are_parts(value, is_result=ROLES.get(plain(role)) == TOOL):
@@ -170,7 +170,6 @@ def _content(keys: Keys, role: str, omissions: Omissions) -> Content:
         content.reasoning = reasoning + content.reasoning
     if is_empty(content.reasoning):
         content.reasoning = ""
-    content.is_absent &= not (content.text or content.calls or content.reasoning)
     return content
 
 

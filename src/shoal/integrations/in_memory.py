@@ -128,6 +128,8 @@ def _write(
             return [] if earlier_copies and name not in earlier_copies else [str(converted.move_to(folder / name))]
     except OSError as error:
         raise UserError(f"it cannot be copied to {folder} ({error})", key="data") from error
+    except RecursionError:
+        raise UserError("a record contains itself, or is nested too deeply", key="data") from None
 
 
 def _are_texts(items: Sequence[Any]) -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from shoal.data import attachments
+from shoal.data.formats.json_values import is_too_deep
 from shoal.data.formats.values import json_value, shortest, whole_or_float
 
 Decoder = Callable[[Any], Any]
@@ -98,9 +99,11 @@ def _class_name(names: list[str], value: Any) -> Any:
 
 
 def _parsed(value: Any) -> Any:
+    """What is no JSON, or is nested too deeply, stays text."""
     if isinstance(value, str):
         with suppress(ValueError, RecursionError):
-            return json.loads(value)
+            parsed = json.loads(value)
+            return value if is_too_deep(parsed) else parsed
     return json_value(value)
 
 

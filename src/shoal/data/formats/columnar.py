@@ -16,7 +16,7 @@ from shoal.errors import UserError
 from shoal.utils.installation import install_command
 
 ROWS = 256
-BATCH_BYTES = 1 << 27
+BATCH_BYTES = 1 << 26
 """A batch has at most so many records, and at most so many bytes unless it is a single record."""
 _BUFFER_BYTES = 1 << 20
 

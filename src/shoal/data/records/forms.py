@@ -16,8 +16,6 @@ from typing import Any
 from shoal.data import attachments
 from shoal.data.accounting import Accounting, Place, is_empty
 from shoal.data.content import MARKS, REASONING, is_flat_list, mark_of, plain, text_of
-from shoal.data.parts import Keys, are_parts, has_clear_part, text_in
-from shoal.data.records import earlier_messages
 from shoal.data.records.names import (
     ANSWERS,
     CHOICES,
@@ -32,6 +30,7 @@ from shoal.data.records.names import (
     preference_pair,
     side_of,
 )
+from shoal.data.records.record_fields import SIDE, Fields, Form, by_plain_name
 from shoal.data.records.rules import DEFAULT_RULES, Rules
 from shoal.data.turns import (
     ASSISTANT,
@@ -43,16 +42,12 @@ from shoal.data.turns import (
     is_learned,
     is_messages,
     json_list,
-    messages_or_text,
     oddities,
     parsed,
     read_tools,
     unpacked,
 )
 from shoal.errors import UserError
-
-Form = tuple[str, ...]
-"""A field with a text or a conversation, or prompt fields followed by the answer field."""
 
 _TIERS: tuple[tuple[Form, ...], ...] = (
     *(((prompt, CHOSEN),) for prompt in (*PROMPTS, *CONVERSATIONS)),
@@ -67,8 +62,6 @@ _TIERS: tuple[tuple[Form, ...], ...] = (
 )
 """Known forms. The first tier with a form that fits decides, and must have only one apart from a single text."""
 _TOOLS = ("tools", "functions")
-_SIDE = {*SYSTEMS, "history"}
-"""Fields that keep their meaning where ``data.fields`` lists them before the answer."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,10 +71,12 @@ class Reading:
     Args:
         used: the fields that were read.
         ignored: keys inside its messages that were not.
+        attachments: the fields with images or the like that ``data.text_only`` has left out.
     """
 
     used: Collection[str] = ()
     ignored: Collection[str] = ()
+    attachments: Collection[str] = ()
     sample: str | Conversation | None = None
     dropped: str = ""
 
@@ -163,7 +158,7 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False, rul
     Raises:
         ValueError: as `Forms.read`.
     """
-    fields = _Fields(_with_unnested_prompt(record, form), form, exact=exact, rules=rules)
+    fields = Fields(_with_unnested_prompt(record, form), form, exact=exact, rules=rules)
     if len(form) == 1:
         answer = unpacked(record.get(form[0]))
         answer = [answer] if is_messages([answer]) else answer
@@ -181,11 +176,13 @@ def read_form(record: Mapping[str, Any], form: Form, *, exact: bool = False, rul
         tools = tools if rules.are_earlier else read_tools(tools)
         sample = Conversation(turns, tools, {key: value for key, value in variables.items() if value is not None})
     dropped = _marked(fields, conversation=not isinstance(sample, str))
-    if not dropped and not rules.are_earlier:
-        sample = _without_attachments(sample, fields)
+    attached = [] if dropped or rules.are_earlier else fields.attached(is_text=isinstance(sample, str))
+    if rules.text_only and (attached or any(attachments.kind_named(n.rpartition(".")[2]) for n in fields.ignored)):
+        sample = _without_placeholders(sample)
     if not dropped and isinstance(sample, Conversation) and not any(map(is_learned, sample.turns)):
         dropped = _why_nothing_is_learned(sample, fields.ignored)
-    return Reading(used=fields.used, ignored={*fields.ignored}, sample=None if dropped else sample, dropped=dropped)
+    kept = None if dropped else sample
+    return Reading(used=fields.used, ignored={*fields.ignored}, attachments=attached, sample=kept, dropped=dropped)
 
 
 def _with_unnested_prompt(record: Mapping[str, Any], form: Form) -> Mapping[str, Any]:
@@ -196,22 +193,9 @@ def _with_unnested_prompt(record: Mapping[str, Any], form: Form) -> Mapping[str,
     return {"tools": prompt.get("tools"), **record, form[0]: prompt["messages"]}
 
 
-def _without_attachments(sample: str | Conversation, fields: _Fields) -> str | Conversation:
-    """Refuse a field with an image or the like. If the job asks for the text alone, their placeholders go instead.
-
-    Beside a plain text, a link only says where a page had its picture.
-    """
-    omissions = fields.rules.omissions([])  # the accounting names unused fields
-    for name, value in fields.record.items():
-        kind = None if name in fields.used else attachments.in_field(name, value)
-        if kind is not None and not (isinstance(sample, str) and attachments.is_link(name)):
-            omissions.refuse(name, attachments.DESCRIPTIONS[kind])
-    if not fields.rules.text_only:
-        return sample
+def _without_placeholders(sample: str | Conversation) -> str | Conversation:
     if isinstance(sample, str):
-        return attachments.PLACEHOLDER.sub("", sample) if omissions.names else sample
-    if not omissions.names and not any(attachments.kind_named(name.rpartition(".")[2]) for name in fields.ignored):
-        return sample
+        return attachments.PLACEHOLDER.sub("", sample)
     turns = [turn.copy() for turn in sample.turns]
     for turn in turns:
         if turn["role"] != ASSISTANT:
@@ -224,53 +208,7 @@ def _why_nothing_is_learned(conversation: Conversation, ignored: Collection[str]
     return "no assistant message to learn" + (f", and {causes[0]}" if causes else "")
 
 
-class _Fields:
-    """A record whose optional fields count as used once they are taken."""
-
-    def __init__(self, record: Mapping[str, Any], form: Form, *, exact: bool, rules: Rules) -> None:
-        self.record, self.form, self.names, self._exact = record, form, _names(tuple(record)), exact
-        self.used, self.ignored = set(form), list[str]()
-        self.rules = rules
-
-    def take(self, names: Iterable[str], *, always: bool = False) -> Any:
-        """The first of these fields that is not empty. Where the job lists fields, only those, unless `always`."""
-        for wanted in names:
-            name = self.names.get(wanted)
-            if name is None or is_empty(self.record[name]):
-                continue
-            listed = name in self.form
-            if (listed and wanted in _SIDE and name != self.form[-1]) or (not listed and (always or not self._exact)):
-                self.used.add(name)
-                return self.record[name]
-        return None
-
-    def turns(self, name: str, messages: Sequence[Any]) -> list[Turn]:
-        return self.rules.turns(messages, self.ignored, f"{name}.")
-
-    def messages_or_text(self, name: str, role: str) -> Any:
-        """As `shoal.data.turns.messages_or_text` for the field `name`. Content parts are a message of `role`."""
-        value = self.record.get(name)
-        items = value if isinstance(value, list) else [value]
-        if not self.rules.are_earlier and not is_messages(items) and has_clear_part(items):
-            return [{"role": role, "content": value}]
-        return messages_or_text(value)
-
-    def text_of_parts(self, name: str, value: Any) -> str | None:
-        """None unless `value`, of the field `name`, is content parts or Gemini's table of them."""
-        is_table = isinstance(value, dict) and isinstance(value.get("parts"), list)
-        if self.rules.are_earlier:
-            return earlier_messages.joined(value["parts"], [])[0] if is_table else None
-        omissions = self.rules.omissions(self.ignored, f"{name}.")
-        if not is_table:
-            return text_in(value, omissions) if are_parts(value) else None
-        keys = Keys(value)
-        keys.take(("role",))
-        text = text_in(keys.take(("parts",)), omissions)
-        keys.account(omissions)
-        return text
-
-
-def _turns(fields: _Fields, answer: Any) -> list[Turn]:
+def _turns(fields: Fields, answer: Any) -> list[Turn]:
     """The system prompt, the history, the prompt and the answer."""
     prompt, last = _prompt(fields, _asked(fields.form)), fields.form[-1]
     if isinstance(answer, list):
@@ -305,10 +243,10 @@ def _continued(prompt: Sequence[Turn], answer: Sequence[Turn]) -> list[Turn]:
 
 
 def _asked(form: Form) -> list[str]:
-    return [name for name in form[:-1] if plain(name) not in _SIDE]
+    return [name for name in form[:-1] if plain(name) not in SIDE]
 
 
-def _prompt(fields: _Fields, asked: Sequence[str]) -> list[Turn]:
+def _prompt(fields: Fields, asked: Sequence[str]) -> list[Turn]:
     """A context follows an instruction, as in Alpaca and Dolly, and precedes a question."""
     values = [fields.messages_or_text(name, USER) for name in asked]
     values[1:] = map(_list_as_lines, asked[1:], values[1:])
@@ -324,7 +262,7 @@ def _prompt(fields: _Fields, asked: Sequence[str]) -> list[Turn]:
     return turns + [Turn(role=USER, content=question)] * bool(question)
 
 
-def _text_in_prompt(fields: _Fields, name: str, value: Any) -> str:
+def _text_in_prompt(fields: Fields, name: str, value: Any) -> str:
     text = fields.text_of_parts(name, fields.record.get(name)) if isinstance(value, list) else None
     return text_of(value) if text is None else text
 
@@ -338,7 +276,7 @@ def _list_as_lines(name: str, value: Any) -> Any:
     return "\n".join(map(str, value))
 
 
-def _optional_text(fields: _Fields, names: Sequence[str]) -> str:
+def _optional_text(fields: Fields, names: Sequence[str]) -> str:
     """The text of the first of these fields. A list of texts is joined; other values are left unused."""
     before = set(fields.used)
     value = fields.take(names)
@@ -352,7 +290,7 @@ def _optional_text(fields: _Fields, names: Sequence[str]) -> str:
     return "" if value is None else str(value)
 
 
-def _history(fields: _Fields) -> list[Turn]:
+def _history(fields: Fields) -> list[Turn]:
     """Earlier turns: messages, or pairs of a prompt and its answer."""
     history = parsed(fields.take(("history",))) or []
     if is_messages(history):
@@ -369,7 +307,7 @@ def _shared(one: Sequence[Turn], other: Sequence[Turn]) -> int:
     return sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
 
-def _marked(fields: _Fields, *, conversation: bool) -> str:
+def _marked(fields: Fields, *, conversation: bool) -> str:
     """The reason to drop a record that is marked as not to be learned; otherwise empty.
 
     A ``label`` is a mark only beside an answer, and only as true or false. Otherwise it is a class.
@@ -390,7 +328,7 @@ def _missing(record: Mapping[str, Any], form: Form) -> str:
     """The field that `record` lacks for this form; empty if there is none."""
     asked = _asked(form)
     if asked and not _filled(record, asked):
-        names = _names(tuple(record))
+        names = by_plain_name(tuple(record))
         if plain(asked[0]) != "instruction" or is_empty(record.get(names.get("input", ""))):
             return asked[0]
     return form[-1] if is_empty(record.get(form[-1])) else ""
@@ -403,7 +341,7 @@ def _filled(record: Mapping[str, Any], names: Iterable[str]) -> int:
 @lru_cache(maxsize=256)
 def _known(keys: tuple[str, ...]) -> list[list[Form]]:
     """The known forms that a record with these keys may have, by tier."""
-    names = _names(keys)
+    names = by_plain_name(keys)
     tiers = [[tuple(map(names.__getitem__, form)) for form in tier if names.keys() >= {*form}] for tier in _TIERS]
     return [tier for tier in tiers if tier]
 
@@ -434,9 +372,3 @@ def unclear(there: Sequence[str], name: str) -> UserError:
 
 def _list(names: Sequence[str]) -> str:
     return ", ".join(json.dumps(name, ensure_ascii=False)[:40] for name in names[:20])
-
-
-@lru_cache(maxsize=256)
-def _names(keys: tuple[str, ...]) -> dict[str, str]:
-    """Normalised name → the name in the record."""
-    return {plain(key): key for key in keys}

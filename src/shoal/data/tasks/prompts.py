@@ -150,6 +150,8 @@ def _read(
     reading = read_form(answered, (*form, _PLACEHOLDER), exact=request.fields is not None, rules=request.rules)
     used = {name: value for name, value in record.items() if name in named or name in reading.used}
     request.accounting.fields(place, used, used)
+    for name in reading.attachments:
+        request.accounting.ignore(place, name)
     reading.account(request.accounting, place)
     if not isinstance(reading.sample, Conversation):
         request.accounting.drop(place, reading.dropped)
