@@ -59,7 +59,8 @@ class Generator:
         return {name: makers[name]() for name in sorted(names)}
 
     def conversation(self):
-        calls = [{"name": self.word(), "arguments": self.table()} for _ in range(self.random.randint(1, 2))]
+        names = self.random.sample(["move", "say", "get_time"], self.random.randint(1, 2))
+        calls = [{"name": name, "arguments": self.table()} for name in names]
         tools = [{"name": call["name"], "properties": self.table(1)} for call in calls]
         messages = [turn("user", self.word()), turn("assistant", "", tool_calls=calls), turn("tool", self.word())]
         messages += [turn("assistant", self.word(), weight=self.random.randrange(2))] * self.random.randrange(2)
