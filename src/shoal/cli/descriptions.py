@@ -49,13 +49,13 @@ def cluster_text(file: Path, *, as_json: bool) -> str:
 def _devices(cluster: Cluster) -> list[str]:
     from shoal.utils.units import show_bytes, show_flops
 
-    groups: dict[tuple[str, ...], list[Device]] = {}
+    groups: dict[tuple[str, str, float, float], list[Device]] = {}
     for device in cluster.devices:
         island = cluster.hosts[device.host].island
-        cells = (island, device.kind, show_flops(device.flops), show_bytes(device.memory_bytes))
-        groups.setdefault(cells, []).append(device)
+        groups.setdefault((island, device.kind, device.flops, device.memory_bytes), []).append(device)
     rows = [("device", "host", "island", "kind", "speed", "memory")]
-    for cells, devices in groups.items():
+    for (island, kind, flops, memory_bytes), devices in groups.items():
+        cells = (island, kind, show_flops(flops), show_bytes(memory_bytes))
         if len(devices) <= LISTED:
             rows += [(device.name, device.host, *cells) for device in devices]
         else:
@@ -66,12 +66,12 @@ def _devices(cluster: Cluster) -> list[str]:
 def _hosts(cluster: Cluster) -> list[str]:
     from shoal.utils.units import show_bandwidth
 
-    groups = dict[tuple[str, ...], list[str]]()
+    groups = dict[tuple[float, float, float], list[str]]()
     for host in cluster.hosts.values():
-        rates = (show_bandwidth(host.up_bytes_per_s), show_bandwidth(host.down_bytes_per_s))
-        groups.setdefault((*rates, f"{host.price_per_hour:g}"), []).append(host.name)
+        groups.setdefault((host.up_bytes_per_s, host.down_bytes_per_s, host.price_per_hour), []).append(host.name)
     rows = [("host", "up", "down", "price per hour")]
-    for cells, names in groups.items():
+    for (up, down, price), names in groups.items():
+        cells = (show_bandwidth(up), show_bandwidth(down), f"{price:g}")
         rows += [(name, *cells) for name in (names if len(names) <= LISTED else [_span(names)])]
     return aligned(rows)
 
