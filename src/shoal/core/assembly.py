@@ -24,7 +24,7 @@ from shoal.data.tokenizer import file_of, has_tokenizer, load_tokenizer
 from shoal.errors import UserError
 from shoal.job import Job, published
 from shoal.job.model import PRETRAINED
-from shoal.models import lean, local, lora, multimodal, vocabulary
+from shoal.models import freezing, lean, local, lora, multimodal, vocabulary
 from shoal.models.compact import compact
 from shoal.models.losses import IGNORE, masked_token
 from shoal.models.trained import digests
@@ -178,13 +178,21 @@ def _begin(job: Job, corpus: data.Corpus, labelled: float, model: nn.Module) -> 
     towers = frozen_towers(job, model)
     for path in towers:
         model.get_submodule(path).requires_grad_(False)
-    if adapt.name == "lora":
+    patterns = job.model.freeze or ()
+    if adapt.name != "lora":
+        freezing.freeze(model, patterns)
+    else:
         settings = adapt.model_dump(include={"rank", "alpha", "dropout", "targets", "routers"})
-        settings["spared"] = towers
+        frozen = freezing.frozen_modules(model, patterns)
+        settings["spared"] = [*towers, *frozen]
         settings |= {"tokens": _new_tokens(job, corpus, model), "initial": adapt.initial and job.base / adapt.initial}
-        model = lora.adapt(
-            model, **settings, freeze_a=adapt.average == "frozen-a", whole=load_task(job).before_adapting(model)
-        )
+        whole = [path for path in load_task(job).before_adapting(model) if path not in frozen]
+        inner = model
+        if adapt.initial is None:
+            freezing.freeze(inner, patterns)
+        model = lora.adapt(inner, **settings, freeze_a=adapt.average == "frozen-a", whole=whole)
+        if adapt.initial is not None:  # the patterns may name the adapter's own parameters
+            freezing.freeze(inner, patterns)
         plain_float = not has_placeholders(job) or job.run.precision == "float64" or may_slice(job)
         if adapt.frozen != "float32" and not (adapt.frozen == "published" and plain_float):
             placeholders.narrow(model)  # only now: `peft` rounds new adapters to the dtype of their layers

@@ -157,6 +157,11 @@ class Model(Table):
         examples=[["head.*"]],
         description="Parameters to initialise from scratch instead of loading, such as a new head; * is a wildcard.",
     )
+    freeze: list[str] | None = Field(
+        default=None,
+        examples=[["model.embed_tokens.*", "model.layers.0.*"]],
+        description="Parameters that keep their values; * is a wildcard. With LoRA, their modules get no adapter.",
+    )
     add_tokens: list[Annotated[str, Field(min_length=1)]] | None = Field(
         default=None,
         examples=[["<tool>", "</tool>"]],

@@ -31,7 +31,7 @@ from shoal.errors import Notice, UserError
 from shoal.job import Job, published
 from shoal.job.job import from_source
 from shoal.job.paths import absolute, value_of
-from shoal.models import dequantized, hugging_face
+from shoal.models import dequantized, freezing, hugging_face
 from shoal.models.untrained_tokens import output_head, untrained
 from shoal.runtime.preparation import data_names, model_kinds, resuming
 from shoal.runtime.preparation.arrangement import Arranger
@@ -42,6 +42,7 @@ from shoal.runtime.preparation.job_writing import Setting, job_text
 from shoal.runtime.preparation.slots import Slot
 from shoal.runtime.worker import RunFolder
 from shoal.tasks import Task
+from shoal.tasks._families import Policy
 from shoal.utils import added_tokens, toml
 from shoal.utils.files import Source
 from shoal.utils.text import count, plural
@@ -173,8 +174,7 @@ def choose(
         if windowed is None:
             _choose_packing(draft, task)
         base = loading.base_skeleton(draft.job())
-        parameters = sum(parameter.numel() for parameter in base.parameters())
-        _choose_adapter(draft, task, parameters, resumed, shares_data=shares_data)
+        _choose_adapter(draft, task, base, resumed, shares_data=shares_data)
         _choose_learning_rate(draft, task, base)
         checked = with_checked_model(draft.job())
         corpus = loading.preview(checked).corpus  # an adapter that does not fit the model is refused here
@@ -382,9 +382,13 @@ def _choose_packing(draft: _Draft, task: Task) -> None:
         draft.default("data.pack", DYNAMIC, "each micro-batch is one row of records")
 
 
-def _choose_adapter(draft: _Draft, task: Task, parameters: int, resumed: Job | None, *, shares_data: bool) -> None:
+def _choose_adapter(draft: _Draft, task: Task, base: Any, resumed: Job | None, *, shares_data: bool) -> None:
+    parameters = sum(parameter.numel() for parameter in base.parameters())
     amount = f"{count(parameters)} parameters"
     if draft.job().model.adapt.initial is None:
+        frozen = sum(parameter.numel() for parameter in freezing.matching(base, draft.job().model.freeze or ()))
+        if frozen and parameters - frozen < SMALL_MODEL and not isinstance(task, Policy):  # that needs an adapter
+            draft.default("model.adapt.name", "none", f"{count(parameters - frozen)} of {amount} are not frozen")
         if task.defaults.small_models_whole and parameters < SMALL_MODEL and not shares_data:
             draft.default("model.adapt.name", "none", f"all {amount} are trained")
         draft.default("model.adapt.name", "lora", f"the {amount} stay frozen")
