@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import inspect
+import io
 import re
 import sys
-import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import CodeType
@@ -70,7 +68,7 @@ def _importable_name(function: Callable[..., Any]) -> str | None:
 
 
 def _pickled_names(functions: Sequence[Callable[..., Any]]) -> list[str]:
-    """The module is named after the functions' definitions, so that a run with other functions does not replace it."""
+    """The module is named after its contents, so that no later run replaces it."""
     if not functions:
         return []
     import cloudpickle
@@ -80,46 +78,40 @@ def _pickled_names(functions: Sequence[Callable[..., Any]]) -> list[str]:
         name = _own_name(function)
         by_name[f"{name}_{len(by_name) + 1}" if name in by_name else name] = function
     try:
-        pickled = base64.b64encode(cloudpickle.dumps(by_name)).decode()
+        pickled = base64.encodebytes(cloudpickle.dumps(by_name)).decode()
     except Exception as error:
         hint = "create such objects inside the function, or put it into a file and import it"
         raise UserError(
             f"a function uses something that cannot be pickled ({error})", key="rewards", hint=hint
         ) from error
-    definitions = repr([(name, _definition(function)) for name, function in by_name.items()])
-    module = f"shoal_rewards_{hashlib.sha256(definitions.encode()).hexdigest()[:8]}"
+    module = f"shoal_rewards_{_digest([by_name, sys.path])}"
     file = Path(f"{module}.py")
     try:
-        write_whole(file, _MODULE.format(path=sys.path, pickled="\n".join(textwrap.wrap(pickled, 120))))
+        if not file.is_file():
+            write_whole(file, _MODULE.format(path=sys.path, pickled=pickled.rstrip()))
     except OSError as error:
         raise UserError(f"cannot write here: {error.strerror}", file=str(file), hint="use another folder") from error
     return [f"{module}:{name}" for name in by_name]
+
+
+def _digest(value: object) -> str:
+    """Of its pickle, without what differs after a restart: the file of a notebook's cell, and the order of a set."""
+    import cloudpickle
+
+    class Pickler(cloudpickle.Pickler):
+        def persistent_id(self, obj: Any) -> Any:
+            if isinstance(obj, CodeType):
+                return obj.replace(co_filename="", co_firstlineno=1)
+            if type(obj) in (set, frozenset) and all(isinstance(item, str) for item in obj):
+                return sorted(obj)
+            return None
+
+    pickled = io.BytesIO()
+    Pickler(pickled).dump(value)
+    return hashlib.sha256(pickled.getbuffer()).hexdigest()[:12]
 
 
 def _own_name(function: Callable[..., Any]) -> str:
     inner = function.func if isinstance(function, partial) else function
     name = getattr(inner, "__name__", type(inner).__name__)
     return name if re.fullmatch(r"[A-Za-z]\w*", name, re.ASCII) else "reward"
-
-
-def _definition(function: Any) -> list[object]:
-    """Its source, and the constants that it refers to. Unlike its pickle, they are the same in every process."""
-    if isinstance(function, partial):
-        return [_definition(function.func), _constants(dict(enumerate(function.args)) | function.keywords)]
-    if not inspect.isfunction(function):
-        return [type(function).__qualname__, _constants(getattr(function, "__dict__", {}))]
-    source = function.__code__.co_code.hex()
-    with suppress(OSError):
-        source = inspect.getsource(function)
-    variables = {name: function.__globals__.get(name) for name in _names_in(function.__code__)}
-    return [source, _constants({**variables, **inspect.getclosurevars(function).nonlocals})]
-
-
-def _names_in(code: CodeType) -> set[str]:
-    """Also those in its comprehensions and inner functions."""
-    inner = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
-    return set(code.co_names).union(*inner)
-
-
-def _constants(values: Mapping[Any, object]) -> dict[Any, object]:
-    return {name: values[name] for name in sorted(values, key=str) if isinstance(values[name], int | float | str)}
