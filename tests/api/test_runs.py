@@ -74,12 +74,13 @@ def test_a_run_is_trained_inside_an_event_loop_and_its_model_is_used(home, capsy
     with mock.patch.object(answering, "LocalModel", wraps=answering.LocalModel) as loading:
         model = run.load()
     assert loading.call_count == 1
+    run.load().merge_and_unload().lm_head.weight.zero_()  # it is the caller's own
     assert run.answer("name a fish", max_tokens=3).split() == ["a", "cod", "."]
     with mock.patch("builtins.open", side_effect=AssertionError), mock.patch("io.open", side_effect=AssertionError):
         assert run.answer("name a fish", max_tokens=2).split() == ["a", "cod"]
     scores = run.evaluate(RECORDS[:2], max_tokens=24)
     assert scores["samples"] == 2 and scores["scores"]["trained"]["token F1"]["value"] > 0.5
-    assert run.load() is model
+    assert scores["scores"]["base"]["token F1"]["value"] < 0.5
 
     exported = peft.AutoPeftModelForCausalLM.from_pretrained(run.export())
     ids = transformers.AutoTokenizer.from_pretrained("model")("user name a fish </s> assistant", return_tensors="pt")

@@ -7,7 +7,7 @@ import os
 import tempfile
 import weakref
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +19,7 @@ from shoal.utils.waiting import waiting
 if TYPE_CHECKING:
     from torch import nn
 
+    from shoal.analysis.evaluation.held_out import HeldOut
     from shoal.inference.answer_weights import Use
     from shoal.inference.answering import ModelSource
     from shoal.tasks._base import Predictor
@@ -55,11 +56,27 @@ class LoadedModel:
         release_cache()
 
     def module(self) -> nn.Module:
+        """A new one, which the caller may change. The one that answers is freed first."""
+        from shoal.api.model_state import describe_training
         from shoal.inference.answer_weights import Use
 
-        source = self._current_source()
-        with waiting("loading the model", silent=self._quiet):
-            return source.local(Use.MODULE).model
+        self.close()
+        try:
+            source = self._current_source()
+            with waiting("loading the model", silent=self._quiet):
+                model = source.local(Use.MODULE).model
+                describe_training(model, source.prepared.job)
+        finally:
+            self.close()
+        return model
+
+    def held_out(self) -> HeldOut | None:
+        """None if it cannot be computed in this process."""
+        from shoal.analysis.evaluation.held_out import held_out_of
+
+        with suppress(UserError), waiting("evaluating the checkpoint", silent=self._quiet):
+            return held_out_of(self._current_source())
+        return None
 
     def answer(self, prompt: Any, *, max_tokens: int | None, system: str | None, exact: bool) -> str:
         from shoal.core.tasks import load_task

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import html
+import json
 import math
 import os
 import time
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal
@@ -15,8 +18,9 @@ from shoal.api import loaded_model
 from shoal.api.display import Display, curve
 from shoal.api.results import Results, read_history, results_of
 from shoal.api.sessions import Report, Session, StoredSession
-from shoal.errors import ShoalError, UserError
+from shoal.errors import Notice, ShoalError, UserError
 from shoal.runtime.loop.folder import RunFolder
+from shoal.utils import hub
 
 if TYPE_CHECKING:
     from torch import nn
@@ -45,6 +49,7 @@ class Run:
         self._display = Display(session, quiet=quiet)
         self._working_folder = Path.cwd()
         self._final_results: Results | None = None
+        self._has_tried_evaluating = False
         self._delivered = 0
         """The number of reports that callbacks have been given."""
         self._model: loaded_model.LoadedModel | None = None
@@ -90,13 +95,13 @@ class Run:
     @property
     def loss(self) -> float | None:
         """The held-out loss of the checkpoint that is used, which is the best one; while the run is active, the latest
-        one. None without held-out data."""
-        return self._results().loss
+        one. None without held-out data. If the run has stopped before its first evaluation, this evaluates it."""
+        return self._evaluated_results().loss
 
     @property
     def accuracy(self) -> float | None:
         """As `loss`, from 0 to 1, for classifiers and DPO."""
-        return self._results().accuracy
+        return self._evaluated_results().accuracy
 
     @property
     def invitation(self) -> str:
@@ -168,7 +173,7 @@ class Run:
             raise
 
     def close(self) -> None:
-        """Stop the run if this program has started it, and free the model that `load` and `answer` have kept."""
+        """Stop the run if this program has started it, and free the model that `answer` and `evaluate` have kept."""
         self._stop_own_run()
         if self._model is not None:
             self._model.close()
@@ -198,7 +203,9 @@ class Run:
         return self._loaded().answer(prompt, max_tokens=max_tokens, system=system, exact=exact)
 
     def load(self) -> nn.Module:
-        """The trained model in this process, on a GPU if one has room. `answer` then uses the same object.
+        """A new copy of the trained model, on a GPU if one has room. Changing it does not change the run's.
+
+        Given to `shoal.finetune`, it brings the tokenizer, chat template and system prompt of its training.
 
         Raises:
             UserError: the run has no checkpoint, or the model does not fit on this machine.
@@ -239,14 +246,23 @@ class Run:
         Raises:
             UserError: the folder holds a model already, or cannot be written.
         """
+        from shoal.api.model_copies import FOLDER
         from shoal.inference.exporting import export_run
 
-        return export_run(self.folder, out=out, merge=merge or None, **options).folder
+        result = export_run(self.folder, out=out, merge=merge or None, **options)
+        if result.is_adapter:
+            config = json.loads((result.folder / hub.ADAPTER_CONFIG).read_bytes())
+            base = Path(config.get("base_model_name_or_path") or "")
+            if base.parent.resolve() == (self.folder.parent.parent / FOLDER).resolve():
+                text = f"the adapter needs {base}, the copy of the model that was given; merge=True needs nothing else"
+                warnings.warn(text, Notice, stacklevel=2)
+        return result.folder
 
     # -------------------------------------------------------------------------------------------------------- display
 
     def __repr__(self) -> str:
-        loss = "" if self.loss is None else f", held-out loss {self.loss:.4f}"
+        known = self._results().loss
+        loss = "" if known is None else f", held-out loss {known:.4f}"
         return f"<Run {self.folder}: {self.status} at step {self.steps:,}{loss}>"
 
     def _repr_html_(self) -> str:
@@ -301,6 +317,16 @@ class Run:
         results = results_of(read_history(RunFolder(self.folder)), self._summary())
         if has_ended:
             self._final_results = results
+        return results
+
+    def _evaluated_results(self) -> Results:
+        results = self._results()
+        if results.loss is not None or self._has_tried_evaluating or self.status != "stopped" or not results.steps:
+            return results
+        held_out = self._loaded().held_out()
+        self._has_tried_evaluating = True
+        if held_out is not None and held_out.step == results.steps:  # otherwise another session has gone on
+            results = self._final_results = replace(results, loss=held_out.loss, accuracy=held_out.accuracy)
         return results
 
     def _loaded(self) -> loaded_model.LoadedModel:

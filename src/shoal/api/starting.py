@@ -65,9 +65,9 @@ def finetune(
 
     Args:
         model: a name on the Hugging Face Hub, the folder of a model or adapter, or a loaded model of transformers or
-            peft. That is copied into `runs`, and is not changed.
+            peft. That is not changed: the run trains a copy, with its frozen parameters and added tokens.
         data: records that are given in memory are written into `runs`.
-        tokenizer: of a loaded model, or its image processor (default: the one that it was published with).
+        tokenizer: of a loaded model, or its image processor (default: that of its run, or the published one).
         validation: the data to evaluate on (default: 5 % of `data`).
         rewards: names of built-in rewards and functions with TRL's signature, or a dict from each to its weight.
         settings: values for any keys of a job file, as in ``{"optimizer.lr": 1e-4}``.
@@ -79,7 +79,7 @@ def finetune(
         UserError: the model, the data or an option cannot be used.
         ShoalError: training has failed.
     """
-    from shoal.api.saved_models import path_of
+    from shoal.api.saved_models import saved_model
     from shoal.integrations import in_memory
 
     if callback is not None and not wait:
@@ -88,13 +88,15 @@ def finetune(
         host=host, name=name, port=port, address=address, relays=_texts(relays), invite_for=invite_for
     )
     resources = _resources(workers, memory, threads, device)
-    overrides = _overrides(settings)
+    _overrides(settings)  # refuses a wrong value before anything is copied
     runs = Path(runs)
     data, validation = in_memory.splits_of(data, validation)
+    paths = tuple(in_memory.paths_of(data, runs, resumes=resume))
+    saved = saved_model(model, tokenizer, runs, resumed_on=paths if resume else None)
     source = FinetuneSource(
-        data=tuple(in_memory.paths_of(data, runs, resumes=resume)),
+        data=paths,
         validation=() if validation is None else tuple(in_memory.paths_of(validation, runs, resumes=resume)),
-        model=path_of(model, tokenizer, runs),
+        model=saved.path,
         task=task,
         rewards=reward_code.names_of(rewards),
         system=system,
@@ -106,7 +108,7 @@ def finetune(
         source=source,
         placement=placement,
         resources=resources,
-        overrides=overrides,
+        overrides=_overrides(saved.with_settings(settings or {})),
         steps=steps,
         resume=resume,
         serve=serve,
