@@ -174,7 +174,7 @@ def test_the_built_in_gpt_continues_a_text_beyond_its_context(shoal: Shoal, tiny
     assert [*b"the quick", *answer["tokens"]] == models.sample(
         model, b"the quick", tokens=20, context=16, temperature=0
     )
-    assert succeeds(shoal, "chat", "runs/tiny-virtual", "the\x1b[2J", "--max-tokens", 1).startswith("the\\x1b[2J")
+    assert succeeds(shoal, "chat", "runs/tiny-virtual", "the\x1b[2J", "--max-tokens", 1).startswith("the\x1b[2J")
     for words in (["--base"], ["--system", "a"], ["--stages"], ["--temperature", "inf"], ["--step", "5"]):
         ran = shoal("chat", "runs/tiny-virtual", "the", *words)
         assert ran.status == 2 and words[0] in ran.err and len(ran.err.splitlines()) == 1
