@@ -41,6 +41,11 @@ class Ballot:
     def proposal(self) -> Proposal:
         return Proposal(self.number, tuple(sorted(self.voters)), self.broken)
 
+    @property
+    def members_step(self) -> int:
+        """The largest answer of those that are members already."""
+        return max((step for peer, step in self.steps.items() if peer not in self.guests), default=0)
+
     def asks(self, peer: Peer) -> bool:
         """Whether to ask `peer` now. Members are asked after all newcomers have answered, so none waits for one."""
         return peer in self.guests or (peer in self.voters and self.guests <= self.steps.keys())

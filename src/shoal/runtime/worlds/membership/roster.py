@@ -9,7 +9,8 @@ starts at the largest answer. If the coordinator fails, the next member starts a
 * **Failure**: work that involves the failed member cannot finish. Each peer aborts its attempt and then answers. The
   new membership gets a new `mark`, which filters out the messages of the aborted attempt.
 * **Partition**: each side treats the other as failed and continues. When they reconnect, they see that their
-  memberships differ, and the peers of the smaller side join the larger one as newcomers.
+  memberships differ, and the peers of the smaller side join the larger one as newcomers. If they are several steps
+  ahead, that is treated as a failure, so that they need not wait for the others to catch up.
 * **Stalled link**: a ballot would wait for that link, so one member decides on an epoch that *bypasses* the peers
   behind it. No ballot can be decided meanwhile, since it would need that member's answer, and `BypassVotes` keep any
   other member from doing the same.

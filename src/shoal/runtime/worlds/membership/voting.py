@@ -8,13 +8,15 @@ from collections.abc import Callable, Iterable
 from shoal.core.world import Members, Peer
 from shoal.runtime.worlds.membership.ballot import Ballot, Notifier, Proposal, mark_of
 from shoal.runtime.worlds.membership.peer_view import PeerView
-from shoal.runtime.worlds.membership.progress import Progress
+from shoal.runtime.worlds.membership.progress import NOBODY, Progress
 
 GATHER_S = 0.05
 """How long the coordinator waits for further newcomers: after a partition, peers return one after another."""
 GUEST_S = 1.0
 LONGEST_GUEST_S = 8.0
 """Time limit for a newcomer's answer. It doubles each time that it is missed, since the link may be that slow."""
+MOST_STEPS_BEHIND = 1
+"""Members that are further behind a newcomer, after a partition, abort their step and skip to the newcomer's."""
 
 
 class Voting:
@@ -178,6 +180,10 @@ class Voting:
         if len(ballot.steps) < len(ballot.voters):
             return
         since = max(ballot.steps.values())
+        if not ballot.broken and since > ballot.members_step + MOST_STEPS_BEHIND:
+            self._progress.tear(NOBODY, "is behind the peers that it takes in")  # or they would wait for those steps
+            self.put(None)
+            return
         if self._progress.coming and not ballot.broken:
             since = max(since, self._progress.coming[-1].since + 1)
         epoch = max(ballot.epoch, self._view.members.epoch) + 1
