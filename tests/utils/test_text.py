@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from shoal.utils.text import Table, baselines, clock, count, json_ready, nats, plural, size, stopwatch, to_json
+from shoal.utils.text import Table, baselines, clock, count, json_ready, names, nats, plural, size, stopwatch, to_json
 
 
 @pytest.mark.parametrize(
@@ -72,3 +72,9 @@ def test_a_table_is_aligned_shortened_and_narrowed() -> None:
     table = Table(("name", "a", "b"), [("x", "10", "1"), ("y", "2", "2"), ("z", "3", "3")])
     assert table.first(3) == table and table.lines()[:2] == ["name  a   b", "x     10  1"]
     assert table.without("a").first(1).lines() == ["name        b", "x           1", "and 2 more"]
+
+
+def test_a_long_list_of_names_is_counted():
+    assert names([]) == ""
+    assert names("abcd") == "a, b, c, d"
+    assert names("abcde") == "a, b, c and 2 others"

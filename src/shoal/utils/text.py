@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 """What could move a terminal's cursor, change its state or reorder its text, and the bytes of a name that is not UTF-8.
 Tabs and line ends cannot."""
+MOST_NAMES = 4
+"""In one list within a line."""
 
 
 def count(number: float) -> str:
@@ -25,6 +27,14 @@ def count(number: float) -> str:
 def plural(number: int, noun: str) -> str:
     """``"1 worker"``, ``"1,200 workers"``."""
     return f"{number:,} {noun}{'s' * (number != 1)}"
+
+
+def names(items: Iterable[str], most: int = MOST_NAMES) -> str:
+    """``"a, b"``; of more than `most`, ``"a, b, c and 61 others"``."""
+    listed = list(items)
+    if len(listed) <= most:
+        return ", ".join(listed)
+    return f"{', '.join(listed[: most - 1])} and {len(listed) - most + 1:,} others"
 
 
 def size(nbytes: float) -> str:
