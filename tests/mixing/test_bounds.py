@@ -1,0 +1,126 @@
+"""The bounds on the deltas and updates of a round, on magnitudes alone."""
+
+from __future__ import annotations
+
+import math
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from shoal.errors import BadMessage
+from shoal.mixing._bounds import Bounds, size_of
+from shoal.mixing._guard import Guard
+
+EIGHT = dict.fromkeys("abcdefgh", 1.0)
+
+
+class Judge:
+    """A member's bounds, with messages given by their sizes."""
+
+    def __init__(self, period=1, *, elastic=True):
+        self.named = {}
+        self._guard = Guard(SimpleNamespace(open=elastic), "plain", lambda peer, _, why: self.named.update({peer: why}))
+        self.bounds = Bounds(self._guard, period)
+
+    def deltas(self, sizes, samples=None):
+        factors, _ = self.bounds.contributions(0, magnitudes(sizes), dict.fromkeys(sizes, 1) | (samples or {}))
+        self._guard.flush()
+        return scaled(factors)
+
+    def updates(self, sizes, usual=None):
+        factors = self.bounds.updates(0, magnitudes(sizes), dict.fromkeys(sizes, 1.0) | (usual or {}))
+        self._guard.flush()
+        return scaled(factors)
+
+
+def magnitudes(sizes):
+    return {peer: torch.full((5,), size) for peer, size in sizes.items()}
+
+
+def scaled(factors):
+    return {peer: factor for peer, factor in factors.items() if factor != 1}
+
+
+@pytest.mark.parametrize("kind", ["deltas", "updates"])
+@pytest.mark.parametrize("count", [3, 8, 64])
+@pytest.mark.parametrize(("size", "left"), [(0.01, 0.01), (3.0, 3.0), (10.0, 0.9), (1000.0, 0.009)])
+def test_little_is_left_of_a_message_far_beyond_the_others(kind, count, size, left):
+    sizes = {f"m{n}": 1.0 for n in range(count)} | {"m0": size}
+    factors = getattr(Judge(), kind)(sizes)
+    assert factors.keys() <= {"m0"}
+    assert size * factors.get("m0", 1.0) == pytest.approx(left)
+
+
+def test_a_quarter_of_the_members_cannot_raise_each_others_bounds():
+    assert Judge().deltas(EIGHT | {"b": 30.0, "f": 30.0}) == pytest.approx({"b": 0.01, "f": 0.01})
+
+
+@pytest.mark.parametrize("kind", ["deltas", "updates"])
+@pytest.mark.parametrize("size", [math.nan, math.inf, -1.0])
+def test_an_unusable_message_is_skipped_and_named_but_ends_a_fixed_run(kind, size):
+    judge = Judge()
+    assert getattr(judge, kind)({"a": size, "b": 1.0}) == {"a": 0.0}
+    assert getattr(judge, kind)({"a": size}) == {"a": 0.0}
+    assert judge.named == {"a": "not finite"}
+    with pytest.raises(BadMessage, match="not finite"):
+        getattr(Judge(elastic=False), kind)({"a": size, "b": 1.0})
+
+
+def test_a_fixed_run_bounds_nothing():
+    assert Judge(elastic=False).deltas(EIGHT | {"a": 1000.0}) == {}
+
+
+def test_of_two_the_longer_serving_is_trusted():
+    judge = Judge()
+    judge.bounds.seniority = ("gone", "b", "a")
+    assert judge.deltas({"a": 1.0, "b": 30.0}) == {}
+    assert judge.deltas({"a": 30.0, "b": 1.0}) == pytest.approx({"a": 0.01})
+    assert judge.named == {"a": "its delta is 30 times as large as the others'"}
+
+
+def test_unequal_shares_are_allowed_for():
+    many = dict.fromkeys(EIGHT, 16)
+    assert Judge().deltas(EIGHT | {"a": 11.0}, many | {"a": 1}) == {}
+    assert Judge().deltas(EIGHT | {"a": 5.5}, {"a": 16}) == {}
+    assert Judge().deltas(EIGHT | {"a": 12.0}, {"a": 16}) == pytest.approx({"a": 0.25})
+
+
+def test_the_only_delta_for_rare_elements_counts_if_it_is_like_the_updates():
+    judge = Judge()
+    rare = dict.fromkeys(EIGHT, 1e-4)
+    judge.updates(EIGHT)
+    assert judge.deltas(rare | {"a": 1.0}) == {}
+    assert judge.deltas(rare | {"a": 10.0}) == pytest.approx({"a": 0.01})
+    assert Judge().deltas(dict.fromkeys(EIGHT, 0.0) | {"a": 1.0}) == {}
+
+
+def test_an_update_may_be_large_if_the_deltas_of_its_chunk_are():
+    assert Judge().updates(EIGHT | {"a": 50.0}, {"a": 50.0}) == {}
+    assert Judge().updates(EIGHT, {"a": 0.0, "b": math.nan}) == {}
+    assert Judge().updates(EIGHT | {"a": 1500.0}, {"a": 50.0}) == pytest.approx({"a": 0.01})
+
+
+def test_a_fault_persists_after_four_periods_although_the_members_other_messages_are_sound():
+    judge = Judge(period=10)
+    verdicts = []
+    for _ in range(40):
+        judge.deltas(EIGHT)
+        judge.updates(EIGHT | {"c": 10.0})
+        verdicts.append((judge.bounds.suspects, judge.bounds.faulty))
+    assert verdicts == [((), ())] * 29 + [(("c",), ())] * 10 + [(("c",), ("c",))]
+
+
+def test_occasional_excesses_are_forgiven():
+    judge = Judge(period=10)
+    for t in range(400):
+        judge.deltas(EIGHT | {"c": 5.0 if t % 80 < 20 else 1.0})
+        assert not judge.bounds.suspects
+
+
+def test_a_size_is_the_sum_in_the_order_of_the_blocks():
+    values = torch.rand(1000, generator=torch.Generator().manual_seed(0))
+    total = 0.0
+    for value in values.tolist():
+        total += value * value
+    assert size_of(values) == math.sqrt(total / 1000)
