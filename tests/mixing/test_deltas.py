@@ -10,7 +10,7 @@ from mixing.harness import SHAPES, Problem, Setting, lied_to, train
 from shoal.core.world import Payload
 from shoal.errors import BadMessage
 from shoal.mixing import adaptive
-from shoal.mixing._deltas import lr_factor
+from shoal.mixing.group_rule import lr_factor
 
 PADDED = 8
 """The elements of a bucket of one of these parameters."""

@@ -75,20 +75,45 @@ class Drawn:
     """The samples that one group of workers has taken from `leases` since step `since`.
 
     Args:
-        shares: (first step, samples per step of each worker, in drawing order); the first entry is for step `since`.
+        shares: (first step, samples per turn of each worker, in drawing order); the first entry is for step `since`.
+        stride: the job's steps that the workers take at once, in one *turn*. Its samples belong to the first of them.
+        until: the length of the run, which may cut the last turn short; None with a stride of 1.
     """
 
     leases: Leases
     since: int
     shares: tuple[tuple[int, Mapping[str, int]], ...]
+    stride: int = 1
+    until: int | None = None
+
+    def turn(self, t: int) -> int:
+        """The number of the first turn from step `t` on. Turns are numbered from `since`, without gaps."""
+        return t if t <= self.since else self.since - (self.since - t) // self.stride
+
+    def step(self, turn: int) -> int:
+        """The steps that are done before `turn`."""
+        if turn <= self.since:
+            return turn
+        step = self.since + (turn - self.since) * self.stride
+        return step if self.until is None else min(step, self.until)
+
+    def after_turn(self, t: int) -> int:
+        """The steps that are done after the turn which begins with step `t`."""
+        return self.step(self.turn(t) + 1)
+
+    def count(self, upto: int) -> int:
+        """The samples of the turns that begin before step `upto`."""
+        return (self.step(self.turn(upto)) - self.since) * sum(self.shares[0][1].values()) // self.stride
 
     def spans(self, t: int, peer: str) -> list[Span]:
         """The positions of `peer` in step `t`."""
         latest = [shares for step, shares in self.shares if step <= t][-1]
-        start = (t - self.since) * sum(latest.values())
+        if (t - self.since) % self.stride:
+            return []
+        start = self.count(t)
         for name, count in latest.items():
             if name == peer:
-                return self.leases.spans(start, start + count)
+                return self.leases.spans(start, min(start + count, self.count(t + 1)))
             start += count
         return []
 
@@ -99,8 +124,7 @@ class Drawn:
             done: worker → the steps whose samples are in the surviving state; none for workers not listed.
             rested: worker → the steps that it skipped, which are excluded from `done`.
         """
-        size = sum(self.shares[0][1].values())
-        left = self.leases.after((upto - self.since) * size)
+        left = self.leases.after(self.count(upto))
         missing = []
         for peer in sorted({peer for _, shares in self.shares for peer in shares}):
             first, last = done.get(peer, (upto, upto))

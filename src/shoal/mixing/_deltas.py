@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from math import sqrt
 
 import torch
 from torch import Tensor
@@ -38,16 +37,6 @@ from shoal.mixing.agreed import AGREED, OVERLAP, agree_on_parameters
 
 DELTAS = "deltas"
 WITHIN_MACHINE = "deltas-within-machine"
-NOISE_SHARE = 2 / 3
-"""Of the second moment of a whole batch's gradient. With this value two members and a period of 1 reach one machine's
-loss, and not a lower one, so the factor only makes up for their smaller batches."""
-LARGEST_LR_FACTOR = 2.0
-
-
-def lr_factor(share: int, batch: int) -> float:
-    """How much shorter an adaptive optimizer's step is on a `share` of the batch, whose gradient has more noise. It is
-    capped, since it is too large for parameters whose gradient has little noise."""
-    return min(LARGEST_LR_FACTOR, sqrt(1 + NOISE_SHARE * (batch / max(1, share) - 1)))
 
 
 @dataclass(slots=True)

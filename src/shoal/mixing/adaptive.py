@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Literal, Self
+from typing import Annotated, Literal, Self
 
 import torch
 from pydantic import Field, model_validator
@@ -46,7 +46,7 @@ from shoal.mixing._deltas import StreamedDeltas
 from shoal.mixing._encoding import CodecName, FeedbackOptions
 from shoal.mixing._lookups import add_lookups, sends_head_early
 from shoal.mixing._machines import MachineSum
-from shoal.mixing._protocol import Context, Traits
+from shoal.mixing._protocol import Context, Mixing, Traits
 from shoal.mixing._spares import Spares, window_of
 from shoal.mixing._two_hops import CodedSum, OneHopSum
 from shoal.mixing.agreed import OVERLAP
@@ -77,10 +77,25 @@ class Options(FeedbackOptions):
         " instead. If unset, an elastic run chooses the shortest period that its links carry.",
     )
 
+    momentum: float = Field(
+        default=0.0,
+        ge=0,
+        lt=1,
+        description="With a period: the Nesterov momentum of the outer step. If unset, an elastic run chooses it from"
+        " the size of its group.",
+    )
+    owners: dict[str, Annotated[int, Field(ge=1)]] = Field(
+        default_factory=dict[str, int],
+        description="With a period: worker → the relative size of the chunk whose deltas it averages. Those that it"
+        " omits own none; if it is empty, all own equal chunks. If unset, an elastic run sizes them by the uplinks.",
+    )
+
     @model_validator(mode="after")
     def _has_one_method(self) -> Self:
         if self.period and (self.codec != "none" or self.late):
             raise WrongValueError("codec and late apply only to gradients", "leave them out, or write 0", key="period")
+        if self.momentum and not self.period:
+            raise WrongValueError("it applies only to local steps", "set a period as well", key="momentum")
         return self
 
 
@@ -232,6 +247,11 @@ class Adaptive(Base):
 
 def traits(options: Options | None) -> Traits:
     return StreamedDeltas.traits if options is not None and options.period else Adaptive.traits
+
+
+def momentum_of(mixing: Mixing) -> float:
+    """The outer momentum of `mixing`, if it streams deltas; otherwise 0."""
+    return chosen(mixing.context, Options).momentum if isinstance(mixing, StreamedDeltas) else 0.0
 
 
 def rhythm(options: Options) -> tuple[int, int]:

@@ -21,6 +21,11 @@ class Batch(Table):
     size: int = Field(
         default=32, ge=1, le=limits.BATCH, description="Global batch size: samples per step, summed over all workers."
     )
+    adjustable: bool = Field(
+        default=False,
+        description="Let a large group of an elastic run take several steps at once, as one with a multiple of `size`."
+        " `shoal finetune` sets it if it has chosen the size. --set batch.size turns it off.",
+    )
     micro: int = Field(
         default_factory=_micro,
         ge=1,

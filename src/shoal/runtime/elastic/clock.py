@@ -44,8 +44,12 @@ class Clock:
         self._ahead += 1
 
     async def regroup(self, number: int) -> Members:
+        """Enters one epoch at most, although a turn of several steps may have passed the beginning of two."""
+        world = self._world
+        if world.change_agreed() and (since := world.renew()) is not None:
+            number = min(number, since)
         self.last = number
-        return await self._world.regroup(number)
+        return await world.regroup(number)
 
     async def await_change(self, stopped: Callable[[], bool]) -> bool:
         """Wait until the world has other members. False if `stopped` is true before."""

@@ -15,6 +15,7 @@ class Forecast(ABC):
 
     Args:
         step_s, compute_s: a step, and the part of it that is not a wait for the network.
+        stride: the job's steps that such a step covers.
         move_s: for how long new shares or cuts would stop training, apart from the members' agreement.
         is_compared: this member's own passes are weighed against those of others.
         is_provisional: the decision has lacked this member's speed, and is made again once that is known.
@@ -28,6 +29,7 @@ class Forecast(ABC):
 
     step_s: float
     compute_s: float
+    stride: int = 1
     move_s: float = 0.0
     is_compared: bool = False
     is_provisional: bool = False
@@ -37,6 +39,10 @@ class Forecast(ABC):
     can_abort: bool = True
     can_measure: bool = True
     dispensable: tuple[Peer, ...] = ()
+
+    def seconds(self, steps: float) -> float:
+        """The time for so many of the job's `steps`."""
+        return steps * self.step_s / self.stride
 
     @abstractmethod
     def gain_with_speeds(self, speeds: Mapping[Peer, float]) -> float:

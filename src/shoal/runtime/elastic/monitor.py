@@ -207,7 +207,7 @@ class Monitor:
         self._done = done
         if (forecast := self._judged) is not None and forecast.is_provisional and self.speed.samples_per_s:
             self.renew("this member's speed is known")
-        if done % 3 == 1:
+        if done // (1 if self._forecast is None else self._forecast.stride) % 3 == 1:
             self.judge_own_speed(done)
         if (forecast := self._judged) is not None and self._follows_links:
             self._judge_links(forecast, waiting_s)
@@ -236,7 +236,7 @@ class Monitor:
             return
         gain = forecast.gain_with_speeds(speeds)
         lost_share = 1 - 1 / gain
-        step_s = max(forecast.step_s, elapsed_s / max(1, done - self._first_step))
+        step_s = max(forecast.seconds(1), elapsed_s / max(1, done - self._first_step))
         saved_s = lost_share * (self._steps - done) * step_s
         is_repaid = saved_s > SUDDEN * self._agreement_s + PAYBACK * forecast.move_s
         if gain > SPEED_GAIN and is_repaid and lost_share * elapsed_s >= self._speed_caution * forecast.move_s:
@@ -298,7 +298,7 @@ class Monitor:
             return
         patience_s = PATIENCE * (measuring_s if self._link_caution > 1 else SHORTEST_MEASUREMENT_S)
         is_due = now - max(links.measured_at, self._tested_at) > self._link_caution * patience_s
-        is_repaid = (self._steps - self._done) * forecast.step_s > patience_s
+        is_repaid = forecast.seconds(self._steps - self._done) > patience_s
         if is_due and is_repaid and forecast.can_measure and self._tests.near and not self._world.members.bypassed:
             self._tested_at = now
             if self._could_gain is None:
@@ -372,5 +372,5 @@ class Monitor:
         if not forecast.lag:
             return LONGEST_STALL_S
         delivered = max(0, self._done - forecast.lag)
-        seconds = (RUN_SHARE * self._steps + DONE_SHARE * delivered) * forecast.step_s
+        seconds = forecast.seconds(RUN_SHARE * self._steps + DONE_SHARE * delivered)
         return min(max(SHORTEST_STALL_S, seconds), LONGEST_STALL_S)

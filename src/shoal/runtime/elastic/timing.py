@@ -29,6 +29,7 @@ class StepBoundaries(StepHook):
     """Tells `monitor` of the steps of `trainer`."""
 
     def __init__(self, trainer: Trainer, monitor: Monitor) -> None:
+        self._trainer = trainer
         self._pipeline = trainer.pipeline
         self._is_stage = trainer.plan.pipelined
         self._monitor = monitor
@@ -57,7 +58,8 @@ class StepBoundaries(StepHook):
     async def after_step(self, t: int, clock: Sequence[float]) -> None:
         pipeline = self._pipeline
         computing_s = pipeline.computed.computing_s if self._is_stage else clock[-1] - clock[0]
-        self._monitor.after_step(t + 1, waiting_s=pipeline.world.now() - clock[0] - computing_s)
+        done = self._trainer.drawn.after_turn(t)
+        self._monitor.after_step(done, waiting_s=pipeline.world.now() - clock[0] - computing_s)
 
 
 class Probes:

@@ -90,7 +90,8 @@ class Dropping:
             raise
         except (asyncio.CancelledError, PeerError):  # the attempt may end before the next poll
             decided = self._parts.gate.decided
-            if (self._should_stop() or self._is_dropped_elsewhere(t)) and (decided is None or decided[0] < t):
+            turn = self._parts.trainer.drawn.turn(t)
+            if (self._should_stop() or self._is_dropped_elsewhere(t)) and (decided is None or decided[0] < turn):
                 self._restore(buffers)
             raise
 

@@ -175,10 +175,17 @@ class Training:
             await self.parts.trainer.skip(t)
         else:
             await self._step(t)
-        self.history.record_step()
+        done = self.parts.trainer.drawn.after_turn(t)
+        self.history.record_step(done - t)
         for hook in self._hooks:
-            await hook.after_step(t + 1)
-        await self._after_step(t + 1)
+            await hook.after_step(done)
+        await self._after_step(done)
+
+    def _is_due(self, period: int | None, done: int) -> bool:
+        """Whether the turn that has ended after `done` steps has reached a multiple of `period`."""
+        drawn = self.parts.trainer.drawn
+        before = drawn.step(drawn.turn(done) - 1)
+        return period is not None and period > 0 and done // period > before // period
 
     async def finish_updates(self) -> None:
         """Complete the parameters, before anything but a step reads them."""
@@ -298,7 +305,7 @@ class Training:
 
     async def _step(self, t: int) -> None:
         """Do step `t` and count it, after a checkpoint if it is time for one."""
-        if self.stopping.saves_before(t):
+        if self.stopping.saves_before(t, self.parts.trainer.drawn.stride):
             await self._save(t, counted=False)
         for hook in self._hooks:
             await hook.prepare_step(t)
@@ -313,7 +320,7 @@ class Training:
         """The periodic work after `done` steps: reports, evaluation, checkpoints."""
         run = self.job.run
         self._reporter.warn_refused(done, self.parts)
-        if done % run.log_every == 0 or done == run.steps:
+        if self._is_due(run.log_every, done) or done == run.steps:
             self._reporter.report(done, self.parts)
         is_left_to_end = done == run.steps and (run.keep_best or self.parts.mixing.traits.agreed)
         if self.parts.loaded is not None and not is_left_to_end:  # with streamed deltas, only `end` has the final model
@@ -322,13 +329,13 @@ class Training:
 
     async def _evaluate_and_save(self, done: int) -> None:
         run = self.job.run
-        if run.evaluation_period and done % run.evaluation_period == 0 and done >= self.epoch.evaluates_from:
+        if self._is_due(run.evaluation_period, done) and done >= self.epoch.evaluates_from:
             with self.history.interval.untimed():
                 await self._evaluate(done)
             if self.history.best is not None and self.history.best.step == done:
                 await self._save(done, model=self._evaluated_model())
         saved_by_end = self.history.is_at_end and self._keeps_own_result
-        if run.checkpoint_every and done % run.checkpoint_every == 0 and not saved_by_end:
+        if self._is_due(run.checkpoint_every, done) and not saved_by_end:
             await self._save(done)
 
     def _evaluated_model(self) -> nn.Module | None:

@@ -182,8 +182,8 @@ class History:
         """This worker's first epoch has begun."""
         self.first = self.done
 
-    def record_step(self) -> None:
-        self.done += 1
+    def record_step(self, count: int = 1) -> None:
+        self.done += count
 
     def record_reports(self, step: int) -> None:
         """The periodic work up to `step` is complete."""

@@ -66,7 +66,7 @@ def refuse_other_job(saved: Mapping[str, Any], now: Mapping[str, Any], *, where:
             "it has its own optimizer, so it cannot start mid-run", file=where, key="mixing.name", value=name, hint=hint
         )
     free = {
-        "batch": {"micro"},  # it follows the memory that is free
+        "batch": {"micro", "adjustable"},  # they follow the memory that is free, and the group
         "mixing": {*before, *after} - {"group"} if before.get("name") != name else {"topology", "between"},
         "optimizer": RETUNED.get((before.get("name"), name), set()),
     }

@@ -95,6 +95,12 @@ def open_defaults(job: Job) -> Job:
         job = job.with_values({"model.adapt.average": "frozen-a"})  # alternating phases need a barrier
     if _is_unset(job, "compress.compact") and job.compress.name == AUTO and is_pooled(job):
         job = job.with_values({"compress.compact": True})
+    if (
+        job.batch.adjustable
+        and ("batch", "size") in job.source.flags
+        and ("batch", "adjustable") not in job.source.flags
+    ):
+        job = job.with_values({"batch.adjustable": False})  # the user has replaced the size that was marked
     if _is_unset(job, "run.peer_deadline"):
         job = job.with_values({"run.peer_deadline": SILENCE_S})
     return job

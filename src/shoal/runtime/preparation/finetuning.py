@@ -186,6 +186,8 @@ def choose(
     if shares_data and windowed is not None:
         members = min(EXPECTED_MEMBERS, windowed.batch.size)  # as released versions chose it for a hosted run
     _choose_length(draft, task, corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
+    if "batch.size" in draft.reasons and not private and (stored is None or stored.batch.adjustable):
+        draft.default("batch.adjustable", True, "a large group of friends may take a multiple of the size")
     _choose_evaluations(draft, corpus, stored)
     if task.defaults.sample_tokens:
         draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")

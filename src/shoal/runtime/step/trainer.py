@@ -17,9 +17,9 @@ from shoal.core.state.lookups import head_key
 from shoal.core.world import Key, Peer, Task, Work, World
 from shoal.data import Drawn, Leases, samples_at
 from shoal.data.leases import Span, joined
-from shoal.mixing import Mixing, Traits, mixing_of
-from shoal.mixing._deltas import lr_factor
+from shoal.mixing import Mixing, Traits, adaptive, mixing_of
 from shoal.mixing.capabilities import EarlyHead
+from shoal.mixing.group_rule import ADAPTIVE_OPTIMIZERS, inner_decays, lr_factor
 from shoal.optim import LearningRate
 from shoal.runtime.step.compute import micro_batches
 from shoal.runtime.step.division import divide
@@ -32,8 +32,6 @@ from shoal.utils.tensors import fill
 
 SLOW_LOADING_SHARE = 0.02
 """A worker logs data loading that takes more than this fraction of a step's compute time."""
-ADAPTIVE_OPTIMIZERS = ("adam", "adamw", "accum-adam", "accum-adamw", "muon")
-"""Those that normalise the gradient, and so its noise."""
 
 
 class StepHook:
@@ -122,22 +120,27 @@ class Trainer:
         """Which samples each worker takes."""
         self.skipped_steps: tuple[Span, ...] = ()
         """Ranges of steps that this worker has skipped."""
+        self._set_decays()
 
     # --------------------------------------------------------------------------------------------------------- a step
 
     async def step(self, t: int) -> Tally:
-        """Run step `t`. Returns the replica's summed loss and target count at its last stage, and zeros elsewhere."""
+        """Run step `t`. Returns the replica's summed loss and target count at its last stage, and zeros elsewhere.
+
+        With a `Drawn.stride` it takes that many steps in one turn. The synchronisation and the gate count turns.
+        """
         self._updates = {}
         for hook in self.hooks:
             if not await hook.admits(self, t):
                 self.skipped_steps = joined([*self.skipped_steps, (t, t + 1)])
                 return Tally()
-        step_to_run = await self.mixing.begin(t)
-        if step_to_run is None:
+        turn = self.drawn.turn(t)
+        turn_to_run = await self.mixing.begin(turn)
+        if turn_to_run is None:
             self.skipped_steps = joined([*self.skipped_steps, (t, t + 1)])
-            await self.mixing.end(t)
+            await self.mixing.end(turn)
             return Tally()
-        return await self._train(step_to_run)
+        return await self._train(self.drawn.step(turn_to_run))
 
     @property
     def has_pending_gradients(self) -> bool:
@@ -147,15 +150,16 @@ class Trainer:
     async def _train(self, t: int) -> Tally:
         if self.world.numeric:
             self._prepare_step(t)
+        turn = self.drawn.turn(t)
         tally = self.pipeline.computed = Tally()
-        self.pipeline.loss_scale = await self._gate.loss_scale(t)
+        self.pipeline.loss_scale = await self._gate.loss_scale(turn)
         updates = self._updates
 
         def ready(key: Hashable) -> None:
             if self._tied_block is not None and key == head_key(self._tied_block.key):
-                cast(EarlyHead, mixing_of(self.mixing, self._tied_block)).sum_head(self._tied_block, t)
+                cast(EarlyHead, mixing_of(self.mixing, self._tied_block)).sum_head(self._tied_block, turn)
                 return
-            updates[key] = self.world.spawn(self.mixing.update(self._blocks[key], t), "update")  # type: ignore[index]
+            updates[key] = self.world.spawn(self.mixing.update(self._blocks[key], turn), "update")  # type: ignore
 
         micros = self._micro_batches(t)
         count = sum(map(self.pipeline.amount, micros))
@@ -170,9 +174,9 @@ class Trainer:
             for hook in self.hooks:
                 await hook.after_passes(t, count, clock)
             if not self._blocks:
-                await self._gate.attend(t)
+                await self._gate.attend(turn)
             await self._await_updates(updates)
-            await self.mixing.end(t)
+            await self.mixing.end(turn)
         self._record_time(t, count, clock[-1] - clock[0])
         for hook in self.hooks:
             await hook.after_step(t, clock)
@@ -193,17 +197,31 @@ class Trainer:
         # Streamed deltas and decoupled DiLoCo weight their mean. Fixed-membership runs keep their earlier results.
         is_weighted = self.world.open and self.mixing.traits.weighs
 
+        name = self.pipeline.route.name
+
         @cache
-        def lr_multiplier(traits: Traits) -> float:
-            if traits.corrects_lr:  # streamed deltas
-                is_adaptive = self.pipeline.job.optimizer.name in ADAPTIVE_OPTIMIZERS
-                return lr_factor(self.shares[self.pipeline.route.name], sum(self.shares.values())) if is_adaptive else 1
-            return 1.0 if is_weighted else step_length(traits, self.shares, self.pipeline.route.name, self.plan.island)
+        def lr_multiplier(mixing: Mixing) -> float:
+            if mixing.traits.corrects_lr:  # streamed deltas
+                factor = lr_factor(self.shares[name], sum(self.shares.values()), adaptive.momentum_of(mixing))
+                return factor if self._is_adaptive else 1.0
+            return 1.0 if is_weighted else step_length(mixing.traits, self.shares, name, self.plan.island)
 
         for stage in self.pipeline.stages.values():
             stage.watch.begin()
         for block in self._blocks.values():
-            block.lr = self._rate(t) * lr_multiplier(mixing_of(self.mixing, block).traits)
+            block.lr = self._rate(t) * lr_multiplier(mixing_of(self.mixing, block))
+
+    @property
+    def _is_adaptive(self) -> bool:
+        return self.pipeline.job.optimizer.name in ADAPTIVE_OPTIMIZERS
+
+    def _set_decays(self) -> None:
+        """Suit the optimizers to this epoch's outer momentum. They may come from an epoch with another."""
+        options = self.pipeline.job.options.get("optim")
+        if self._is_adaptive and options is not None:
+            for block in self._blocks.values():
+                momentum = adaptive.momentum_of(mixing_of(self.mixing, block))
+                block.group().update(inner_decays(dict(options), momentum))
 
     def _micro_batches(self, t: int) -> list[Sequence[int]]:
         """The micro-batches of step `t`. Empty ones belong to other devices, in plans whose replicas share devices."""
@@ -359,11 +377,11 @@ class Trainer:
     async def recover(self, t: int) -> int:
         """Complete the interrupted step `t` if the gate had decided on it, else discard it. Returns the steps done."""
         decided = self._gate.decided
-        scale = decided[1] if decided is not None and decided[0] == t else None
+        scale = decided[1] if decided is not None and decided[0] == self.drawn.turn(t) else None
         for block in self._blocks.values():
             finish = block.drop if scale is None else partial(_finish_update, block, scale)
             await self.world.run(finish, Work("recover", touched_bytes=block.update_bytes, lane="update"))
-        return t if scale is None else t + 1
+        return t if scale is None else self.drawn.after_turn(t)
 
 
 def _finish_update(block: Block, scale: float) -> None:

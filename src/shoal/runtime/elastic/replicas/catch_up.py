@@ -128,7 +128,7 @@ class CatchUp:
     def hold_back(self, participant: Participant, step: int) -> None:
         """Keep a promoted member's deltas from counting until the set-back is repaired, whatever epochs begin."""
         if (rounds := rounds_of(participant.mixing)) is not None and self._held_until > step:
-            rounds.hold_back(self._held_until - step)
+            rounds.hold_back(math.ceil((self._held_until - step) / participant.drawn.stride))
 
     # --------------------------------------------------------------------------------------------------- the receivers
 

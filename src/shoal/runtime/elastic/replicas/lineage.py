@@ -62,14 +62,15 @@ def completed(reports: Mapping[Peer, MemberState], addenda: Mapping[Peer, Member
     return whole
 
 
-def _merged_steps(mixing: Mixing, drawn: Drawn, synchronised: int) -> dict[Peer, int]:
+def _merged_steps(mixing: Mixing, drawn: Drawn, synchronised_turns: int) -> dict[Peer, int]:
     """`MemberState.merged`. An algorithm that only counts steps is believed from its first exchange in this lineage on,
     since the failure before it may have prevented the last one."""
     workers = sorted({peer for _, shares in drawn.shares for peer in shares})
-    merged = {peer: mixing.merged(synchronised, peer) for peer in workers}
-    if mixing.traits.weighs:  # it records whose work each round has counted
-        return merged
-    return {peer: steps if steps > mixing.merged(drawn.since, peer) else 0 for peer, steps in merged.items()}
+    merged = {peer: mixing.merged(synchronised_turns, peer) for peer in workers}
+    if not mixing.traits.weighs:  # otherwise it records whose work each round has counted
+        first = drawn.turn(drawn.since)
+        merged = {peer: turns if turns > mixing.merged(first, peer) else 0 for peer, turns in merged.items()}
+    return {peer: drawn.step(turns) for peer, turns in merged.items()}
 
 
 class Lineage:
@@ -153,7 +154,7 @@ class Lineage:
         if not self._digests and (digests := participant.digests()):
             self._digests = digests | {"number of steps": str(self._job.run.steps)}
         drawn = None if self.is_new else participant.drawn
-        merged = {} if drawn is None else _merged_steps(mixing, drawn, done - self._lacks_last_sync)
+        merged = {} if drawn is None else _merged_steps(mixing, drawn, drawn.turn(done) - self._lacks_last_sync)
         if self.state.local and mixing.traits.replicas_equal:  # it has resumed
             merged = {peer: self.state.merged.get(peer, 0) for peer in merged}
         return replace(

@@ -304,8 +304,7 @@ def _progress(line: str, partition: Mapping[Peer, MemberState]) -> _Progress:
     leases = leases.returned(
         (start, stop) for peer in kept for step, start, stop in head.alone.get(peer, ()) if step >= kept[peer]
     )
-    size = sum(drawn.shares[0][1].values())
-    again = drawn.leases.seen + (upto - drawn.since) * size - leases.seen
+    again = drawn.leases.seen + drawn.count(upto) - leases.seen
     return _Progress(
         leases=leases, alone={peer: learnt for peer, learnt in alone.items() if learnt}, kept=kept, again=again
     )

@@ -1,0 +1,66 @@
+"""The rule that suits the optimizers to a group which streams deltas.
+
+The job's learning rate is that of one machine. An adaptive optimizer divides by the gradient's magnitude, which has
+more noise on a member's b samples than on the group's B. The mean of the members' steps is therefore too short by
+
+    gain = √(1/3 + 2/3 B / b)
+
+Two machines make up for it with their inner rate. In a larger group that would let the members drift apart, so outer
+momentum m supplies a factor 1 / (1 - m), its *memory* in rounds, and the inner rate supplies the rest:
+
+    memory     = gain / min(1, √(DRIFT_STEPS / period)),   but at most √rounds and LONGEST_MEMORY
+    inner rate = the job's × min(2, gain / memory)
+
+Under outer momentum the inner optimizer forgets sooner, since the delays of two averages add up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from math import sqrt
+from typing import Any
+
+ADAPTIVE_OPTIMIZERS = ("adam", "adamw", "accum-adam", "accum-adamw", "muon")
+"""Those that normalise the gradient, and so its noise. The rule changes nothing for others."""
+NOISE_SHARE = 2 / 3
+"""Of the second moment of a whole batch's gradient. With this value two members and a period of 1 reach one machine's
+loss, and not a lower one, so the gain only makes up for their smaller batches."""
+LARGEST_LR_FACTOR = 2.0
+"""A higher rate is too high for parameters whose gradient has little noise."""
+SMALLEST_GROUP = 3
+"""The fewest machines that use outer momentum, two hops, or more than the job's batch."""
+DRIFT_STEPS = 5
+"""Members drift apart with the root of their period. They may drift as far as in these steps at the job's rate."""
+LONGEST_MEMORY = 10.0
+INNER_BETA = 0.5
+INNER_MUON_MOMENTUM = 0.8
+
+
+def gain(parts: float) -> float:
+    """How much shorter an adaptive optimizer's step is on one of so many equal `parts` of a batch."""
+    return sqrt(1 + NOISE_SHARE * (parts - 1))
+
+
+def effective_members(shares: Collection[int]) -> float:
+    """The number of equal members among which a sample would on average be in as large a share."""
+    return sum(shares) ** 2 / sum(share * share for share in shares)
+
+
+def outer_momentum(*, members: float, period: int, rounds: float) -> float:
+    """For a group of so many `effective_members`, in a run with so many `rounds` of `period` local steps."""
+    memory = gain(members) * max(1.0, sqrt(period / DRIFT_STEPS))
+    return round(1 - 1 / max(1.0, min(memory, sqrt(rounds), LONGEST_MEMORY)), 2)
+
+
+def lr_factor(share: int, batch: int, momentum: float = 0.0) -> float:
+    """The multiple of the job's learning rate for a member with a `share` of the group's `batch`."""
+    return min(LARGEST_LR_FACTOR, (1 - momentum) * gain(batch / max(1, share)))
+
+
+def inner_decays(options: Mapping[str, Any], momentum: float) -> dict[str, Any]:
+    """Those of an adaptive optimizer's `options` that depend on the outer `momentum`, with their values under it."""
+    first, second = options["betas"]
+    decays: dict[str, Any] = {"betas": (min(first, INNER_BETA) if momentum else first, second)}
+    if "momentum" in options:
+        decays["momentum"] = min(options["momentum"], INNER_MUON_MOMENTUM) if momentum else options["momentum"]
+    return decays
