@@ -18,7 +18,8 @@ from shoal.errors import FINISHED, Late, PeerError, PeerLost, ShoalError
 from shoal.transport import URGENT, Frame
 
 TICKS = 10
-"""Ticks per peer deadline; a heartbeat is sent on every second tick."""
+HEARTBEATS = 5
+"""Both per peer deadline."""
 
 SIBLING_DEADLINES = 8
 """Peer deadlines that a worker of the same host may be silent for. Its loss ends the whole host, which a busy machine
@@ -116,7 +117,7 @@ class Peers:
         tick = 0
         try:
             while True:
-                if tick % 2 == 0:
+                if tick % (TICKS // HEARTBEATS) == 0:
                     self._send_heartbeats()
                 await asyncio.sleep(self._deadline / TICKS)
                 tick += 1

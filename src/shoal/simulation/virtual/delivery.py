@@ -53,6 +53,7 @@ class Transfer:
     borrowed: tuple[Tensor, ...]
     done: asyncio.Future[None]
     versions: list[int] = field(init=False)  # of the borrowed tensors at the start
+    wire_bytes: int | None = None  # if it takes more of its links than its message counts
     start: float = 0.0
     arrived: bool = False
     cut: bool = False
@@ -109,7 +110,7 @@ class Delivery:
         self._latest[key] = transfer
         transfer.start = self._loop.time()
         source.sent_bytes += message.body.nbytes
-        number = self.flow(source.peer, target.peer, message.body.nbytes)
+        number = self.flow(source.peer, target.peer, transfer.wire_bytes or message.body.nbytes)
         self._transfers[number] = transfer
         source.underway[number] = transfer
 

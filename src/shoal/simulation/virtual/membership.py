@@ -32,8 +32,8 @@ class SimulatedMembership:
             elif isinstance(fault, Part):
                 self._loop.at(fault.at, self._ask_to_leave, fault.peer)
 
-    def welcome(self, worker: SimulatedWorker[Any]) -> None:
-        """Set up a worker that is starting."""
+    def welcome(self, worker: SimulatedWorker[Any], address: str) -> None:
+        """Set up a worker that is starting. Its roster passes `address` on, but connections do not need it."""
         begins = self._loop.time() == 0.0 and worker.peer in self._first.peers
         world = worker.world
         world.roster = Roster(
@@ -44,6 +44,7 @@ class SimulatedMembership:
             on_broken=world.interrupt,
             patience=self._settings.wait_deadline,
             welcome=self._settings.start_deadline,
+            address=lambda: address,
         )
         worker.address.take = world.receive
         if begins:

@@ -51,6 +51,7 @@ from shoal.simulation.virtual.faults import (
 from shoal.simulation.virtual.link_failures import LinkFailures
 from shoal.simulation.virtual.membership import SimulatedMembership
 from shoal.simulation.virtual.speed import Seconds, Speed
+from shoal.simulation.virtual.wire import Wire
 from shoal.simulation.virtual.worker import SimulatedWorker
 from shoal.simulation.virtual.world import Shared, VirtualWorld
 from shoal.utils.trace import SPAN_LIMIT, Event, Trace
@@ -78,6 +79,7 @@ class Simulation:
         span_limit: spans kept per peer.
         blocks_below: peers whose parameter buckets are offloaded.
         paces: per peer, a wrapper that alters the predicted durations of its computations.
+        wire: charges headers and heartbeats, and hides the links' bandwidths from the workers.
     """
 
     def __init__(
@@ -96,6 +98,7 @@ class Simulation:
         span_limit: int = SPAN_LIMIT,
         blocks_below: Collection[Peer] = (),
         paces: Mapping[Peer, Callable[[Seconds], Seconds]] | None = None,
+        wire: Wire | None = None,
         **chosen: Unpack[WorldKeywords],
     ) -> None:
         self.settings = replace(settings or WorldSettings(), **chosen)
@@ -104,6 +107,7 @@ class Simulation:
         self.faults, self.open, self.span_limit = tuple(faults), open, span_limit
         self.expand_collectives = expand_collectives or open or self.settings.network != "fluid"
         self.arrivals, self.blocks_below, self.paces = arrivals or {}, blocks_below, paces or {}
+        self.wire = wire
         self.traces: dict[Peer, Trace] = {}
         """Each peer's trace of the last run."""
         self.now = 0.0
@@ -198,6 +202,7 @@ class _Run(Shared, Generic[T]):
         )
         self.addresses: dict[Peer, Address] = {}
         self.collectives = None if simulation.expand_collectives else self._collectives
+        self.wire = simulation.wire
         self.numeric, self.seed = simulation.numeric, simulation.settings.seed
         self.traces: dict[Peer, Trace] = {}
         self.replays: dict[Peer, Replay] = {}
@@ -246,8 +251,9 @@ class _Run(Shared, Generic[T]):
                 for other in self._workers:
                     other.address.inbox.greet(peer)
             worker = self._new_worker(peer, members)
+            address = "" if self.wire is None else self.wire.start(peer, self.loop.time())
             if self._membership is not None:
-                self._membership.welcome(worker)
+                self._membership.welcome(worker, address)
             self.addresses[peer] = worker.address
             self._workers.append(worker)
             self._left += 1

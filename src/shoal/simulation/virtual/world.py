@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Hashable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -26,6 +28,7 @@ from shoal.simulation.virtual.clock import VirtualLoop, tell
 from shoal.simulation.virtual.collective import Collectives
 from shoal.simulation.virtual.computations import Computation, Lanes, Marks
 from shoal.simulation.virtual.delivery import Address, Delivery, Transfer
+from shoal.simulation.virtual.wire import Wire
 from shoal.utils.trace import Event
 
 T = TypeVar("T")
@@ -43,6 +46,7 @@ class Shared(ABC):
     post: Delivery
     addresses: dict[Peer, Address]
     collectives: Collectives | None
+    wire: Wire | None
     numeric: bool
     seed: int
 
@@ -110,7 +114,7 @@ class VirtualWorld(PeerWorld):
         lent = body.tensors if self.numeric else ()
         copies = tuple(t.detach().clone(memory_format=torch.contiguous_format) for t in lent)
         message = Message(self.me, tag, Payload(copies, body.nbytes, body.codec), self._mark(to))
-        transfer = Transfer(self._address, target, message, lent, self._loop.create_future())
+        transfer = Transfer(self._address, target, message, lent, self._loop.create_future(), self._charge(message))
         self._shared.post.send(transfer)
         try:
             await transfer.done
@@ -127,7 +131,15 @@ class VirtualWorld(PeerWorld):
         done = self._loop.create_future()
         done.add_done_callback(lambda done: done.exception())  # ignore a failed receiver
         message = Message(self.me, Tag(ROSTER, 0, (text,)), Payload((), len(text)))
-        self._shared.post.send(Transfer(self._address, target, message, (), done))
+        charged = self._charge(replace(message, body=Payload((), 0)))  # the text travels in the tag
+        self._shared.post.send(Transfer(self._address, target, message, (), done, charged))
+
+    def _charge(self, message: Message) -> int | None:
+        wire = self._shared.wire
+        if wire is None:
+            return None
+        connected = self.peers if self.roster is None else self.roster.here
+        return wire.charge(message, self.now(), connections=len(connected) - 1)
 
     # ------------------------------------------------------------------------------------------ computations
 
@@ -180,7 +192,7 @@ class VirtualWorld(PeerWorld):
 
     def link(self, to: Peer) -> Link:
         network = self._shared.post.network
-        return Link(network.latency(self.me, to), network.bandwidth(self.me, to))
+        return Link(network.latency(self.me, to), math.inf if self._shared.wire else network.bandwidth(self.me, to))
 
     def event(self, kind: str, **fields: Any) -> None:
         self._trace.event(Event(self.me, kind, self._loop.time(), fields))
