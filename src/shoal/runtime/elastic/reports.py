@@ -126,6 +126,21 @@ class Wishes:
     runs_shared_code: bool = True
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Faults:
+    """What a member knows of deltas and updates that exceed their bounds.
+
+    Args:
+        is_judge: it has combined others' deltas in the last epoch.
+        suspects: the members whose faults then persisted.
+        is_set_aside: it has been found faulty itself since it started.
+    """
+
+    is_judge: bool = False
+    suspects: tuple[Peer, ...] = ()
+    is_set_aside: bool = False
+
+
 @dataclass(frozen=True, kw_only=True)
 class MemberReport(Generic[HeldT]):
     """One member's report. `held` describes its training state, in the terms of the run's layout."""
@@ -135,6 +150,7 @@ class MemberReport(Generic[HeldT]):
     links: Links = Links()
     progress: Progress = field(default_factory=Progress)
     wishes: Wishes = Wishes()
+    faults: Faults = Faults()
 
 
 Reports = Mapping[Peer, MemberReport[HeldT]]

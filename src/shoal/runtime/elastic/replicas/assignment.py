@@ -34,6 +34,7 @@ class Assignment:
         get_weights: members that get the final model without the optimizer's state, which would delay it.
         hands_over: the members on standby get the final model, because that is quick or the host is among them.
         candidates: the members among which `choice` was made, if not all.
+        seniority: as in `Bounds`, if deltas are streamed.
         required, host, steps, done: as in `Holders` and `Tuner`.
     """
 
@@ -43,6 +44,7 @@ class Assignment:
     get_weights: tuple[Peer, ...] = ()
     hands_over: bool = False
     candidates: tuple[Peer, ...] = ()
+    seniority: tuple[Peer, ...] = ()
     required: tuple[Peer, ...] = ()
     host: Peer | None = None
     steps: int = 0

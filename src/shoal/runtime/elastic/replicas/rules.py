@@ -13,10 +13,18 @@ from shoal.job import Job
 from shoal.runtime.elastic.decision import Decision, Role, Rules
 from shoal.runtime.elastic.replicas.assignment import Assignment, assign, settled
 from shoal.runtime.elastic.replicas.choice_text import describe
+from shoal.runtime.elastic.replicas.faulty import (
+    faulty_members,
+    seniority,
+    set_aside_reason,
+    sound_reports,
+    waiting_reason,
+)
 from shoal.runtime.elastic.replicas.member_state import MemberState, heads_of
 from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
 from shoal.runtime.elastic.reports import Reports, final_holders
 from shoal.runtime.hooks.federation import has_sites
+from shoal.utils.text import names
 
 ROUGH_DEAD_BAND = 0.35
 """The time for a prompt depends on its answers, and on how many are decoded together, so such speeds are rough."""
@@ -36,10 +44,26 @@ class ReplicaRules(Rules[MemberState, Assignment]):
         self._tunes = tunes
 
     def choose(self, reports: Reports[MemberState], previous: Decision[Assignment] | None) -> Decision[Assignment]:
-        states = states_of(reports)
+        faulty = faulty_members(reports)
+        decision = self._choose(reports, previous)
+        if not faulty:
+            return decision
+        if any(decision.roles[peer] is not Role.STANDBY for peer in faulty):
+            return replace(decision, lacking=waiting_reason(faulty))
+        return replace(decision, reason="; ".join(filter(None, [set_aside_reason(faulty), decision.reason])))
+
+    def _choose(self, reports: Reports[MemberState], previous: Decision[Assignment] | None) -> Decision[Assignment]:
+        sound = sound_reports(reports)
+        states = states_of(sound)
+        host = self._host(reports)
         finished = bool(final_holders(reports))
         tuner = _after(previous, self.tuner(reports))
-        assignment = assign(states, tuner, steps=0 if finished else self.job.run.steps, host=self._host(reports))
+        assignment = assign(states, tuner, steps=0 if finished else self.job.run.steps, host=host)
+        if host in reports.keys() - sound.keys():
+            assignment = replace(assignment, hands_over=True)
+        if assignment.choice.period:
+            before = () if previous is None or previous.order is None else previous.order.seniority
+            assignment = replace(assignment, seniority=seniority(sound, before))
         continuing = assignment.continuing
         step = max(states[peer].done for peer in continuing)
         if not finished and not has_sites(self.job) and len(continuing) == len(reports):
@@ -72,7 +96,8 @@ class ReplicaRules(Rules[MemberState, Assignment]):
         return order.choice.shares, order.choice.options
 
     def tuner(self, reports: Reports[MemberState]) -> Tuner:
-        """A tuner with the reported speeds and links."""
+        """A tuner with the reported speeds and links, for the members that are not set aside."""
+        reports = sound_reports(reports)
         computes = {peer: report.compute for peer, report in reports.items()}
         tuner = Tuner(
             plan=self._plan,
@@ -137,5 +162,5 @@ def _role(peer: Peer, assignment: Assignment) -> Role:
 def _reason(tuner: Tuner, assignment: Assignment) -> str:
     reasons = [describe(tuner, assignment.choice)]
     if assignment.catching_up:
-        reasons.append(f"training goes on while the model is sent to {', '.join(assignment.catching_up)}")
+        reasons.append(f"training goes on while the model is sent to {names(assignment.catching_up)}")
     return "; ".join(filter(None, reasons))
