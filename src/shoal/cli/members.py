@@ -10,11 +10,12 @@ from shoal.errors import UserError
 from shoal.runtime.roster.credentials import MemberView, View
 from shoal.runtime.roster.machines import machines_of
 from shoal.utils import registry
-from shoal.utils.text import aligned, count, size
+from shoal.utils.text import aligned, count, names, size
 from shoal.utils.transfer_rate import DownloadStatus
 
 LEAST_LOSS = 0.0005
 """Less packet loss would be shown as 0.0%."""
+MOST_FORMER = 12
 
 
 def peer_lines(views: Sequence[View], former: Sequence[MemberView] = ()) -> list[str]:
@@ -37,7 +38,7 @@ def peer_lines(views: Sequence[View], former: Sequence[MemberView] = ()) -> list
     lines = aligned(rows if any(row[-1] for row in rows[1:]) else [row[:-1] for row in rows])
     if former:
         left = machines_of({member.peer: member.doing for member in former})
-        lines.append(f"left: {', '.join(workers[0] for workers in left)}")
+        lines.append(f"left: {names((workers[0] for workers in left), MOST_FORMER)}")
     return lines
 
 
@@ -54,8 +55,8 @@ def resolve_machine(word: str, *groups: Sequence[MemberView]) -> list[MemberView
         machines = machines_of({peer: member.doing for peer, member in members.items()})
         matches = [workers for workers in machines if word in workers or workers[0].rpartition("-")[0] == word]
         if len(matches) > 1:
-            names = ", ".join(workers[0] for workers in matches)
-            raise UserError(f"several peers match: {names}", key="PEER", value=word, hint="write the whole name")
+            listed = ", ".join(workers[0] for workers in matches)
+            raise UserError(f"several peers match: {listed}", key="PEER", value=word, hint="write the whole name")
         if matches:
             return [members[worker] for worker in matches[0]]
     if not re.fullmatch("[a-z0-9-]+-[a-z2-7]{8}", word):

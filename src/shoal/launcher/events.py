@@ -65,7 +65,10 @@ class Reported:
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """A line before or between the workers' reports, and its form for programs, if any. Any thread may emit it."""
+    """A line before or between the workers' reports, and its form for programs, if any. Any thread may emit it.
+
+    Without `text` it is only for programs.
+    """
 
     text: str
     data: Mapping[str, Any] | None = None

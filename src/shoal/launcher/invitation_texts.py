@@ -51,8 +51,8 @@ def invitation_text(invitation: Invitation, seconds: float) -> str:
     amount = f"{round(seconds / length, 2):g}"
     within = f"{amount} {unit}{'s' * (amount != '1')}"
     name = invitation.admits.name
-    until = f"others can join with this command for {within}; revoke it with `shoal invite --revoke {name}`"
-    return f"{until}\n\n  shoal join {invitation}\n"
+    offer = f"any number of machines can join with this command for {within}"
+    return f"{offer}; revoke it with `shoal invite --revoke {name}`\n\n  shoal join {invitation}\n"
 
 
 def public_address_text(invitation: Invitation, way: str) -> str:

@@ -111,6 +111,8 @@ class Terminal(ExitStack):
             self._heartbeat.reset()
 
     def _show_note(self, text: str) -> None:
+        if not text:
+            return
         if self._display is None:
             echo(text)
             return

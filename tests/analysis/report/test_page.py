@@ -337,6 +337,20 @@ def test_membership_changes_are_listed_once_and_marked(folder: RunFolder) -> Non
     assert f"change|{rows}|Step time" in page.text.replace("\n", "|")
 
 
+def test_a_large_group_is_counted_and_its_latest_changes_are_listed(folder: RunFolder) -> None:
+    group = [f"friend-{n:02}" for n in range(64)]
+    shares = {"at": 0.5, "kind": "synchronisation", "step": 0, "shares": dict.fromkeys(group, 2)}
+    changes = [
+        {"at": step + 0.5, "kind": "members", "step": step, "peers": group, "came": group[: 64 if step > 119 else 1]}
+        for step in range(1, 121)
+    ]
+    logged(folder, 121, shares, *changes)
+    lines = page_of(folder).text.splitlines()
+    assert "friend-00, friend-01, friend-02 and 61 others joined" in lines
+    assert "Dotted lines in the charts mark these, the latest of 120 changes." in lines
+    assert max(line.count("friend-") for line in lines) == 3
+
+
 def test_memory_above_the_plan_is_named_on_the_page_and_in_the_summary(folder: RunFolder) -> None:
     plan = json.loads(folder.plan.read_text())
     plan["prediction"], plan["costs"]["memory_bytes"] = None, 4e9

@@ -28,6 +28,7 @@ from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.processes.log_reader import Logs
 from shoal.runtime.worker import RunFolder
 from shoal.utils.registry import Chosen
+from shoal.utils.text import names
 from shoal.utils.trace import Event, Span
 
 MARKERS = {"epoch": "peers", "synchronisation": "shares"}
@@ -139,7 +140,7 @@ def excerpt_of(epoch: Epoch, logs: Logs) -> Excerpt:
             events[peer], spans[peer] = part, inside
             since[peer] = max(source.since[peer], min(span.stop for span in inside))
     if missing := [peer for peer in epoch.members if peer not in events]:
-        problem = f"this folder has no logs of {', '.join(missing)} from step {epoch.steps.start} on"
+        problem = f"this folder has no logs of {names(missing)} from step {epoch.steps.start} on"
         raise UserError(
             problem, file=str(logs.folder.root), hint="members send each other their logs when the run ends"
         )

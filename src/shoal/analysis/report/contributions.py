@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from shoal.analysis.report.members import MOST_LISTED
+from shoal.utils.text import MOST_NAMES
 
 
 @dataclass(slots=True)
@@ -32,8 +32,13 @@ class Contributions:
         return {member: flops / total for member, flops in sorted(by_member.items())} if len(by_member) > 1 else {}
 
 
-def shares_text(shares: Mapping[str, float]) -> str:
-    """The shares in a line; of many members, only the largest."""
-    listed = sorted(sorted(shares, key=lambda peer: -shares[peer])[:MOST_LISTED])
-    more = f" and {len(shares) - len(listed):,} more" if len(shares) > len(listed) else ""
-    return ", ".join(f"{peer} {shares[peer]:.0%}" for peer in listed) + more
+def shares_text(shares: Mapping[str, float], local: Collection[str] = ()) -> str:
+    """The shares in a line; of many members, only the extremes and that of this machine, whose workers are `local`."""
+    if len(shares) <= MOST_NAMES:
+        return ", ".join(f"{member} {share:.0%}" for member, share in sorted(shares.items()))
+    least, *_, most = sorted(shares, key=lambda member: shares[member])
+    lowest = f"{shares[least]:.1%}"
+    highest = f"{shares[most]:.1%}"
+    spread = f"{lowest} each" if lowest == highest else f"from {least} {lowest} to {most} {highest}"
+    own = [share for member, share in shares.items() if member in local]
+    return f"{len(shares):,} members, {spread}" + (f"; this machine {own[0]:.1%}" if len(own) == 1 else "")

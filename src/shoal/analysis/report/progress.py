@@ -19,14 +19,14 @@ from rich.table import Table
 from rich.text import Text
 
 from shoal.analysis.report.contributions import Contributions, shares_text
-from shoal.analysis.report.members import Results, result_lines
+from shoal.analysis.report.members import MOST_LISTED, Results, result_lines
 from shoal.analysis.report.speed_up import SpeedUp
 from shoal.analysis.report.task_metrics import example_lines, metrics_in, metrics_text, rate_text, sample_name
 from shoal.core.tasks import described_task
 from shoal.runtime.loop.reporting import Activity
 from shoal.runtime.worker import Report
 from shoal.utils.console import Console
-from shoal.utils.text import baselines, clock, nats, plural, size, stopwatch, to_json
+from shoal.utils.text import baselines, clock, names, nats, plural, size, stopwatch, to_json
 from shoal.utils.waiting import spinner, with_time
 
 UNPRINTED = ("sample", "done", "members", "refused", "privacy")
@@ -219,6 +219,11 @@ class Progress:
         return sample_name(self.task, self.tokens_per_step // max(1, self.samples_per_step))
 
     @property
+    def work(self) -> str:
+        """The members' shares since the previous report; empty for a single one."""
+        return shares_text(self.recent.shares, self.speed_up.machine)
+
+    @property
     def steps_done(self) -> int:
         """Also those since the last report."""
         return self.step if self.doing is None else max(self.step, self.doing.step)
@@ -360,7 +365,7 @@ class Live(Plain):
         figures.add_row("speed", _speed(p), "sent", size(p.sent_bytes), f"received {size(p.received_bytes)}")
         if p.privacy:
             figures.add_row("privacy", epsilon_text(p.privacy))
-        lines: list[RenderableType] = [Text(f"work   {shares_text(p.recent.shares)}")] if p.recent.shares else []
+        lines: list[RenderableType] = [Text(f"work   {p.work}")] if p.work else []
         if p.waiting or p.unusual_cause:
             lines.append(Text(p.activity, style="bold"))
         elif p.doing is not None and p.doing.phase != "training":
@@ -416,6 +421,15 @@ def _speed(p: Progress) -> str:
     return f"{clock(p.seconds / p.step)} per step" if p.step and p.seconds else "–"
 
 
+def _held(plan: Mapping[str, Any]) -> list[str]:
+    """Which member of a pool holds which layers. Of many members, those with the same layers share a line."""
+    held: dict[str, str] = plan["layers"] | dict.fromkeys(plan["spares"], "spare")
+    if len(held) <= MOST_LISTED:
+        return [f"  {peer}  {layers}" for peer, layers in held.items()]
+    holders = {layers: [peer for peer in held if held[peer] == layers] for layers in held.values()}
+    return [f"  {names(peers)}  {layers}" for layers, peers in holders.items()]
+
+
 def _line(report: Report, p: Progress) -> str:
     """The text for `report`; empty if the summary will show it."""
     fields = report.fields
@@ -436,7 +450,7 @@ def _line(report: Report, p: Progress) -> str:
             if described_task(p.task).objective:
                 loss = f"{metrics_text(fields, p.task)}  "
             moved += f"  {epsilon_text(p.privacy)}" if p.privacy else ""
-            work = f"  ({shares_text(p.recent.shares)})" if p.recent.shares else ""
+            work = f"  ({p.work})" if p.work else ""
             return f"step {p.step}/{p.steps}  {loss}{_speed(p)}  {moved}{left}{work}"
         case "privacy":
             allowed = f"this member can take part in {plural(fields['rounds_left'], 'round')}"
@@ -467,9 +481,7 @@ def _line(report: Report, p: Progress) -> str:
             return f"step {fields['step']}/{p.steps}  {p.waiting}"
         case "plan":
             back = f", rolled back by {plural(fields['rolled_back'], 'step')}" if fields.get("rolled_back") else ""
-            held = [f"  {peer}  {layers}" for peer, layers in fields["layers"].items()]
-            held += [f"  {peer}  spare" for peer in fields["spares"]]
-            return "\n".join([f"step {fields['step']}/{p.steps}  plan {fields['epoch']}{back}", *held])
+            return "\n".join([f"step {fields['step']}/{p.steps}  plan {fields['epoch']}{back}", *_held(fields)])
         case "checkpoint":
             return f"step {fields['step']}/{p.steps}  checkpoint {fields['path']}"
         case "stopping":

@@ -25,7 +25,7 @@ from shoal.runtime.processes.messages import Failure
 from shoal.runtime.worker import Outcome, RunFolder
 from shoal.utils.files import write_whole
 from shoal.utils.system import quoted
-from shoal.utils.text import baselines, clock, count, plural, printable, size, to_json
+from shoal.utils.text import baselines, clock, count, names, plural, printable, size, to_json
 
 World = Literal["processes", "lab", "virtual", "timing", "open", "joined"]
 PACE_DEBT_LIMIT = 0.02
@@ -147,7 +147,7 @@ class Summary:
         steps = f"{self.step:,} of {plural(self.steps, 'step')}" if self.steps else plural(self.step, "step")
         spent = f"{steps} in {clock(self.seconds)}{virtual}" if self.steps or self.step else "before the first step"
         rows = [(self.status, f"{spent}, {plural(self.workers, 'worker')}")]
-        lost = ", ".join(sorted({failure.peer for failure in self.failures}))
+        lost = names(sorted({failure.peer for failure in self.failures}))
         return rows + [("lost", f"{lost}; the others continued")] * (self.status == "done" and bool(lost))
 
     def _data(self) -> list[tuple[str, str]]:
@@ -211,7 +211,7 @@ class Summary:
         if not self.missing:
             return []
         return [
-            ("missing", f"{', '.join(self.missing)} may not have the final model; they get it with `shoal join`"),
+            ("missing", f"{names(self.missing)} may not have the final model; they get it with `shoal join`"),
             ("", f"while you run: shoal join {quoted(self.folder)} --serve"),
         ]
 
@@ -244,7 +244,7 @@ class Summary:
         return [("speed", f"{speed}{moved}"), *self._work(), *self._pace()]
 
     def _work(self) -> list[tuple[str, str]]:
-        rows = [("work", shares_text(self.work_shares))] if self.work_shares else []
+        rows = [("work", shares_text(self.work_shares, self.digests))] if self.work_shares else []
         if self.speed_up is not None:
             rows.append(("speed-up", speed_up_text(self.speed_up)))
         return rows
@@ -457,4 +457,4 @@ def _grouped(failures: Sequence[Failure]) -> list[Failure]:
     by_text: dict[str, list[Failure]] = {}
     for failure in failures:
         by_text.setdefault(failure.text, []).append(failure)
-    return [replace(same[0], peer=", ".join(f.peer for f in same)) for same in by_text.values()]
+    return [replace(same[0], peer=names(f.peer for f in same)) for same in by_text.values()]

@@ -18,6 +18,7 @@ from shoal.transport.peering.admission import Mismatch
 from shoal.transport.peering.invitation import Contact, Invitation
 from shoal.transport.peering.keys import key_part
 from shoal.utils.installation import full_version
+from shoal.utils.text import MOST_NAMES, names
 
 DIAL_S = 30.0
 """How long a command waits for the running workers to reach the addresses that it has given them."""
@@ -69,7 +70,7 @@ def _present(network: NetworkFolder) -> set[str]:
 
 
 def _names(contacts: Sequence[Contact]) -> str:
-    return ", ".join(contact.peer for contact in contacts)
+    return names(contact.peer for contact in contacts)
 
 
 def _no_answer(folder: Path, contacts: Sequence[Contact]) -> UserError:
@@ -86,6 +87,8 @@ class RelayWatch:
     def __init__(self) -> None:
         self._since: dict[str, float] = {}
         self._noted = set[str]()
+        self._count_at = MOST_NAMES + 1
+        """Beyond the first few, members are only counted, whenever their number has doubled."""
 
     def notes(self, view: View) -> Iterator[Note]:
         relayed = [other for other in view.others if other.relay or other.through]
@@ -99,7 +102,10 @@ class RelayWatch:
             if other.public_relay:
                 text += f", which is rate-limited and carries no model weights; {RELAY_REMEDY}"
             report = {"peer": other.peer, "relay": other.relay or other.through, "public": other.public_relay}
-            yield Note(text, {"kind": "relayed", **report})
+            yield Note(text if len(self._noted) <= MOST_NAMES else "", {"kind": "relayed", **report})
+        if len(self._noted) >= self._count_at:
+            self._count_at = 2 * len(self._noted)
+            yield Note(f"no direct path to {len(self._noted)} members so far; `shoal peers` shows their paths")
 
 
 class VersionWatch:

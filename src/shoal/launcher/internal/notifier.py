@@ -25,7 +25,7 @@ from shoal.runtime.roster.credentials import NetworkFolder, View
 from shoal.runtime.roster.machines import machines_of
 from shoal.transport.peering.engine import is_public_relay
 from shoal.transport.peering.invitation import Invitation
-from shoal.utils.text import size
+from shoal.utils.text import MOST_NAMES, names, size
 
 POLL_S = 0.5
 CONTACT_POLLS = 4
@@ -145,9 +145,13 @@ class MembershipNotifier:
         self._members = members
         if before is None or before == members:
             return
-        changes = [f"{peer} joined" for peer in sorted(members - before)]
-        changes += [f"{peer} left" for peer in sorted(before - members)]
+        changes = [*_changes(members - before, "joined"), *_changes(before - members, "left")]
         self._recorder.note(f"{', '.join(changes)}: {len(members)} in the run")
+
+
+def _changes(members: set[str], verb: str) -> list[str]:
+    listed = sorted(members)
+    return [f"{member} {verb}" for member in listed] if len(listed) <= MOST_NAMES else [f"{names(listed)} {verb}"]
 
 
 def _knows_machines(views: Sequence[View]) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from shoal.runtime.roster.credentials import MemberView, View
-from shoal.utils.text import size
+from shoal.utils.text import names, size
 
 ACTIVITIES = {
     "load": "loading the model",
@@ -32,7 +32,7 @@ def stall_cause(view: View, contacts: Sequence[str]) -> str:
     members = {other.peer: other for other in view.others if other.part == "member"}
     admitted = [other for other in members.values() if not other.doing.get("newcomer")]
     if view.doing.get("newcomer") and not admitted:
-        return f"no member answers: dialling {', '.join(contacts)}"
+        return f"no member answers: dialling {names(contacts)}"
     if "computing" in view.doing:
         return ACTIVITIES.get(view.doing["computing"], "")
     if view.doing.get("newcomer"):

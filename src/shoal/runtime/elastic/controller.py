@@ -41,6 +41,7 @@ from shoal.runtime.loop.reporting import Outcome, Report
 from shoal.runtime.loop.stopping import Stopping
 from shoal.runtime.step.setup import Parts
 from shoal.utils.system import quoted
+from shoal.utils.text import names
 
 MEMBERS_WAIT_S = 24 * 3600.0
 """How long a run waits for more members: the default lifetime of an invitation."""
@@ -243,7 +244,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             return False
         await self._member.notices.end(self._clock.last, self._history.done, over=False)
         if self._world.me in self._world.peers:
-            self._member.show_wait(f"measuring links and planning for {', '.join(self._world.peers)}")
+            self._member.show_wait(f"measuring links and planning for {names(self._world.peers)}")
         return True
 
     async def await_change(self, phase: Phase) -> bool:
@@ -313,7 +314,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
         workers = () if self._previous is None else self._previous.with_role(Role.WORKER)
         recovered = [peer for peer in self._lapses.take_recovered(self._world.now()) if peer not in workers]
         if recovered and workers[:1] == (self._world.me,):
-            self._member.monitor.renew(f"the connection to {', '.join(recovered)} has become steady")
+            self._member.monitor.renew(f"the connection to {names(recovered)} has become steady")
 
     # ------------------------------------------------------------------------------------------------- while training
 

@@ -15,6 +15,7 @@ from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.runtime.elastic.reports import HeldT, Reports, have_assembled, min_members, staying
 from shoal.runtime.hooks.federation import members_needed
+from shoal.utils.text import names
 
 OrderT = TypeVar("OrderT")
 
@@ -139,15 +140,15 @@ def _with_departures(reports: Reports[HeldT], *, is_ended: bool) -> Reports[Held
 
 
 def bypass_reason(peers: Collection[Peer]) -> str:
-    return f"no samples for {', '.join(peers)}, whose link has stalled; training goes on while it recovers"
+    return f"no samples for {names(peers)}, whose link has stalled; training goes on while it recovers"
 
 
-def _missing_code(reports: Reports[Any], names: Sequence[str]) -> str:
+def _missing_code(reports: Reports[Any], code: Sequence[str]) -> str:
     present = staying(reports)
-    if not names or not present or any(reports[peer].wishes.runs_shared_code for peer in present):
+    if not code or not present or any(reports[peer].wishes.runs_shared_code for peer in present):
         return ""
-    flags = " ".join(f"--allow {name}" for name in names)
-    return f"none of those present runs {', '.join(names)}; if you have that code, join again with {flags}"
+    flags = " ".join(f"--allow {name}" for name in code)
+    return f"none of those present runs {', '.join(code)}; if you have that code, join again with {flags}"
 
 
 def _missing_sites(reports: Reports[Any], job: Job, step: int) -> str:
@@ -161,4 +162,4 @@ def _missing_sites(reports: Reports[Any], job: Job, step: int) -> str:
 
 def with_absent(lacking: str, absent: Collection[Peer]) -> str:
     """`Decision.lacking`, with the members whose return would help."""
-    return f"{lacking}; absent: {', '.join(sorted(absent))}" if absent else lacking
+    return f"{lacking}; absent: {names(sorted(absent))}" if absent else lacking

@@ -19,6 +19,7 @@ from shoal.runtime.loop.history import History
 from shoal.runtime.loop.log_exchange import late_savers
 from shoal.runtime.loop.report_fields import ServingFields
 from shoal.runtime.loop.reporting import Outcome, Report
+from shoal.utils.text import names
 
 POLL_S = 0.2
 TakePart = Callable[[RunOptions, History], Awaitable[Outcome]]
@@ -117,7 +118,7 @@ class Keeper:
         history.attendance.merge(self._history.attendance)
         history.record_evaluation_report(self._history.evaluation)
         if lacking:
-            self._note(f"loading the final model for {', '.join(sorted(lacking))}")
+            self._note(f"loading the final model for {names(sorted(lacking))}")
         run_options = replace(
             self._run_options,
             resume=True,
@@ -130,7 +131,7 @@ class Keeper:
         await self._take_part(run_options, history)
         self._history.record_hand_over(history)
         if received := lacking & {*history.attendance.complete}:
-            self._note(f"the final model has reached {', '.join(sorted(received))}")
+            self._note(f"the final model has reached {names(sorted(received))}")
 
     def _tell_waits(self, report: Report) -> None:
         """The user has seen everything else when the run finished."""

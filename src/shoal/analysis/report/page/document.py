@@ -16,6 +16,7 @@ from typing import Any
 from xml.etree.ElementTree import Element
 
 from shoal.analysis.evaluation import results
+from shoal.analysis.report.members import MOST_LISTED
 from shoal.analysis.report.page import sections
 from shoal.analysis.report.page.charts import accuracy_chart, loss_chart, metric_chart, step_chart
 from shoal.analysis.report.page.content import Told, gather
@@ -165,8 +166,10 @@ def _data(told: Told) -> Element | None:
 def _membership(told: Told) -> Element | None:
     if not told.changes:
         return None
-    changes = table(membership_table(told.changes).first(sections.MOST_ROWS))
-    return _part("Membership", note("Dotted lines in the charts mark these changes."), changes)
+    latest = told.changes[-sections.MOST_ROWS :]
+    total = len(told.changes)
+    which = "these changes" if len(latest) == total else f"these, the latest of {total:,} changes"
+    return _part("Membership", note(f"Dotted lines in the charts mark {which}."), table(membership_table(latest)))
 
 
 def _step(told: Told) -> Element:
@@ -197,7 +200,7 @@ def _links(told: Told) -> Element | None:
 
 def _workers(told: Told) -> Element:
     since = f", since step {told.epochs.first_step}" if told.epochs.first_step else ""
-    workers = table(sections.workers(told).first(sections.MOST_ROWS))
+    workers = table(sections.workers(told, slowest_first=len(told.workers) > MOST_LISTED).first(sections.MOST_ROWS))
     return _part(f"Workers{', newest steps' if told.recent else since}", workers)
 
 

@@ -6,10 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from shoal.utils.text import Table, clock, plural
+from shoal.utils.text import Table, clock, names, plural
 from shoal.utils.trace import Event
 
-MOST_NAMES = 3
 _KINDS = "members", "peer-lost", "broken-off"
 
 
@@ -52,12 +51,6 @@ def membership_table(changes: Sequence[MembershipChange]) -> Table:
     return Table(("from step", "at", "members", "change"), rows)
 
 
-def some_of(names: Sequence[str]) -> str:
-    """The first few of `names`, and how many more there are."""
-    more = len(names) - MOST_NAMES
-    return ", ".join(names[:MOST_NAMES]) + (f" and {more} more" if more > 0 else "")
-
-
 def _describe(
     fields: Mapping[str, Any], before: Mapping[str, Any], failures: dict[str, str], interrupted: int | None
 ) -> Iterator[str]:
@@ -69,13 +62,13 @@ def _describe(
     """
     came, left = ([str(peer) for peer in fields.get(key) or ()] for key in ("came", "left"))
     if came:
-        yield f"{some_of(came)} joined"
+        yield f"{names(came)} joined"
     lost = [peer for peer in left if peer in failures] or (left if interrupted is not None else [])
     if orderly := [peer for peer in left if peer not in lost]:
-        yield f"{some_of(orderly)} left"
+        yield f"{names(orderly)} left"
     if lost:
         reason, *_ = [failures.pop(peer, "") for peer in lost]
-        yield f"{some_of(lost)} {'was' if len(lost) == 1 else 'were'} lost" + (f" ({reason})" if reason else "")
+        yield f"{names(lost)} {'was' if len(lost) == 1 else 'were'} lost" + (f" ({reason})" if reason else "")
     if interrupted is not None and interrupted > fields["step"]:
         yield f"rolled back by {plural(interrupted - fields['step'], 'step')}"
     if (again := fields.get("again", 0) - before.get("again", 0)) > 0:

@@ -11,11 +11,10 @@ from shoal.analysis.report.memory import excess_lines
 from shoal.analysis.report.page.content import Flow, Told
 from shoal.analysis.report.page.element import note, table, tag
 from shoal.analysis.report.page.islands import between_islands
-from shoal.analysis.report.page.membership import some_of
 from shoal.analysis.report.tables import share_bar
 from shoal.core.tasks import described_task
 from shoal.runtime.processes.log_reader import UNKNOWN as UNKNOWN_WORLD
-from shoal.utils.text import Bar, Table, clock, nats, plural, size
+from shoal.utils.text import MOST_NAMES, Bar, Table, clock, names, nats, plural, size
 
 MOST_ROWS = 100
 UNKNOWN = "–"
@@ -130,7 +129,7 @@ def workers(told: Told, *, slowest_first: bool = False) -> Table:
 
 def happened(told: Told) -> Element:
     """Failures and other unusual events."""
-    rows = [(clock(h.at), h.kind, some_of(h.who), _fields(h.fields)) for h in told.happened]
+    rows = [(clock(h.at), h.kind, names(h.who), _fields(h.fields)) for h in told.happened]
     return table(Table(("at", "event", "logged by", ""), rows).first(MOST_ROWS))
 
 
@@ -156,6 +155,8 @@ def _clock_of(told: Told) -> str:
 
 def _fields(fields: Mapping[str, Any]) -> str:
     def text(value: Any) -> str:
-        return some_of([str(each) for each in value]) if isinstance(value, list) else str(value)
+        if isinstance(value, dict) and len(value) > MOST_NAMES:
+            return names(f"{key} {each}" for key, each in value.items())
+        return names(map(str, value)) if isinstance(value, list) else str(value)
 
     return ", ".join(f"{key} {text(value)}" for key, value in fields.items() if value not in ([], {}, None, ""))[:500]

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from shoal.core.world import Peer
 from shoal.mixing.prices import Gradients
 from shoal.runtime.elastic.lapses import lapses_per_s
 from shoal.runtime.elastic.replicas.tuning import MEMBER, Choice, Tuner
-from shoal.utils.text import plural
+from shoal.utils.text import MOST_NAMES, names, plural
 from shoal.utils.units import show_seconds
 
 ONE_SIDED = 2.0
@@ -22,11 +22,19 @@ def describe(tuner: Tuner, choice: Choice) -> str:
     shares = {peer: choice.shares[peer] for peer in choice.workers}
     parts = [] if choice.options is None or len(choice.shares) == 1 else [_method(tuner, choice)]
     if max(shares.values()) > min(shares.values()) + 1:
-        parts.append("samples per step follow measured speed: " + ", ".join(f"{p} {n}" for p, n in shares.items()))
+        parts.append(f"samples per step follow measured speed: {_shares(shares)}")
     if idle := [peer for peer in tuner.speeds if peer not in shares]:
         reason = _idle_reason(tuner, choice, max(idle, key=tuner.speed_of))
-        parts.append(f"no samples for {', '.join(idle)}, since that would not make the run faster: {reason}")
+        parts.append(f"no samples for {names(idle)}, since that would not make the run faster: {reason}")
     return "; ".join(parts)
+
+
+def _shares(shares: Mapping[Peer, int]) -> str:
+    """Of many workers, only the extremes."""
+    if len(shares) <= MOST_NAMES:
+        return ", ".join(f"{peer} {share}" for peer, share in shares.items())
+    least, *_, most = sorted(shares, key=lambda peer: shares[peer])
+    return f"from {shares[least]} for {least} to {shares[most]} for {most}, among {len(shares)} workers"
 
 
 def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
