@@ -44,7 +44,7 @@ def _count(tensors: Iterable[Any]) -> None:
             counts["bytes"] += min(tensor.nbytes, tensor.untyped_storage().nbytes())
 
 
-class _Counting(DispatchMode):
+class Counting(DispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         name = func.overloadpacket.__name__
@@ -110,7 +110,7 @@ def _measured(model: nn.Module, loss: Callable[[Tensor], Tensor], tokens: int) -
     model.to(device).train()
     ids = torch.arange(tokens)[None].to(device)
     counts.clear()
-    with _Counting():
+    with Counting():
         with torch.autocast(device.type, torch.bfloat16):
             total = loss(ids)
         total.backward()

@@ -30,3 +30,14 @@ def test_a_micro_batch_stays_within_its_budget() -> None:
         assert 0 < own["operators"] <= reference["operators"], counts
         assert 0 < own["bytes"] <= reference["bytes"], counts
         assert own["synchronisations"] <= reference["synchronisations"] + 1, counts  # it counts the labelled positions
+
+
+def test_a_round_of_streamed_deltas_takes_few_operators_whatever_the_buckets() -> None:
+    ran = forks.run([sys.executable, "-m", "gpu.delta_counting", json.dumps([[2, 2, 0], [2, 70, 0], [8, 9, 0.5]])])
+    assert ran.returncode == 0, ran.stderr
+    few, many, group = json.loads(ran.stdout)
+    assert few == many
+    assert 0 < many["operators"] <= 300
+    assert many["synchronisations"] == 1
+    assert group["operators"] <= 300
+    assert group["synchronisations"] <= 2

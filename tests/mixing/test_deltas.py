@@ -6,16 +6,29 @@ import numpy as np
 import pytest
 import torch
 
-from mixing.harness import SHAPES, Problem, Setting, lied_to, train
+from mixing import harness
+from mixing.harness import Problem, Setting, lied_to, train
 from shoal.core.world import Payload
-from shoal.errors import BadMessage
+from shoal.errors import BadMessage, Late
 from shoal.mixing import adaptive
+from shoal.mixing._delta_owners import chunks_of, overlap_of, piece_of, traffic, turns_of
 from shoal.mixing.group_rule import lr_factor
+from shoal.simulation.virtual.faults import Leave
 
-PADDED = 8
-"""The elements of a bucket of one of these parameters."""
-SIZES = [int(np.prod(shape)) for shape in SHAPES.values()]
-USED = np.concatenate([np.arange(PADDED) < size for size in SIZES])
+BLOCK = 512
+SHAPES = {"a": (40, 32), "b": (2001,), "c": (8, 1, 50)}
+PADDED = [1280, 2008, 400]
+"""The elements of their buckets, which come in the opposite order."""
+STARTS = [2408, 400, 0]
+USED = np.concatenate([start + np.arange(np.prod(shape)) for start, shape in zip(STARTS, SHAPES.values(), strict=True)])
+NUMEL = sum(PADDED)
+FAST = {"latency": 0.002, "bandwidth": 1e6}
+
+
+@pytest.fixture(autouse=True)
+def several_blocks(monkeypatch):
+    monkeypatch.setattr(harness, "SHAPES", SHAPES)
+    monkeypatch.setattr(harness, "D", len(USED))
 
 
 def with_samples(samples, machines):
@@ -27,71 +40,168 @@ def with_samples(samples, machines):
     return make
 
 
-def expected_parameters(problem, samples, machines, period, steps):
-    """Every worker's parameters after each step of SGD."""
-    x = np.zeros((problem.n, len(USED)))
+def signs_of(values):
+    blocks = np.split(values, range(BLOCK, values.shape[-1], BLOCK), axis=-1)
+    return np.concatenate([np.where(each >= 0, 1, -1) * np.abs(each).mean(-1, keepdims=True) for each in blocks], -1)
+
+
+def expected_parameters(problem, samples, machines, options, steps):
+    """Every worker's parameters after each step of SGD. They do not depend on who owns which chunk."""
+    x = np.zeros((problem.n, NUMEL))
     x[:, USED] = problem.starts()
     agreed = x[0].copy()
+    velocity, residual = np.zeros((2, NUMEL))
     weights = np.array(samples) / sum(samples)
-    size = -(-PADDED // period)
+    has_owners = options.hops == 2 and (len(set(machines)) > 2 or options.momentum)
+    edges = [BLOCK * (-(-NUMEL // BLOCK) * k // options.period) for k in range(options.period + 1)]
     in_flight = []
     history = []
     for t in range(steps):
         for i in range(problem.n):
             x[i, USED] -= 0.1 * problem.gradient(t, i, x[i, USED])
         if len(in_flight) == 2:
-            arrived = in_flight.pop(0)
-            agreed += weights @ arrived
-            x += weights @ arrived - arrived
+            cut, sent = in_flight.pop(0)
+            update = weights @ sent[:, cut]
+            if has_owners:
+                velocity[cut] = options.momentum * velocity[cut] + update
+                wanted = update + options.momentum * velocity[cut] + residual[cut]
+                update = signs_of(wanted)
+                residual[cut] = wanted - update
+            agreed[cut] += update
+            x[:, cut] += update - sent[:, cut]
+        cut = slice(*edges[t % options.period :][:2])
+        for machine in set(machines):
+            devices = np.array(machines) == machine
+            x[devices, cut] = np.average(x[devices, cut], axis=0, weights=weights[devices])
         signs = np.zeros_like(x)
-        for start in range(0, len(USED), PADDED):
-            cut = slice(start + t % period * size, start + min(PADDED, (t % period + 1) * size))
-            for machine in set(machines):
-                devices = np.array(machines) == machine
-                x[devices, cut] = np.average(x[devices, cut], axis=0, weights=weights[devices])
-            deltas = (x - agreed - sum(in_flight))[:, cut]
-            signs[:, cut] = np.where(deltas >= 0, 1, -1) * np.abs(deltas).mean(1, keepdims=True)
-        in_flight.append(signs)
+        signs[:, cut] = signs_of((x - agreed - sum(sent for _, sent in in_flight))[:, cut])
+        in_flight.append((cut, signs))
         history.append(x[:, USED].copy())
     return history
 
 
+def state_of(trained, name):
+    """Each remaining worker's vector of that name."""
+    return [
+        torch.cat([tensors[f"mixing.adaptive.{name}/{parameter}"].flatten() for parameter in SHAPES])
+        for tensors, _ in trained.saved
+    ]
+
+
 @pytest.mark.parametrize(
-    ("samples", "machines", "period", "settles"),
+    ("samples", "machines", "options"),
     [
-        ((1, 1), (0, 1), 1, False),
-        ((3, 1), (0, 1), 2, True),
-        ((2, 1, 4), (0, 1, 2), 3, False),
-        ((2, 1, 4, 3), (0, 1, 0, 0), 1, True),
-        ((2, 1, 4, 3), (0, 0, 1, 1), 2, False),
+        ((1, 1), (0, 1), {"period": 1}),
+        ((3, 1), (0, 1), {"period": 2}),
+        ((2, 1, 3), (0, 1, 2), {"period": 3, "hops": 1}),
+        ((2, 1, 3), (0, 1, 2), {"period": 3, "momentum": 0.6}),
+        ((2, 1, 3, 2), (0, 1, 2, 3), {"period": 1, "momentum": 0.3, "owners": {"p0001": 3, "p0003": 1}}),
+        ((2, 1, 4, 3), (0, 0, 1, 1), {"period": 1}),
+        ((2, 3, 2, 3), (0, 1, 0, 2), {"period": 2, "momentum": 0.5, "owners": {"p0001": 1, "p0002": 1}}),
     ],
 )
-def test_streamed_deltas_follow_their_update_rule(samples, machines, period, settles):
+def test_streamed_deltas_follow_their_update_rule(samples, machines, options):
     problem = Problem(len(samples), equal_start=True)
-    options = adaptive.Options(period=period)
+    options = adaptive.Options(**options)
     mixing = with_samples(samples, machines)
-    trained = train(problem, Setting(mixing=mixing, options=options, steps=9, buckets=3, settle_each_step=settles))
-    expected = expected_parameters(problem, samples, machines, period, 9)
+    setting = Setting(mixing=mixing, options=options, steps=8, buckets=3, settle_each_step=options.period == 2)
+    trained = train(problem, replace(setting, cluster=FAST))
+    expected = expected_parameters(problem, samples, machines, options, 8)
     np.testing.assert_allclose(trained.xs[1:], expected, rtol=0, atol=1e-12)
-    agreed = [{key: value for key, value in tensors.items() if "agreed" in key} for tensors, _ in trained.saved]
-    assert len(agreed[0]) == len(SHAPES)
-    for other in agreed[1:]:
-        torch.testing.assert_close(other, agreed[0], rtol=0, atol=0)
+    first, *others = state_of(trained, "agreed")
+    assert all(torch.equal(first, other) for other in others)
 
 
+def test_rounds_may_carry_nothing():
+    """There are eight blocks."""
+    setting = Setting(mixing=adaptive.strategy, options=adaptive.Options(period=11, momentum=0.5), cluster=FAST)
+    problem = Problem(3, equal_start=True)
+    first, *others = state_of(train(problem, replace(setting, steps=11)), "agreed")
+    assert all(torch.equal(first, other) for other in others)
+    assert (first.numpy() != problem.start(0)).all()
+
+
+def test_the_momentum_of_an_owner_that_leaves_is_kept_by_the_others():
+    class Slope(Problem):
+        def gradient(self, t, i, x):
+            return self.terms(0, 0)[1] + self.terms(t, i)[1]
+
+    def velocity(*faults):
+        options = adaptive.Options(period=1, momentum=0.6, owners={"p0003": 1})
+        setting = Setting(mixing=adaptive.strategy, options=options, steps=11, cluster=FAST)
+        trained = train(Slope(4, equal_start=True), replace(setting, simulation={"faults": faults}))
+        return state_of(trained, "velocity")[-1]
+
+    exact = velocity()
+    followed = velocity(Leave("p0003", step=10))
+    assert torch.cosine_similarity(followed, exact, dim=0) > 0.8
+    assert 0.75 < followed.norm() / exact.norm() < 1.33
+
+
+@pytest.mark.parametrize(("workers", "kind"), [(2, "deltas"), (3, "deltas"), (3, "updates")])
 @pytest.mark.parametrize(
     "spoil",
     [
-        lambda body: replace(body, codec="-1"),
+        lambda body: replace(body, codec="-1 0 0"),
+        lambda body: replace(body, codec="1"),
         lambda body: Payload(tuple(part[1:] for part in body.tensors), 0, body.codec),
-        lambda body: Payload(tuple(torch.full_like(part, 255) for part in body.tensors), 0, body.codec),
     ],
-    ids=["samples", "size", "scales"],
+    ids=["samples", "header", "size"],
 )
-def test_malformed_deltas_are_blamed_on_their_sender(spoil):
-    mixing = lied_to(adaptive.strategy, "p0001", lambda tag, body: spoil(body))
+def test_malformed_messages_are_blamed_on_their_sender(spoil, workers, kind):
+    mixing = lied_to(adaptive.strategy, "p0001", lambda tag, body: spoil(body) if tag.kind == kind else body)
     with pytest.raises(BadMessage, match="p0001"):
-        train(Problem(2, equal_start=True), Setting(mixing=mixing, options=adaptive.Options(period=2)))
+        train(Problem(workers, equal_start=True), Setting(mixing=mixing, options=adaptive.Options(period=2)))
+
+
+def test_a_member_that_keeps_an_owner_waiting_is_named_instead_of_the_owner():
+    class Silent(harness.Lying):
+        async def send(self, *_, **__):
+            await self._world.sleep(1e6)
+
+    def mixing(context):
+        is_silent = context.world.me == "p0002"
+        return adaptive.strategy(replace(context, world=Silent(context.world, None)) if is_silent else context)
+
+    options = adaptive.Options(period=1, owners={"p0001": 1})
+    with pytest.raises(Late) as late:
+        train(Problem(3, equal_start=True), Setting(mixing=mixing, options=options))
+    assert late.value.peer == "p0002"
+
+
+@pytest.mark.parametrize(("numel", "period"), [(41_943_040, 4), (41_943_040, 64), (208_896, 19), (5000, 3)])
+@pytest.mark.parametrize("members", [3, 16, 64])
+def test_chunks_cover_each_piece_in_proportion_to_the_weights(numel, period, members):
+    weights = {f"m{k}": 1 + k % 3 for k in range(members)}
+    owned = dict.fromkeys(weights, 0)
+    for t in range(period):
+        piece = piece_of(numel, period, t)
+        chunks = chunks_of(numel, period, t, weights)
+        assert [0, *(cut.stop for cut in chunks.values())] == [
+            *(cut.start for cut in chunks.values()),
+            piece.stop - piece.start,
+        ]
+        for owner, cut in chunks.items():
+            owned[owner] += cut.stop - cut.start
+    assert sum(owned.values()) == numel
+    for owner, weight in weights.items():
+        assert abs(owned[owner] - numel * weight / sum(weights.values())) <= BLOCK * period
+
+
+@pytest.mark.parametrize("period", [4, 16, 64])
+def test_each_of_64_members_uploads_little_more_than_twice_what_each_of_two_does(period):
+    numel, header_bytes = 41_943_040, 225
+    weights = {f"m{k}": 1 for k in range(64)}
+    uploads = dict.fromkeys(weights, 0.0)
+    for t in range(period):
+        for owner, cut in chunks_of(numel, period, t, weights).items():
+            nbytes = (cut.stop - cut.start) / BLOCK * 68 + header_bytes
+            for member in weights:
+                uploads[member] += 63 * nbytes if member == owner else nbytes
+    assert max(uploads.values()) < 2.2 * numel / BLOCK * 68
+    nbytes, messages = traffic(numel, period, 1 / 64, 64, 63)
+    assert period * (nbytes + messages * header_bytes) == pytest.approx(np.mean([*uploads.values()]), rel=0.02)
+    assert overlap_of(turns_of(numel, period, 64)) == 2
 
 
 def test_the_learning_rate_makes_up_for_a_smaller_batch_within_a_limit():

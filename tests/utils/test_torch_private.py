@@ -344,3 +344,13 @@ def test_the_calls_of_distributed_checkpoints_are_recognised() -> None:
     get_state_dict(model, optimizer)
     optimizer.step()
     assert "" in prefixes and initialising == [True, False]
+
+
+def test_lists_of_tensors_are_written_with_one_operator() -> None:
+    vector = torch.ones(3, dtype=torch.bfloat16)
+    views, values = [vector[:1], vector[1:]], [torch.tensor([1.0]), torch.tensor([2.0, 3.0])]
+    with Recorder() as recorder:
+        private.copy_each(views, values)
+        private.add_each(views, values)
+    assert vector.tolist() == [2.0, 4.0, 6.0]
+    assert len(recorder.operators) == 2

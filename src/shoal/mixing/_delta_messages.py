@@ -1,140 +1,123 @@
-"""What a round of streamed deltas carries: one piece of every bucket, as signs with a magnitude per block.
+"""What streamed deltas send: signs with a magnitude per block.
 
-A message is a header with the sender's samples per step, followed by the frames of its encoded pieces.
+A vector is coded as one row of bytes per block: its signs, and then its magnitude. Any range of rows is thus the code
+of a chunk. Rows are kept on the host, where their magnitudes can be read without waiting for the device.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
+from torch.nn import functional as F
 
 from shoal.compress.sign import Options, Sign
-from shoal.core.state import Block
-from shoal.core.world import Payload, Peer, Tag, Work, World, dense
+from shoal.core.world import Message, Payload, dense
 from shoal.errors import BadMessage
-from shoal.mixing.agreed import AGREED
-from shoal.utils.tensors import to_bytes
+from shoal.mixing._flat import Span
+from shoal.utils.gpu import to_device
 
-SIGNS = Sign(Options(block=512))
+BLOCK = 512
+SIGNS = Sign(Options(block=BLOCK))
+SIGN_BYTES = BLOCK // 8
 MOST_FRAMES = 16
-FRAME_BYTES = 1 << 10
-"""A message travels in several frames, because one that has begun cannot be withdrawn from a stalled link."""
+"""A long message travels in several frames, because one that has begun cannot be withdrawn from a stalled link."""
+BATCH_ELEMENTS = 1 << 24
+"""Messages are decoded together up to this size."""
 
 
-@dataclass(frozen=True, slots=True)
-class Piece:
-    """The elements of one bucket that a round carries. Its tensors are accessed only inside a computation."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Signs:
+    """A machine's delta or an owner's update.
 
-    block: Block
-    cut: slice
+    Args:
+        samples: per step, of the machines whose work it holds. Without any, the `rows` mean nothing and are not sent.
+        behind: the most steps by which one of its senders had yet to reach the round.
+        usual: of an update, the usual size of the deltas in it.
+    """
 
-    @property
-    def numel(self) -> int:
-        return self.cut.stop - self.cut.start
-
-    @property
-    def nbytes(self) -> int:
-        """Of its encoding."""
-        return sum(dtype.itemsize * count for dtype, count in SIGNS.layout(self.numel, self.block.g.dtype))
-
-    @property
-    def agreed(self) -> Tensor:
-        return self.block.mixing_state[AGREED][self.cut]
-
-    def difference(self) -> Tensor:
-        """The local parameters less the agreed weights."""
-        return self.block.x.detach()[self.cut] - self.agreed
-
-    def shift(self, change: Tensor) -> None:
-        """Add `change` to the local parameters."""
-        self.block.x.detach()[self.cut] += change
-        self.block.step(self.block.x, 0.0)
-
-    def encode(self, values: Tensor) -> Tensor:
-        return torch.cat([to_bytes(part) for part in SIGNS.pack(values, None)])
-
-    def decode(self, raw: Tensor) -> Tensor:
-        return SIGNS.unpack(self._parts(raw.to(self.block.g.device)), self.numel, self.block.g.dtype)
-
-    def is_valid(self, raw: Tensor) -> bool:
-        _, magnitudes = self._parts(raw)
-        return bool((magnitudes.isfinite() & (magnitudes >= 0)).all())
-
-    def _parts(self, raw: Tensor) -> tuple[Tensor, Tensor]:
-        (_, sign_bytes), (magnitude_dtype, _) = SIGNS.layout(self.numel, self.block.g.dtype)
-        return raw[:sign_bytes], raw[sign_bytes:].clone().view(magnitude_dtype)
-
-
-@dataclass(frozen=True, slots=True)
-class Delta:
-    """One machine's part in a round: its `samples` per step, and the bytes of its pieces. Without samples they mean
-    nothing, and are not sent."""
-
+    rows: Tensor
     samples: int
-    raw: Tensor
-    encoded: Sequence[Tensor]
-    """A view of `raw` for each piece."""
+    behind: int = 0
+    usual: float = 0.0
+
+    def chunk(self, cut: slice) -> Signs:
+        """For the elements `cut`, which begin with a block."""
+        return replace(self, rows=self.rows[cut.start // BLOCK : count_rows(cut.stop)])
+
+    def frames(self, frame_bytes: int) -> Sequence[Tensor]:
+        count = min(MOST_FRAMES, len(self.rows), self.rows.numel() // frame_bytes)
+        return self.rows.tensor_split(count) if count > 1 else [self.rows]
+
+    def bodies(self, frame_bytes: int) -> list[Payload]:
+        """The messages that carry it, in their order. The first has the numbers in place of a codec's name."""
+        header = f"{self.samples} {self.behind} {self.usual:g}"
+        if not self.samples:
+            return [Payload((), 0, header)]
+        first, *others = map(dense, self.frames(frame_bytes))
+        return [replace(first, codec=header), *others]
 
     @classmethod
-    def empty(cls, world: World, pieces: Sequence[Piece], samples: int) -> Delta:
-        sizes = [piece.nbytes for piece in pieces]
-        raw = torch.empty(sum(sizes), dtype=torch.uint8, device=world.device)
-        return cls(samples, raw, raw.split(sizes))
+    def announced(cls, first: Message, rows: Tensor) -> Signs:
+        """Those whose `first` message has arrived, with `rows` yet to be filled.
 
-    @property
-    def frames(self) -> Sequence[Tensor]:
-        if not self.samples:
-            return ()
-        return self.raw.tensor_split(max(1, min(MOST_FRAMES, len(self.raw) // FRAME_BYTES)))
-
-    @property
-    def bodies(self) -> list[Payload]:
-        """The messages that carry it, in their order."""
-        return [_header(self.samples), *map(dense, self.frames)]
-
-
-def dense_bytes(pieces: Iterable[Piece]) -> int:
-    return sum(piece.numel * piece.block.g.element_size() for piece in pieces)
+        Raises:
+            BadMessage: its numbers are not readable.
+        """
+        try:
+            samples, behind, usual = first.body.codec.split()
+            signs = cls(rows=rows, samples=int(samples), behind=int(behind), usual=float(usual))
+        except ValueError:
+            signs = None
+        if signs is None or not (0 <= signs.samples < 10**9 and signs.behind >= 0 and 0 <= signs.usual < math.inf):
+            raise BadMessage(first.source, first.tag.step, f"{first.tag.kind}: not readable")
+        return signs
 
 
-def _header(samples: int) -> Payload:
-    return Payload((), 0, str(samples))
+def count_rows(numel: int) -> int:
+    return -(-numel // BLOCK)
 
 
-async def send_samples(world: World, to: Peer, tag: Tag, samples: int) -> None:
-    await world.send(to, tag, _header(samples))
+def empty_rows(span: Span, *, numeric: bool) -> Tensor:
+    shape = count_rows(span.numel), SIGN_BYTES + span.dtype.itemsize
+    return torch.empty(shape, dtype=torch.uint8, device="cpu" if numeric else "meta")
 
 
-async def receive_samples(world: World, source: Peer, tag: Tag) -> int:
-    text = (await world.recv(tag, source=source)).body.codec
-    if not (text.isdecimal() and len(text) < 10):
-        raise BadMessage(source, tag.step, f"{tag.kind}: not readable")
-    return int(text)
+def encode(values: Tensor) -> Tensor:
+    """The rows of a vector. This waits for its device."""
+    bits, magnitudes = SIGNS.pack(values, None)
+    signs = F.pad(bits, (0, -len(bits) % SIGN_BYTES)).view(-1, SIGN_BYTES)
+    return torch.cat([signs, magnitudes.view(torch.uint8).view(len(signs), -1)], 1).cpu()
 
 
-async def send_delta(world: World, to: Peer, tag: Tag, delta: Delta) -> None:
-    for body in delta.bodies:
-        await world.send(to, tag, body)
+def magnitudes_of(rows: Tensor, span: Span) -> Tensor:
+    return rows[:, SIGN_BYTES:].flatten().clone().view(span.dtype)
 
 
-async def receive_delta(world: World, source: Peer, tag: Tag, pieces: Sequence[Piece]) -> Delta:
-    """The whole message is validated here, so that none is applied in part.
+def decode(parts: Sequence[tuple[float, Tensor]], span: Span) -> Tensor:
+    """The vector of `span` that is these rows laid end to end, each multiplied by its factor."""
+    return _decoded(parts, span)[: span.numel]
 
-    Raises:
-        BadMessage: it is not a finite delta of these pieces.
-    """
-    delta = Delta.empty(world, pieces, await receive_samples(world, source, tag))
-    messages = [await world.recv(tag, source=source) for _ in delta.frames]
 
-    def read() -> None:
-        for frame, message in zip(delta.frames, messages, strict=True):
-            frame.copy_(message.one(frame, finite=False))
-        if not all(map(Piece.is_valid, pieces, delta.encoded)):
-            raise BadMessage(source, tag.step, f"{tag.kind}: not finite")
+def weighted_sum(terms: Sequence[tuple[float, Tensor]], span: Span) -> Tensor:
+    """Of the vectors of `span` with these weights and rows. All devices give the same bits: each term is exact, and
+    they are added in their order."""
+    total = torch.zeros(span.numel, dtype=span.dtype, device=span.device)
+    size = max(1, BATCH_ELEMENTS // span.numel)
+    for start in range(0, len(terms), size):
+        batch = terms[start : start + size]
+        for term in _decoded(batch, span).view(len(batch), -1):
+            total.add_(term[: span.numel])
+    return total
 
-    if delta.samples:
-        await world.run(read, Work(tag.kind, touched_bytes=2.0 * len(delta.raw), lane="update"))
-    return delta
+
+def _decoded(parts: Sequence[tuple[float, Tensor]], span: Span) -> Tensor:
+    """In whole blocks. A factor of 0 gives zeros, whatever the rows hold."""
+    bits = torch.cat([rows[:, :SIGN_BYTES] for _, rows in parts]).flatten()
+    scales = [magnitudes_of(rows, span) for _, rows in parts]
+    scales = [each.mul_(factor) if factor else each.zero_() for (factor, _), each in zip(parts, scales, strict=True)]
+    on_device = to_device(bits, span.device), to_device(torch.cat(scales), span.device)
+    return SIGNS.unpack(on_device, 8 * len(bits), span.dtype)

@@ -1,58 +1,62 @@
 """Local steps with streamed deltas: `adaptive` with a period. Its docstring has the update rule.
 
-The only state besides the parameters is the agreed weights. A member's difference from them is both its unsent progress
-and its compression error, so a message in flight can be abandoned at any time without losing anything.
+Each round has three parts: the `Exchange`, the `OuterStep` of its owners, and the `RoundClosing` that waits for it.
 
-The devices of one machine count as one member. They average each piece exactly, and only the first of them, its *head*,
-exchanges deltas with other machines. A spare gets the deltas of all heads and sends none.
+A member's difference from the agreed weights is both its unsent progress and its compression error, so a round in
+flight can be abandoned at any time without losing any work.
+
+The devices of one machine average each piece exactly, and then count as one member. A spare gets the updates and sends
+nothing.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
 from torch import Tensor
 
 from shoal.core.state import Block
-from shoal.core.world import Peer, Tag, Task, chunks
-from shoal.errors import UserError
+from shoal.core.world import Payload, Peer, Tag, Task
+from shoal.errors import BadMessage, UserError
 from shoal.mixing._base import Base
-from shoal.mixing._delta_messages import (
-    SIGNS,
-    Delta,
-    Piece,
-    dense_bytes,
-    receive_delta,
-    receive_samples,
-    send_delta,
-    send_samples,
-)
+from shoal.mixing._bounds import Bounds
+from shoal.mixing._delta_exchange import DELTAS, Arrived, Exchange, OneHop, TwoHops
+from shoal.mixing._delta_messages import SIGNS, Signs, decode, empty_rows, encode
+from shoal.mixing._delta_owners import piece_of
+from shoal.mixing._delta_routes import Routes
+from shoal.mixing._flat import Span, dtype_of
+from shoal.mixing._outer_step import OuterStep
 from shoal.mixing._protocol import Context, Traits
+from shoal.mixing._round_closing import RoundClosing
 from shoal.mixing._spares import Spares, window_of
-from shoal.mixing.agreed import AGREED, OVERLAP, agree_on_parameters
+from shoal.mixing.agreed import AGREED, MOST_UNDONE, agree_on_parameters
 
-DELTAS = "deltas"
 WITHIN_MACHINE = "deltas-within-machine"
 
 
 @dataclass(slots=True)
 class _Round:
-    """The exchange after one `step`. Once it is applied, `before` holds the agreed weights that it has replaced."""
+    """Once it is applied, `before` holds the agreed weights that it has replaced, and `slowest` the earliest step
+    after which a machine has started it."""
 
-    step: int
-    pieces: Sequence[Piece]
-    own: Delta
-    sends: Sequence[Task[None]] = ()
-    before: list[Tensor] = field(default_factory=list[Tensor])
+    number: int
+    piece: Span
+    own: Signs
+    arrival: Task[Arrived]
+    before: Tensor | None = None
+    slowest: int = 0
     version: int = -1
 
 
 class StreamedDeltas(Base):
-    """Its `Rounds` are its steps. All buckets change in one computation.
+    """It has one of its `Rounds` per step. All buckets change in one computation.
+
+    Args:
+        hops, momentum, owners: as in `adaptive.Options`.
 
     Raises:
         UserError: the buckets have different owners.
@@ -60,37 +64,63 @@ class StreamedDeltas(Base):
 
     traits = Traits(reforms=True, weighs=True, corrects_lr=True, vectors=4, common=(AGREED,), agreed=AGREED)
 
-    def __init__(self, context: Context, period: int) -> None:
+    def __init__(
+        self, context: Context, period: int, *, hops: int, momentum: float, owners: Mapping[Peer, int]
+    ) -> None:
         super().__init__(context)
-        owners = {block.owners.peers for block in self.blocks} or {(self.world.me,)}
-        if len(owners) > 1:
-            problem = "the pipeline replicas are split differently, so their deltas would not match"
-            raise UserError(problem, key="mixing.period", value=period, hint="write 0")
-        (peers,) = owners
-        me = self.world.me
-        machines: dict[object, list[Peer]] = {}
-        for peer in peers:
-            if peer not in context.idle:
-                machines.setdefault(context.machines.get(peer, peer), []).append(peer)
-        self._heads = [devices[0] for devices in machines.values()]
-        self._is_spare = me in context.idle
-        self._devices = [me] if self._is_spare else machines[context.machines.get(me, me)]
+        world = self.world
+        machines = _machines(context, period)
+        heads = [*machines]
+        self._is_spare = world.me in context.idle
+        self._devices = next((devices for devices in machines.values() if world.me in devices), [world.me])
         """The workers of this machine; a spare is by itself."""
-        round_bytes = sum(SIGNS.nbytes(block.numel, block.g.element_size()) for block in self.blocks) / period
-        self._spares = Spares(self.world, context.idle, window=window_of(round_bytes * len(self._heads)))
         self._period = period
+        self._numel = sum(block.numel for block in self.blocks)
+        self._dtype = dtype_of(self.blocks)
+        self._outer_step = OuterStep(momentum)
+        self.bounds = Bounds(self.guard, period)
+        is_group = len(heads) > 2
+        has_owners = hops == 2 and (is_group or momentum > 0)
+        piece_bytes = SIGNS.nbytes(self._numel, self._dtype.itemsize) / period
+        self._spares = Spares(world, context.idle, window=window_of(piece_bytes * (1 if has_owners else len(heads))))
+        frame_bytes = (TwoHops if has_owners else OneHop).FRAME_BYTES
+        self._routes = routes = Routes(world, heads, self._devices, self._spares, frame_bytes)
+        self._exchange: Exchange = OneHop(self, routes, self.bounds)
+        if has_owners:
+            sums = {head: sum(owners.get(peer, 0) for peer in devices) for head, devices in machines.items()}
+            weights = {head: weight for head, weight in sums.items() if weight} or dict.fromkeys(heads, 1)
+            self._exchange = TwoHops(
+                self, routes, self.bounds, self._outer_step, weights=weights, numel=self._numel, period=period
+            )
+        self._overlap = self._exchange.overlap
+        has_slack = is_group and world.open  # a run with fixed membership must not depend on the clock
+        self._closing = RoundClosing(world, routes, self._overlap) if has_slack and not self._is_spare else None
         self._in_flight = deque[_Round]()
-        self._applied = deque[_Round](maxlen=OVERLAP)
+        self._applied = deque[_Round](maxlen=min(MOST_UNDONE, self._overlap + (period if has_slack else 0)))
         self._held_back = 0
-        self._has_begun = False
+        self._repair_steps = 0
+        self._next: int | None = None
+        """The next round to start."""
+        self._step = 0
+        """The last that has ended."""
 
     def hold_back(self, steps: int) -> None:
         self._held_back = steps
 
+    def repair(self, steps: int) -> None:
+        self._repair_steps = steps
+
     async def begin(self, t: int) -> int:
-        if not self._has_begun and (fresh := [block for block in self.blocks if AGREED not in block.mixing_state]):
-            await self.compute("copy", partial(agree_on_parameters, fresh), 2.0 * sum(b.nbytes for b in fresh))
-        self._has_begun = True
+        if self._next is None:
+            fresh = [block for block in self.blocks if AGREED not in block.mixing_state]
+
+            def prepare() -> None:
+                agree_on_parameters(fresh)
+                self._outer_step.prepare(self.blocks)
+
+            await self.compute("copy", prepare, 2.0 * sum(block.nbytes for block in fresh))
+            self._outer_step.plain_until = t + self._repair_steps
+            self._next = t
         return t
 
     async def update(self, block: Block, t: int) -> None:
@@ -100,50 +130,60 @@ class StreamedDeltas(Base):
             await self.clip_and_step(block, t)
 
     async def end(self, t: int) -> None:
+        assert self._next is not None
         await self._spares.keep_pace(t)
-        if len(self._in_flight) == OVERLAP:
-            await self._complete()
-        await self._start(t)
+        due, newest = await self._close(t)
+        await self._complete(due)
+        for number in range(self._next, newest + 1):
+            await self._start(number, t, sends=number >= newest - self._overlap and not self._held_back)
+        self._next = max(self._next, newest + 1)
+        self._step = t
+        self._held_back = max(0, self._held_back - 1)
         await self._spares.end(t)
 
     async def settle(self) -> None:
         """A checkpoint needs nothing that is in flight: a resumed run sends it again."""
 
+    async def apply_overdue(self) -> None:
+        await self._complete(self._step - self._overlap)
+
     async def leave(self) -> None:
-        while self._in_flight:
-            await self._complete()
+        await self._complete(self._next or 0)
+        await self._routes.flush()
         await self._spares.leave()
 
     def merged(self, done: int, peer: Peer) -> int:
-        return max(0, self._applied[-1].step + 2 - self._period) if self._applied else 0
+        return max(0, self._applied[-1].slowest + 2 - self._period) if self._applied else 0
 
     # -------------------------------------------------------------------------------------------------- after a failure
 
     @property
     def undoable_rounds(self) -> int:
-        """Survivors of a failure are at most `OVERLAP` rounds apart."""
+        """Survivors of a failure are apart by the rounds that were in flight."""
         is_current = self._applied and all(block.shared_version == self._applied[-1].version for block in self.blocks)
         return len(self._applied) if is_current else 0
 
     def replaced(self) -> list[dict[Block, tuple[slice, Tensor]]]:
-        return [
-            {piece.block: (piece.cut, before) for piece, before in zip(round_.pieces, round_.before, strict=True)}
-            for round_ in reversed(self._applied)
-        ]
+        def by_bucket(piece: Span, before: Tensor) -> dict[Block, tuple[slice, Tensor]]:
+            parts = zip(piece.cuts.items(), piece.split(before), strict=True)
+            return {block: (cut, part) for (block, cut), part in parts}
+
+        return [{} if each.before is None else by_bucket(each.piece, each.before) for each in reversed(self._applied)]
 
     async def undo(self, rounds: int) -> None:
         for _ in range(rounds):
             round_ = self._applied.pop()
-            await self.compute(DELTAS, partial(self._undo, round_), 6.0 * dense_bytes(round_.pieces))
+            await self.compute(DELTAS, partial(self._undo, round_), 8.0 * round_.piece.nbytes)
             self._set_version(round_.version - 1)
 
     def _undo(self, round_: _Round) -> None:
-        for k, (piece, before) in enumerate(zip(round_.pieces, round_.before, strict=True)):
-            change = before - piece.agreed
+        piece = round_.piece
+        if round_.before is not None:
+            change = round_.before - piece.read(AGREED)
             if round_.own.samples:
-                change += piece.decode(round_.own.encoded[k])
-            piece.agreed.copy_(before)
-            piece.shift(change)
+                change += _decoded(round_)
+            piece.write(AGREED, round_.before)
+            piece.shift_parameters(change)
         self._set_version(round_.version - 1)
 
     def _set_version(self, version: int) -> None:
@@ -154,98 +194,127 @@ class StreamedDeltas(Base):
 
     # ---------------------------------------------------------------------------------------------------------- a round
 
-    async def _start(self, t: int) -> None:
-        world = self.world
-        pieces = [Piece(block, chunks(block.numel, self._period)[t % self._period]) for block in self.blocks]
-        pieces = [piece for piece in pieces if piece.numel]
-        if self._is_spare:
-            self._in_flight.append(_Round(t, pieces, Delta.empty(world, pieces, 0)))
-            return
-        samples = 0 if self._held_back else self.context.batch
-        self._held_back = max(0, self._held_back - 1)
-        if len(self._devices) > 1:
-            samples = await self._average_devices(t, pieces, samples)
+    async def _close(self, t: int) -> tuple[int, int]:
+        """The last rounds to apply and to start after step `t`. A machine's head chooses for all its devices."""
+        if self._closing is None:
+            return t - self._overlap, t
         head, *others = self._devices
-        tag = Tag(DELTAS, t, (head,))
-        if world.me != head:
-            self._in_flight.append(_Round(t, pieces, await receive_delta(world, head, tag, pieces)))
-            return
-        own = Delta.empty(world, pieces, samples)
-        if samples:
-            await self.compute(DELTAS, partial(self._encode, pieces, own), 4.0 * dense_bytes(pieces))
-        receivers = [*others, *(peer for peer in self._heads if peer != head)]
-        sends = [world.spawn(send_delta(world, peer, tag, own), DELTAS) for peer in receivers]
-        self._spares.forward_to_all(tag, own.bodies)
-        self._in_flight.append(_Round(t, pieces, own, sends))
-
-    async def _average_devices(self, t: int, pieces: Sequence[Piece], samples: int) -> int:
-        """Give this machine's devices their mean of `pieces`, weighted by their `samples`. Returns the sum of those."""
-        world = self.world
-        others = [peer for peer in self._devices if peer != world.me]
-        tag = Tag(WITHIN_MACHINE, t)
+        tag = Tag(WITHIN_MACHINE, t, ("rounds",))
+        if self.world.me != head:
+            return await self._receive_number(head, tag) - self._overlap, await self._receive_number(head, tag)
+        assert self._next is not None
+        arrivals = [(each.number, each.arrival) for each in self._in_flight]
+        newest = max(await self._closing.wait(t, arrivals), self._next - 1)
+        missing = next((number for number, arrival in arrivals if not arrival.done()), self._next)
+        due = min(missing - 1, newest - self._overlap)
         for peer in others:
-            await send_samples(world, peer, tag, samples)
-        total = samples + sum([await receive_samples(world, peer, tag) for peer in others])
+            await self._send_number(peer, tag, due + self._overlap)
+            await self._send_number(peer, tag, newest)
+        return due, newest
 
-        async def average(piece: Piece) -> None:
-            nbytes = dense_bytes([piece])
-            like = piece.block.g[piece.cut]
-            mean = await self.compute(DELTAS, lambda: piece.difference() * (samples / total), 3.0 * nbytes, timing=like)
-            await world.collective("sum", mean, self._devices, Tag(WITHIN_MACHINE, t, piece.block.key), nbytes=nbytes)
-            await self.compute(DELTAS, lambda: piece.shift(mean - piece.difference()), 5.0 * nbytes)
-
-        if total:
-            for task in [world.spawn(average(piece), WITHIN_MACHINE) for piece in pieces]:
-                await task
-        return total
-
-    def _encode(self, pieces: Sequence[Piece], own: Delta) -> None:
-        unapplied = [each.own for each in self._in_flight if each.pieces == pieces and each.own.samples]
-        for k, piece in enumerate(pieces):
-            values = piece.difference()
-            for earlier in unapplied:
-                values -= piece.decode(earlier.encoded[k])
-            own.encoded[k].copy_(piece.encode(values))
-
-    async def _complete(self) -> None:
-        """Receive and apply the oldest round in flight."""
-        round_ = self._in_flight[0]
-        deltas = [await self._delta_of(head, round_) for head in self._heads]
-        for send in round_.sends:
-            await send
-        round_.version = max((block.shared_version for block in self.blocks), default=0) + 1
-        touched = (6.0 + len(deltas)) * dense_bytes(round_.pieces)
-        await self.compute(DELTAS, partial(self._apply, round_, deltas), touched)
-        if not self.world.numeric:
-            self._record(round_)
-
-    async def _delta_of(self, sender: Peer, round_: _Round) -> Delta:
-        """That of the machine whose head is `sender`. This machine's head passes it on to its other devices."""
+    async def _start(self, number: int, t: int, *, sends: bool) -> None:
+        """Start the round `number` after step `t`, with this machine's delta if it `sends` one."""
         world = self.world
-        head, *others = self._devices
-        if sender == head:
-            return round_.own
-        tag = Tag(DELTAS, round_.step, (sender,))
-        delta = await receive_delta(world, sender if world.me == head else head, tag, round_.pieces)
-        if world.me == head:
-            for peer in others:
-                await send_delta(world, peer, tag, delta)
-        return delta
+        cut = piece_of(self._numel, self._period, number)
+        piece = Span(self.blocks, cut.start, cut.stop, self._dtype)
+        samples = self.context.batch if sends and not self._is_spare else 0
+        if len(self._devices) > 1:
+            samples = await self._average_devices(number, piece, samples)
+        own = Signs(rows=empty_rows(piece, numeric=world.numeric), samples=samples, behind=number - t)
+        tag = Tag(DELTAS, number)
+        head = self._routes.head
+        if world.me != head:
+            with self._routes.awaiting(number):
+                own = await self._routes.receive_for_machine(tag, head, piece, hops=0)
+        else:
+            if samples and piece.numel:
+                rows = await self.compute(DELTAS, partial(self._encode, piece), 6.0 * piece.nbytes, timing=own.rows)
+                own = replace(own, rows=rows)
+            self._routes.pass_on(tag, head, own)
+        self._in_flight.append(_Round(number, piece, own, self._exchange.start(number, piece, own)))
 
-    def _apply(self, round_: _Round, deltas: Sequence[Delta]) -> None:
-        counted = [delta for delta in deltas if delta.samples]
-        batch = sum(delta.samples for delta in counted)
-        for k, piece in enumerate(round_.pieces):
-            mean = torch.zeros_like(piece.agreed)
-            for delta in counted:
-                mean.add_(piece.decode(delta.encoded[k]), alpha=delta.samples / batch)
-            round_.before.append(piece.agreed.clone())
-            piece.agreed.add_(mean)
+    def _encode(self, piece: Span) -> Tensor:
+        values = piece.parameters_less(AGREED)
+        for earlier in self._in_flight:
+            if earlier.own.samples and (earlier.piece.start, earlier.piece.numel) == (piece.start, piece.numel):
+                values -= _decoded(earlier)
+        return encode(values)
+
+    async def _complete(self, last: int) -> None:
+        """Receive and apply the rounds in flight up to the number `last`."""
+        while self._in_flight and self._in_flight[0].number <= last:
+            round_ = self._in_flight[0]
+            with self._routes.awaiting(round_.number):
+                arrived = await round_.arrival
+            round_.slowest = round_.number - max(signs.behind for signs in arrived.values())
+            round_.version = max((block.shared_version for block in self.blocks), default=0) + 1
+            await self.compute(DELTAS, partial(self._apply, round_, arrived), 8.0 * round_.piece.nbytes)
+            if not self.world.numeric:
+                self._record(round_)
+
+    def _apply(self, round_: _Round, arrived: Arrived) -> None:
+        piece = round_.piece
+        if piece.numel and any(signs.samples for signs in arrived.values()):
+            update = self._exchange.update(round_.number, piece, arrived)
+            round_.before = piece.read(AGREED)
+            piece.add(AGREED, update)
             if round_.own.samples:
-                mean -= piece.decode(round_.own.encoded[k])
-            piece.shift(mean)
+                update -= _decoded(round_)
+            piece.shift_parameters(update)
         self._record(round_)
 
     def _record(self, round_: _Round) -> None:
         self._set_version(round_.version)
         self._applied.append(self._in_flight.popleft())
+
+    # ----------------------------------------------------------------------------------------- the devices of a machine
+
+    async def _average_devices(self, number: int, piece: Span, samples: int) -> int:
+        """Give this machine's devices their mean of `piece`, weighted by their `samples`. Returns the sum of those."""
+        world = self.world
+        others = [peer for peer in self._devices if peer != world.me]
+        tag = Tag(WITHIN_MACHINE, number)
+        for peer in others:
+            await self._send_number(peer, tag, samples)
+        total = samples + sum([await self._receive_number(peer, tag) for peer in others])
+        if not total or not piece.numel:
+            return total
+
+        def weighted() -> Tensor:
+            return piece.parameters_less(AGREED).mul_(samples / total)
+
+        def adopt() -> None:
+            piece.shift_parameters(mean.sub_(piece.parameters_less(AGREED)))
+
+        like = torch.empty(piece.numel, dtype=piece.dtype, device="meta")
+        mean = await self.compute(DELTAS, weighted, 5.0 * piece.nbytes, timing=like)
+        await world.collective("sum", mean, self._devices, Tag(WITHIN_MACHINE, number, ("sum",)), nbytes=piece.nbytes)
+        await self.compute(DELTAS, adopt, 7.0 * piece.nbytes)
+        return total
+
+    async def _send_number(self, to: Peer, tag: Tag, number: int) -> None:
+        await self.world.send(to, tag, Payload((), 0, str(number)))
+
+    async def _receive_number(self, source: Peer, tag: Tag) -> int:
+        text = (await self.world.recv(tag, source=source)).body.codec
+        if not (text.isdecimal() and len(text) < 10):
+            raise BadMessage(source, tag.step, f"{tag.kind}: not readable")
+        return int(text)
+
+
+def _decoded(round_: _Round) -> Tensor:
+    """This machine's own delta."""
+    return decode([(1.0, round_.own.rows)], round_.piece)
+
+
+def _machines(context: Context, period: int) -> dict[Peer, list[Peer]]:
+    """The head of each machine that trains → its devices."""
+    holders = {block.owners.peers for block in context.blocks} or {(context.world.me,)}
+    if len(holders) > 1:
+        problem = "the pipeline replicas are split differently, so their deltas would not match"
+        raise UserError(problem, key="mixing.period", value=period, hint="write 0")
+    machines: dict[object, list[Peer]] = {}
+    for peer in holders.pop():
+        if peer not in context.idle:
+            machines.setdefault(context.machines.get(peer, peer), []).append(peer)
+    return {devices[0]: devices for devices in machines.values()}

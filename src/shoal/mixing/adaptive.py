@@ -96,6 +96,8 @@ class Options(FeedbackOptions):
             raise WrongValueError("codec and late apply only to gradients", "leave them out, or write 0", key="period")
         if self.momentum and not self.period:
             raise WrongValueError("it applies only to local steps", "set a period as well", key="momentum")
+        if self.momentum and self.hops == 1:
+            raise WrongValueError("only the owners of chunks apply it", "leave out hops", key="momentum")
         return self
 
 
@@ -259,8 +261,10 @@ def rhythm(options: Options) -> tuple[int, int]:
 
 
 def build(context: Context) -> Adaptive | StreamedDeltas:
-    period = chosen(context, Options).period
-    return StreamedDeltas(context, period) if period else Adaptive(context)
+    options = chosen(context, Options)
+    if not options.period:
+        return Adaptive(context)
+    return StreamedDeltas(context, options.period, hops=options.hops, momentum=options.momentum, owners=options.owners)
 
 
 strategy = build

@@ -9,8 +9,10 @@ from shoal.core.state import Block
 AGREED = "adaptive.agreed"
 """Their key in `Block.mixing_state`."""
 OVERLAP = 2
-"""Steps from sending a message to applying it: one for its transfer, and one for the members' unequal step times. No
-more rounds than these can be undone."""
+"""The usual steps from sending a delta to applying it: one for its transfer, and one for the members' unequal step
+times."""
+MOST_UNDONE = 8
+"""No more rounds than these can be undone."""
 
 
 def agree_on_parameters(blocks: Iterable[Block]) -> None:

@@ -64,6 +64,11 @@ class Lagging(Mixing, Protocol):
 class Rounds(Mixing, Protocol):
     """An algorithm with the `agreed` trait. `Block.shared_version` counts the rounds in its agreed weights."""
 
+    async def apply_overdue(self) -> None:
+        """Wait for the rounds that this member has gone on without. Members that then wait for each other after the
+        same step have the same agreed weights."""
+        ...
+
     @property
     def undoable_rounds(self) -> int:
         """How many rounds `undo` can take back."""
@@ -81,6 +86,11 @@ class Rounds(Mixing, Protocol):
     def hold_back(self, steps: int) -> None:
         """This member has begun from an outdated copy of the model. For these `steps` the others send what they
         learned meanwhile, which its own contributions would only dilute."""
+        ...
+
+    def repair(self, steps: int) -> None:
+        """The agreed weights were set back. For these `steps` the deltas restore earlier updates, which an outer
+        momentum must not lengthen again."""
         ...
 
 

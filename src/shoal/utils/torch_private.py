@@ -203,6 +203,17 @@ def wrapper_tensor(cls: type[Tensor], like: Tensor, device: torch.device) -> Any
 NO_TORCH_FUNCTION: Any = _C._disabled_torch_function_impl
 """The ``__torch_function__`` of a tensor subclass that handles operators only in ``__torch_dispatch__``."""
 
+
+def add_each(targets: list[Tensor], values: list[Tensor]) -> None:
+    """Add each of `values` to its target in place, with one operator."""
+    torch._foreach_add_(targets, values)
+
+
+def copy_each(targets: list[Tensor], values: list[Tensor]) -> None:
+    """As `add_each`, but overwrites the targets."""
+    torch._foreach_copy_(targets, values)
+
+
 # -------------------------------------------------------------------------------------------------------- operators
 
 _aten = torch.ops.aten

@@ -8,7 +8,6 @@ import zlib
 from collections.abc import Iterator
 from dataclasses import asdict, replace
 from types import SimpleNamespace
-from typing import Any, cast
 from unittest import mock
 
 import torch
@@ -18,7 +17,7 @@ from shoal import compress
 from shoal.core import decisions
 from shoal.core import encoded as payloads
 from shoal.core.world import Members, Payload, Tag
-from shoal.mixing._delta_messages import Delta, Piece, send_delta
+from shoal.mixing._delta_messages import Signs, encode
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.reports import Compute, Links, MemberReport
@@ -148,12 +147,8 @@ async def _training() -> dict[str, bytes]:
     found = {"report, decompressed": zlib.decompress(compressed.numpy().tobytes())}  # zlib's builds differ
     found["decision"] = _bytes(Frame(Tag("decision"), decisions.to_payload({"step": 3})))
 
-    piece = Piece(cast(Any, SimpleNamespace(g=VALUES)), slice(0, len(VALUES)))
-    delta = Delta.empty(world, [piece], 6)
-    delta.raw.copy_(piece.encode(VALUES))
-    world.send.reset_mock()
-    await send_delta(world, FRIEND, Tag("deltas", 3), delta)
-    found["delta"] = b"".join(_bytes(Frame(*call.args[1:])) for call in world.send.await_args_list)
+    (delta,) = Signs(rows=encode(VALUES), samples=6, behind=1, usual=0.5).bodies(1024)
+    found["delta"] = _bytes(Frame(Tag("deltas", 3), delta))
     for codec in dict.fromkeys(("none", "fp16", "int8", "int4", SNAPSHOT_CODEC)):
         found[f"codec {codec}"] = _bytes(Frame(Tag("values"), payloads.encode(compress.parse(codec), VALUES)))
     return found

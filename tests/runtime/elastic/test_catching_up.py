@@ -15,7 +15,7 @@ from runtime.worker.test_slow_uplinks import NARROW_PARAMETERS, PARAMETERS, STEP
 from runtime.worlds.clusters import flat
 from shoal.cluster import Cluster
 from shoal.core.world import Peer
-from shoal.mixing._delta_messages import AGREED
+from shoal.mixing.agreed import AGREED
 from shoal.runtime.elastic.replicas.layout import Replicas
 from shoal.runtime.elastic.stages.replication import SHARD
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Partition, Strain

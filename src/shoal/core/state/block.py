@@ -142,6 +142,16 @@ class Block:
         """Refresh `x` from the bucket's home, after the parameters were written there."""
         self._home.fetch(self._parameter_views)
 
+    def store(self) -> None:
+        """Bring the bucket's home up to date, after `x` was written in place.
+
+        Raises:
+            Race: the bucket is closed.
+        """
+        if not self._is_open:
+            raise Race(f"{self.spec.name}: written while a forward or backward pass may read it")
+        self._home.store(self._parameter_views)
+
     def allocate_wire(self) -> None:
         """Allocate `wire`, if that has not happened yet."""
         if not self.wire.stride(0):

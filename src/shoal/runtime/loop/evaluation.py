@@ -18,6 +18,7 @@ from shoal.core.link_codecs import lossy_activation_codecs
 from shoal.core.state import Block, best
 from shoal.core.world import Tag, Work
 from shoal.job import Job
+from shoal.mixing.capabilities import rounds_of
 from shoal.runtime.loop.consensus import MeanModel, consensus_distance, drift, drifted, sizes_of
 from shoal.runtime.loop.epoch import Epoch
 from shoal.runtime.loop.folder import RunFolder
@@ -200,6 +201,8 @@ class Evaluator:
         traits = self.parts.mixing.traits
         if traits.windows or traits.lags or traits.gathers:  # Caramel; adaptive's late updates; ZeRO
             await self.parts.mixing.settle()
+        if (rounds := rounds_of(self.parts.mixing)) is not None:  # streamed deltas
+            await rounds.apply_overdue()
         if self.mean is None:
             offload = self.parts.offload
             averages = traits.agrees and self._global_model is None

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import cast
 
 from shoal.core.world import Peer, Work, World
-from shoal.mixing.agreed import AGREED, OVERLAP, agree_on_parameters
+from shoal.mixing.agreed import AGREED, MOST_UNDONE, agree_on_parameters
 from shoal.mixing.capabilities import Rounds, rounds_of
 from shoal.runtime.elastic.participant import Participant
 from shoal.runtime.elastic.replicas.assignment import Assignment
@@ -34,7 +34,7 @@ async def begin_agreed_weights(
     world: World, participant: Participant, states: Mapping[Peer, MemberState], base: Base | None, *, is_promoted: bool
 ) -> None:
     """They are `base` if there is one, and otherwise the common parameters."""
-    version = max(max(state.met) for state in states.values()) + OVERLAP + 1  # beyond any `undo`
+    version = max(max(state.met) for state in states.values()) + MOST_UNDONE + 1  # beyond any `undo`
 
     def set_version() -> None:
         for block in participant.blocks:

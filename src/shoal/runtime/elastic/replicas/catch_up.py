@@ -126,9 +126,14 @@ class CatchUp:
             self._tasks.append(self._world.spawn(serving, SNAPSHOT))
 
     def hold_back(self, participant: Participant, step: int) -> None:
-        """Keep a promoted member's deltas from counting until the set-back is repaired, whatever epochs begin."""
-        if (rounds := rounds_of(participant.mixing)) is not None and self._held_until > step:
-            rounds.hold_back(math.ceil((self._held_until - step) / participant.drawn.stride))
+        """Keep a promoted member's deltas and the outer momentum from counting until the set-back is repaired,
+        whatever epochs begin."""
+        if (rounds := rounds_of(participant.mixing)) is None:
+            return
+        set_back = self._set_back
+        repaired_at = set_back.step + repair_steps(set_back.age, set_back.period)
+        rounds.hold_back(math.ceil(max(0, self._held_until - step) / participant.drawn.stride))
+        rounds.repair(math.ceil(max(0, repaired_at - step) / participant.drawn.stride))
 
     # --------------------------------------------------------------------------------------------------- the receivers
 

@@ -1,0 +1,165 @@
+"""Turns the machines' deltas of a round into the update that all members apply, in one hop or in two.
+
+In one hop each machine sends its delta to all others, and each takes the mean. In two hops it sends each chunk to its
+owner, which takes the mean and the outer step, and sends the signs of that update to all. A member then uploads about
+two pieces per round, however large the group is.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache, partial
+
+from torch import Tensor
+
+from shoal.core.world import Peer, Tag, Task
+from shoal.mixing._base import Base
+from shoal.mixing._bounds import Bounds
+from shoal.mixing._delta_messages import Signs, decode, empty_rows, magnitudes_of, weighted_sum
+from shoal.mixing._delta_owners import chunks_of, overlap_of, turns_of
+from shoal.mixing._delta_routes import Routes
+from shoal.mixing._flat import Span
+from shoal.mixing._outer_step import OuterStep
+from shoal.mixing.agreed import OVERLAP
+
+DELTAS = "deltas"
+UPDATES = "updates"
+
+Arrived = Mapping[Peer, Signs]
+"""The messages from which a round's update follows, by sender."""
+
+
+class Exchange(ABC):
+    """One worker's part in the rounds of one membership epoch."""
+
+    overlap = OVERLAP
+    """The steps from the start of a round to its update."""
+
+    def __init__(self, mixing: Base, routes: Routes, bounds: Bounds) -> None:
+        self._world = mixing.world
+        self._compute = mixing.compute
+        self._routes = routes
+        self._bounds = bounds
+
+    @abstractmethod
+    def start(self, t: int, piece: Span, own: Signs) -> Task[Arrived]:
+        """Run round `t` in the background. `own` is this machine's delta."""
+
+    @abstractmethod
+    def update(self, t: int, piece: Span, arrived: Arrived) -> Tensor:
+        """The change of the agreed weights, with the same bits on all members. Call it inside a computation."""
+
+    def _mean(self, t: int, span: Span, deltas: Arrived) -> tuple[Tensor, float]:
+        """The mean of the bounded `deltas`, weighted by their samples, and their usual size."""
+        samples = {sender: delta.samples for sender, delta in deltas.items() if delta.samples}
+        magnitudes = {sender: magnitudes_of(deltas[sender].rows, span) for sender in samples}
+        factors, usual = self._bounds.contributions(t, magnitudes, samples)
+        batch = sum(samples.values())
+        terms = [(factors[sender] * count / batch, deltas[sender].rows) for sender, count in samples.items()]
+        return weighted_sum(terms, span), usual
+
+
+class OneHop(Exchange):
+    FRAME_BYTES = 1 << 10
+
+    def start(self, t: int, piece: Span, own: Signs) -> Task[Arrived]:
+        routes = self._routes
+        tag = Tag(DELTAS, t)
+        sends = routes.publish(tag, own) if self._world.me in routes.heads else []
+
+        async def gather() -> Arrived:
+            deltas = {
+                head: own if head == routes.head else await routes.receive_for_machine(tag, head, piece, hops=1)
+                for head in routes.heads
+            }
+            for send in sends:
+                await send
+            return deltas
+
+        return self._world.spawn(gather(), DELTAS)
+
+    def update(self, t: int, piece: Span, arrived: Arrived) -> Tensor:
+        return self._mean(t, piece, arrived)[0]
+
+
+class TwoHops(Exchange):
+    """Args:
+    weights: head → the relative size of its chunks, for those that own any.
+    numel: of all buckets.
+    """
+
+    FRAME_BYTES = 1 << 16
+
+    def __init__(
+        self,
+        mixing: Base,
+        routes: Routes,
+        bounds: Bounds,
+        outer_step: OuterStep,
+        *,
+        weights: Mapping[Peer, float],
+        numel: int,
+        period: int,
+    ) -> None:
+        super().__init__(mixing, routes, bounds)
+        self._outer_step = outer_step
+        self._period = period
+        self._chunks = cache(partial(chunks_of, numel, period, weights=weights))
+        self._duty: Task[Signs] | None = None
+        """That for the latest round in which this worker owns a chunk."""
+        self.overlap = overlap_of(turns_of(numel, period, len(weights)))
+
+    def start(self, t: int, piece: Span, own: Signs) -> Task[Arrived]:
+        world = self._world
+        routes = self._routes
+        chunks = self._chunks(t % self._period)
+        for owner, cut in chunks.items() if world.me in routes.heads else ():
+            routes.send(Tag(DELTAS, t), own.chunk(cut), [owner])
+        duty = None
+        if (cut := chunks.get(world.me)) is not None:
+            duty = self._duty = world.spawn(self._own(t, piece.part(cut), own.chunk(cut), self._duty), UPDATES)
+
+        async def update_of(owner: Peer) -> Signs:
+            if duty is not None and owner == world.me:
+                return await duty
+            return await routes.receive_for_machine(Tag(UPDATES, t), owner, piece.part(chunks[owner]), hops=2)
+
+        async def gather() -> Arrived:
+            return {owner: await update_of(owner) for owner in chunks}
+
+        return world.spawn(gather(), UPDATES)
+
+    async def _own(self, t: int, chunk: Span, own: Signs, earlier: Task[Signs] | None) -> Signs:
+        """An owner's duty. It does not wait for the owner's passes, only for its `earlier` duty."""
+        routes = self._routes
+        me = self._world.me
+        if earlier is not None:
+            await earlier
+        tag = Tag(DELTAS, t)
+        deltas = {head: own if head == me else await routes.receive(tag, head, chunk, hops=1) for head in routes.heads}
+        update = Signs(
+            rows=empty_rows(chunk, numeric=self._world.numeric),
+            samples=sum(delta.samples for delta in deltas.values()),
+            behind=max(delta.behind for delta in deltas.values()),
+        )
+
+        def step() -> Signs:
+            mean, usual = self._mean(t, chunk, deltas)
+            rounded = float(f"{usual:.3g}")  # as the others will read it
+            return replace(update, rows=self._outer_step.take(t, chunk, mean), usual=rounded)
+
+        if update.samples and chunk.numel:
+            update = await self._compute(UPDATES, step, (10.0 + 3 * len(deltas)) * chunk.nbytes, timing=update)
+        routes.publish(Tag(UPDATES, t), update)
+        routes.pass_on(Tag(UPDATES, t), me, update)
+        return update
+
+    def update(self, t: int, piece: Span, arrived: Arrived) -> Tensor:
+        counted = {owner: update for owner, update in arrived.items() if update.samples}
+        magnitudes = {owner: magnitudes_of(update.rows, piece) for owner, update in counted.items()}
+        factors = self._bounds.updates(t, magnitudes, {owner: update.usual for owner, update in counted.items()})
+        update = decode([(factors.get(owner, 0.0), each.rows) for owner, each in arrived.items()], piece)
+        self._outer_step.follow(t, piece, update, self._chunks(t % self._period).get(self._world.me))
+        return update

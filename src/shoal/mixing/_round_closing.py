@@ -1,0 +1,97 @@
+"""Decides how long a member of streamed deltas waits for a round, so that a member that stalls holds up no other.
+
+A round needs a message from every machine, and all apply the rounds in their order. They therefore always agree on who
+counted. What varies is the step after which each member starts and applies a round:
+
+* A member waits for the slowest one as usual, but only for a grace time. It then goes on, for at most `SLACK_S`.
+* A member that finds the others ahead starts their rounds at once, ahead of its own steps. It sends nothing in the
+  older ones, and its work counts in a later round. The updates are thus soon as fresh as usual. No step is skipped.
+* After a stall the others keep their lead in steps, and give it back slowly. Stalls of different members then overlap
+  instead of adding up. A member that is merely slow gives them no such lead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Iterable
+from statistics import median
+from typing import Any, cast
+
+from shoal.core.world import Task, World
+from shoal.mixing._delta_exchange import DELTAS, Arrived
+from shoal.mixing._delta_routes import Routes
+
+SLACK_S = 20.0
+"""The most by which a member's steps are ahead of its rounds, and its rounds ahead of its steps."""
+GRACE = 0.25
+STALL = 2.0
+"""In usual steps: by how much a wait may prolong one, and after how many the slowest member has stalled."""
+GIVEN_BACK = 0.05
+"""The steps of lead that a member gives back per step."""
+FEWEST_STEPS = 3
+RECENT_STEPS = 16
+"""The usual step is the median of the recent ones. Until there are enough, every round is waited for."""
+
+
+class RoundClosing:
+    """The rule of one machine's head in one membership epoch.
+
+    Args:
+        overlap: as in `Exchange`.
+    """
+
+    def __init__(self, world: World, routes: Routes, overlap: int) -> None:
+        self._world = world
+        self._routes = routes
+        self._overlap = overlap
+        self._durations = deque[float](maxlen=RECENT_STEPS)
+        self._ended_at: float | None = None
+        """When the previous step ended."""
+        self._slowest = -1
+        self._advanced_at = world.now()
+        """The step of the slowest member, as the rounds tell it, and when this member saw it rise."""
+        self._lead = 0.0
+        self._is_stalled = False
+
+    async def wait(self, t: int, in_flight: Iterable[tuple[int, Task[Arrived]]]) -> int:
+        """Wait after step `t` for those of the rounds `in_flight` that are due. Returns the last round to start."""
+        world = self._world
+        usual_s = median(self._durations) if len(self._durations) >= FEWEST_STEPS else 0.0
+        slack = math.ceil(SLACK_S / usual_s) if usual_s else 0
+        deadline = (self._ended_at or 0.0) + (1.0 if self._is_stalled else 1 + GRACE) * usual_s
+        self._lead = min(slack, max(0.0, self._lead - GIVEN_BACK))
+        has_given_up = False
+        for number, arrival in in_flight:
+            if number <= t - self._overlap - slack:
+                with self._routes.awaiting(number):
+                    await arrival
+            elif slack and not arrival.done() and self._slowest < t - self._overlap - math.ceil(self._lead):
+                has_given_up = not await self._arrives(arrival, deadline)
+            if not arrival.done():
+                break
+            self._observe(number, arrival.result())
+        now = world.now()
+        self._is_stalled = has_given_up and now - self._advanced_at > STALL * usual_s
+        if self._is_stalled:
+            self._lead = t - self._overlap - self._slowest
+        elif self._ended_at is not None:
+            self._durations.append(now - self._ended_at)
+        self._ended_at = now
+        newest = max((message.tag.step for message in world.inbox(DELTAS)), default=t)
+        return min(newest, t + slack) if newest > t + self._overlap else t
+
+    def _observe(self, number: int, arrived: Arrived) -> None:
+        slowest = number - max(signs.behind for signs in arrived.values())
+        if slowest > self._slowest:
+            self._slowest = slowest
+            self._advanced_at = self._world.now()
+
+    async def _arrives(self, arrival: Task[Arrived], deadline: float) -> bool:
+        world = self._world
+        if (left_s := deadline - world.now()) > 0:
+            timer = world.spawn(world.sleep(left_s), "grace")
+            await asyncio.wait(cast(list[asyncio.Task[Any]], [arrival, timer]), return_when=asyncio.FIRST_COMPLETED)
+            timer.cancel()
+        return arrival.done()
