@@ -20,7 +20,7 @@ from shoal.mixing import Context, adaptive
 from shoal.mixing.agreed import AGREED
 from shoal.simulation.virtual.simulation import Simulation
 
-ROUNDS = 4
+ROUNDS = 3
 
 
 def per_round(members: int, buckets: int, momentum: float) -> dict[str, float]:

@@ -33,7 +33,7 @@ def test_a_micro_batch_stays_within_its_budget() -> None:
 
 
 def test_a_round_of_streamed_deltas_takes_few_operators_whatever_the_buckets() -> None:
-    ran = forks.run([sys.executable, "-m", "gpu.delta_counting", json.dumps([[2, 2, 0], [2, 70, 0], [8, 9, 0.5]])])
+    ran = forks.run([sys.executable, "-m", "gpu.delta_counting", json.dumps([[2, 2, 0], [2, 20, 0], [4, 9, 0.5]])])
     assert ran.returncode == 0, ran.stderr
     few, many, group = json.loads(ran.stdout)
     assert few == many

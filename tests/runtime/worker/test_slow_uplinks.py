@@ -255,10 +255,10 @@ def test_a_machine_with_two_devices_sends_one_delta(job, loss_alone):
     cluster = flat(4, flops=FLOPS, hosts=[0, 0, 1, 1], link=lambda a, b: FAST if a == b else SLOW)
     played = train(job, cluster, cluster=cluster)
     assert periods(played) == [1]
-    for sender, expected in ((A, STEPS * NARROW_PARAMETERS / 8), (B, 0)):
+    for sender, expected in ((A, STEPS * math.ceil(NARROW_PARAMETERS / 512) * (512 / 8 + 4)), (B, 0)):
         spans = played.simulation.traces[sender].spans
         sent = [span.args for span in spans if (span.lane, span.name) == ("send", "deltas")]
-        assert sum(args["bytes"] for args in sent if args["to"] >= C) == pytest.approx(expected, rel=0.1)
+        assert sum(args["bytes"] for args in sent if args["to"] >= C) == expected
     assert len({outcome.digest for outcome in played.stayed}) == 1
     assert played.stayed[0].eval_loss < 1.02 * loss_alone
 
@@ -280,14 +280,14 @@ def test_members_that_were_cut_off_do_not_wait_to_merge(job):
 
 @pytest.fixture
 def agreed_digests(monkeypatch):
-    """(membership, step) → the digests of the agreed weights at each member."""
+    """(membership, version) → the digests of the agreed weights at each member."""
     digests = {}
     end = StreamedDeltas.end
 
     async def recording(self, t):
         await end(self, t)
         agreed = [piece for block in self.blocks for _, piece in block.pieces(block.mixing_state[AGREED])]
-        digests.setdefault((self.world.members, t), set()).add(digest_of(agreed))
+        digests.setdefault((self.world.members, self.blocks[0].shared_version), set()).add(digest_of(agreed))
 
     monkeypatch.setattr(StreamedDeltas, "end", recording)
     return digests
@@ -341,8 +341,17 @@ def test_survivors_return_to_the_last_round_that_all_have(job, agreed_digests, m
     undone = []
     undo = StreamedDeltas.undo
     monkeypatch.setattr(StreamedDeltas, "undo", lambda self, rounds: undone.append(rounds) or undo(self, rounds))
-    stall = Strain(links=frozenset({(C, B)}), at=1.0, seconds=9.0, bandwidth=1.0)
-    played = train(job, homes(3, (0.02, 4e4)), stall, Crash(C, at=1.8))
+    lost = []
+    send = VirtualWorld.send
+
+    async def losing(self, to, tag, body, **options):
+        if (self.me, to) == (C, B) and (lost or (tag.kind == "updates" and self.now() > 1.0)):
+            lost.append(tag)
+        else:
+            await send(self, to, tag, body, **options)
+
+    monkeypatch.setattr(VirtualWorld, "send", losing)
+    played = train(job, homes(3, (0.02, 4e4)), Crash(C, at=1.4))
     assert undone
     assert not sent_bytes(played, "state", "snapshot")
     assert all(len(digests) == 1 for digests in agreed_digests.values())
