@@ -22,14 +22,15 @@ class Judge:
         self.named = {}
         self._guard = Guard(SimpleNamespace(open=elastic), "plain", lambda peer, _, why: self.named.update({peer: why}))
         self.bounds = Bounds(self._guard, period)
+        self.round = 0
 
     def deltas(self, sizes, samples=None):
-        factors, _ = self.bounds.contributions(0, magnitudes(sizes), dict.fromkeys(sizes, 1) | (samples or {}))
+        factors, _ = self.bounds.contributions(self.round, magnitudes(sizes), dict.fromkeys(sizes, 1) | (samples or {}))
         self._guard.flush()
         return scaled(factors)
 
     def updates(self, sizes, usual=None):
-        factors = self.bounds.updates(0, magnitudes(sizes), dict.fromkeys(sizes, 1.0) | (usual or {}))
+        factors = self.bounds.updates(self.round, magnitudes(sizes), dict.fromkeys(sizes, 1.0) | (usual or {}))
         self._guard.flush()
         return scaled(factors)
 
@@ -76,7 +77,7 @@ def test_of_two_the_longer_serving_is_trusted():
     judge.bounds.seniority = ("gone", "b", "a")
     assert judge.deltas({"a": 1.0, "b": 30.0}) == {}
     assert judge.deltas({"a": 30.0, "b": 1.0}) == pytest.approx({"a": 0.01})
-    assert judge.named == {"a": "its delta is 30 times as large as the others'"}
+    assert judge.named == {"a": "its delta is 30 times as large as expected"}
 
 
 def test_unequal_shares_are_allowed_for():
@@ -86,7 +87,7 @@ def test_unequal_shares_are_allowed_for():
     assert Judge().deltas(EIGHT | {"a": 12.0}, {"a": 16}) == pytest.approx({"a": 0.25})
 
 
-def test_the_only_delta_for_rare_elements_counts_if_it_is_like_the_updates():
+def test_the_only_delta_for_rare_elements_counts_if_it_is_like_those_of_other_chunks():
     judge = Judge()
     rare = dict.fromkeys(EIGHT, 1e-4)
     judge.updates(EIGHT)
@@ -97,14 +98,36 @@ def test_the_only_delta_for_rare_elements_counts_if_it_is_like_the_updates():
 
 def test_an_update_may_be_large_if_the_deltas_of_its_chunk_are():
     assert Judge().updates(EIGHT | {"a": 50.0}, {"a": 50.0}) == {}
-    assert Judge().updates(EIGHT, {"a": 0.0, "b": math.nan}) == {}
+    assert Judge().updates(EIGHT, {"a": 0.0}) == {}
     assert Judge().updates(EIGHT | {"a": 1500.0}, {"a": 50.0}) == pytest.approx({"a": 0.01})
+
+
+def test_owners_that_take_turns_are_compared_with_earlier_rounds():
+    judge = Judge(period=10)
+    for t in range(44):
+        judge.round = t
+        owner = "abcd"[t % 4]
+        assert judge.updates({owner: 30.0 if owner == "d" else 1.0}) == pytest.approx(
+            {"d": 0.01} if owner == "d" else {}
+        )
+        assert judge.bounds.faulty == (("d",) if t == 43 else ())
+
+
+def test_a_first_or_only_owner_is_bounded_by_what_momentum_can_give():
+    assert Judge().updates({"a": 30.0}) == {}
+    assert Judge().updates({"a": 3000.0}) == pytest.approx({"a": 1e-4})
+
+
+def test_the_usual_size_leaves_out_what_is_beyond_the_bound():
+    _, usual = Judge().bounds.contributions(0, magnitudes(EIGHT | {"a": 900.0}), dict.fromkeys(EIGHT, 2))
+    assert usual == pytest.approx(7.01 / 8)
 
 
 def test_a_fault_persists_after_four_periods_although_the_members_other_messages_are_sound():
     judge = Judge(period=10)
     verdicts = []
-    for _ in range(40):
+    for t in range(40):
+        judge.round = t
         judge.deltas(EIGHT)
         judge.updates(EIGHT | {"c": 10.0})
         verdicts.append((judge.bounds.suspects, judge.bounds.faulty))
@@ -114,6 +137,7 @@ def test_a_fault_persists_after_four_periods_although_the_members_other_messages
 def test_occasional_excesses_are_forgiven():
     judge = Judge(period=10)
     for t in range(400):
+        judge.round = t
         judge.deltas(EIGHT | {"c": 5.0 if t % 80 < 20 else 1.0})
         assert not judge.bounds.suspects
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from statistics import median_low
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,6 +23,7 @@ from torch import Tensor
 from shoal.core.world import Peer
 from shoal.errors import BadMessage
 from shoal.mixing._guard import EXPLODED, Guard
+from shoal.mixing.group_rule import LONGEST_MEMORY
 
 MULTIPLE = 3.0
 """A message may be this many times as large as those of the others."""
@@ -34,8 +36,6 @@ FORGIVEN = 0.5
 """The rounds beyond the bound that one round within it makes up for."""
 SUSPECT_SHARE = 0.75
 """By the time that one member finds a fault persistent, the others have counted at least this share of its rounds."""
-
-Sizes = NDArray[np.float64]
 
 
 class Bounds:
@@ -50,13 +50,17 @@ class Bounds:
 
     def __init__(self, guard: Guard, period: int) -> None:
         self._guard = guard
+        self._period = period
         self._patience = max(FEWEST_ROUNDS, PATIENCE * period)
         self.seniority: Sequence[Peer] = ()
         """The members, the longest-serving first. Of only two messages, the senior's is trusted. All members must have
         the same list."""
         self.is_judge = False
         """Whether this member has seen contributions, and not only their owners' updates."""
-        self._usual_update = 0.0
+        self._latest: dict[Peer, tuple[float, float]] = {}
+        """Owner → the size of its latest update, and the usual size of the deltas in it."""
+        self._usual_delta = 0.0
+        self._judged_at: dict[tuple[Peer, str], int] = {}
         self._excesses: dict[tuple[Peer, str], float] = {}
         """Member and kind of message → its rounds beyond the bound, less those that are `FORGIVEN`."""
 
@@ -73,11 +77,11 @@ class Bounds:
     def contributions(
         self, t: int, magnitudes: Mapping[Peer, Tensor], samples: Mapping[Peer, int]
     ) -> tuple[dict[Peer, float], float]:
-        """The factors of the senders' deltas for the same elements, and their usual size.
+        """The factors of the senders' deltas for the same elements, and their usual size: the mean once bounded.
 
         A delta of fewer samples has more noise, which SGD follows further; Adam follows the signal in a delta of more
         samples further. Both are allowed for. So are elements that few samples touch, such as rows of an embedding: a
-        delta may always be as large as the last updates.
+        delta may always be as large as is usual in the other chunks.
 
         Args:
             magnitudes: on the host.
@@ -87,18 +91,22 @@ class Bounds:
         """
         self.is_judge = True
         sizes = self._finite_sizes(t, "delta", magnitudes)
-        values = np.array([*sizes.values()])
         counts = np.array([samples[peer] for peer in sizes], dtype=np.float64)
         roots = np.sqrt(counts[None, :] / counts[:, None])
-        expected = self._of_others([*sizes], values * np.maximum(roots, 1 / np.sqrt(roots)))
-        expected = np.maximum(expected, self._usual_update / MULTIPLE)
-        return dict.fromkeys(magnitudes, 0.0) | self._factors(t, "delta", sizes, expected), _median(values)
+        expected = self._of_others([*sizes], np.array([*sizes.values()]) * np.maximum(roots, 1 / np.sqrt(roots)))
+        least = self._usual_delta / MULTIPLE
+        factors = {
+            peer: self._factor(t, peer, "delta", size, max(least, expected[peer])) for peer, size in sizes.items()
+        }
+        usual = math.fsum(samples[peer] * factors[peer] * size for peer, size in sizes.items())
+        return dict.fromkeys(magnitudes, 0.0) | factors, usual / max(1, sum(samples.values()))
 
     def updates(self, t: int, magnitudes: Mapping[Peer, Tensor], usual: Mapping[Peer, float]) -> dict[Peer, float]:
-        """The factors of the owners' updates.
+        """The factors of the owners' updates. All members must call this for the same rounds, in their order.
 
-        Some parameters move much further than others. An update is therefore within its bound if its size is like the
-        others', or if its ratio to the deltas of its chunk is.
+        Each is compared with the latest update of every other owner. Some parameters move much further than others, so
+        it is within its bound if its size is like theirs, or if its ratio to the deltas of its chunk is. Until there
+        are three owners, that ratio is also compared with the largest that momentum can give.
 
         Args:
             magnitudes: on the host.
@@ -108,12 +116,16 @@ class Bounds:
             BadMessage: an update is not finite, and the guard is off.
         """
         sizes = self._finite_sizes(t, "update", magnitudes)
-        values = np.array([*sizes.values()])
-        deltas = np.array([usual[peer] if 0 < usual[peer] < math.inf else 0.0 for peer in sizes])
+        self._latest |= {owner: (size, usual[owner]) for owner, size in sizes.items()}
+        values, deltas = np.array([*self._latest.values()]).reshape(-1, 2).T
         gains = np.divide(values, deltas, out=np.zeros_like(values), where=deltas > 0)
-        expected = self._of_others([*sizes], np.maximum(values, deltas[:, None] * gains))
-        self._usual_update = _median(values) if len(sizes) > 2 else 0.0
-        return dict.fromkeys(magnitudes, 0.0) | self._factors(t, "update", sizes, expected)
+        expected = self._of_others([*self._latest], np.maximum(values, deltas[:, None] * gains))
+        if len(self._latest) > 2:
+            self._usual_delta = median_low(deltas.tolist())
+        else:
+            expected = {owner: min(expected[owner], LONGEST_MEMORY * usual[owner]) for owner in sizes}
+        factors = {owner: self._factor(t, owner, "update", size, expected[owner]) for owner, size in sizes.items()}
+        return dict.fromkeys(magnitudes, 0.0) | factors
 
     def _finite_sizes(self, t: int, kind: str, magnitudes: Mapping[Peer, Tensor]) -> dict[Peer, float]:
         """Those of the usable messages that have any elements, in the order of peers."""
@@ -126,41 +138,41 @@ class Bounds:
                 sizes[peer] = size
             elif self._guard.on:
                 self._guard.refuse(peer, t, "not finite")
-                self._count(peer, kind, is_excessive=True)
+                self._count(t, peer, kind, is_excessive=True)
             else:
                 raise BadMessage(peer, t, "deltas: not finite")
         return sizes
 
-    def _of_others(self, peers: Sequence[Peer], comparable: Sizes) -> Sizes:
+    def _of_others(self, peers: Sequence[Peer], comparable: NDArray[np.float64]) -> dict[Peer, float]:
         """The size that is expected of each of `peers`; infinite if there is nothing to compare it with.
 
         Args:
             comparable: at [i, j], the size that the message of member j suggests for that of member i.
         """
         count = len(peers)
-        if count < 2 or not self._guard.on:
-            return np.full(count, math.inf)
+        if count < 2:
+            return dict.fromkeys(peers, math.inf)
         of_others = comparable[~np.eye(count, dtype=np.bool_)].reshape(count, count - 1)
-        expected = np.sort(of_others, axis=1)[:, -max(1, count // TOLERATED)]
+        expected = dict(zip(peers, np.sort(of_others)[:, -max(1, count // TOLERATED)].tolist(), strict=True))
         if count == 2:
-            senior = next((peer for peer in self.seniority if peer in peers), peers[0])
-            expected[peers.index(senior)] = math.inf
+            expected[next((peer for peer in self.seniority if peer in peers), peers[0])] = math.inf
         return expected
 
-    def _factors(self, t: int, kind: str, sizes: Mapping[Peer, float], expected: Sizes) -> dict[Peer, float]:
-        factors: dict[Peer, float] = {}
-        for (peer, size), usual in zip(sizes.items(), expected.tolist(), strict=True):
-            ratio = size / usual if usual else 0.0  # the others have not moved yet
-            excess = max(1.0, ratio / MULTIPLE)
-            factors[peer] = 1 / (excess * excess)
-            self._count(peer, kind, is_excessive=excess > 1)
-            if ratio > EXPLODED:
-                self._guard.refuse(peer, t, f"its {kind} is {ratio:,.0f} times as large as the others'")
-        return factors
+    def _factor(self, t: int, peer: Peer, kind: str, size: float, expected: float) -> float:
+        """Nothing is `expected` where the others have not moved yet."""
+        ratio = size / expected if expected and self._guard.on else 0.0
+        excess = max(1.0, ratio / MULTIPLE)
+        self._count(t, peer, kind, is_excessive=excess > 1)
+        if ratio > EXPLODED:
+            self._guard.refuse(peer, t, f"its {kind} is {ratio:,.0f} times as large as expected")
+        return 1 / (excess * excess)
 
-    def _count(self, peer: Peer, kind: str, *, is_excessive: bool) -> None:
-        rounds = self._excesses.get((peer, kind), 0.0) + (1.0 if is_excessive else -FORGIVEN)
-        self._excesses[peer, kind] = max(0.0, rounds)
+    def _count(self, t: int, peer: Peer, kind: str, *, is_excessive: bool) -> None:
+        """Owners may take turns, so a verdict stands for the rounds since the last one, up to a period."""
+        rounds = min(self._period, t - self._judged_at.get((peer, kind), t - 1))
+        self._judged_at[peer, kind] = t
+        change = rounds if is_excessive else -FORGIVEN * rounds
+        self._excesses[peer, kind] = max(0.0, self._excesses.get((peer, kind), 0.0) + change)
 
     def _beyond(self, rounds: float) -> tuple[Peer, ...]:
         excesses = self._excesses.copy()  # a computation may be counting in another thread
@@ -172,7 +184,3 @@ def size_of(magnitudes: Tensor) -> float:
     values = magnitudes.numpy().astype(np.float64).ravel()
     with np.errstate(over="ignore", invalid="ignore"):
         return math.sqrt(np.cumsum(values * values)[-1] / len(values)) if values.min() >= 0 else math.nan
-
-
-def _median(sizes: Sizes) -> float:
-    return float(np.sort(sizes)[(len(sizes) - 1) // 2]) if len(sizes) else 0.0
