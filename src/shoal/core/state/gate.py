@@ -53,7 +53,8 @@ class Gate:
             `torch.nn.utils.clip_grad_norm_`. None: no clipping.
         refuse_nonfinite: skip a step whose gradients hold NaN or infinity, with an event ``nonfinite(step, mine)``;
             `mine` says that this worker's own gradient was at fault, not only the sum.
-        max_bad_steps: after this many skipped steps in a row the run has diverged.
+        max_bad_steps: after this many skipped steps in a row the run has diverged. In an elastic run of whole models,
+            only a member that has caused them all ends then; the others skip up to as many again.
         deadline_s: how long a bucket waits for the next bucket of its step.
         route: the devices that hold the model's buckets, including this one. The norm covers all of them.
         copies: all owners of a bucket are in `route` and hold the same gradient, so only the first one counts it.
@@ -81,6 +82,7 @@ class Gate:
         self._max_bad_steps, self._deadline_s = max_bad_steps, deadline_s
         self._rounds: dict[int, _Round] = {}
         self._bad_steps = 0
+        self._own_bad_steps = 0
         self._scaling = scaling
         self._loss_scale: LossScale | None = None
         self.refused: dict[Peer, str] = {}
@@ -207,7 +209,7 @@ class Gate:
 
     def _decide(self, round_: _Round, t: int, norm: float) -> None:
         if math.isfinite(norm) or not self._refuse:
-            self._bad_steps = 0
+            self._bad_steps = self._own_bad_steps = 0
             if self._clip is not None:
                 round_.scale = min(1.0, self._clip / (norm + 1e-6))
         elif self._loss_scale is not None and self.expects_overflow:
@@ -218,7 +220,8 @@ class Gate:
             round_.scale = 0.0
             mine = not all(block.own_gradient_finite() for block in self._blocks)
             self._world.event("nonfinite", step=t, mine=mine)
-            if self._bad_steps >= self._max_bad_steps:
+            self._own_bad_steps += mine
+            if self._has_diverged:
                 why = f"gradients were not finite in {self._bad_steps} steps in a row"
                 if self._scaling:
                     why += ', even unscaled; if the model overflows in float16, write run.precision = "float32"'
@@ -227,6 +230,13 @@ class Gate:
             self._set_loss_scale(self._loss_scale.after(t, overflowed=not math.isfinite(norm)))
         self.decided = t, round_.scale
         round_.opened.set()
+
+    @property
+    def _has_diverged(self) -> bool:
+        can_go_on = self._world.open and len(self._route) == 1 and len(self._world.peers) > 1
+        if can_go_on and self._own_bad_steps < self._max_bad_steps:
+            return self._bad_steps >= 2 * self._max_bad_steps
+        return self._bad_steps >= self._max_bad_steps
 
     async def _await_decision(self, round_: _Round, t: int) -> None:
         """Most waits end within the first tick, and need no task."""
