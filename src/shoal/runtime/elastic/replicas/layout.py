@@ -24,6 +24,7 @@ from shoal.runtime.elastic.layout import Layout, Member
 from shoal.runtime.elastic.notices import Notice
 from shoal.runtime.elastic.participant import Participant, TrainerParticipant
 from shoal.runtime.elastic.replicas.assignment import Assignment, recovery_of, settled
+from shoal.runtime.elastic.replicas.fault_watch import FaultWatch
 from shoal.runtime.elastic.replicas.forecast import ReplicaForecast
 from shoal.runtime.elastic.replicas.lineage import Lineage, abridged, completed
 from shoal.runtime.elastic.replicas.member_state import NEW, MemberState, owed
@@ -73,6 +74,7 @@ class Replicas(Layout[MemberState, Assignment]):
         self._adaptive = is_adaptive(member.job) and self.tunes
         self._lineage = Lineage(member.world, member.job, member.plan)
         self._recovery = Recovery(member, self._lineage, adaptive=self._adaptive)
+        self._faults = FaultWatch(member)
         self._rules = ReplicaRules(member.job, member.plan, member.run_options.shared_code, tunes=self.tunes)
         self.rules = self._rules
         self.meeting_world = self._recovery.world
@@ -147,7 +149,7 @@ class Replicas(Layout[MemberState, Assignment]):
             settled={*self._world.peers} <= {*self._finished_with},
         )
         held = abridged(self._recovery.completed(replace(state, initial=initial, is_host=common.wishes.is_host)))
-        return replace(common, held=held, compute=compute, progress=progress)
+        return replace(common, held=held, compute=compute, progress=progress, faults=self._faults.report())
 
     async def _initial_digest(self, participant: Participant) -> str:
         """`MemberState.initial`."""
@@ -181,6 +183,7 @@ class Replicas(Layout[MemberState, Assignment]):
         can_begin = not decision.step and any(report.progress.admitted for report in reports.values())
         if not moves.plan.lines and world.numeric and not can_begin:
             raise NotAdmitted
+        await self._faults.decided(participant, reports)
         if lacking := superseded(reports):
             self._prepare_handover(participant, is_superseded=world.me in lacking)
         await self._compare_jobs(participant, states_of(reports), is_trained=bool(moves.plan.lines))
@@ -197,6 +200,7 @@ class Replicas(Layout[MemberState, Assignment]):
             plan = tuner.planned(plan, assignment.choice)
             self._log_choice(tuner, decision, plan)
         participant = participant.replanned(self._training_world, plan)
+        self._faults.begin(participant, assignment.seniority)
         shares = {route.name: route.share for route in plan.routes}
         drawn = Drawn(leases=moves.plan.leases, since=moves.step, shares=((moves.step, shares),))
         participant.draw(drawn, tuner.speeds_with(assignment.choice.shares) if self.tunes else {})
@@ -317,6 +321,7 @@ class Replicas(Layout[MemberState, Assignment]):
     # ----------------------------------------------------------------------------------------------------- on standby
 
     def _stand_by(self, step: int) -> None:
+        self._faults.begin(None)
         self._is_joiner = self._is_joiner or (self._lineage.is_new and not self._run_options.is_host)
         self._world.event("standby", step=step)
         self._member.show_wait("on standby", step)
@@ -343,6 +348,7 @@ class Replicas(Layout[MemberState, Assignment]):
             self._recovery.stop()
 
     async def before_step(self) -> None:
+        self._faults.before_step()
         await self._recovery.before_step(self._history.done)
 
     def saver(
