@@ -60,7 +60,7 @@ def timed(step_s: Sequence[float], steps, faults=(), noise=0.0):
     """A timing simulation of members whose steps take these seconds."""
     count = len(step_s)
     upload_bytes = 2 * (count - 1) / count * 1.0625 * NUMEL / 8 / PERIOD
-    cluster = flat(count, latency=0.02, bandwidth=upload_bytes / LOAD / max(step_s), memory_bandwidth=1e12)
+    cluster = flat(count, latency=0.02, bandwidth=1e9, up=upload_bytes / LOAD / max(step_s), memory_bandwidth=1e12)
     spec = BlockSpec(name="all", slices=(ParamSlice(name="x", shape=(NUMEL,), dtype="float32"),), decay=True, ready=1.0)
     result = Timed([[] for _ in step_s], [[] for _ in step_s])
 
@@ -139,6 +139,6 @@ def test_all_end_with_equal_agreed_weights_after_stalls():
     assert first
     for other in others:
         torch.testing.assert_close(other, first, rtol=0, atol=0)
-    ended = max(span.end for trace in trained.simulation.traces.values() for span in trace.spans)
+    ended = max(span.stop for trace in trained.simulation.traces.values() for span in trace.spans)
     assert ended < 40 * 0.03 + 0.4 + 0.3
     assert torch.cat([part.flatten() for part in first]).abs().max() < 1.0  # the start is further from the optimum

@@ -292,8 +292,16 @@ def ingredients(played: Played) -> set[str]:
         "slow links": bool(schedule.slow_bits),
         "streamed deltas": any("period" in e.fields["mixing"] for e in played.events_of("synchronisation"))
         and schedule.method == ADAPTIVE,
+        "owners of deltas": _has_owners(played),
         "equal to one process": is_exact(played),
         "time of a founder": not schedule.arrival(bound_member),
         "time of a joiner": bool(schedule.arrival(bound_member)),
     }
     return {event.kind for event in events} | {name for name, occurred in found.items() if occurred}
+
+
+def _has_owners(played: Played) -> bool:
+    """Whether three or more workers have streamed deltas, and so in two hops."""
+    choices = [event.fields for event in played.events_of("synchronisation")]
+    streams = ["period" in each["mixing"] and sum(map(bool, each["shares"].values())) > 2 for each in choices]
+    return played.schedule.method == ADAPTIVE and any(streams)
