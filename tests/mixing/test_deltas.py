@@ -112,6 +112,20 @@ def test_streamed_deltas_follow_their_update_rule(samples, machines, options):
     assert all(torch.equal(first, other) for other in others)
 
 
+def test_the_momentum_pauses_while_a_set_back_is_repaired():
+    def repairing(context):
+        mixing = adaptive.strategy(context)
+        mixing.repair(3)
+        return mixing
+
+    problem = Problem(3, equal_start=True)
+    options = adaptive.Options(period=1, momentum=0.5)
+    trained = train(problem, Setting(mixing=repairing, options=options, steps=6, buckets=3, cluster=FAST))
+    plain = expected_parameters(problem, (1, 1, 1), (0, 1, 2), adaptive.Options(period=1), 6)
+    np.testing.assert_allclose(trained.xs[1:6], plain[:5], rtol=0, atol=1e-12)
+    assert not np.allclose(trained.xs[6], plain[5])
+
+
 def test_rounds_may_carry_nothing():
     """There are eight blocks."""
     setting = Setting(mixing=adaptive.strategy, options=adaptive.Options(period=11, momentum=0.5), cluster=FAST)
