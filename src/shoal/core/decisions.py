@@ -4,7 +4,8 @@
     reports = await all_gather(world, Tag("status", t), Status(done=t))
 
 Values are tensors or small JSON objects, never pickles. Only this module defines the leader and the order of the
-contributions. A decision takes two latencies; a ring would take one per peer.
+contributions. A decision takes two latencies; a ring would take one per peer. What all peers need undecided, as in
+`all_gather`, they send to each other directly.
 
 The other peers wait for the leader for as long as it may wait for them, so a late peer is blamed and not the leader.
 """
@@ -101,10 +102,10 @@ async def collect(
     return [mine, *(read(message, mine, ragged=ragged) if world.numeric else mine for message in said)]
 
 
-async def _receive(world: World, tag: Tag, source: Peer, patient: bool) -> Message:
+async def _receive(world: World, tag: Tag, source: Peer, patient: bool, within: float | None = None) -> Message:
     if patient:
         return await patiently(lambda: world.recv(tag, source=source))
-    return await world.recv(tag, source=source)
+    return await world.recv(tag, source=source, within=within)
 
 
 async def with_retries(receive: Callable[[], Awaitable[T]], retries: int) -> T:
@@ -128,24 +129,30 @@ async def all_gather(
         Late: a member has not reported in time.
         BadMessage: a report is malformed.
     """
-    leader, *others = world.peers
     own = as_object(report)
-    if len(others) == 1:  # nothing needs to be passed on, so both send at once
-        other = others[0] if world.me == leader else leader
-        await _send_object(world, tag, other, own)
-        received = await _receive_object(world, tag, other, within)
-        reports = [own, received] if world.me == leader else [received, own]
-    elif world.me == leader:
-        reports = [own, *[await _receive_object(world, tag, peer, within) for peer in others]]
-        for peer in others:
-            await _send_object(world, tag, peer, {"reports": reports})
-    else:
-        await _send_object(world, tag, leader, own)
-        answer = await with_retries(partial(_receive_object, world, tag, leader, within), len(others) - 1)
-        reports = checked(leader, tag, lambda: [answer["reports"][n] for n in range(len(world.peers))])
-    return {
-        peer: validated(peer, tag, kind or type(report), raw) for peer, raw in zip(world.peers, reports, strict=True)
-    }
+    received = await all_to_all(world, world.peers, tag, pack_object(world, own), within=within)
+    objects = {peer: own if peer == world.me else unpack_object(world, received[peer]) for peer in world.peers}
+    return {peer: validated(peer, tag, kind or type(report), raw) for peer, raw in objects.items()}
+
+
+async def all_to_all(
+    world: World, peers: Sequence[Peer], tag: Tag, body: Payload, *, within: float | None = None, patient: bool = False
+) -> dict[Peer, Message]:
+    """Send `body` to the other `peers`, and return theirs. A leader that passed them on would upload n² messages.
+
+    Args:
+        patient: as for `decide_at_leader`, instead of waiting for `within` seconds.
+    """
+    others = [peer for peer in peers if peer != world.me]
+    sends = [world.spawn(world.send(peer, tag, body), tag.kind) for peer in others]
+    try:
+        received = {peer: await _receive(world, tag, peer, patient, within) for peer in others}
+        for send in sends:
+            await send
+        return received
+    finally:
+        for send in sends:
+            send.cancel()
 
 
 def as_object(record: Any) -> dict[str, Any]:
@@ -158,14 +165,6 @@ def as_object(record: Any) -> dict[str, Any]:
         elif is_dataclass(value):
             values[field.name] = as_object(value)
     return values
-
-
-async def _send_object(world: World, tag: Tag, to: Peer, value: Mapping[str, Any]) -> None:
-    await world.send(to, tag, pack_object(world, value))
-
-
-async def _receive_object(world: World, tag: Tag, source: Peer, within: float | None) -> dict[str, Any]:
-    return unpack_object(world, await world.recv(tag, source=source, within=within))
 
 
 def pack_object(world: World, value: Mapping[str, Any], *, counted: bool = True) -> Payload:

@@ -56,8 +56,9 @@ class Notices:
         world = self._world
         tag = self._next()
         self._sends = [task for task in self._sends if not task.done()]
-        for peer in self._followers:
-            self._sends.append(world.spawn(world.send(peer, tag, pack_object(world, notice, counted=False)), NOTICE))
+        if self._followers:
+            body = pack_object(world, notice, counted=False)
+            self._sends += [world.spawn(world.send(peer, tag, body), NOTICE) for peer in self._followers]
 
     def forward(self, report: Report, steps: int) -> None:
         """Tell `report` of a run of so many `steps`, without its fields about the leader itself."""

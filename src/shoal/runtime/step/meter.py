@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from shoal.core.decisions import collect, decide_at_leader, read, to_payload
+from shoal.core.decisions import all_to_all, collect, read, to_payload
 from shoal.core.world import Peer, Tag, Task, World, patiently
 
 OnRows = Callable[[list[list[float]]], None]
@@ -46,7 +46,7 @@ class Meter:
     `gather` may be called by all peers with the same (kind, step) and equally many values.
 
     Args:
-        everyone: send the result to all peers, not only the leader, and wait for late joiners.
+        everyone: send the values to all peers, not only the leader, and wait for late joiners.
     """
 
     def __init__(self, world: World, *, everyone: bool = False) -> None:
@@ -91,7 +91,9 @@ class Meter:
             message = await patiently(lambda: world.recv(tag, source=workers[0]))
             table = read(message, like) if world.numeric else like
         else:
-            table = await decide_at_leader(world, workers, tag, own_row, torch.stack, answer=like, patient=True)
+            messages = await all_to_all(world, workers, tag, to_payload(own_row), patient=True)
+            received = {peer: read(message, own_row) for peer, message in messages.items() if world.numeric}
+            table = torch.stack([received.get(peer, own_row) for peer in workers])
         if world.me == workers[0]:
             self._pending += [world.spawn(world.send(spare, tag, to_payload(table)), tag.kind) for spare in spares]
         rows = {world.me: own_row} | dict(zip(workers, table, strict=True))
