@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 from shoal.core.world import Peer, World
-from shoal.runtime.elastic.links import LinkMeter, Survey, survey
+from shoal.runtime.elastic.links import LinkMeter, Survey, survey, wanted_links
 from shoal.runtime.elastic.pings import Pings
 from shoal.runtime.elastic.reports import Links, Reports
 
@@ -85,14 +85,13 @@ class KnownLinks:
     async def measure(self, reports: Reports[Any]) -> bool:
         """With all members: measure the links that their `reports` ask for. Returns whether there were any."""
         self._survey = {}
-        wanted = {peer: report.links.unmeasured for peer, report in reports.items() if report.links.unmeasured}
-        again = any(report.links.is_outdated for report in reports.values())
-        if not wanted and not again:
-            return False
-        surveys = {peer: report.links.survey for peer, report in reports.items()}
+        links = {peer: report.links for peer, report in reports.items()}
+        again = any(each.is_outdated for each in links.values())
         machines = {peer: report.compute.machine for peer, report in reports.items()}
-        left = self._meter.adopt(wanted, surveys, machines)
-        await self._meter.measure(dict.fromkeys(reports, tuple(reports)) if again else left, again=again)
+        wanted = wanted_links(links, machines, again=again)
+        if not again and not any(wanted.values()):
+            return False
+        await self._meter.measure(wanted if again else self._meter.adopt(wanted, links, machines), again=again)
         return True
 
     def measured(self, began: float) -> None:

@@ -1,9 +1,11 @@
 """Latency and bandwidth between the members of a run, measured over their `World`.
 
 A sender transmits bursts of growing size until one takes long enough to time, and the receiver acknowledges each. In
-round k every member sends to its k-th successor, so no uplink or downlink carries two measurements at once.
+round k every member sends to its k-th successor, so no uplink or downlink carries two measurements at once. In a large
+group a member measures only two of its links, and takes the faster for its uplink.
 
-Training waits for that, so a newcomer *surveys* its links in both directions before it asks to join.
+Training waits for that, so a newcomer to a small group *surveys* its links in both directions before it asks to join.
+It gets only a share of an uplink that is busy, so its figures are dropped if they look like that.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from statistics import median
+from statistics import median_high
 
 import torch
 
@@ -20,6 +22,7 @@ from shoal.core.decisions import LONG_WAIT_S
 from shoal.core.world import Link, Payload, Peer, Tag, World
 from shoal.errors import Late, PeerLost
 from shoal.runtime.elastic.pings import Pings
+from shoal.runtime.elastic.reports import Links
 
 BURST = "link-burst"
 ACK = "link-ack"
@@ -35,8 +38,11 @@ NOISE = 1.1
 MOST_SHARING = 4.0
 """A link that has slowed by a factor between these may only have carried the last epoch's traffic too. It is timed
 twice."""
-ROUNDS = 4
-"""Successors that a member measures. Its other links are assumed to be like those."""
+SMALL_GROUP = 5
+PARTNERS = 2
+"""Up to `SMALL_GROUP` members measure all their links. More measure those to so many successors each."""
+BUSY = 1.5
+"""A surveyed bandwidth that is lower than its sender has assumed, by this factor, may be a share of a busy uplink."""
 ASSUMED_BYTES_PER_S = 2.5e6
 """Before any measurement: a home uplink of 20 Mbit/s."""
 SURVEY_ECHO_S = 1.0
@@ -45,6 +51,8 @@ SURVEY_BURST_S = 10.0
 
 Survey = Mapping[Peer, tuple[float, float, float]]
 """Peer → the latency in seconds, and the bytes per second to it and from it."""
+Wanted = Mapping[Peer, Collection[Peer]]
+"""Member → those to which it measures its links."""
 
 
 class LinkMeter:
@@ -55,57 +63,45 @@ class LinkMeter:
         self._measured: dict[Peer, Link] = {}
 
     def unmeasured(self) -> list[Peer]:
-        """The members whose links `measure` should time."""
+        """The successors whose links it has not measured."""
         world = self._world
         self._measured = {peer: link for peer, link in self._measured.items() if peer in world.peers}
-        position = world.peers.index(world.me)
-        count = len(world.peers)
-        successors = [world.peers[(position + k) % count] for k in range(1, min(count, 1 + ROUNDS))]
+        successors = [to for to, _ in _rounds(world.peers, world.me)]
         return [p for p in successors if p not in self._measured and math.isinf(world.link(p).bandwidth_bytes_per_s)]
 
-    async def measure(self, wanted: Mapping[Peer, Collection[Peer]], *, again: bool = False) -> None:
-        """A collective call; `wanted` is every member's result of `unmeasured`, or any links to measure `again`."""
+    async def measure(self, wanted: Wanted, *, again: bool = False) -> None:
+        """A collective call, for links that are new or are measured `again`."""
         world = self._world
-        position = world.peers.index(world.me)
-        count = len(world.peers)
-        for k in range(1, min(count, 1 + ROUNDS)):
-            to = world.peers[(position + k) % count]
-            source = world.peers[(position - k) % count]
+        for to, source in _rounds(world.peers, world.me):
             echo = world.spawn(self._echo(source), ACK) if world.me in wanted.get(source, ()) else None
             if to in wanted.get(world.me, ()):
                 self._record(to, await self._time(to, SMALL_BURST_BYTES if again else ()))
             if echo is not None:
                 await echo
 
-    def adopt(
-        self, wanted: Mapping[Peer, Collection[Peer]], surveys: Mapping[Peer, Survey], machines: Mapping[Peer, str]
-    ) -> dict[Peer, list[Peer]]:
-        """Take the `wanted` links from the members' `surveys`, which hold for all devices of their `machines`. Returns
-        those that are left for `measure`."""
-        surveyed: dict[tuple[str, str], Link] = {}
-        for peer, own in surveys.items():
-            for other, (latency_s, upload, download) in own.items():
-                if other in machines:
-                    surveyed[machines[peer], machines[other]] = Link(latency_s, upload)
-                    surveyed[machines[other], machines[peer]] = Link(latency_s, download)
-        left: dict[Peer, list[Peer]] = {peer: [] for peer in wanted}
-        for peer, others in wanted.items():
-            for to in others:
-                link = surveyed.get((machines[peer], machines.get(to, to)))
-                if link is None:
-                    left[peer].append(to)
-                elif peer == self._world.me:
-                    self._record(to, link)
+    def adopt(self, wanted: Wanted, links: Mapping[Peer, Links], machines: Mapping[Peer, str]) -> Wanted:
+        """Take the `wanted` links from the members' surveys, which hold for all devices of their `machines`. Returns
+        those that are left for `measure`. If training must wait for one between machines, all are."""
+        surveyed = _surveyed(links, machines)
+        left = {
+            peer: [to for to in own if (machines[peer], machines[to]) not in surveyed] for peer, own in wanted.items()
+        }
+        if any(machines[peer] != machines[to] for peer, others in left.items() for to in others):
+            return wanted
+        me = self._world.me
+        for to in wanted[me]:
+            if to not in left[me]:
+                self._record(to, surveyed[machines[me], machines[to]])
         return left
 
     def _record(self, to: Peer, link: Link) -> None:
-        self._measured[to] = link
+        self._measured[to] = Link(_rounded(link.latency_s), _rounded(link.bandwidth_bytes_per_s))
         self._world.event("link", to=to, latency_s=link.latency_s, bandwidth_bytes_per_s=link.bandwidth_bytes_per_s)
 
     def links(self) -> dict[Peer, Link]:
         """To each other member."""
         world = self._world
-        usual = median([link.bandwidth_bytes_per_s for link in self._measured.values()] or [ASSUMED_BYTES_PER_S])
+        usual = median_high([link.bandwidth_bytes_per_s for link in self._measured.values()] or [ASSUMED_BYTES_PER_S])
         known = {peer: self._measured.get(peer) or world.link(peer) for peer in world.peers if peer != world.me}
         return {
             peer: Link(link.latency_s, usual) if math.isinf(link.bandwidth_bytes_per_s) else link
@@ -139,13 +135,51 @@ class LinkMeter:
         return Tag(kind, part=(self._world.members.epoch,))
 
 
+def wanted_links(links: Mapping[Peer, Links], machines: Mapping[Peer, str], *, again: bool) -> Wanted:
+    """The links that the members measure: their `Links.unmeasured`, or all of them `again`. A machine's devices are
+    each other's successors, so they need more than `PARTNERS` to reach another machine."""
+    peers = [*links]
+    is_large = len(peers) > SMALL_GROUP and len({*machines.values()}) == len(peers)
+    wanted: dict[Peer, Collection[Peer]] = {}
+    for peer, own in links.items():
+        successors = [to for to, _ in _rounds(peers, peer)][: PARTNERS if is_large else None]
+        wanted[peer] = [to for to in successors if again or to in own.unmeasured]
+    return wanted
+
+
+def _rounds(peers: Sequence[Peer], me: Peer) -> list[tuple[Peer, Peer]]:
+    """For each round, the member to which `me` may send, and the one from which it may receive."""
+    position = peers.index(me)
+    return [(peers[(position + k) % len(peers)], peers[position - k]) for k in range(1, min(len(peers), SMALL_GROUP))]
+
+
+def _rounded(value: float) -> float:
+    """Further digits would only lengthen the reports."""
+    return float(f"{value:.3g}")
+
+
+def _surveyed(links: Mapping[Peer, Links], machines: Mapping[Peer, str]) -> dict[tuple[str, str], Link]:
+    """(sending machine, receiving machine) → their link, where a survey can be trusted."""
+    are_shared = len({*machines.values()}) > 2
+    surveyed: dict[tuple[str, str], Link] = {}
+    for peer, own in links.items():
+        for other, (latency_s, upload, download) in own.survey.items():
+            if other in links and other != peer:
+                surveyed[machines[peer], machines[other]] = Link(latency_s, upload)
+                if not are_shared or BUSY * download >= links[other].near[peer][1]:
+                    surveyed[machines[other], machines[peer]] = Link(latency_s, download)
+    return surveyed
+
+
 async def survey(world: World, pings: Pings, peers: Sequence[Peer]) -> Survey:
-    """Measure the unknown links of the first few `peers`, while they train."""
+    """Measure the unknown links of `peers` while they train, unless they are so many that their uplinks are full."""
     unknown = [peer for peer in peers if math.isinf(world.link(peer).bandwidth_bytes_per_s)]
+    if len(unknown) >= SMALL_GROUP:
+        return {}
     unresponsive = await pings.unresponsive(dict.fromkeys(unknown, SURVEY_ECHO_S))
     responsive = [peer for peer in unknown if peer not in unresponsive]
     links = {}
-    for peer in responsive[: 2 * ROUNDS]:
+    for peer in responsive:
         with suppress(Late, PeerLost):
             links[peer] = await _survey_link(pings, peer)
     return links

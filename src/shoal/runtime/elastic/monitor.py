@@ -22,7 +22,7 @@ from shoal.runtime.elastic.decision import Decision, Role
 from shoal.runtime.elastic.forecast import Forecast
 from shoal.runtime.elastic.known_links import KnownLinks
 from shoal.runtime.elastic.link_tests import MAX_PING_BYTES, LinkTests
-from shoal.runtime.elastic.links import ROUNDS
+from shoal.runtime.elastic.links import SMALL_GROUP
 from shoal.runtime.elastic.reports import Reports
 from shoal.runtime.elastic.speed import SUDDEN, Speed
 from shoal.runtime.elastic.stalls import LONGEST_STALL_S, STALL_S, Limits, Stalls
@@ -57,6 +57,8 @@ MOST_BURSTS = 3
 FASTER = 50.0
 LINK_GAIN = 1.25
 """Links are tested for a higher bandwidth if `FASTER` times as much would bring this gain."""
+MOST_TESTERS = 8
+"""More members test their links less often, so that the group as a whole does so as often as these."""
 RUN_SHARE = 0.01
 DONE_SHARE = 0.1
 SHORTEST_STALL_S = 0.5
@@ -297,7 +299,8 @@ class Monitor:
             self._measure_again("a link is slower than it was")
             return
         patience_s = PATIENCE * (measuring_s if self._link_caution > 1 else SHORTEST_MEASUREMENT_S)
-        is_due = now - max(links.measured_at, self._tested_at) > self._link_caution * patience_s
+        interval_s = self._link_caution * patience_s * max(1.0, len(self._world.peers) / MOST_TESTERS)
+        is_due = now - max(links.measured_at, self._tested_at) > interval_s
         is_repaid = forecast.seconds(self._steps - self._done) > patience_s
         if is_due and is_repaid and forecast.can_measure and self._tests.near and not self._world.members.bypassed:
             self._tested_at = now
@@ -308,8 +311,10 @@ class Monitor:
 
     async def _look_for_faster_links(self) -> None:
         peers = sorted(self._tests.near)
-        first = int(self._tested_at) % len(peers)  # a large group's links are tested in turn
-        for peer in (peers[first:] + peers[:first])[:ROUNDS]:
+        if len(peers) >= SMALL_GROUP:  # one link shows the uplink, and each member takes another
+            turn = int(self._tested_at) + sum(peer < self._world.me for peer in peers)
+            peers = [peers[turn % len(peers)]]
+        for peer in peers:
             if await self._tests.is_faster(peer):
                 self._measure_again(f"the link to {peer} is faster than it was")
                 return
