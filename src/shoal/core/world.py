@@ -311,6 +311,10 @@ class World(Protocol):
         the first; all members must name the same. False if that is impossible, or another change is under way."""
         ...
 
+    def tolerate(self, silence_s: float) -> None:
+        """From now on, count a silent peer as failed only after these seconds, or ``run.peer_deadline`` if longer."""
+        ...
+
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
         """Run `coro`, and return its result once all tasks that it spawned have ended. The first error cancels all.
 

@@ -80,6 +80,9 @@ class WorldView:
     def bypass(self, peers: Sequence[Peer], voters: Sequence[Peer]) -> bool:
         return self._world.bypass(peers, voters)
 
+    def tolerate(self, silence_s: float) -> None:
+        self._world.tolerate(silence_s)
+
     async def attempt(self, coro: Coroutine[Any, Any, T], *, lasting: bool = False) -> T:
         return await self._world.attempt(coro, lasting=lasting)
 

@@ -22,6 +22,7 @@ class Forecast(ABC):
         lag: the steps whose updates may be under way. If there are any, an interrupted step still counts.
         queued_bytes: what a link may have to deliver before a further message.
         flows: the transfers that share a worker's uplink throughout a step.
+        outlasts_stalls: the steps go on for a while without a member that has stalled.
         can_abort: a step may be given up without losing earlier ones.
         can_measure: measuring the links would interrupt no transfer.
         dispensable: the members that steps or checkpoints wait for, although the run could go on without them at once.
@@ -36,6 +37,7 @@ class Forecast(ABC):
     lag: int = 0
     queued_bytes: float = 0.0
     flows: int = 1
+    outlasts_stalls: bool = False
     can_abort: bool = True
     can_measure: bool = True
     dispensable: tuple[Peer, ...] = ()

@@ -7,6 +7,9 @@ Shares, cuts and codecs are fixed for an epoch. The monitor compares what it see
 * **Links.** They are measured again if they delay step after step. No wait shows that a link has become faster, so a
   run that would gain from that tests it now and then. `Stalls` ends waits that cannot be afforded.
 
+A large group always has some member that pauses for a few seconds, and recovering from its failure would take longer.
+Where the steps go on without that member, neither the monitor nor the world reacts to a *hiccup*.
+
 Whenever an epoch changes nothing, the monitor waits longer before it asks for another.
 """
 
@@ -65,6 +68,8 @@ SHORTEST_STALL_S = 0.5
 """A link has stalled after the time of a step, but a short run cannot afford that until its members have saved some
 time. Where an interrupted step still counts, it waits for only these shares of all its steps and of those whose updates
 have arrived, but for at least these seconds."""
+HICCUP_S = 15.0
+"""The longest hiccup, in a run that can afford it."""
 
 
 class Monitor:
@@ -88,6 +93,7 @@ class Monitor:
         self._forecast: Forecast | None = None
         """That of the last epoch in which this member had a role."""
         self._is_judging = False
+        self._hiccup_s = 0.0
         self._done = 0
         self._first_step = 0
         self._began = 0.0
@@ -128,6 +134,8 @@ class Monitor:
     def meet(self) -> None:
         """The epoch has ended, and the members wait for each other to begin the next."""
         self.stop()
+        if self._outline is None and not self._world.founder and len(self._world.peers) > 3:
+            self._world.tolerate(HICCUP_S)  # a newcomer leaves it to the others to be less patient
         self._stalls.watch(self._limits_between_epochs)
 
     def decided(self, decision: Decision[Any], reports: Reports[Any]) -> None:
@@ -151,6 +159,8 @@ class Monitor:
         self._outline = outline
         self._forecast = forecast
         self._is_judging = forecast is not None
+        self._hiccup_s = min(HICCUP_S, self._affordable_s(forecast)) if forecast and forecast.outlasts_stalls else 0.0
+        self._world.tolerate(self._hiccup_s)
         self._began = self._world.now()
         self._first_step = self._done
         self._could_gain = None
@@ -253,7 +263,7 @@ class Monitor:
             yield
             return
         allowed_s = max(SUDDEN * self.speed.seconds(samples), forecast.step_s) + self._alarm_caution * self._agreement_s
-        alarm = self._world.spawn(self._alarm(allowed_s), "pace")
+        alarm = self._world.spawn(self._alarm(allowed_s + self._hiccup_s), "pace")
         try:
             yield
         finally:
@@ -333,7 +343,7 @@ class Monitor:
         me = self._world.me
         active = self._decision.active
         affordable_s = self._affordable_s(forecast)
-        stall_s = min(max(STALL_S, forecast.step_s), affordable_s)
+        stall_s = min(max(STALL_S, forecast.step_s, self._hiccup_s), affordable_s)
         is_over = self._done >= self._steps
         echoes: dict[Peer, float] = {}
         for peer in forecast.dispensable:
@@ -363,8 +373,9 @@ class Monitor:
             return Limits(overdue_s=STALL_S, workers=())
         followers = self._decision.followers
         others = [peer for peer in members.peers if peer not in (*self._decision.active, *members.bypassed)]
+        stall_s = max(STALL_S, self._hiccup_s)
         echoes = {
-            peer: self._follower_deadline_s(peer, STALL_S if peer in followers else LONGEST_STALL_S) for peer in others
+            peer: self._follower_deadline_s(peer, stall_s if peer in followers else LONGEST_STALL_S) for peer in others
         }
         return Limits(overdue_s=STALL_S, workers=self._workers, echoes=echoes)
 

@@ -56,6 +56,8 @@ class PeerWorld(ABC):
         self._replay = replay
         self.roster: Roster | None = None
         """The membership protocol; None in a fixed-membership run."""
+        self.tolerated_s = 0.0
+        """The last argument of `tolerate`."""
         self._undisturbed = 0
         self._early: list[Message] = []  # sent under a membership that this peer has not entered yet
         self._past: set[int] = set()  # marks of earlier memberships
@@ -120,6 +122,9 @@ class PeerWorld(ABC):
 
     def bypass(self, peers: Sequence[Peer], voters: Sequence[Peer]) -> bool:
         return self.roster is not None and self.roster.bypass(peers, voters)
+
+    def tolerate(self, silence_s: float) -> None:
+        self.tolerated_s = silence_s
 
     def change_agreed(self) -> bool:
         return self.roster is not None and self.roster.change_agreed()

@@ -45,6 +45,7 @@ class Peers:
     Args:
         monitored: returns the peers to monitor at the moment; may include `me`.
         deadline: seconds of silence after which a peer counts as failed.
+        tolerated: returns the seconds that count instead, if they are more.
         on_gone: called once for each peer that is gone.
         elastic: this peer outlives failures, so it must also learn of peers that stop because of one.
         siblings: the other workers of its host in an elastic run.
@@ -58,6 +59,7 @@ class Peers:
         transport: FrameSender,
         *,
         deadline: float,
+        tolerated: Callable[[], float] = float,
         on_gone: OnGone,
         elastic: bool = False,
         siblings: Collection[Peer] = (),
@@ -70,6 +72,7 @@ class Peers:
         self._me = me
         self._transport = transport
         self._deadline = deadline
+        self._tolerated = tolerated
         self._on_gone = on_gone
         self._gone: dict[Peer, bool] = {}  # whether it failed
         self._silent = Counter[Peer]()  # ticks since the last byte
@@ -126,6 +129,7 @@ class Peers:
                     silent[peer] = silent[peer] + 1 if now == heard.get(peer) else 0
                     heard[peer] = now
                     deadlines = SIBLING_DEADLINES if peer in self._siblings else 1
+                    deadlines = max(deadlines, self._tolerated() / self._deadline)
                     if silent[peer] >= deadlines * TICKS - 1:
                         self.gone(peer, f"silent for {deadlines * self._deadline:g} s")
         finally:

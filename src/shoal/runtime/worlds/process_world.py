@@ -115,6 +115,7 @@ class ProcessWorld(PeerWorld):
             lambda: self.present,
             links,
             deadline=settings.peer_deadline,
+            tolerated=lambda: self.tolerated_s,
             on_gone=self._gone,
             elastic=elastic,
             siblings=self._siblings,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TypeVar
 
 from shoal.errors import PeerLost
@@ -15,17 +16,10 @@ FaultT = TypeVar("FaultT", Partition, Strain)
 
 
 class LinkFailures:
-    """Applies the link faults among `faults`.
+    """Applies the link faults among `faults`, and calls `on_healed` when a partition ends."""
 
-    Args:
-        deadline: seconds of silence after which a peer counts as failed.
-        on_healed: called when a partition ends.
-    """
-
-    def __init__(
-        self, run: Supervisor, faults: Iterable[Fault], *, deadline: float, on_healed: Callable[[], None]
-    ) -> None:
-        self._run, self._post, self._deadline, self._on_healed = run, run.post, deadline, on_healed
+    def __init__(self, run: Supervisor, faults: Iterable[Fault], *, on_healed: Callable[[], None]) -> None:
+        self._run, self._post, self._on_healed = run, run.post, on_healed
         for fault in faults:
             if isinstance(fault, Partition):
                 run.loop.at(fault.at, self._divide, fault)
@@ -35,17 +29,16 @@ class LinkFailures:
 
     def _divide(self, partition: Partition) -> None:
         self._post.divide(partition)
-        if partition.seconds >= self._deadline:
-            self._run.loop.at(partition.at + self._deadline, self._fall_silent, partition)
+        self._run.after_silence(partition.at, partition.seconds, partial(self._fall_silent, partition))
         self._at_its_end(partition, self._unite)
 
     def _at_its_end(self, fault: FaultT, then: Callable[[FaultT], None]) -> None:
         if fault.seconds < math.inf:
             self._run.loop.at(fault.at + fault.seconds, then, fault)
 
-    def _fall_silent(self, partition: Partition) -> None:
+    def _fall_silent(self, partition: Partition, why: str) -> None:
         """Both sides of the partition time out on each other."""
-        workers, why = self._run.running(), f"silent for {self._deadline:g} s"
+        workers = self._run.running()
         for one in workers:
             for other in workers:
                 if one.peer < other.peer and partition.cuts(one.peer, other.peer):

@@ -18,6 +18,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Any, Generic, TypeVar, Unpack
 
@@ -215,7 +216,7 @@ class _Run(Shared, Generic[T]):
         faults, settings = simulation.faults, simulation.settings
         self._membership = SimulatedMembership(self, self._epoch.peers, faults, settings) if simulation.open else None
         on_healed = self._membership.healed if self._membership else lambda: None
-        LinkFailures(self, faults, deadline=settings.peer_deadline, on_healed=on_healed)
+        LinkFailures(self, faults, on_healed=on_healed)
         loop.on_stuck = self._stuck
 
     async def main(self) -> dict[Peer, T]:
@@ -357,8 +358,23 @@ class _Run(Shared, Generic[T]):
         for fault in self.simulation.faults:
             if isinstance(fault, Crash) and fault.at is not None:
                 self.loop.at(fault.at, self._crash_running, fault)
-            if isinstance(fault, Freeze) and fault.seconds >= self.simulation.settings.peer_deadline:
-                self.loop.at(fault.at + self.simulation.settings.peer_deadline, self._fall_silent, fault)
+            if isinstance(fault, Freeze):
+                self.after_silence(fault.at, fault.seconds, partial(self._fall_silent, fault))
+
+    def after_silence(self, since: float, seconds: float, then: Callable[[str], None]) -> None:
+        def check(silent_s: float) -> None:
+            members = [worker.world for worker in self.running() if len(worker.world.peers) > 1]
+            tolerated_s = min((world.tolerated_s for world in members), default=0.0)
+            if tolerated_s <= silent_s:
+                then(f"silent for {silent_s:g} s")
+            else:
+                check_after(tolerated_s)
+
+        def check_after(silent_s: float) -> None:
+            if silent_s <= seconds:
+                self.loop.at(since + silent_s, check, silent_s)
+
+        check_after(self.simulation.settings.peer_deadline)
 
     def _running(self, peer: Peer) -> list[SimulatedWorker[T]]:
         return [worker for worker in self._workers if worker.peer == peer and worker.running]
@@ -376,16 +392,17 @@ class _Run(Shared, Generic[T]):
         stranded = self.post.cut_off(worker.address)
         worker.tasks.stop(PeerLost(worker.peer, 0, f"crashed as planned at {self.loop.time():g} s"))
         if silent:
-            deadline = self.simulation.settings.peer_deadline
-            self._announce(worker, f"silent for {deadline:g} s", stranded, after=deadline)
+            self.after_silence(
+                self.loop.time(), math.inf, partial(self._announce, worker, stranded=stranded, after=0.0)
+            )
         else:
             self._announce(worker, "its connection closed", stranded)
 
-    def _fall_silent(self, freeze: Freeze) -> None:
+    def _fall_silent(self, freeze: Freeze, why: str) -> None:
         """Time out a frozen peer. On waking, it finds its connections closed."""
         for frozen in self._running(freeze.peer):
             others = [worker for worker in self._workers if worker.running and worker is not frozen]
-            self.lose(others, frozen, f"silent for {self.simulation.settings.peer_deadline:g} s")
+            self.lose(others, frozen, why)
             self.loop.at(freeze.at + freeze.seconds, self._wake_up_alone, frozen)
 
     def _wake_up_alone(self, frozen: SimulatedWorker[T]) -> None:

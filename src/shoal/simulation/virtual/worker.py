@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -55,6 +55,10 @@ class Supervisor(Protocol):
 
     def running(self) -> Sequence[SimulatedWorker[Any]]:
         """The workers that have not exited."""
+        ...
+
+    def after_silence(self, since: float, seconds: float, then: Callable[[str], None]) -> None:
+        """Call `then` with the reason when the members time out on a silence, unless its `seconds` end before."""
         ...
 
     def arrive(self, peer: Peer) -> None:

@@ -40,6 +40,7 @@ class ReplicaForecast(Forecast):
             lag=choice.period,
             queued_bytes=OVERLAP * choice.method.received_bytes(tuner.sizes, flows - 1) if flows > 1 else 0.0,
             flows=flows,
+            outlasts_stalls=bool(choice.period) and len(tuner.by_machine(choice.workers)) > 2,
             can_measure=not assignment.catching_up,
             dispensable=tuple(choice.shares) if choice.period and not tuner.everyone else (),
         )
