@@ -17,7 +17,7 @@ import zlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, asdict, fields, is_dataclass
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any, TypeVar, cast
 
 import torch
@@ -129,10 +129,18 @@ async def all_gather(
         Late: a member has not reported in time.
         BadMessage: a report is malformed.
     """
-    own = as_object(report)
-    received = await all_to_all(world, world.peers, tag, pack_object(world, own), within=within)
-    objects = {peer: own if peer == world.me else unpack_object(world, received[peer]) for peer in world.peers}
-    return {peer: validated(peer, tag, kind or type(report), raw) for peer, raw in objects.items()}
+    kind = kind or type(report)
+    own = Message(world.me, tag, pack_object(world, as_object(report)))
+    messages = {world.me: own} | await all_to_all(world, world.peers, tag, own.body, within=within)
+    if not world.numeric:
+        return {peer: _shared_report(peer, tag, kind, messages[peer].body.codec) for peer in world.peers}
+    return {peer: validated(peer, tag, kind, unpack_object(world, messages[peer])) for peer in world.peers}
+
+
+@lru_cache(maxsize=256)
+def _shared_report(peer: Peer, tag: Tag, kind: Any, text: str) -> Any:
+    """In timing mode, all simulated members get the same object, so that n of them do not parse n² reports."""
+    return validated(peer, tag, kind, json.loads(text))
 
 
 async def all_to_all(
