@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from shoal.runtime.worlds.process_peers import Peers
 from shoal.simulation.virtual.clock import VirtualLoop
 
@@ -18,12 +20,20 @@ class Mute:
         return 0
 
 
-def test_a_peer_that_reconnects_gets_a_whole_deadline_again() -> None:
+@pytest.mark.parametrize(("tolerated_s", "times"), [(5.0, [9.0, 29.0]), (15.0, [14.0, 34.0])])
+def test_a_peer_that_reconnects_gets_a_whole_deadline_again(tolerated_s: float, times: list[float]) -> None:
     loop = VirtualLoop()
     gone = list[float]()
 
     async def watch() -> None:
-        peers = Peers("a", lambda: "ab", Mute(), deadline=10.0, on_gone=lambda *_: gone.append(loop.time()))
+        peers = Peers(
+            "a",
+            lambda: "ab",
+            Mute(),
+            deadline=10.0,
+            tolerated=lambda: tolerated_s,
+            on_gone=lambda *_: gone.append(loop.time()),
+        )
         task = loop.create_task(peers.watch())
         await asyncio.sleep(20.5)
         peers.back("b")
@@ -33,4 +43,4 @@ def test_a_peer_that_reconnects_gets_a_whole_deadline_again() -> None:
 
     loop.run_until_complete(watch())
     loop.close()
-    assert gone == [9.0, 29.0]
+    assert gone == times
