@@ -345,13 +345,13 @@ def test_survivors_return_to_the_last_round_that_all_have(job, agreed_digests, m
     send = VirtualWorld.send
 
     async def losing(self, to, tag, body, **options):
-        if (self.me, to) == (C, B) and (lost or (tag.kind == "updates" and self.now() > 1.0)):
+        if (self.me, to) == (C, B) and (lost or (tag.kind == "updates" and self.now() > 0.6)):
             lost.append(tag)
         else:
             await send(self, to, tag, body, **options)
 
     monkeypatch.setattr(VirtualWorld, "send", losing)
-    played = train(job, homes(3, (0.02, 4e4)), Crash(C, at=1.4))
+    played = train(job, homes(3, (0.02, 4e4)), Crash(C, at=1.0))
     assert undone
     assert not sent_bytes(played, "state", "snapshot")
     assert all(len(digests) == 1 for digests in agreed_digests.values())
