@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 
 from shoal.core.world import Peer
 from shoal.data import Drawn, Leases
@@ -403,19 +404,23 @@ def _transfers(
 
     counting = [line for line, weight in weights.items() if weight]
     current = {line: _current(line, partitions[line]) for line in counting}
+
+    @cache
+    def holders_of(line: str, k: int) -> Sequence[Peer]:
+        met = max(each.met[k] for each in partitions[line].values())
+        if met < 0:  # each member has parameters of its own
+            return current[line]
+        return [peer for peer, each in sorted(partitions[line].items()) if each.met[k] == met]
+
     for to, report in sorted(reports.items()):
         for k, size in enumerate(sizes):
-            furthest = {line: max(each.met[k] for each in partitions[line].values()) for line in counting}
             senders = dict[Peer, float]()
-            for line, met in furthest.items():
+            for line in counting:
                 if line in averaged:
                     members = sorted(peer for peer, each in partitions[line].items() if each.line == line)
                     senders |= dict.fromkeys(members, weights[line] / len(members))
                     continue
-                holders = [peer for peer, each in sorted(partitions[line].items()) if each.met[k] == met]
-                if met < 0:  # each member has parameters of its own
-                    holders = current[line]
-                senders[nearest(to, holders, size)] = weights[line]
+                senders[nearest(to, holders_of(line, k), size)] = weights[line]
             untrained = report.initial and all(reports[sender].initial == report.initial for sender in senders)
             if [*senders] != [to] and not untrained:
                 yield BucketMove(to=to, block=k, senders=senders, whole=report.line == NEW)
