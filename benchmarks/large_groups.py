@@ -21,25 +21,21 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 from statistics import median
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 
 from runtime.elastic import crowds
-from runtime.elastic.crowds import Crowd, Measured
+from runtime.elastic.crowds import Crowd, Measured, measure
 
 CASES = ("sizes", "arrival", "slow", "churn", "stalls")
 SIZES = (2, 4, 8, 16, 32, 64)
 HEADINGS = (
     "members  workers  batch  period  step, s  record, s  speed-up   worth  kB/step: most, median  settled  epochs"
 )
-
-measure = cache(crowds.measure)
 
 
 def variant(case: str, crowd: Crowd, seconds: float) -> Crowd:
@@ -59,17 +55,17 @@ def variant(case: str, crowd: Crowd, seconds: float) -> Crowd:
 def row(run: Measured) -> str:
     shares = run.choice["shares"].values()
     mixing = run.choice["mixing"]
-    uploads = [kinds.total() / run.steps / 1e3 for kinds in run.uploads.values()]
+    uploads = [sum(kinds.values()) / 1e3 for kinds in run.uploads.values()]
     roles = f"{run.crowd.members:7}{sum(map(bool, shares)):9}{sum(shares):7}{mixing.get('period', 0):8}"
     speed = f"{run.step_s:9.2f}{run.record_s:11.4f}{run.speed_up:10.2f}{run.worth:8.2f}"
     epochs = f"{len(run.events_of('roles')) - len(run.later_epochs)} + {len(run.later_epochs)}"
     return f"{roles}{speed}{max(uploads):15.0f}{median(uploads):8.0f}{run.settled_s:7.0f} s{epochs:>8}"
 
 
-def show_traffic(title: str, uploads: Mapping[str, Counter[str]], divisor: float) -> None:
+def show_traffic(title: str, uploads: Mapping[str, Mapping[str, float]]) -> None:
     print(f"    {title:28}{'most':>10}{'median':>10}")
-    for kind, _ in sum(uploads.values(), Counter[str]()).most_common():
-        amounts = {peer: kinds[kind] / divisor for peer, kinds in uploads.items()}
+    for kind in sorted({kind for kinds in uploads.values() for kind in kinds}):
+        amounts = {peer: kinds.get(kind, 0.0) / 1e3 for peer, kinds in uploads.items()}
         busiest = max(amounts, key=amounts.__getitem__)
         print(f"      {kind:26}{amounts[busiest]:10.1f}{median(amounts.values()):10.1f}  {busiest}")
 
@@ -99,13 +95,16 @@ def main() -> None:
             calm = Crowd(members=members, card=options.card, steps=options.steps, seed=options.seed, settings=settings)
             run = measure(variant(case, calm, options.seconds))
             print(f"{case:8}{row(run)}", flush=True)
+            if case == "sizes" and members > 2 and run.choice["mixing"].get("period"):
+                ratio = run.most_bytes / crowds.in_pair(run).most_bytes
+                print(f"    {ratio:.2f} times the upload of each of two members at that period", flush=True)
             if case not in ("sizes", "arrival"):
                 other = measure(replace(calm, members=members - 1) if case == "slow" else calm)
                 shares = f"{run.speed_up / other.speed_up:.1%} of the speed and {run.worth / other.worth:.1%}"
                 print(f"    {shares} of the worth of {other.crowd.members} undisturbed members", flush=True)
             if options.traffic:
-                show_traffic("kB until roles settle", run.uploads_before, 1e3)
-                show_traffic("kB per step", run.uploads, 1e3 * run.steps)
+                show_traffic("kB until roles settle", run.uploads_before)
+                show_traffic("kB per step", run.uploads)
             if options.notes:
                 show_notes(run)
 

@@ -11,9 +11,10 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from random import Random
+from typing import NamedTuple
 
 from shoal.cluster import Cluster
 from shoal.cluster.cards import device_names, homes, named_card
@@ -47,7 +48,7 @@ LONGEST_START_S = 1200.0
 CHURN_S = 300.0
 STALL_S = 10.0
 STALL_EVERY_S = 600.0
-STALLS_FROM_S = 60.0
+STALLS_FROM_S = 20.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +89,7 @@ class Measured:
     Args:
         records: trained on, without those whose work was lost.
         steps, step_s: of the member with the most.
-        uploads, uploads_before: member → kind of message → bytes, in that time and before it.
+        uploads, uploads_before: member → kind of message → bytes: in one of those steps, and in all before them.
         progress: the run's own estimate of a record's worth, as a share of its worth on one machine.
         events, notes: of all members and of the host, from the beginning.
     """
@@ -99,8 +100,8 @@ class Measured:
     records: float
     steps: int
     step_s: float
-    uploads: Mapping[Peer, Counter[str]]
-    uploads_before: Mapping[Peer, Counter[str]]
+    uploads: Mapping[Peer, Mapping[str, float]]
+    uploads_before: Mapping[Peer, Mapping[str, float]]
     progress: float
     events: Sequence[Event]
     notes: Sequence[tuple[float, str]]
@@ -116,6 +117,11 @@ class Measured:
     @property
     def worth(self) -> float:
         return self.speed_up * self.progress
+
+    @property
+    def most_bytes(self) -> float:
+        """The largest upload of a member in a step."""
+        return max(sum(kinds.values()) for kinds in self.uploads.values())
 
     def events_of(self, kind: str) -> list[Event]:
         return [event for event in self.events if event.kind == kind]
@@ -185,6 +191,14 @@ def _stalls(crowd: Crowd) -> list[Fault]:
     ]
 
 
+class _Pass(NamedTuple):
+    """A computation of `records`, and its member's `uploads` until its `start`."""
+
+    start: float
+    records: float
+    uploads: Counter[str]
+
+
 class _Enough(Exception):
     """Ends the simulation."""
 
@@ -195,8 +209,7 @@ class _Observer:
 
     crowd: Crowd
     wire: Wire
-    computed: defaultdict[Peer, list[tuple[float, float]]] = field(default_factory=lambda: defaultdict(list))
-    """Member → when each of its passes began, and its records."""
+    passes: defaultdict[Peer, list[_Pass]] = field(default_factory=lambda: defaultdict(list))
     reports: list[tuple[float, Peer, Report]] = field(default_factory=list)
     settled_s: float = 0.0
     uploads_before: dict[Peer, Counter[str]] = field(default_factory=dict)
@@ -204,7 +217,7 @@ class _Observer:
     def paced(self, peer: Peer, seconds: Seconds) -> Seconds:
         def counted(computation: Work, start: float) -> float:
             if computation.passes:
-                self.computed[peer].append((start, computation.flops / RECORD_FLOPS))
+                self.passes[peer].append(_Pass(start, computation.flops / RECORD_FLOPS, self.wire.uploads[peer].copy()))
             return seconds(computation, start)
 
         return counted
@@ -239,13 +252,13 @@ def _most_steps(simulation: Simulation, since: float) -> int:
     return max(sum(event.kind == "step" and event.at > since for event in trace.events) for trace in traces)
 
 
-def _counted(events: Sequence[Event], passes: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
+def _counted(events: Sequence[Event], passes: Sequence[_Pass]) -> list[tuple[float, float]]:
     """The end and the records of each step of one member. Probes and aborted passes do not count."""
     steps = []
     began = 0.0
     for event in events:
         if event.kind == "step":
-            steps.append((event.at, sum(records for start, records in passes if began <= start < event.at)))
+            steps.append((event.at, sum(each.records for each in passes if began <= each.start < event.at)))
         if event.kind in ("step", "synchronisation"):
             began = event.at
     return steps
@@ -260,6 +273,24 @@ def _records_until(steps: Sequence[tuple[float, float]], time: float) -> float:
     return records
 
 
+def _step_uploads(observer: _Observer, peer: Peer, ends: Sequence[float], steps: int) -> dict[str, float]:
+    """The mean over whole steps of `peer`, which had these `ends`, or else over the group's `steps`."""
+    passes = observer.passes[peer]
+    firsts = [next((each for each in passes if each.start >= at), None) for at in ends if at > observer.settled_s]
+    marks = [each.uploads for each in firsts if each is not None]
+    if len(marks) > 1:
+        return {kind: nbytes / (len(marks) - 1) for kind, nbytes in (marks[-1] - marks[0]).items()}
+    uploads = observer.wire.uploads[peer] - observer.uploads_before.get(peer, Counter())
+    return {kind: nbytes / steps for kind, nbytes in uploads.items()}
+
+
+def in_pair(run: Measured) -> Measured:
+    """Two members with the period of `run`."""
+    settings = (*run.crowd.settings, f"mixing.period={run.choice['mixing']['period']}", 'mixing.name="adaptive"')
+    return measure(replace(run.crowd, members=2, settings=settings))
+
+
+@cache
 def measure(crowd: Crowd) -> Measured:
     job = job_of(crowd)
     plan = plan_of(job)
@@ -304,14 +335,13 @@ def measure(crowd: Crowd) -> Measured:
 
 def _measured(observer: _Observer, simulation: Simulation) -> Measured:
     began = observer.settled_s
-    steps = {peer: _counted(trace.events, observer.computed[peer]) for peer, trace in simulation.traces.items()}
+    steps = {peer: _counted(trace.events, observer.passes[peer]) for peer, trace in simulation.traces.items()}
     ends = max(([at for at, _ in each if at > began] for each in steps.values()), key=len)
     ended = ends[-2]  # by which the others have at least begun the step that this member has ended last
     records = sum(_records_until(each, ended) - _records_until(each, began) for each in steps.values())
     lost = [(at, report.fields["again"]) for at, _, report in observer.reports if "again" in report.fields]
     records -= max((count for _, count in lost), default=0) - max((n for at, n in lost if at <= began), default=0)
     assert observer.progress is not None
-    before = defaultdict[Peer, Counter[str]](Counter, observer.uploads_before)
     return Measured(
         crowd=observer.crowd,
         settled_s=began,
@@ -319,7 +349,9 @@ def _measured(observer: _Observer, simulation: Simulation) -> Measured:
         records=records,
         steps=len(ends),
         step_s=(ends[-1] - ends[0]) / (len(ends) - 1),
-        uploads={peer: kinds - before[peer] for peer, kinds in observer.wire.uploads.items()},
+        uploads={
+            peer: _step_uploads(observer, peer, [at for at, _ in each], len(ends)) for peer, each in steps.items()
+        },
         uploads_before=observer.uploads_before,
         progress=observer.progress,
         events=sorted((event for trace in simulation.traces.values() for event in trace.events), key=lambda e: e.at),
