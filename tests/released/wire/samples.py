@@ -138,7 +138,8 @@ def _ballots() -> Iterator[tuple[str, bytes]]:
 
 async def _training() -> dict[str, bytes]:
     world = mock.Mock(numeric=True, device="cpu", me=HOST, peers=(HOST, FRIEND), send=mock.AsyncMock())
-    world.recv = mock.AsyncMock(side_effect=lambda *_, **__: SimpleNamespace(body=world.send.await_args.args[2]))
+    world.spawn = lambda coro, name: asyncio.create_task(coro)
+    world.recv = mock.AsyncMock(side_effect=lambda *_, **__: SimpleNamespace(body=world.send.call_args.args[2]))
     report = MemberReport(
         held=MemberState(line="line", done=3), compute=Compute(speed=0.5), links=Links(near={FRIEND: (0.25, 1e6)})
     )

@@ -94,7 +94,7 @@ class Run(Table):
         gt=0,
         examples=["15 s"],
         description="Time without any message after which a peer counts as failed. Raise it if slow but healthy peers"
-        " are dropped. The default of `shoal host` is 4 s.",
+        " are dropped. The default of `shoal host` is 4 s, and a group that streams deltas may allow up to 15 s.",
     )
     wait_deadline: Seconds = Field(
         default=600.0,
