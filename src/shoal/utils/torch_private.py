@@ -206,12 +206,12 @@ NO_TORCH_FUNCTION: Any = _C._disabled_torch_function_impl
 
 def add_each(targets: list[Tensor], values: list[Tensor]) -> None:
     """Add each of `values` to its target in place, with one operator."""
-    torch._foreach_add_(targets, values)
+    cast(Any, torch)._foreach_add_(targets, values)
 
 
 def copy_each(targets: list[Tensor], values: list[Tensor]) -> None:
     """As `add_each`, but overwrites the targets."""
-    torch._foreach_copy_(targets, values)
+    cast(Any, torch)._foreach_copy_(targets, values)
 
 
 # -------------------------------------------------------------------------------------------------------- operators
