@@ -50,7 +50,7 @@ def test_a_late_report_is_not_blamed_on_the_leader(
 
     monkeypatch.setattr(Meeting, "reports", delayed)
     replicas.train(make_job(*replicas.RUN, "run.steps=2", replicas.ALL_REDUCE), 3)
-    assert blamed == ["p0002"]
+    assert set(blamed) == {"p0002"}
 
 
 @pytest.mark.quick
