@@ -111,3 +111,19 @@ def test_a_lost_worker_gives_back_what_nobody_else_has() -> None:
     assert left == Leases(16, ((10, 12), (14, 16)))
     assert Drawn(leases=left, since=4, shares=((4, {"a": 4}),)).spans(4, "a") == [(10, 12), (14, 16)]
     assert Drawn(leases=left, since=4, shares=((4, {"a": 4}),)).spans(5, "a") == [(16, 20)]
+
+
+@given(st.integers(1, 5), st.integers(0, 9), st.integers(1, 20))
+def test_turns_of_several_steps_draw_each_position_of_those_steps_once(stride: int, since: int, steps: int) -> None:
+    size = 4
+    until = since + steps
+    shares = split(stride * size, ["a", "b", "c"])
+    drawn = Drawn(leases=Leases(since * size), since=since, shares=((since, shares),), stride=stride, until=until)
+    positions = [place for t in range(since, until) for peer in shares for place in flat(drawn.spans(t, peer))]
+    assert positions == [*range(since * size, until * size)]
+    assert drawn.closed(until, dict.fromkeys(shares, (since, until))) == Leases(until * size)
+    lost = drawn.closed(until, dict.fromkeys("bc", (since, until)))
+    assert flat(lost.back) == [place for t in range(since, until) for place in flat(drawn.spans(t, "a"))]
+    starts = range(since, until, stride)
+    assert [drawn.turn(t) for t in starts] == [*range(since, since + len(starts))]
+    assert [drawn.after_turn(t) for t in starts] == [*starts[1:], until]

@@ -59,7 +59,7 @@ def expected_parameters(problem, samples, machines, options, steps):
     for t in range(steps):
         for i in range(problem.n):
             x[i, USED] -= 0.1 * problem.gradient(t, i, x[i, USED])
-        if len(in_flight) == 2:
+        if len(in_flight) == (min(4, max(2, options.period)) if has_owners else 2):
             cut, sent = in_flight.pop(0)
             update = weights @ sent[:, cut]
             if has_owners:
@@ -215,7 +215,7 @@ def test_each_of_64_members_uploads_little_more_than_twice_what_each_of_two_does
     assert max(uploads.values()) < 2.2 * numel / BLOCK * 68
     nbytes, messages = traffic(numel, period, 1 / 64, 64, 63)
     assert period * (nbytes + messages * header_bytes) == pytest.approx(np.mean([*uploads.values()]), rel=0.02)
-    assert overlap_of(turns_of(numel, period, 64)) == 2
+    assert overlap_of(turns_of(numel, period, 64), period) == min(4, max(2, period))
 
 
 def test_the_learning_rate_makes_up_for_a_smaller_batch_within_a_limit():

@@ -109,7 +109,7 @@ class TwoHops(Exchange):
         self._chunks = cache(partial(chunks_of, numel, period, weights=weights))
         self._duty: Task[Signs] | None = None
         """That for the latest round in which this worker owns a chunk."""
-        self.overlap = overlap_of(turns_of(numel, period, len(weights)))
+        self.overlap = overlap_of(turns_of(numel, period, len(weights)), period)
 
     def start(self, t: int, piece: Span, own: Signs) -> Task[Arrived]:
         world = self._world

@@ -26,9 +26,13 @@ def turns_of(numel: int, period: int, owners: int) -> int:
     return max(1, min(wanted, period, owners, OVERLAP + period // STEPS_PER_TURN, MOST_TURNS))
 
 
-def overlap_of(turns: int) -> int:
-    """The steps from sending a delta to applying its update. An owner sends for half a step per turn."""
-    return OVERLAP + (turns - 1) // 2
+def overlap_of(turns: int, period: int) -> int:
+    """The steps from sending a delta to applying its update.
+
+    Each hop gets `OVERLAP`, since it waits for the slowest of many members, but both no more than a period. That also
+    covers an owner's burst, which takes half a step per turn.
+    """
+    return max(min(2 * OVERLAP, period), OVERLAP + (turns - 1) // 2)
 
 
 def traffic(numel: int, period: int, share: float, owners: int, receivers: int) -> tuple[float, float]:

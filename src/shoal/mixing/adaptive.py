@@ -1,9 +1,9 @@
 """What `mixing.policy` runs under `shoal host`: exact gradients down to a fraction of a bit, as the links allow.
 
 There is no need to name it; set the policy. Whenever its members, their speeds or their links change, an elastic run
-chooses this algorithm's options. An option that the job sets is fixed, and `codec`, `hops` or `late` rule out a
-`period`. Members without samples are not waited for. With fixed membership the defaults apply: exact gradients, summed
-in two hops. In an elastic run, a machine sums its devices' gradients before it sends them to others.
+chooses this algorithm's options. An option that the job sets is fixed, and `codec`, `hops` or `late` keep it from
+choosing a `period`. Members without samples are not waited for. With fixed membership the defaults apply: exact
+gradients, summed in two hops. In an elastic run, a machine sums its devices' gradients before it sends them to others.
 
 The dense gradient of a large tied embedding is sent as soon as the output head has computed it, and the few rows of the
 lookups follow uncompressed.
@@ -18,14 +18,20 @@ step. They therefore see equal replicas, and every sample counts once.
 
 With a `period` H, members take local steps and stream their deltas, at 1.06 / H bits per parameter and step. All hold
 the same agreed weights a, which are the run's model. After each step a member sends the signs of one H-th of its
-difference from them. Two steps later the messages are applied, weighted by the members' samples:
+difference from them. Two to four steps later their mean is applied, weighted by the members' samples:
 
-    s_i = sign(x_i - a);  m = sum_i (b_i / B) s_i;  a <- a + m;  x_i <- x_i + m - s_i
+    s_i = sign(x_i - a);  m = sum_i (b_i / B) s_i;  a <- a + u;  x_i <- x_i + u - s_i
 
-What the signs miss stays in x_i - a, and is sent later. A member without samples only applies the messages. Each
+Two machines send their signs to each other, and u = m. From three on, each chunk has an owner, which receives its
+signs and sends the signs of the update to all, so that a member's traffic does not grow with the group. That update has
+Nesterov `momentum` μ, and the owner keeps what its signs miss:
+
+    v <- μ v + m;  u = sign(m + μ v + what was missed)
+
+What a member's signs miss stays in x_i - a, and is sent later. A member without samples only applies the updates. Each
 member keeps its own optimizer state. Adam divides by the gradient's magnitude, which has more noise on b_i samples than
-on all B. Its learning rate is therefore multiplied by √(1/3 + 2/3 B / b_i), but at most by 2. SGD needs no such
-correction.
+on all B. Its learning rate is therefore multiplied by (1 - μ) √(1/3 + 2/3 B / b_i), but at most by 2, and under
+momentum its first beta is at most 0.5. SGD needs no such correction.
 """
 
 from __future__ import annotations
@@ -62,8 +68,9 @@ class Options(FeedbackOptions):
     )
     hops: Literal[1, 2] = Field(
         default=2,
-        description="1: every member sends its whole gradient to all others. 2: each sums one chunk, which takes fewer"
-        " bytes and one more latency. If unset, an elastic run chooses the faster.",
+        description="1: every member sends its whole gradient or delta to all others. 2: each sums one chunk, which"
+        " takes fewer bytes and one more latency. If unset, an elastic run chooses the faster for gradients, and two"
+        " hops for the deltas of three or more machines.",
     )
     late: bool = Field(
         default=False,
@@ -76,7 +83,6 @@ class Options(FeedbackOptions):
         description="H: take local steps, and send the signs of one H-th of the deltas after each. 0 sums gradients"
         " instead. If unset, an elastic run chooses the shortest period that its links carry.",
     )
-
     momentum: float = Field(
         default=0.0,
         ge=0,
@@ -94,8 +100,9 @@ class Options(FeedbackOptions):
     def _has_one_method(self) -> Self:
         if self.period and (self.codec != "none" or self.late):
             raise WrongValueError("codec and late apply only to gradients", "leave them out, or write 0", key="period")
-        if self.momentum and not self.period:
-            raise WrongValueError("it applies only to local steps", "set a period as well", key="momentum")
+        if (self.momentum or self.owners) and not self.period:
+            key = "momentum" if self.momentum else "owners"
+            raise WrongValueError("it applies only to local steps", "set a period as well", key=key)
         if self.momentum and self.hops == 1:
             raise WrongValueError("only the owners of chunks apply it", "leave out hops", key="momentum")
         return self

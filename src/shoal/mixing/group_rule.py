@@ -32,6 +32,8 @@ SMALLEST_GROUP = 3
 DRIFT_STEPS = 5
 """Members drift apart with the root of their period. They may drift as far as in these steps at the job's rate."""
 LONGEST_MEMORY = 10.0
+MOST_STRIDE = 16
+"""The most of the job's steps that a group takes at once."""
 INNER_BETA = 0.5
 INNER_MUON_MOMENTUM = 0.8
 
@@ -41,7 +43,7 @@ def gain(parts: float) -> float:
     return sqrt(1 + NOISE_SHARE * (parts - 1))
 
 
-def effective_members(shares: Collection[int]) -> float:
+def effective_members(shares: Collection[float]) -> float:
     """The number of equal members among which a sample would on average be in as large a share."""
     return sum(shares) ** 2 / sum(share * share for share in shares)
 

@@ -1,37 +1,57 @@
 """What the inexact methods of `adaptive` cost in loss, as the steps that make the progress of one exact step.
 
-docs/benchmarks.md has the measurements: those of periods from `benchmarks/worth.py`, with `MEASURED_STEPS`, and those
-of gradients from `benchmarks/two_machines.py` and `benchmarks/time_to_loss.py`.
+docs/benchmarks.md has the measurements: those of two members in short runs from `benchmarks/worth.py`, those of groups
+in long runs from `benchmarks/group_worth.py`, and those of gradients from `benchmarks/two_machines.py` and
+`benchmarks/time_to_loss.py`. Groups of more than 16 and runs of more than `LONG_STEPS` are extrapolated.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from itertools import pairwise
 from math import sqrt
 from typing import Any
 
 from shoal.mixing.agreed import OVERLAP
 
-MEASURED_STEPS = 64
 CODECS = {"none": 1.0, "int8": 1.02, "int4": 1.08}
 LATE = 1.1
 """For gradients that are applied one step late. It was measured together with `int8`, at 1.11 to 1.13."""
+MEASURED_STEPS = 64
 PERIOD_COSTS = ((1, 1.01), (8, 1.08), (32, 1.59))
-"""For two members that stream deltas."""
+"""For two members that stream deltas for `MEASURED_STEPS`."""
+MEMBER_COST = 0.018
+"""What each further member adds in such a run, whatever the period."""
+FADING = 0.15
+"""In a longer run, both fall with this power of its length."""
+LONG_STEPS = 1024
+CRITICAL_STRIDE = 4.0
+"""The multiple of the batch at which a run of `LONG_STEPS` needs twice the fewest samples."""
 
 
-def steps_per_exact_step(options: Mapping[str, Any], *, members: int, steps: float) -> float:
-    """For `members` that train with these options for `steps`.
-
-    The agreed weights lag by half a period and the overlap. That counts for more in a shorter run than was measured. It
-    should count for less in a longer one, but is not assumed to. A single member is charged as two are.
-    """
+def steps_per_exact_step(options: Mapping[str, Any], *, members: float, steps: float, stride: int = 1) -> float:
+    """For `members` that train with these options for `steps` of the job, `stride` of them at once."""
     if not (period := options.get("period")):
         return gradient_steps(options["codec"], late=options["late"])
-    lag = (period / 2 + OVERLAP) * max(1.0, MEASURED_STEPS / max(1.0, steps))
-    extra_steps = _period_cost(2 * (lag - OVERLAP)) - 1
-    return 1 + extra_steps * sqrt(max(1, members - 1))
+    return batch_steps(stride, steps) * _delta_steps(period, members, max(1.0, steps), stride)
+
+
+def batch_steps(stride: int, steps: float) -> float:
+    """The cost of a batch that is `stride` times the job's. The samples for a given loss grow as 1 + batch / critical
+    batch, and the critical batch grows with the root of the run's length."""
+    critical = CRITICAL_STRIDE * sqrt(steps / LONG_STEPS)
+    return 1 + (stride - 1) / (1 + critical)
+
+
+@lru_cache(maxsize=4096)
+def _delta_steps(period: int, members: float, steps: float, stride: int) -> float:
+    """The agreed weights lag by half a period and the overlap, and that counts for more in a short run, in a large
+    group and with long steps. A single member is charged as two are."""
+    lag = (period / 2 + OVERLAP) * sqrt(stride) * max(1.0, MEASURED_STEPS / steps)
+    for_lag = (_period_cost(2 * (lag - OVERLAP)) - 1) * sqrt(max(1.0, members - 1))
+    for_size = MEMBER_COST * max(0.0, members - 2)
+    return 1 + (for_lag + for_size) * min(1.0, MEASURED_STEPS / steps) ** FADING
 
 
 def _period_cost(period: float) -> float:

@@ -8,9 +8,9 @@ from runtime.worker.hosted import Members
 from runtime.worker.test_adaptive import FLOPS, RUN, plan_of, train
 from runtime.worker.test_slow_uplinks import PARAMETERS, STEP_S, WIDER, A, B, C
 from runtime.worlds.clusters import flat
+from shoal.runtime.elastic.replicas.choice import Holders
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
-from shoal.runtime.elastic.replicas.tuning import Holders
 from shoal.runtime.elastic.reports import Compute, Links, MemberReport
 from shoal.simulation.virtual.faults import Arrive, Crash, Freeze, Strain
 

@@ -25,7 +25,8 @@ from shoal.data import samples_at
 from shoal.job import Job
 from shoal.planners import planning
 from shoal.runtime.elastic.meeting import Meeting
-from shoal.runtime.elastic.replicas.tuning import Choice, Tuner
+from shoal.runtime.elastic.replicas.choice import Choice
+from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.step.trainer import Trainer
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.simulation.virtual.faults import Arrive, Crash, Fault, Freeze, Part, Partition

@@ -32,6 +32,7 @@ class Compute:
         pass_cost: as it was when it was measured; None: its time is proportional to its samples.
         micro: micro-batch size.
         byte_s: the computing time that it loses for each byte that it sends or receives.
+        memory_byte_s: its time for a byte of its device's memory; 0.0 if unknown.
     """
 
     machine: str = ""
@@ -42,6 +43,7 @@ class Compute:
     pass_cost: PassCost | None = None
     micro: int = 1
     byte_s: float = 0.0
+    memory_byte_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

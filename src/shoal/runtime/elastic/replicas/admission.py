@@ -12,8 +12,9 @@ from dataclasses import dataclass, replace
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.replicas.bases import MOST_PERIODS, SNAPSHOT_CODEC, repair_steps
+from shoal.runtime.elastic.replicas.choice import Holders
 from shoal.runtime.elastic.replicas.member_state import MemberState, heads_of, plan_recovery
-from shoal.runtime.elastic.replicas.tuning import Holders, Tuner
+from shoal.runtime.elastic.replicas.tuning import Tuner
 
 States = Mapping[Peer, MemberState]
 REPAIRS = 2

@@ -10,8 +10,9 @@ from dataclasses import dataclass, field, replace
 
 from shoal.core.world import Peer
 from shoal.runtime.elastic.replicas.admission import Admission, States, admit, holders_of, too_late
+from shoal.runtime.elastic.replicas.choice import Choice, Holders
 from shoal.runtime.elastic.replicas.member_state import NEW, RecoveryPlan, heads_of, plan_recovery
-from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, FREE_S, Choice, Holders, Tuner
+from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, FREE_S, Tuner
 from shoal.runtime.elastic.reports import Links
 
 MERGE_STEPS = 3
@@ -76,6 +77,7 @@ class Assignment:
         }
         can_move = {*self.get_weights} < {*shares} and self.admission.fits(active, members)
         has_work = bool(self.continuing) and bool(self.choice.workers) and min(shares.values()) >= 0
+        has_work = has_work and self.choice.stride >= 1 and not sum(shares.values()) % self.choice.stride
         return [*shares] == [*active] and named <= {*members} and can_move and has_work
 
 
@@ -118,7 +120,8 @@ def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignme
         version=min(reports[peer].met[0] for peer in choice.shares if peer not in promoted) if streams_on else None,
         admission=admit(reports, for_all, promoted, catching_up, period),
         get_weights=tuple(sorted(holders.lacking)) if is_slow_handover else (),
-        hands_over=host in standby or handover_s <= max(HANDOVER_S, HANDOVER_SHARE * steps * choice.step_s),
+        hands_over=host in standby
+        or handover_s <= max(HANDOVER_S, HANDOVER_SHARE * steps * choice.step_s / choice.stride),
         candidates=candidates,
         required=tuple(sorted(tuner.holders.required)),
         host=tuner.holders.host,

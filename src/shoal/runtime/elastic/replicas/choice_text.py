@@ -7,20 +7,26 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from shoal.core.world import Peer
+from shoal.mixing.group_rule import MOST_STRIDE, SMALLEST_GROUP
 from shoal.mixing.prices import Gradients
 from shoal.runtime.elastic.lapses import lapses_per_s
-from shoal.runtime.elastic.replicas.tuning import MEMBER, Choice, Tuner
+from shoal.runtime.elastic.replicas.choice import Choice
+from shoal.runtime.elastic.replicas.tuning import MEMBER, Tuner
 from shoal.utils.text import MOST_NAMES, names, plural
 from shoal.utils.units import show_seconds
 
 ONE_SIDED = 2.0
 """A link is slow in only one direction if the other is this many times as fast."""
+FREE_LINKS = 1000.0
+LOSS_OF_MORE = ", and a larger batch would need more of them for the same loss"
 
 
 def describe(tuner: Tuner, choice: Choice) -> str:
     """The choice and its reason; empty where there is nothing to say."""
     shares = {peer: choice.shares[peer] for peer in choice.workers}
     parts = [] if choice.options is None or len(choice.shares) == 1 else [_method(tuner, choice)]
+    if choice.stride > 1:
+        parts.append(f"the group takes {choice.stride} of the job's steps at once, with {sum(shares.values())} samples")
     if max(shares.values()) > min(shares.values()) + 1:
         parts.append(f"samples per step follow measured speed: {_shares(shares)}")
     if idle := [peer for peer in tuner.speeds if peer not in shares]:
@@ -39,19 +45,32 @@ def _shares(shares: Mapping[Peer, int]) -> str:
 
 def _idle_reason(tuner: Tuner, choice: Choice, idle: Peer) -> str:
     workers = choice.workers
-    if len(workers) >= tuner.batch:
-        return f"a step has only {plural(tuner.batch, 'sample')}"
-    saved_s = choice.compute_s - tuner.compute_s(tuner.shares_among([*workers, idle]))
+    batch = sum(choice.shares.values())
+    if _is_limited_by_batch(tuner, choice):
+        return f"a step has only {plural(batch, 'sample')}, since batch.size is fixed; set batch.adjustable = true"
+    if len(workers) >= batch:
+        return f"a step has only {plural(batch, 'sample')}" + (LOSS_OF_MORE if tuner.most_stride > 1 else "")
+    saved_s = choice.compute_s - tuner.compute_s(tuner.shares_among([*workers, idle], choice.stride))
     if saved_s <= (MEMBER - 1) * choice.compute_s:
         if tuner.seconds(idle, 1) < choice.compute_s / MEMBER:
-            return f"one more member would not shorten the longest share of a step's {plural(tuner.batch, 'sample')}"
+            return f"one more member would not shorten the longest share of a step's {plural(batch, 'sample')}"
         one_s = show_seconds(tuner.seconds(idle, 1))
         return f"{idle} takes {one_s} for one sample, and the others {show_seconds(choice.compute_s)} for the step"
     if lapses_per_s(tuner.lapses, [*workers, idle]) > lapses_per_s(tuner.lapses, workers):
         return f"the connection to {idle} keeps failing; it is tried again once it has been steady for a while"
     if idle in replace(tuner, steps=math.inf).choose().workers:
         return f"the last {plural(int(tuner.steps), 'step')} would not repay adding it"
+    if len(workers) >= SMALLEST_GROUP and idle not in tuner.with_bandwidths(FREE_LINKS).choose().workers:
+        return "a larger group would need more steps for the same loss"
     return f"{idle} would save {show_seconds(saved_s)} of a step, and {_slow_link(tuner, workers, idle)} costs more"
+
+
+def _is_limited_by_batch(tuner: Tuner, choice: Choice) -> bool:
+    """Whether more members would train if the job let its batch grow."""
+    if not tuner.follows_rule or tuner.most_stride > 1 or len(tuner.speeds) < SMALLEST_GROUP:
+        return False
+    freed = replace(tuner, most_stride=MOST_STRIDE).choose()
+    return freed.stride > 1 and len(freed.workers) > len(choice.workers)
 
 
 def _slow_link(tuner: Tuner, workers: Sequence[Peer], idle: Peer) -> str:
@@ -77,7 +96,7 @@ def _method(tuner: Tuner, choice: Choice) -> str:
         waiting = f"waits {show_seconds(choice.step_s - choice.compute_s)} for the network"
     text = f"synchronisation: {method.description}: a step computes for {show_seconds(choice.compute_s)} and {waiting}"
     exact = Gradients(hops=1), Gradients(hops=2)
-    if method in exact:
+    if method in exact or choice.stride > 1:
         return text
     exact_s = min(each.step_s(tuner.group(choice.shares)) for each in exact)
     return f"{text}; with exact, undelayed gradients it would wait {show_seconds(exact_s - choice.compute_s)}"

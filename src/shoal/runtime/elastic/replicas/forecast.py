@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from shoal.core.world import Peer
-from shoal.mixing.agreed import OVERLAP
 from shoal.runtime.elastic.forecast import Forecast
 from shoal.runtime.elastic.replicas.assignment import Assignment
-from shoal.runtime.elastic.replicas.tuning import Choice, Tuner
+from shoal.runtime.elastic.replicas.choice import Choice
+from shoal.runtime.elastic.replicas.tuning import Tuner
 from shoal.runtime.elastic.reports import Compute
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
@@ -35,10 +35,11 @@ class ReplicaForecast(Forecast):
             choice=choice,
             step_s=choice.step_s,
             compute_s=choice.compute_s,
+            stride=choice.stride,
             is_compared=is_compared,
             is_provisional=is_compared and compute.is_rough and not compute.speed,
             lag=choice.period,
-            queued_bytes=OVERLAP * choice.method.received_bytes(tuner.sizes, flows - 1) if flows > 1 else 0.0,
+            queued_bytes=choice.method.queued_bytes(tuner.sizes, flows + 1),
             flows=flows,
             outlasts_stalls=bool(choice.period) and len(tuner.by_machine(choice.workers)) > 2,
             can_measure=not assignment.catching_up,

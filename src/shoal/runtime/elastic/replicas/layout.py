@@ -142,6 +142,8 @@ class Replicas(Layout[MemberState, Assignment]):
         state = self._lineage.report(participant, self._history.done)
         compute = participant.compute(self._monitor.speed)
         compute = replace(compute, machine=self._monitor.links.machine, byte_s=self._run_options.byte_s)
+        if (cluster := self._run_options.cluster) is not None and self._world.me in cluster.peers:
+            compute = replace(compute, memory_byte_s=1 / cluster.device(self._world.me).memory_bandwidth_bytes_per_s)
         progress = replace(
             common.progress,
             admitted=not self._is_joiner,
@@ -203,6 +205,8 @@ class Replicas(Layout[MemberState, Assignment]):
         self._faults.begin(participant, assignment.seniority)
         shares = {route.name: route.share for route in plan.routes}
         drawn = Drawn(leases=moves.plan.leases, since=moves.step, shares=((moves.step, shares),))
+        if (stride := assignment.choice.stride) > 1:
+            drawn = replace(drawn, stride=stride, until=self._job.run.steps)
         participant.draw(drawn, tuner.speeds_with(assignment.choice.shares) if self.tunes else {})
         first_step = await self._first_step(participant, moves)
         # This comes last, because a joiner may be interrupted until now.

@@ -155,7 +155,7 @@ class Lineage:
             self._digests = digests | {"number of steps": str(self._job.run.steps)}
         drawn = None if self.is_new else participant.drawn
         merged = {} if drawn is None else _merged_steps(mixing, drawn, drawn.turn(done) - self._lacks_last_sync)
-        if self.state.local and mixing.traits.replicas_equal:  # it has resumed
+        if self.state.local and self.state.merged:  # it has resumed
             merged = {peer: self.state.merged.get(peer, 0) for peer in merged}
         return replace(
             self.state,

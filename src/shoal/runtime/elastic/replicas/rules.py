@@ -10,6 +10,7 @@ from statistics import median_low
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.job import Job
+from shoal.mixing.group_rule import ADAPTIVE_OPTIMIZERS, MOST_STRIDE
 from shoal.runtime.elastic.decision import Decision, Role, Rules
 from shoal.runtime.elastic.replicas.assignment import Assignment, assign, settled
 from shoal.runtime.elastic.replicas.choice_text import describe
@@ -93,12 +94,14 @@ class ReplicaRules(Rules[MemberState, Assignment]):
         return next((peer for peer, report in reports.items() if report.wishes.is_host), self._plan.peers[0])
 
     def outline(self, order: Assignment) -> object:
-        return order.choice.shares, order.choice.options
+        return order.choice.outline
 
     def tuner(self, reports: Reports[MemberState]) -> Tuner:
         """A tuner with the reported speeds and links, for the members that are not set aside."""
         reports = sound_reports(reports)
         computes = {peer: report.compute for peer, report in reports.items()}
+        is_rough = any(each.is_rough for each in computes.values())
+        follows_rule = self.job.optimizer.name in ADAPTIVE_OPTIMIZERS and not (is_rough or self.job.data.private)
         tuner = Tuner(
             plan=self._plan,
             micro=max(1, min(each.micro for each in computes.values())),
@@ -106,13 +109,16 @@ class ReplicaRules(Rules[MemberState, Assignment]):
             costs={peer: each.pass_cost for peer, each in computes.items() if each.pass_cost is not None},
             links={peer: _steadied(report.links.near) for peer, report in reports.items()},
             fixed=self.job.mixing.extra if self._tunes and is_adaptive(self.job) else None,
+            follows_rule=follows_rule,
+            most_stride=MOST_STRIDE if follows_rule and self.job.batch.adjustable else 1,
             everyone=self.job.data.private,
             machines={peer: each.machine for peer, each in computes.items()},
             byte_s={peer: each.byte_s for peer, each in computes.items()},
+            memory_byte_s={peer: each.memory_byte_s for peer, each in computes.items()},
             lapses={peer: report.progress.lapses for peer, report in reports.items()},
             stall_s=self.job.run.peer_deadline,
         )
-        return replace(tuner, dead_band=ROUGH_DEAD_BAND) if any(each.is_rough for each in computes.values()) else tuner
+        return replace(tuner, dead_band=ROUGH_DEAD_BAND) if is_rough else tuner
 
 
 def superseded(reports: Reports[MemberState]) -> list[Peer]:

@@ -8,22 +8,24 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from shoal.cluster.pass_cost import PassCost
-from shoal.core.network.measured import MeasuredLinks, all_to_all_byte_s
+from shoal.core.network.measured import LinkTable, MeasuredLinks
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
-from shoal.mixing.prices import Group, Sizes
+from shoal.mixing.group_links import Group, Network, Sizes
 from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepTimes:
-    """`shares` are each member's samples in a step; a member with none is a spare.
+    """`shares` are each member's samples in a step; a member with none is a spare. They add up to the batch, or to a
+    multiple of it, the *stride*, if a step of the group covers that many of the job's.
 
     Args:
         speeds: samples per second of each member in full passes, in the order of peers; 0.0: not known.
         costs: of the members whose passes have a fixed cost. They are scaled to `speeds`.
         machines: member → its machine, whose uplink it shares; by default each has its own.
         byte_s: member → the computing time that it loses for each byte that it sends or receives.
+        memory_byte_s: member → its time for a byte of its memory, where that is known.
         everyone: each member has its own data, so it gets a sample even if the batch has to grow.
         dead_band: members that are slower than the fastest by at most this fraction get equal shares.
     """
@@ -35,6 +37,7 @@ class StepTimes:
     costs: Mapping[Peer, PassCost] = field(default_factory=dict[Peer, PassCost])
     machines: Mapping[Peer, str] = field(default_factory=dict[Peer, str])
     byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
+    memory_byte_s: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
     everyone: bool = False
     dead_band: float = DEAD_BAND
 
@@ -43,26 +46,33 @@ class StepTimes:
         return Sizes(self.plan.blocks)
 
     @cached_property
-    def _groups(self) -> dict[object, Group]:
+    def table(self) -> LinkTable:
+        return LinkTable(self.links, [*self.speeds])
+
+    @cached_property
+    def _networks(self) -> dict[object, Network]:
         return {}
 
     @cached_property
-    def _byte_times(self) -> dict[object, float]:
+    def _seconds(self) -> dict[tuple[Peer, float], float]:
         return {}
 
-    def speed_of(self, peer: Peer) -> float:
-        """A member that has not been measured is taken for an average one."""
-        if self.speeds[peer] > 0:
-            return self.speeds[peer]
+    @cached_property
+    def _usual_speed(self) -> float:
         known = [speed for speed in self.speeds.values() if speed > 0]
         return sum(known) / len(known) if known else 1.0
 
+    def speed_of(self, peer: Peer) -> float:
+        """A member that has not been measured is taken for an average one."""
+        return self.speeds[peer] if self.speeds[peer] > 0 else self._usual_speed
+
     def seconds(self, peer: Peer, samples: float) -> float:
         """The time in which `peer` computes these samples of a step."""
-        if samples and peer in self.costs:
-            cost = self.costs[peer]
-            samples = cost.seconds(samples) * cost.speed
-        return samples / self.speed_of(peer)
+        if (seconds := self._seconds.get((peer, samples))) is None:
+            cost = self.costs.get(peer)
+            in_full_passes = cost.seconds(samples) * cost.speed if samples and cost is not None else samples
+            seconds = self._seconds[peer, samples] = in_full_passes / self.speed_of(peer)
+        return seconds
 
     def speeds_with(self, shares: Mapping[Peer, int]) -> dict[Peer, float]:
         """The samples per second that each member attains with its share, measured or not."""
@@ -70,19 +80,20 @@ class StepTimes:
         speeds = {peer: self.speed_of(peer) for peer in self.speeds}
         return speeds | {peer: shares[peer] / self.seconds(peer, shares[peer]) for peer in slowed}
 
-    @property
+    @cached_property
     def batch(self) -> int:
         planned_size = sum(route.share for route in self.plan.routes)
         return max(planned_size, len(self.speeds)) if self.everyone else planned_size
 
-    def shares_among(self, peers: Sequence[Peer]) -> dict[Peer, int]:
+    def shares_among(self, peers: Sequence[Peer], stride: int = 1) -> dict[Peer, int]:
         """At least one sample for each of `peers`, and the rest so that the last one finishes soonest.
 
         Fixed costs make a step take about as long as the slowest single sample, whatever the shares. Within that time,
         they stay as equal as possible.
         """
-        peers = peers[: self.batch]
-        even_s = [self.seconds(peer, max(1, self.batch // len(peers))) for peer in peers]
+        batch = stride * self.batch
+        peers = peers[:batch]
+        even_s = [self.seconds(peer, max(1, batch // len(peers))) for peer in peers]
         are_alike = min(even_s) >= (1 - self.dead_band) * max(even_s)
         least_s = max((self.seconds(peer, 1) for peer in peers if peer in self.costs), default=0.0)
         free_s = (1 + self.dead_band) * least_s
@@ -94,7 +105,7 @@ class StepTimes:
             return (0.0, share, peer) if are_alike or seconds <= free_s else (seconds, 0, peer)
 
         queue = sorted(map(with_one_more, peers))
-        for _ in range(self.batch - len(peers)):
+        for _ in range(batch - len(peers)):
             *_, peer = queue[0]
             shares[peer] += 1
             heapq.heapreplace(queue, with_one_more(peer))
@@ -115,22 +126,24 @@ class StepTimes:
 
     def group(self, shares: Mapping[Peer, int]) -> Group:
         """For the price of a `Method`."""
-        key = tuple(shares.items())
-        if key not in self._groups:
-            workers = [peer for peer in shares if shares[peer]]
-            self._groups[key] = Group(
-                sizes=self.sizes,
-                links=self.links,
-                machines=self.by_machine(workers),
-                spares=[peer for peer in shares if not shares[peer]],
-                compute_s=self.compute_s(shares),
-                last_pass_s=min(self.seconds(peer, (shares[peer] - 1) % self.micro + 1) for peer in workers),
-                byte_s=self.byte_s,
-            )
-        return self._groups[key]
+        working = {peer: share for peer, share in shares.items() if share}
+        return Group(
+            sizes=self.sizes,
+            network=self._network(tuple(working), tuple(peer for peer in shares if peer not in working)),
+            shares=[*working.values()],
+            stride=max(1, sum(working.values()) // self.batch),
+            compute_s=self.compute_s(working),
+            last_pass_s=min(self.seconds(peer, (share - 1) % self.micro + 1) for peer, share in working.items()),
+        )
 
-    def all_to_all_byte_s(self, senders: Sequence[Peer], receivers: Sequence[Peer]) -> float:
-        key = tuple(senders), tuple(receivers)
-        if key not in self._byte_times:
-            self._byte_times[key] = all_to_all_byte_s(self.links, senders, receivers)
-        return self._byte_times[key]
+    def _network(self, workers: tuple[Peer, ...], spares: tuple[Peer, ...]) -> Network:
+        if (workers, spares) not in self._networks:
+            self._networks[workers, spares] = Network(
+                links=self.links,
+                table=self.table,
+                machines=self.by_machine(workers),
+                spares=spares,
+                byte_s=self.byte_s,
+                memory_byte_s=max(self.memory_byte_s.get(peer, 0.0) for peer in workers),
+            )
+        return self._networks[workers, spares]

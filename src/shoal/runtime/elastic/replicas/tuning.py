@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import permutations, product
 from statistics import median
 from typing import Any
@@ -19,9 +20,12 @@ from typing import Any
 from shoal.core.plan import Plan
 from shoal.core.world import Peer
 from shoal.job import Job
-from shoal.mixing.prices import Gradients, Method, allowed_methods, method_of
+from shoal.mixing.group_links import ALIKE, Group
+from shoal.mixing.group_rule import SMALLEST_GROUP, effective_members
+from shoal.mixing.prices import Deltas, Method, allowed_methods
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
+from shoal.runtime.elastic.replicas.choice import Choice, Holders
 from shoal.runtime.elastic.replicas.step_times import StepTimes
 
 ADAPTIVE = "adaptive"
@@ -38,73 +42,8 @@ LOST_SHARE = 0.02
 """The most steps, or the largest share of the run, that a change of roles may take from the model."""
 FREE_S = 2.0
 """Transfers before the first step may take this long without affecting the choice."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Choice:
-    """A synchronisation algorithm and batch shares, with their predicted times.
-
-    Args:
-        shares: samples of a step; 0 for a spare. Members that it omits are on standby: they get no updates.
-        options: of the algorithm `ADAPTIVE`; None for the algorithm that the job names.
-        compute_s, step_s: predicted for a step, without and with waiting for the network.
-        cost_s: predicted seconds for the progress of one exact step, including a share of `setup_s`.
-        progress: the fraction of an exact step's progress that a step makes.
-        setup_s: for how long training waits for the members' states to be made equal.
-    """
-
-    shares: Mapping[Peer, int]
-    options: Mapping[str, Any] | None
-    compute_s: float
-    step_s: float
-    cost_s: float
-    progress: float = 1.0
-    setup_s: float = 0.0
-
-    @property
-    def method(self) -> Method:
-        """The algorithm that a job names is taken for exact gradients."""
-        return Gradients() if self.options is None else method_of(self.options)
-
-    @property
-    def period(self) -> int:
-        """That of streamed deltas; 0 with any other method."""
-        return (self.options or {}).get("period", 0)
-
-    @property
-    def workers(self) -> list[Peer]:
-        return [peer for peer, share in self.shares.items() if share]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Holders:
-    """Which members have the run's state, and what that allows.
-
-    Args:
-        lacking: members without the current model.
-        caught_up: those of them that have earlier weights, from which they can take local steps.
-        received: any other of them → the share of a snapshot that it has.
-        base_age: the steps that those weights, or that snapshot, lack.
-        required: members that must not be put on standby.
-        sources: of these members one must take part, because it has the run's history; preferably the first.
-        host: it wants the final model, so that is sent to it if it is on standby.
-        diverged: the others' models differ, so they must be averaged before gradients can be summed.
-        streaming: they have agreed weights nevertheless, from which deltas can go on.
-    """
-
-    lacking: frozenset[Peer] = frozenset()
-    caught_up: frozenset[Peer] = frozenset()
-    received: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
-    base_age: int = 0
-    required: frozenset[Peer] = frozenset()
-    sources: tuple[Peer, ...] = ()
-    host: Peer | None = None
-    diverged: bool = False
-    streaming: bool = False
-
-    def missing_share(self, peer: Peer) -> float:
-        """Of a snapshot, before `peer` can take local steps."""
-        return 1 - self.received.get(peer, 0.0) if peer in self.lacking - self.caught_up else 0.0
+MANY = 8
+"""More members than these are ordered by their links only where those differ clearly."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,6 +52,8 @@ class Tuner(StepTimes):
 
     Args:
         fixed: the options that the job sets; None: the job names another algorithm.
+        follows_rule: `shoal.mixing.group_rule` suits the job's optimizer.
+        most_stride: the most of the job's steps that a group may take at once.
         steps, done: the steps that are left, and those before them.
         present: the choice in force, if any.
         arriving: the members that have been catching up in order to take part in it.
@@ -120,9 +61,11 @@ class Tuner(StepTimes):
     """
 
     fixed: Mapping[str, Any] | None
+    follows_rule: bool = False
+    most_stride: int = 1
     steps: float = math.inf
     done: int = 0
-    holders: Holders = Holders()
+    holders: Holders = field(default_factory=Holders)
     present: Choice | None = None
     arriving: frozenset[Peer] = frozenset()
     lapses: Intervals = field(default_factory=dict[Peer, dict[Peer, float]])
@@ -134,9 +77,16 @@ class Tuner(StepTimes):
             compute_s = self.compute_s(shares)
             return Choice(shares=shares, options=None, compute_s=compute_s, step_s=compute_s, cost_s=compute_s)
         best: Choice | None = None
-        for shares in self._divisions():
-            if best is None or self.compute_s(shares) < self._rank(best):
-                best = min([*filter(None, [best]), *self._methods(shares)], key=self._rank, default=None)
+        best_rank = math.inf
+        for least_s, shares in self._divisions():
+            if least_s >= best_rank:
+                break
+            group = self.group(shares)
+            for method in self._methods(shares, group, below=best_rank):
+                choice = self._priced(shares, method, group)
+                if (rank := self._rank(choice)) < best_rank or best is None:
+                    best = choice
+                    best_rank = rank
         assert best is not None
         return self._with_spares(best)
 
@@ -180,8 +130,9 @@ class Tuner(StepTimes):
     def sending_s(self, nbytes: float, receivers: Iterable[Peer]) -> float:
         """The time in which the best-placed member with the current model sends `nbytes` to each of `receivers`."""
         receivers = list(receivers)
-        sources = [peer for peer in self.speeds if peer not in self.holders.lacking and peer not in receivers]
-        return nbytes * min((self.all_to_all_byte_s([peer], receivers) for peer in sources), default=0.0)
+        excluded = self.holders.lacking.union(receivers)
+        sources = [peer for peer in self.speeds if peer not in excluded]
+        return nbytes * float(self.table.byte_s(sources, receivers).sum(1).min()) if sources and receivers else 0.0
 
     def handover_s(self, shares: Mapping[Peer, int]) -> float:
         """The time in which the host gets the final weights from one of these members; none if it is among them."""
@@ -192,22 +143,24 @@ class Tuner(StepTimes):
 
     # ---------------------------------------------------------------------------------------------------- divisions
 
-    def _divisions(self) -> Iterator[dict[Peer, int]]:
-        """The shares that are tried. Where the host gets no samples, it is tried both as a spare and on standby."""
+    def _divisions(self) -> Iterator[tuple[float, dict[Peer, int]]]:
+        """The shares that are tried, each after a rank that neither they nor later ones can beat. Where the host gets
+        no samples, it is tried both as a spare and on standby."""
         holders = self.holders
         required = self.speeds.keys() if self.everyone else holders.required
         if (present := self.present) is not None and required <= present.shares.keys() <= self.speeds.keys():
             has_source = not holders.sources or not present.shares.keys().isdisjoint(holders.sources)
-            if has_source and sum(present.shares.values()) == self.batch:
-                yield dict(present.shares)
-        for workers in self._subsets():
+            fits_batch = sum(present.shares.values()) == present.stride * self.batch
+            if has_source and fits_batch and present.stride <= self.most_stride:
+                yield 0.0, dict(present.shares)
+        for least_s, workers, stride in self._trials():
             kept = {*workers, *required}
             if kept.isdisjoint(holders.sources):
                 kept.update(holders.sources[:1])
-            shares = self.shares_among(workers)
-            yield {peer: share for peer, share in shares.items() if peer in kept}
+            shares = self.shares_among(workers, stride)
+            yield least_s, {peer: share for peer, share in shares.items() if peer in kept}
             if holders.host is not None and holders.host not in kept:
-                yield {peer: share for peer, share in shares.items() if peer in kept or peer == holders.host}
+                yield least_s, {peer: share for peer, share in shares.items() if peer in kept or peer == holders.host}
 
     def _subsets(self) -> list[tuple[Peer, ...]]:
         """The first k members in each of `_orders`, with and without the host, and with the present workers first.
@@ -215,30 +168,57 @@ class Tuner(StepTimes):
         host = self.holders.host
         fastest = sorted(self.speeds, key=lambda peer: -self.speed_of(peer))
         friends = [peer for peer in fastest if peer != host]
-        incumbents = [peer for peer in fastest if peer in self._present_workers or peer in self.arriving]
+        incumbents = self._present_workers | self.arriving
         by_standing = sorted(fastest, key=lambda peer: (peer not in incumbents, self.holders.missing_share(peer)))
         orders = [by_standing, fastest, *self._orders(fastest, host or fastest[0]), *self._orders(fastest, fastest[0])]
         if friends:
             orders += [[peer for peer in by_standing if peer != host], friends, *self._orders(friends, friends[0])]
-        sizes = range(min(len(fastest), self.batch), 0, -1)
+        sizes = range(min(len(fastest), self.most_stride * self.batch), 0, -1)
         return list(dict.fromkeys(tuple(sorted(order[:k])) for k in sizes for order in orders))
 
     def _orders(self, peers: Sequence[Peer], first: Peer) -> list[list[Peer]]:
         """`first`, followed by the other `peers`: by the latency of their links to it, and by their bandwidth."""
         links = {peer: self.links[first][peer] for peer in peers if peer != first}
-        nearest = sorted(links, key=lambda peer: links[peer][0])
-        widest = sorted(links, key=lambda peer: -min(links[peer][1], self.links[peer][first][1]))
-        return [[first, *nearest], [first, *widest]]
+        latencies = {peer: latency_s for peer, (latency_s, _) in links.items()}
+        byte_times = {peer: 1 / min(links[peer][1], self.links[peer][first][1]) for peer in links}
+        return [[first, *_ascending(latencies)], [first, *_ascending(byte_times)]]
+
+    def _trials(self) -> list[tuple[float, tuple[Peer, ...], int]]:
+        """Workers and a stride, after a rank that no choice with them can beat. The most promising come first."""
+        trials = []
+        for workers in self._subsets():
+            speeds = [self.speed_of(peer) for peer in workers]
+            shared_s = self.batch / sum(speeds)
+            members = round(effective_members(speeds))
+            single_s = max(self.seconds(peer, 1) for peer in workers)
+            most_stride = self.most_stride if len(self.by_machine(workers)) >= SMALLEST_GROUP else 1
+            for stride in range(math.ceil(len(workers) / self.batch), most_stride + 1):
+                least_s = max(shared_s, single_s / stride)
+                if stride > 1:
+                    method = Deltas(1, stride)
+                    least_s *= method.margin * method.steps_per_exact_step(workers=members, steps=self._length)
+                trials.append((least_s, workers, stride))
+        return sorted(trials, key=lambda trial: trial[0])
 
     # --------------------------------------------------------------------------------------------------- candidates
 
-    def _methods(self, shares: Mapping[Peer, int]) -> Iterator[Choice]:
-        """Each method that the job allows, with these `shares`."""
+    @property
+    def _length(self) -> float:
+        return max(1.0, self.done + self.steps)
+
+    def _methods(self, shares: Mapping[Peer, int], group: Group, *, below: float) -> Iterator[Method]:
+        """The methods that the job allows with these `shares`, unless their steps alone rank no lower than `below`."""
         assert self.fixed is not None
+        members = effective_members(group.shares)
         can_stream = len(self.by_machine(shares)) > 1 and (all(shares.values()) or not self.everyone)
         can_stream = can_stream and not self._loses_progress(shares)
-        for method in allowed_methods(self.fixed, self.group(shares), can_stream=can_stream):
-            yield self._priced(shares, method)
+        steps = self._length if self.follows_rule else None
+        for method in allowed_methods(self.fixed, group, can_stream=can_stream, steps=steps):
+            factor = method.margin * method.steps_per_exact_step(workers=members, steps=self._length) / group.stride
+            if factor * group.compute_s >= below and group.stride > 1:  # only longer periods follow
+                return
+            if factor * group.compute_s < below and factor * method.step_s(group) < below:
+                yield method
 
     def _loses_progress(self, shares: Mapping[Peer, int]) -> bool:
         """Whether deltas would go on from weights that lack too much, with no worker that could send the rest."""
@@ -253,7 +233,7 @@ class Tuner(StepTimes):
 
     def _with_spares(self, choice: Choice) -> Choice:
         """`choice`, with those of the other members as spares that slow nobody. Deltas are sent only to the host,
-        since a spare takes as much of each uplink as a worker does."""
+        since every spare adds to the workers' uploads."""
         allowed_s = SPARE * choice.cost_s
         for peer in self.speeds:
             if peer not in choice.shares and (not choice.period or peer == self.holders.host):
@@ -263,14 +243,14 @@ class Tuner(StepTimes):
                     choice = candidate
         return choice
 
-    @property
+    @cached_property
     def _present_workers(self) -> set[Peer]:
         return set() if self.present is None else self.speeds.keys() & self.present.workers
 
     def _rank(self, choice: Choice) -> float:
         """Its cost, with the margins in favour of more exact methods and of the present choice."""
         present = self.present
-        if present is None or (choice.shares, choice.options) == (present.shares, present.options):
+        if present is None or choice.outline == present.outline:
             return _with_margin(choice)
         workers = {*choice.workers}
         dismissed = (self._present_workers - workers) | (self.speeds.keys() & self.arriving - choice.shares.keys())
@@ -297,25 +277,26 @@ class Tuner(StepTimes):
         total = sum(map(self.speed_of, holders))
         return min(self.seconds(peer, self.batch * self.speed_of(peer) / total) for peer in holders)
 
-    def _priced(self, shares: Mapping[Peer, int], method: Method) -> Choice:
+    def _priced(self, shares: Mapping[Peer, int], method: Method, group: Group | None = None) -> Choice:
         holders = self.holders
         options = method.options
-        group = self.group(shares)
+        group = group or self.group(shares)
         step_s = method.step_s(group)
-        workers = [peer for peer in shares if shares[peer]]
+        job_step_s = step_s / group.stride
+        members = effective_members(group.shares)
         steps = max(1.0, self.steps)
         lacking = [peer for peer in shares if peer in holders.lacking]
         current = [peer for peer in shares if peer not in lacking]
-        averaging_s = 3 * self.step_bytes("none") * self.all_to_all_byte_s(current, current)
-        setup_s = averaging_s if holders.diverged else 0.0
+        setup_s = 0.0
+        if holders.diverged and not (holders.streaming and options.get("period")):  # the models are averaged
+            setup_s = 3 * self.step_bytes("none") * self.table.all_to_all_byte_s(current, current)
         waiting_s = waiting_steps = 0.0  # while the others train, until a snapshot has arrived
         if period := options.get("period"):
-            setup_s = 0.0 if holders.streaming else setup_s
             if behind := [peer for peer in lacking if peer not in holders.caught_up]:
                 ready = [peer for peer in shares if peer not in behind]
-                meanwhile_s = max(step_s, self._meanwhile_s(ready))
+                meanwhile_s = max(job_step_s, self._meanwhile_s(ready))
                 if len(ready) > 1:
-                    meanwhile_s *= method.steps_per_exact_step(workers=len(workers), steps=steps)
+                    meanwhile_s *= method.steps_per_exact_step(workers=members, steps=steps)
                 nbytes = self.step_bytes(SNAPSHOT_CODEC) * sum(map(holders.missing_share, behind)) / len(behind)
                 waiting_s = self.sending_s(nbytes, behind) / min(len(behind), len(self.by_machine(ready)))
                 waiting_steps = min(steps, waiting_s / meanwhile_s)
@@ -323,8 +304,8 @@ class Tuner(StepTimes):
         else:
             setup_s += self.sending_s(method.state_bytes(self.sizes), lacking)
             horizon = steps
-        factor = method.steps_per_exact_step(workers=len(workers), steps=horizon)
-        cost_s = step_s * factor * (1 + (MEMBER - 1) * len(workers)) * (1 - waiting_steps / steps)
+        factor = method.steps_per_exact_step(workers=members, steps=horizon)
+        cost_s = job_step_s * factor * (1 + (MEMBER - 1) * len(group.shares)) * (1 - waiting_steps / steps)
         cost_s *= 1 + self._lapsing_share(shares, (1 + (period or 0)) * step_s)
         cost_s += (waiting_s + max(0.0, setup_s - FREE_S) + self.handover_s(shares)) / steps
         return Choice(
@@ -333,9 +314,16 @@ class Tuner(StepTimes):
             compute_s=group.compute_s,
             step_s=step_s,
             cost_s=cost_s,
+            stride=group.stride,
             progress=1 / factor,
             setup_s=setup_s,
         )
+
+
+def _ascending(values: Mapping[Peer, float]) -> list[Peer]:
+    """Among many members, those with about the usual value keep their order, or noise would multiply the trials."""
+    usual = median(values.values()) if len(values) > MANY else 0.0
+    return sorted(values, key=lambda peer: usual if usual / ALIKE < values[peer] < usual * ALIKE else values[peer])
 
 
 def _with_margin(choice: Choice) -> float:

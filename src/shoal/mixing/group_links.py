@@ -1,0 +1,142 @@
+"""A group that takes steps together, and the time that its links need for each pattern of exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+
+from shoal.compress import parse
+from shoal.core.network.measured import LinkTable, MeasuredLinks, busiest_s
+from shoal.core.plan import BlockSpec
+from shoal.core.state.layout import DTYPES, gradient_dtype
+from shoal.core.world import Peer
+
+ALIKE = 1.3
+"""Links within this factor of the median count as equal, so that noise changes no chunk."""
+LARGEST_CHUNK = 16
+"""The relative size of the largest chunk, which sets how finely sizes are rounded."""
+
+
+class Sizes:
+    """The bytes of the buckets `blocks` under each codec."""
+
+    def __init__(self, blocks: Sequence[BlockSpec]) -> None:
+        self.blocks = blocks
+        self.numel = sum(piece.numel for spec in blocks for piece in spec.slices)
+        self._known: dict[str, list[int]] = {}
+
+    def of_blocks(self, codec: str) -> list[int]:
+        if codec not in self._known:
+            encoded = parse(codec).nbytes
+            self._known[codec] = [
+                encoded(sum(piece.numel for piece in spec.slices), gradient_dtype(DTYPES[spec.dtype]).itemsize)
+                for spec in self.blocks
+            ]
+        return self._known[codec]
+
+    def total(self, codec: str) -> int:
+        return sum(self.of_blocks(codec))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Network:
+    """The members of a group, with what their traffic costs. It does not depend on the sizes of their shares.
+
+    Args:
+        machines: the workers of each machine. The first is its head, which exchanges messages with other machines.
+        byte_s: worker → the computing time that it loses for each byte that it sends or receives.
+        memory_byte_s: the slowest worker's time for a byte of its memory; 0.0 if unknown.
+    """
+
+    links: MeasuredLinks
+    table: LinkTable
+    machines: Sequence[Sequence[Peer]]
+    spares: Sequence[Peer]
+    byte_s: Mapping[Peer, float]
+    memory_byte_s: float = 0.0
+
+    @cached_property
+    def workers(self) -> Hop:
+        return Hop(self, [peer for devices in self.machines for peer in devices])
+
+    @cached_property
+    def heads(self) -> Hop:
+        return Hop(self, [devices[0] for devices in self.machines])
+
+    @cached_property
+    def within_machines(self) -> list[Hop]:
+        return [Hop(self, devices) for devices in self.machines if len(devices) > 1]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Group:
+    """The members that take a step together.
+
+    Args:
+        shares: the workers' samples in it.
+        stride: the job's steps that these make up.
+        compute_s: the passes of the slowest worker.
+        last_pass_s: the shortest of the workers' last passes, during which their sums begin.
+    """
+
+    sizes: Sizes
+    network: Network
+    shares: Sequence[int]
+    stride: int
+    compute_s: float
+    last_pass_s: float
+
+
+class Hop:
+    """The links of a `network` over which each of `peers` sends a message to each other."""
+
+    def __init__(self, network: Network, peers: Sequence[Peer]) -> None:
+        table = network.table
+        self._peers = peers
+        self._byte_s = table.byte_s(peers, [*peers, *network.spares])
+        self._chunked: dict[tuple[tuple[Peer, int], ...], float] = {}
+        self.count = len(peers)
+        self.latency_s = table.longest_latency_s(peers)
+        self.byte_s = busiest_s(self._byte_s[:, : self.count])
+        """The busiest link's time for messages of one byte."""
+        self.spares_byte_s = table.all_to_all_byte_s(peers, network.spares)
+        self.all_byte_s = busiest_s(self._byte_s) if network.spares else self.byte_s
+        """The same if they are sent to the spares instead, and as well."""
+        self.handling_byte_s = 2 * (len(peers) - 1) * max(network.byte_s.get(peer, 0.0) for peer in peers)
+        """The computing time that such messages take from a peer."""
+
+    @cached_property
+    def owners(self) -> dict[Peer, int]:
+        """The relative sizes of the chunks with which two hops end soonest; empty if they are equal.
+
+        Of n peers, one that owns a fraction f of a vector sends and receives 1 + (n - 2) f vectors. The fractions make
+        that take the same time for all owners. A peer whose links need longer for a single vector owns nothing.
+        """
+        count = self.count
+        among = self._byte_s[:, :count]
+        slowness = np.maximum(among.sum(0), among.sum(1))
+        usual = float(np.median(slowness))
+        if count < 3 or not usual:
+            return {}
+        speeds = usual / np.maximum(slowness, usual / LARGEST_CHUNK)
+        speeds[(speeds < ALIKE) & (speeds > 1 / ALIKE)] = 1.0
+        seconds = np.min((count - 2 + np.arange(1, count + 1)) / np.cumsum(np.sort(speeds)[::-1]))
+        fractions = np.maximum(0.0, seconds * speeds - 1)
+        sizes = np.rint(LARGEST_CHUNK * fractions / fractions.max())
+        if sizes.min() == sizes.max():
+            return {}
+        return {peer: int(size) for peer, size in zip(self._peers, sizes, strict=True) if size}
+
+    def chunked_byte_s(self, owners: Mapping[Peer, int]) -> float:
+        """The busiest link's time for one byte of a vector that goes to these `owners`, and from them to all."""
+        key = tuple(owners.items())
+        if key not in self._chunked:
+            sizes = np.array([owners.get(peer, 0) for peer in self._peers], dtype=np.float64)
+            fractions = sizes / sizes.sum() if sizes.any() else np.full(self.count, 1 / self.count)
+            seconds = self._byte_s * fractions[:, None]
+            seconds[:, : self.count] += self._byte_s[:, : self.count] * fractions
+            self._chunked[key] = busiest_s(seconds)
+        return self._chunked[key]

@@ -1,0 +1,84 @@
+"""What the `Tuner` chooses, and what it knows of the members' states."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from shoal.core.world import Peer
+from shoal.mixing.prices import Gradients, Method, method_of
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
+    """A synchronisation algorithm and batch shares, with their predicted times.
+
+    Args:
+        shares: samples of a step; 0 for a spare. Members that it omits are on standby: they get no updates.
+        options: of the algorithm `adaptive`; None for the algorithm that the job names.
+        stride: the job's steps that one step with `shares` covers.
+        compute_s, step_s: predicted for such a step, without and with waiting for the network.
+        cost_s: predicted seconds for the progress of one exact step, including a share of `setup_s`.
+        progress: the fraction of an exact step's progress that each of the job's steps makes.
+        setup_s: for how long training waits for the members' states to be made equal.
+    """
+
+    shares: Mapping[Peer, int]
+    options: Mapping[str, Any] | None
+    compute_s: float
+    step_s: float
+    cost_s: float
+    stride: int = 1
+    progress: float = 1.0
+    setup_s: float = 0.0
+
+    @property
+    def method(self) -> Method:
+        """The algorithm that a job names is taken for exact gradients."""
+        return Gradients() if self.options is None else method_of(self.options, self.stride)
+
+    @property
+    def period(self) -> int:
+        """That of streamed deltas, in the job's steps; 0 with any other method."""
+        return self.stride * (self.options or {}).get("period", 0)
+
+    @property
+    def outline(self) -> object:
+        """What a user would notice of it. Chunks follow the links silently."""
+        return self.shares, self.options and {key: value for key, value in self.options.items() if key != "owners"}
+
+    @property
+    def workers(self) -> list[Peer]:
+        return [peer for peer, share in self.shares.items() if share]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holders:
+    """Which members have the run's state, and what that allows.
+
+    Args:
+        lacking: members without the current model.
+        caught_up: those of them that have earlier weights, from which they can take local steps.
+        received: any other of them → the share of a snapshot that it has.
+        base_age: the steps that those weights, or that snapshot, lack.
+        required: members that must not be put on standby.
+        sources: of these members one must take part, because it has the run's history; preferably the first.
+        host: it wants the final model, so that is sent to it if it is on standby.
+        diverged: the others' models differ, so they must be averaged before gradients can be summed.
+        streaming: they have agreed weights nevertheless, from which deltas can go on.
+    """
+
+    lacking: frozenset[Peer] = frozenset()
+    caught_up: frozenset[Peer] = frozenset()
+    received: Mapping[Peer, float] = field(default_factory=dict[Peer, float])
+    base_age: int = 0
+    required: frozenset[Peer] = frozenset()
+    sources: tuple[Peer, ...] = ()
+    host: Peer | None = None
+    diverged: bool = False
+    streaming: bool = False
+
+    def missing_share(self, peer: Peer) -> float:
+        """Of a snapshot, before `peer` can take local steps."""
+        return 1 - self.received.get(peer, 0.0) if peer in self.lacking - self.caught_up else 0.0

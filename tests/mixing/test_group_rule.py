@@ -1,0 +1,42 @@
+"""The rule that suits the optimizers to a group."""
+
+import math
+from itertools import pairwise
+
+import pytest
+
+from shoal.mixing.group_rule import effective_members, inner_decays, lr_factor, outer_momentum
+
+SIZES = (3, 4, 8, 16, 32, 64)
+
+
+@pytest.mark.parametrize("members", SIZES)
+@pytest.mark.parametrize("period", [1, 8, 32])
+def test_the_inner_rate_and_the_momentum_make_up_for_the_noise_together(members, period):
+    momentum = outer_momentum(members=members, period=period, rounds=1000)
+    effective = lr_factor(1, members, momentum) / (1 - momentum)
+    assert effective == pytest.approx(math.sqrt(1 / 3 + 2 / 3 * members))
+    assert lr_factor(1, members, momentum) < 1.03
+
+
+def test_the_momentum_grows_with_the_group_and_its_period():
+    by_size = [outer_momentum(members=members, period=5, rounds=1000) for members in SIZES]
+    by_period = [outer_momentum(members=8, period=period, rounds=1000) for period in (5, 10, 20)]
+    assert all(less < more for values in (by_size, by_period) for less, more in pairwise(values))
+
+
+@pytest.mark.parametrize(("rounds", "momentum"), [(0.5, 0.0), (4, 0.5), (25, 0.8), (math.inf, 0.9)])
+def test_a_run_with_few_rounds_gets_little_momentum(rounds, momentum):
+    assert outer_momentum(members=64, period=32, rounds=rounds) == momentum
+
+
+def test_members_with_tiny_shares_hardly_count():
+    assert effective_members([4] * 8) == 8
+    assert effective_members([30, 1, 1]) < 1.2
+
+
+def test_the_inner_optimizer_forgets_sooner_only_under_outer_momentum():
+    muon = {"betas": (0.9, 0.99), "momentum": 0.95, "eps": 1e-8}
+    assert inner_decays(muon, 0.0) == {"betas": (0.9, 0.99), "momentum": 0.95}
+    assert inner_decays(muon, 0.6) == {"betas": (0.5, 0.99), "momentum": 0.8}
+    assert inner_decays({"betas": (0.2, 0.99)}, 0.6) == {"betas": (0.2, 0.99)}

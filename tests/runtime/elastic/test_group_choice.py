@@ -1,0 +1,114 @@
+"""What a large group decides for a long job on an 8B model, with home uplinks."""
+
+from itertools import pairwise
+from random import Random
+
+import pytest
+
+from runtime.elastic import crowds
+from runtime.elastic.crowds import BATCH, BATCH_S, HOST, LEAST_PASS_S, UPLINK_BYTES_PER_S, Crowd
+from shoal.cluster.cards import device_names
+from shoal.cluster.pass_cost import PassCost
+from shoal.runtime.elastic.decision import decide
+from shoal.runtime.elastic.replicas.member_state import MemberState
+from shoal.runtime.elastic.replicas.rules import ReplicaRules
+from shoal.runtime.elastic.reports import Compute, Links, MemberReport, Wishes
+from shoal.runtime.preparation.defaults import open_defaults
+
+pytestmark = pytest.mark.system
+
+FRIEND = "friend-1"
+
+
+def decided(members, card="T4", *settings, uplinks=None, noise=0.0, seed=0, previous=None):
+    """`uplinks`: member → its uplink, as a share of the usual one."""
+    job = crowds.job_of(Crowd(members=members, settings=settings))
+    random = Random(seed)
+    peers = sorted(device_names(members))
+    cost = PassCost(sample_s=BATCH_S[card] / BATCH, least_s=LEAST_PASS_S, micro=BATCH)
+
+    def noisy(value):
+        return value * random.uniform(1 - noise, 1 + noise)
+
+    def report(peer):
+        uplink = UPLINK_BYTES_PER_S * (uplinks or {}).get(peer, 1.0)
+        return MemberReport(
+            held=MemberState(met=(0,) * crowds.BUCKETS),
+            compute=Compute(machine=peer, speed=noisy(cost.speed), pass_cost=cost, micro=BATCH),
+            links=Links(near={other: (noisy(0.02), noisy(uplink)) for other in peers if other != peer}),
+            wishes=Wishes(is_host=peer == HOST),
+        )
+
+    return decide({peer: report(peer) for peer in peers}, previous, ReplicaRules(job, crowds.plan_of(job)))
+
+
+def worth(members, card="T4", *settings):
+    return BATCH_S[card] / decided(members, card, *settings).order.choice.cost_s
+
+
+@pytest.mark.parametrize("card", BATCH_S)
+@pytest.mark.parametrize("steps", [pytest.param(200, marks=pytest.mark.slow), 20000])
+def test_doubling_a_group_never_lowers_its_worth(card, steps):
+    worths = [worth(members, card, f"run.steps={steps}") for members in (2, 4, 8, 16, 32, 64)]
+    assert all(more >= fewer * (1 - 1e-9) for fewer, more in pairwise(worths)), worths
+    assert worths[-1] > 1.2 * worths[0]
+
+
+def test_32_slow_cards_are_worth_clearly_more_than_16():
+    assert worth(32) > 1.25 * worth(16)
+
+
+def test_two_members_take_the_plain_mean_and_the_jobs_batch():
+    choice = decided(2, "4090").order.choice
+    assert ([*choice.options], choice.stride, [*choice.shares.values()]) == (["period"], 1, [4, 4])
+
+
+def test_a_group_beyond_the_batch_takes_several_steps_at_once():
+    decision = decided(16)
+    choice = decision.order.choice
+    assert (len(choice.workers), sum(choice.shares.values())) == (16, choice.stride * BATCH)
+    assert choice.options["momentum"] > 0.5
+    assert f"takes {choice.stride} of the job's steps at once" in decision.reason
+
+
+@pytest.mark.parametrize("setting", ["batch.adjustable=false", f"batch.size={BATCH}"])
+def test_a_size_that_the_user_wrote_is_kept_with_a_note(setting):
+    decision = decided(16, "T4", setting)
+    assert (decision.order.choice.stride, len(decision.order.choice.workers)) == (1, BATCH)
+    assert "set batch.adjustable = true" in decision.reason
+
+
+def test_a_size_from_the_command_line_may_be_marked_too():
+    job = crowds.job_of(Crowd(members=2, settings=("batch.size=8", "batch.adjustable=true")))
+    assert open_defaults(job).batch.adjustable
+
+
+def test_an_optimizer_that_the_rule_does_not_suit_keeps_its_settings():
+    choice = decided(16, "T4", "optimizer.name=sgd").order.choice
+    assert (choice.stride, [*choice.options]) == (1, ["period"])
+
+
+def test_options_that_the_job_sets_are_kept():
+    choice = decided(8, "T4", "mixing.period=12", "mixing.momentum=0.25").order.choice
+    assert choice.options == {"period": 12, "momentum": 0.25}
+
+
+def test_chunks_follow_the_uplinks():
+    choice = decided(8, uplinks={FRIEND: 0.45, "friend-2": 0.7}).order.choice
+    owners = choice.options["owners"]
+    assert FRIEND in choice.workers
+    assert FRIEND not in owners
+    assert 0 < owners["friend-2"] < 0.6 * owners[HOST]
+
+
+def test_a_member_on_a_useless_link_is_left_out_of_a_large_group():
+    choice = decided(17, uplinks={FRIEND: 0.01}).order.choice
+    assert (len(choice.workers), FRIEND in choice.shares) == (16, False)
+
+
+@pytest.mark.parametrize("card", ["T4", pytest.param("4090", marks=pytest.mark.slow)])
+def test_noise_changes_nothing_in_a_group_of_64(card):
+    first = decided(64, card, noise=0.08)
+    assert "owners" not in first.order.choice.options
+    decision = decided(64, card, noise=0.08, seed=1, previous=first)
+    assert decision.order.choice.outline == first.order.choice.outline
