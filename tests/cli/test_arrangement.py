@@ -177,6 +177,19 @@ def test_the_worth_falls_with_the_uplink(shoal):
     assert predicted(shoal, "--card", "roomy", "--uplink", "1 kbps")["worth"] < fast["worth"] - 0.3
 
 
+def test_a_prediction_takes_a_count_and_says_when_more_friends_stop_helping(shoal):
+    save_model(Path("outline"), "llama", num_hidden_layers=1)
+    words = ("worth", "outline", "--card", "roomyx4", "--uplink", "1 Mbps")
+    long = json.loads(shoal(*words, "--records", "100000", "--json").out)
+    assert (len(long["members"]), long["steps"]) == (4, 100000 // 16)
+    worths = [long["worth"], *long["with_more"].values()]
+    assert len(worths) > 1
+    assert worths == sorted(worths)
+    short = shoal(*words, "--records", "40").out
+    assert "\n3 friends   roomy: " in short
+    assert re.search("one more friend stops helping at|one more roomy would not help", short)
+
+
 def replayed_s(plan, device, samples):
     """One pass of a plan that streams its weights, on the bus of `device`."""
     (segment,) = plan.routes[0].segments
@@ -261,6 +274,10 @@ def test_a_prediction_needs_neither_weights_nor_data(shoal):
     ("words", "message"),
     [
         (["--card", "voodoo"], "write one of T4, "),
+        (["--card", "voodoox8"], "write one of T4, "),
+        (["--card", "T4x0"], "counts from 1"),
+        (["--card", "T4x60", "--card", "RTX4090 x 5"], "at most 64 cards"),
+        (["fish.jsonl", "--card", "T4", "--records", "500"], "DATA sets the number"),
         ([], "no card is named"),
         (["--card", "T4", "--uplink", "20"], "--uplink"),
         (["--card", "T4", "--uplink", "0 Mbps"], "--uplink"),

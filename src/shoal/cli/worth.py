@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -18,16 +19,23 @@ from shoal.utils.terminal import echo
 from shoal.utils.units import BANDWIDTH, parse_option
 from shoal.utils.waiting import starting, waiting
 
+if TYPE_CHECKING:
+    from shoal.job import Job
+    from shoal.runtime.preparation.job_writing import Setting
+
 EXAMPLES = """\
 \b
 Examples:
   shoal worth Qwen/Qwen3-8B --card T4
+  shoal worth Qwen/Qwen3-8B --card 4090x8 --records 100000
   shoal worth Qwen/Qwen3-8B chats.jsonl --card 4090 --card 3060 --uplink "40 Mbps"
   shoal worth Qwen/Qwen3-8B --card 3060 --set plan.name=op-fence --json
 """
 ASSUMED_RECORDS = 1000
 ASSUMED_WORDS = 250
 """Without data, records have about this many tokens."""
+MOST_WRITTEN = 2000
+"""Of the assumed records. More change only the length of the job that `shoal finetune` chooses."""
 
 
 def add_to(app: typer.Typer) -> None:
@@ -43,8 +51,13 @@ def worth(
     card_names: Annotated[
         list[str] | None,
         typer.Option(
-            "--card", metavar="NAME", help="Your GPU, then each friend's (default: one friend with the same)."
+            "--card",
+            metavar="NAME",
+            help="Your GPU, then each friend's (default: one friend with the same). 4090x8 stands for eight.",
         ),
+    ] = None,
+    records: Annotated[
+        int | None, typer.Option("--records", min=10, max=10**9, help="Without DATA: the number of texts to assume.")
     ] = None,
     uplink: Annotated[str, typer.Option("--uplink", metavar="RATE", help="The slowest member's uplink.")] = "20 Mbps",
     overrides: Overrides = None,
@@ -54,12 +67,15 @@ def worth(
 
     Only the model's configuration and tokenizer are downloaded. The speeds of the cards come from published figures.
     """
-    from shoal.cluster.cards import named_card
+    from shoal.cluster.cards import named_cards
     from shoal.runtime.processes.preloading import import_libraries, pretrained_modules
 
     if not card_names:
         raise UserError("no card is named", key="--card", hint="write yours and a friend's: --card 4090 --card 3060")
-    cards = [named_card(name, key="--card") for name in card_names]
+    if data and records is not None:
+        raise UserError("DATA sets the number of records", key="--records", value=records, hint="leave one of them out")
+    records = records or ASSUMED_RECORDS
+    cards = named_cards(card_names, key="--card")
     if len(cards) == 1:
         cards *= 2
     uplink_bytes_per_s = parse_option("--uplink", uplink, BANDWIDTH.parse)
@@ -74,11 +90,13 @@ def worth(
         from shoal.runtime.preparation.holding import FROZEN
         from shoal.utils.text import to_json
 
-    with waiting("predicting", silent=as_json), resolution.resolving(), _given_or_assumed(data) as files:
+    with waiting("predicting", silent=as_json), resolution.resolving(), _given_or_assumed(data, records) as files:
         settings = finetuning.choose(model, files, overrides or (), shares_data=True, workers=1, trains=False)
         job = loading.with_steps(finetuning.chosen_job(settings))
+        if records > MOST_WRITTEN:
+            job = _lengthened(job, settings, records)
         may_quantise = job.model.adapt.name == "lora" and all(setting.key != FROZEN for setting in settings)
-        prediction = predict_worth(job, cards, uplink_bytes_per_s, may_quantise=may_quantise)
+        prediction = predict_worth(job, cards, uplink_bytes_per_s, may_quantise=may_quantise, looks_ahead=True)
     if as_json:
         inputs = {"uplink_bytes_per_s": uplink_bytes_per_s, "assumed_data": not data}
         echo(to_json({"kind": "prediction", "worth": prediction.worth, **asdict(prediction), **inputs}))
@@ -86,14 +104,25 @@ def worth(
         echo("\n".join(worth_lines(prediction, uplink=uplink, has_data=bool(data))))
 
 
+def _lengthened(job: Job, settings: Sequence[Setting], records: int) -> Job:
+    """`job`, which is for `MOST_WRITTEN` records, with the steps for so many `records` unless the user has set them."""
+    from shoal.runtime.preparation.finetuning import epochs_for
+
+    epochs = next((setting for setting in settings if setting.key == "run.epochs"), None)
+    if epochs is None:
+        return job
+    more_epochs = epochs_for(records) / epochs.value if epochs.reason else 1.0
+    return job.with_values({"run.steps": math.ceil(job.run.steps * more_epochs * records / MOST_WRITTEN)})
+
+
 @contextmanager
-def _given_or_assumed(data: Sequence[str] | None) -> Iterator[Sequence[str]]:
+def _given_or_assumed(data: Sequence[str] | None, count: int) -> Iterator[Sequence[str]]:
     if data:
         yield data
         return
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "assumed.jsonl")
-        records = ({"text": f"{number}{' the' * (ASSUMED_WORDS - 4)}"} for number in range(ASSUMED_RECORDS))
+        records = ({"text": f"{number}{' the' * (ASSUMED_WORDS - 4)}"} for number in range(min(count, MOST_WRITTEN)))
         file.write_text("".join(f"{json.dumps(record)}\n" for record in records), encoding="utf-8")
         try:
             yield [str(file)]

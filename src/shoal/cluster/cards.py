@@ -30,6 +30,8 @@ FREE_SHARE = 0.89
 """The part of a card's memory that a run is assumed to plan for."""
 MAIN_BYTES = 28e9
 """The free main memory that a home computer is assumed to have."""
+MOST_CARDS = 64
+"""Of a group whose worth is predicted."""
 LATENCY_S = 0.02
 LAUNCH_S = 20e-6
 """The assumed time from one kernel's launch to the next, which the host's CPU sets. A profile of an eager 8B model
@@ -100,6 +102,24 @@ def named_card(name: str, *, key: str) -> Card:
         hint = f"write one of {', '.join(each.name for each in CARDS)}"
         raise UserError("no such card is known", key=key, value=name, hint=hint)
     return card
+
+
+def named_cards(names: Sequence[str], *, key: str) -> list[Card]:
+    """The cards of a group. A name may end with a count, as "4090x8" does.
+
+    Raises:
+        UserError: one is unknown, or they are too many.
+    """
+    cards: list[Card] = []
+    for name in names:
+        counted = re.fullmatch(r"(.*\S)\s*[xX×]\s*([0-9]{1,9})", name.strip())
+        card = counted and find_card(counted[1])
+        count = int(counted[2]) if counted and card else 1
+        if not 1 <= count <= MOST_CARDS - len(cards):
+            hint = f"write counts from 1, and at most {MOST_CARDS} cards in all"
+            raise UserError("no such group can be predicted", key=key, value=name, hint=hint)
+        cards += [card or named_card(name, key=key)] * count
+    return cards
 
 
 def _key(name: str) -> str:

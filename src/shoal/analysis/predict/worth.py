@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from shoal.cluster import Cluster
-from shoal.cluster.cards import Card, device_names, homes
+from shoal.cluster.cards import MOST_CARDS, Card, device_names, homes
 from shoal.cluster.pass_cost import PassCost
 from shoal.core.graph.layers import repeated
 from shoal.core.world import Peer
@@ -31,6 +31,9 @@ from shoal.runtime.preparation.defaults import open_defaults
 from shoal.runtime.preparation.holding import FROZEN, Holder
 from shoal.runtime.preparation.resources import less_overhead
 from shoal.utils.text import plural
+
+NOTICEABLE = 1.02
+"""The least gain for which more friends are said to help."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,9 +61,11 @@ class Worth:
         frozen: the format of the frozen weights.
         alone_s: None if the host cannot train alone.
         together_s: None if the members cannot train together either.
-        step_s: the time of one of their steps, whatever its progress.
+        step_s: the time of one of their steps, whatever its progress and however many of the job's it covers.
         roles: of the members that can take part.
         method: how they train together.
+        with_more: the size of a group with further cards like the last → its worth, up to the size beyond which one
+            more friend does not help. None if that was not predicted.
         in_nf4: the same with quantised weights, if the host takes exact ones that a friend's card cannot hold.
     """
 
@@ -74,6 +79,7 @@ class Worth:
     step_s: float | None = None
     roles: Mapping[Peer, Role] = field(default_factory=dict[Peer, Role])
     method: str
+    with_more: Mapping[int, float] | None = None
     in_nf4: Worth | None = None
 
     @property
@@ -116,11 +122,14 @@ class Homes:
         return self._alone[card, frozen]
 
 
-def predict_worth(job: Job, cards: Sequence[Card], uplink_bytes_per_s: float, *, may_quantise: bool) -> Worth:
+def predict_worth(
+    job: Job, cards: Sequence[Card], uplink_bytes_per_s: float, *, may_quantise: bool, looks_ahead: bool = False
+) -> Worth:
     """The worth of the friends with the later `cards` to a host with the first.
 
     Args:
         job: as ``shoal finetune`` has chosen it, with its steps.
+        looks_ahead: predict `Worth.with_more` too, unless the members form a pool.
 
     Raises:
         UserError: the job cannot be planned.
@@ -131,6 +140,8 @@ def predict_worth(job: Job, cards: Sequence[Card], uplink_bytes_per_s: float, *,
     may_quantise = may_quantise and not asks_for_pool
     frozen, weights = group.decide(cards[0], may_quantise=may_quantise)
     prediction = _with_format(group, cards, frozen, weights, as_pool=asks_for_pool)
+    if looks_ahead and not asks_for_pool and prediction.worth is not None:
+        prediction = replace(prediction, with_more=_with_more(group, cards, prediction))
     is_tight = any(friend.step_s is None or friend.offloads for friend in prediction.members[1:])
     if may_quantise and frozen != "nf4" and is_tight and prediction.alone_s is not None:
         return replace(prediction, in_nf4=_with_format(group, cards, "nf4", "quantised for the friends' sake"))
@@ -155,6 +166,22 @@ def _with_format(group: Homes, cards: Sequence[Card], frozen: str, weights: str,
         return _as_pool(prediction, _stored_as(group.job, frozen), group.cluster(cards))
     replicas = {name: arrangement for name, arrangement in arrangements.items() if arrangement is not None}
     return _as_replicas(prediction, replicas, group.cluster(cards))
+
+
+def _with_more(group: Homes, cards: Sequence[Card], given: Worth) -> dict[int, float]:
+    """`Worth.with_more`, for each doubling and for the most members that a run would use."""
+
+    def predicted(size: int) -> Worth:
+        return _with_format(group, [*cards, *[cards[-1]] * (size - len(cards))], given.frozen, given.weights)
+
+    largest = predicted(MOST_CARDS)
+    if (largest.worth or 0.0) < NOTICEABLE * (given.worth or 0.0):
+        return {}
+    alike = [member.name for member in largest.members if member.card == cards[-1].name]
+    used = sum(largest.roles.get(name) is Role.WORKER for name in alike)
+    most = len(cards) + max(1, used - cards.count(cards[-1]))
+    doublings = [2**power for power in range(MOST_CARDS.bit_length()) if len(cards) < 2**power < most]
+    return {size: predicted(size).worth or 0.0 for size in doublings} | {most: largest.worth or 0.0}
 
 
 def _stored_as(job: Job, frozen: str) -> Job:
@@ -231,7 +258,10 @@ class _ReplayedCost(PassCost):
 def _compute(peer: Peer, alone: Arrangement) -> Compute:
     (replica,) = alone.replicas
     cost = _ReplayedCost(sample_s=1 / replica.speed, micro=alone.job.batch.size, replica=replica)
-    return Compute(machine=peer, speed=cost.speed, pass_cost=cost, micro=alone.job.batch.micro)
+    memory_byte_s = 1 / replica.device.memory_bandwidth_bytes_per_s
+    return Compute(
+        machine=peer, speed=cost.speed, pass_cost=cost, micro=alone.job.batch.micro, memory_byte_s=memory_byte_s
+    )
 
 
 def _links(cluster: Cluster, peer: Peer) -> Links:

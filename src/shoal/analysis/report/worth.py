@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
+
 from shoal.analysis.predict.worth import Member, Worth
-from shoal.cluster.cards import LAUNCH_S, MAIN_BYTES
+from shoal.cluster.cards import LAUNCH_S, MAIN_BYTES, MOST_CARDS
 from shoal.cluster.cluster import OTHER_BELOW
 from shoal.runtime.preparation.holding import QUANTISED
 from shoal.utils.text import clock, plural
@@ -20,13 +23,33 @@ def worth_lines(prediction: Worth, *, uplink: str, has_data: bool) -> list[str]:
     """A label and a text per line."""
     steps = f"{plural(prediction.steps, 'step')} of {plural(prediction.tokens_per_step, 'token')}"
     rows = [("job", steps if has_data else f"{steps}, assumed for lack of DATA"), ("weights", prediction.weights)]
-    rows += [(member.name, _member_text(member)) for member in prediction.members]
+    rows += _member_rows(prediction.members)
     rows.append(("together", f"on uplinks of {uplink}: {prediction.method}"))
     rows.append(("worth", _worth_text(prediction)))
+    if prediction.with_more is not None and len(prediction.members) < MOST_CARDS:
+        rows.append(("with more", _more_text(prediction.members[-1].card, prediction.with_more)))
     if prediction.in_nf4 is not None:
         rows.append(("in nf4", _nf4_text(prediction, prediction.in_nf4)))
     rows += [("", CAVEAT), ("", ASSUMED)]
     return [f"{label:<12}{text}" for label, text in rows]
+
+
+def _member_rows(members: Sequence[Member]) -> Iterator[tuple[str, str]]:
+    """Consecutive friends with the same card share a row."""
+    host, *friends = members
+    yield host.name, _member_text(host)
+    for text, run in groupby(friends, _member_text):
+        first, *others = run
+        yield plural(1 + len(others), "friend") if others else first.name, text
+
+
+def _more_text(card: str, worths: Mapping[int, float]) -> str:
+    if not worths:
+        return f"one more {card} would not help"
+    sizes = ", ".join(f"{size} members {worth:.2f}" for size, worth in worths.items())
+    most = max(worths)
+    limit = f"one more friend stops helping at {most}" if most < MOST_CARDS else "larger groups were not predicted"
+    return f"{card}s: {sizes}; {limit}"
 
 
 def _member_text(member: Member) -> str:

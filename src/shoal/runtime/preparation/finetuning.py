@@ -465,7 +465,7 @@ def _choose_length(draft: _Draft, task: Task, corpus: Corpus, *, least_batch: in
         about = "records"
     draft.default("batch.size", batch, f"{about} per step")
     if not draft.has("run.steps"):
-        epochs = _epochs_for(records)
+        epochs = epochs_for(records)
         passes = f"passes over {plural(records, unit)}"
         if (job := draft.job()).data.private and job.data.split is None:
             steps = max(PRIVATE_STEPS, math.ceil(epochs * job.data.min_members * samples / job.batch.size))
@@ -505,7 +505,8 @@ def _evaluation_period(job: Job, samples: int) -> int:
     return round_steps * math.ceil(job.run.steps / (count * round_steps))
 
 
-def _epochs_for(records: int) -> int:
+def epochs_for(records: int) -> int:
+    """The passes over so many records that are chosen."""
     if records < 2_000:
         return 3
     return 2 if records < 20_000 else 1
