@@ -116,10 +116,12 @@ class Hop:
         that take the same time for all owners. A peer whose links need longer for a single vector owns nothing.
         """
         count = self.count
+        if count < 3:
+            return {}
         among = self._byte_s[:, :count]
-        slowness = np.maximum(among.sum(0), among.sum(1))
-        usual = float(np.median(slowness))
-        if count < 3 or not usual:
+        downlinks = np.sort(among, axis=0)[1]  # each is at least as fast as its fastest sender
+        slowness = np.maximum(among.sum(1) / (count - 1), downlinks)
+        if not (usual := float(np.median(slowness))):
             return {}
         speeds = usual / np.maximum(slowness, usual / LARGEST_CHUNK)
         speeds[(speeds < ALIKE) & (speeds > 1 / ALIKE)] = 1.0
