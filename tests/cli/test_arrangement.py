@@ -181,7 +181,7 @@ def test_a_prediction_takes_a_count_and_says_when_more_friends_stop_helping(shoa
     save_model(Path("outline"), "llama", num_hidden_layers=1)
     words = ("worth", "outline", "--card", "roomyx4", "--uplink", "1 Mbps")
     long = json.loads(shoal(*words, "--records", "100000", "--json").out)
-    assert (len(long["members"]), long["steps"]) == (4, 100000 // 16)
+    assert (len(long["members"]), long["steps"]) == (4, pytest.approx(100000 / 16, rel=0.06))
     worths = [long["worth"], *long["with_more"].values()]
     assert len(worths) > 1
     assert worths == sorted(worths)

@@ -34,7 +34,7 @@ Examples:
 ASSUMED_RECORDS = 1000
 ASSUMED_WORDS = 250
 """Without data, records have about this many tokens."""
-MOST_WRITTEN = 2000
+MOST_WRITTEN = 2500
 """Of the assumed records. More change only the length of the job that `shoal finetune` chooses."""
 
 

@@ -169,19 +169,20 @@ def _with_format(group: Homes, cards: Sequence[Card], frozen: str, weights: str,
 
 
 def _with_more(group: Homes, cards: Sequence[Card], given: Worth) -> dict[int, float]:
-    """`Worth.with_more`, for each doubling and for the most members that a run would use."""
-
-    def predicted(size: int) -> Worth:
-        return _with_format(group, [*cards, *[cards[-1]] * (size - len(cards))], given.frozen, given.weights)
-
-    largest = predicted(MOST_CARDS)
-    if (largest.worth or 0.0) < NOTICEABLE * (given.worth or 0.0):
-        return {}
-    alike = [member.name for member in largest.members if member.card == cards[-1].name]
-    used = sum(largest.roles.get(name) is Role.WORKER for name in alike)
-    most = len(cards) + max(1, used - cards.count(cards[-1]))
-    doublings = [2**power for power in range(MOST_CARDS.bit_length()) if len(cards) < 2**power < most]
-    return {size: predicted(size).worth or 0.0 for size in doublings} | {most: largest.worth or 0.0}
+    """`Worth.with_more`. The group is doubled for as long as that helps; cards that stay idle do not count."""
+    card = cards[-1]
+    worths: dict[int, float] = {}
+    size = len(cards)
+    best = given.worth or 0.0
+    while size < MOST_CARDS:
+        size = min(2 * size, MOST_CARDS)
+        larger = _with_format(group, [*cards, *[card] * (size - len(cards))], given.frozen, given.weights)
+        if larger.worth is None or larger.worth < NOTICEABLE * best:
+            break
+        best = larger.worth
+        working = sum(each.card == card.name and larger.roles.get(each.name) is Role.WORKER for each in larger.members)
+        worths[len(cards) + max(1, working - cards.count(card))] = best
+    return worths
 
 
 def _stored_as(job: Job, frozen: str) -> Job:
