@@ -20,6 +20,7 @@ COVERED = {
     55: {"hand-over"},  # a member is admitted during the last step
     1009: {"weak host"},  # a member is relaunched before the others have agreed on its departure
     2026: {"equal to one process"},  # the host wakes one step behind its friend
+    6180: {"equal to one process"},  # it takes one step alone, and its friend three
     2014: {"sleep", "ctrl-c"},  # a joiner wakes cut off, and the last that it has heard is that another has left
     3006: {"streamed deltas"},  # an evaluation is due just after joiners have set the agreed weights back
     3009: {"host asleep at the end", "slow links"},  # its link is too slow to answer a ballot within a second

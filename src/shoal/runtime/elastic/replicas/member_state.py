@@ -230,14 +230,8 @@ def heads_of(reports: Mapping[Peer, MemberState]) -> list[str]:
     if len(sides) < 2:
         return [*sides]
     done = {line: max(report.done for report in side.values()) for line, side in sides.items()}
-    furthest = max(sides, key=lambda line: (done[line], len(sides[line])))
-    for line, side in sides.items():  # between equal sides, the host's goes on
-        is_equal = len(side) >= len(sides[furthest]) and done[line] >= done[furthest] - FEW_STEPS
-        if is_equal and any(report.is_host for report in side.values()):
-            # The run goes on from the furthest step, so a side that is ahead must not be abandoned.
-            if done[line] == done[furthest] or not _is_abandoned(sides[furthest], side):
-                furthest = line
-            break
+    has_host = {line: any(report.is_host for report in side.values()) for line, side in sides.items()}
+    furthest = max(sides, key=lambda line: (done[line], len(sides[line]), has_host[line]))
     return [line for line in sides if line == furthest or not _is_abandoned(sides[line], sides[furthest])]
 
 
