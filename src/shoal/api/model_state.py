@@ -110,7 +110,7 @@ def training_settings(model: Any, base: Any, tokens: list[str]) -> dict[str, lis
         return settings
     embedding = dict(base.get_input_embeddings().named_parameters())
     if base is not model:
-        if not any(adapter in name.split(".") for name in embedding):
+        if not any(model.active_adapters[0] in name.split(".") for name in embedding):
             hint = "name their ids in the adapter's trainable_token_indices"
             _notice(f"the adapter does not train the added tokens, such as {tokens[0]!r}; {hint}")
     elif trained and not any(parameter.requires_grad for parameter in embedding.values()):

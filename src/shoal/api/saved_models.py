@@ -79,7 +79,7 @@ class _Loaded:
         self._state = None if base is model else sys.modules["peft"].get_base_model_state_dict(model)
         self._trained_files: Mapping[str, bytes] = getattr(base, model_state.TOKENIZER_FILES, {})
         self._has_own_tokenizer = tokenizer is not None or bool(self._trained_files)
-        self._tokenizer = tokenizer if self._has_own_tokenizer else _published_preprocessor(base)
+        self._tokenizer: Any = tokenizer if self._has_own_tokenizer else _published_preprocessor(base)
         self._tokens = model_state.added_tokens(base, tokenizer)
         name = re.sub(r"[^\w-]+", "-", Path(base.name_or_path).name, flags=re.ASCII).strip("-")
         if Path(base.name_or_path).parent.name == "models":  # a copy's name already ends with a digest
