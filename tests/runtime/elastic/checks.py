@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import pairwise
-from typing import Any
 
 import torch
 
@@ -208,18 +207,20 @@ def _no_setback(played: Played) -> Iterator[str]:
     if _has_partition(schedule):
         return
     launch = played.last_launch(schedule.anchor)
-    evaluations = [fields for fields in launch.fields("eval") if not _precedes_sparse_round(schedule, fields)]
-    losses = {fields["step"]: fields["loss"] for fields in evaluations}
+    missed = _missed_sparse_rounds(played)
+    losses = {fields["step"]: fields["loss"] for fields in launch.fields("eval") if fields["step"] not in missed}
     departures = [fields["step"] for fields in launch.fields("members") if fields["left"] and schedule.method in APART]
     for (before, low), (after, high) in pairwise(sorted(losses.items())):
         if high > low and not any(before <= step <= after for step in departures):
             yield f"setback: the held-out loss rises from {low:.4f} at step {before} to {high:.4f} at step {after}"
 
 
-def _precedes_sparse_round(schedule: Schedule, evaluation: dict[str, Any]) -> bool:
-    """Whether a failure has left the replicas apart where they would have agreed. They then have all their local
-    progress, most of which a sparse outer step defers, so that it raises the loss even without a fault."""
-    return schedule.method == "sparse" and evaluation["consensus"] > TOLERANCE
+def _missed_sparse_rounds(played: Played) -> set[int]:
+    """The steps done when a failure has prevented an outer step. The replicas then have all their local progress, most
+    of which a sparse outer step defers, so that it raises the loss even without a fault."""
+    if played.schedule.method != "sparse":
+        return set()
+    return {event.fields["step"] + 1 for event in played.events_of("broken-off") if event.fields["counts"]}
 
 
 # ------------------------------------------------------------------------------------------------------------- the time
