@@ -105,7 +105,9 @@ def test_untrained_tokens_of_the_template_are_trained(shoal, rows, expected):
 
 def test_a_resumed_run_keeps_conversations_whole_that_a_new_one_splits(shoal):
     save_base_model("trained")
-    Path("own.jinja").write_text(TEMPLATE.replace("{{ m.content }}", "{{ m.content }}{{ ' very' if loop.last }}"))
+    Path("own.jinja").write_text(
+        TEMPLATE.replace("{{ m.content }}", "{{ m.content }}{{ ' very' if loop.last and m.role == 'user' }}")
+    )
     turns = [
         [{"role": "user", "content": each["question"]}, {"role": "assistant", "content": "cod"}] for each in QUESTIONS
     ]

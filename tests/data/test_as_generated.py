@@ -145,6 +145,14 @@ def test_an_answer_ends_with_a_token_at_which_generation_stops(
     assert corpus.train.samples == 1 and not notices
 
 
+def test_what_a_prompt_adds_to_its_last_message_precedes_every_answer(folder: Path) -> None:
+    source = CHATML.replace("{{ m.content }}", "{{ m.content }}{{ ' Be brief.' if loop.last and m.role == 'user' }}")
+    messages = [ASKED, YES] * 2
+    corpus, notices = load(folder, source, messages)
+    assert exchanges(corpus) == [(ids, "Yes<|im_end|>") for ids in prompts_by_transformers(folder, source, messages)]
+    assert not notices
+
+
 def test_an_answer_closes_the_reasoning_that_its_prompt_opens(folder: Path) -> None:
     source = CHATML.replace("assistant\n{% endif %}", "assistant\n<think>{% endif %}")
     corpus, notices = load(folder, source, [ASKED, YES, ASKED, turn("assistant", "<think>Hm</think>No")])

@@ -113,7 +113,7 @@ def test_validation_data_and_a_template_file_travel_without_their_names(
     corpus: Any = loading.load_corpus(taken.job)
     assert corpus.digest() == digest and template_of(taken.job).source == template
     (example,) = corpus.examples(5, held_out=True)
-    assert (example.title, example.texts) == ("file 2, record 1", {"": [("in|", False), ("out|", True)]})
+    assert (example.title, example.texts) == ("file 2, record 1", {"": [("in|", False), ("out\0", True)]})
     assert not any(b"secret" in path.read_bytes() for path in taken.held.values())
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from shoal.data.chat.markers import after, shared_start
+from shoal.data.chat.markers import TAG, after, shared_start
 from shoal.data.chat.replies import ParsedReply
 from shoal.data.chat.reply_format import ReplyFormat
 from shoal.data.chat.spans import with_anchor
@@ -73,7 +73,7 @@ def _last_pieces(template: Template, conversation: Conversation, prompt: str, wh
 
 def _fitted(opening: str, text: str, markers: ReplyFormat) -> str:
     """The answer in `text`, as it continues the `opening` of a prompt. Only one of them may have a reasoning block."""
-    answer = text.removeprefix(shared_start(opening, text))
+    answer = _after_header(opening, text, markers)
     if opening[-1:].isspace():
         answer = answer.lstrip()
     is_closed = markers.is_thinking_off_after(opening)
@@ -84,3 +84,14 @@ def _fitted(opening: str, text: str, markers: ReplyFormat) -> str:
     if is_closed:
         return (after(markers.reasoning_closing, answer) or answer).lstrip()
     return answer if markers.reasoning_closing in answer else markers.reasoning_closing + markers.bridge + answer
+
+
+def _after_header(opening: str, text: str, markers: ReplyFormat) -> str:
+    """`text` without what `opening` has too. A prompt may add to the last message, so they meet again at a tag."""
+    shared = shared_start(opening, text)
+    opening = opening.removeprefix(shared)
+    text = text.removeprefix(shared)
+    tag = TAG.search(opening)
+    if tag is None or tag[0] not in text or tag[0] in markers.reasoning_opening + markers.reasoning_closing:
+        return text
+    return _after_header(opening[tag.end() :], text.partition(tag[0])[2], markers)
