@@ -43,14 +43,14 @@ def scaled(factors):
     return {peer: factor for peer, factor in factors.items() if factor != 1}
 
 
-@pytest.mark.parametrize("kind", ["deltas", "updates"])
 @pytest.mark.parametrize("count", [3, 8, 64])
 @pytest.mark.parametrize(("size", "left"), [(0.01, 0.01), (3.0, 3.0), (10.0, 0.9), (1000.0, 0.009)])
-def test_little_is_left_of_a_message_far_beyond_the_others(kind, count, size, left):
+def test_little_is_left_of_a_delta_far_beyond_the_others_and_nothing_of_an_update(count, size, left):
     sizes = {f"m{n}": 1.0 for n in range(count)} | {"m0": size}
-    factors = getattr(Judge(), kind)(sizes)
+    factors = Judge().deltas(sizes)
     assert factors.keys() <= {"m0"}
     assert size * factors.get("m0", 1.0) == pytest.approx(left)
+    assert Judge().updates(sizes) == ({"m0": 0.0} if size > 3 else {})
 
 
 def test_a_quarter_of_the_members_cannot_raise_each_others_bounds():
@@ -99,7 +99,7 @@ def test_the_only_delta_for_rare_elements_counts_if_it_is_like_those_of_other_ch
 def test_an_update_may_be_large_if_the_deltas_of_its_chunk_are():
     assert Judge().updates(EIGHT | {"a": 50.0}, {"a": 50.0}) == {}
     assert Judge().updates(EIGHT, {"a": 0.0}) == {}
-    assert Judge().updates(EIGHT | {"a": 1500.0}, {"a": 50.0}) == pytest.approx({"a": 0.01})
+    assert Judge().updates(EIGHT | {"a": 1500.0}, {"a": 50.0}) == {"a": 0.0}
 
 
 def test_owners_that_take_turns_are_compared_with_earlier_rounds():
@@ -107,15 +107,13 @@ def test_owners_that_take_turns_are_compared_with_earlier_rounds():
     for t in range(44):
         judge.round = t
         owner = "abcd"[t % 4]
-        assert judge.updates({owner: 30.0 if owner == "d" else 1.0}) == pytest.approx(
-            {"d": 0.01} if owner == "d" else {}
-        )
+        assert judge.updates({owner: 30.0 if owner == "d" else 1.0}) == ({"d": 0.0} if owner == "d" else {})
         assert judge.bounds.faulty == (("d",) if t == 43 else ())
 
 
 def test_a_first_or_only_owner_is_bounded_by_what_momentum_can_give():
     assert Judge().updates({"a": 30.0}) == {}
-    assert Judge().updates({"a": 3000.0}) == pytest.approx({"a": 1e-4})
+    assert Judge().updates({"a": 31.0}) == {"a": 0.0}
 
 
 def test_the_usual_size_leaves_out_what_is_beyond_the_bound():

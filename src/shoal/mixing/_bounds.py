@@ -2,9 +2,10 @@
 
 This is for broken hardware and wrong settings. A determined attacker can stay within the bounds.
 
-A message's *size* is the root mean square of its signs' magnitudes. One that is r times its bound is multiplied by
-1 / r²: a slight excess costs little, and a gross one nearly vanishes. Nothing is scaled up. The sender subtracts what
-it has sent as usual, so the rest is dropped instead of being sent again.
+A message's *size* is the root mean square of its signs' magnitudes. A delta that is r times its bound is multiplied by
+1 / r²: a slight excess costs little, and a gross one nearly vanishes. Its sender subtracts all of it as usual, so the
+rest is dropped instead of piling up. An update beyond its bound is skipped, since no mean would dilute it. The members
+then keep their deltas for that chunk, and send them again.
 
 Sizes are computed on the host, from the bytes of the messages and in a fixed order. All receivers therefore get the
 same bits, and none waits for its device.
@@ -41,7 +42,7 @@ SUSPECT_SHARE = 0.75
 class Bounds:
     """One member's bounds and verdicts in one membership epoch. Call `contributions` and `updates` in a computation.
 
-    Both return a factor for each message. It is 0.0 for one that must be skipped, since its values are not finite.
+    Both return a factor for each message. It is 0.0 for one that must be skipped, whose values may not be finite.
 
     Args:
         guard: names gross faults. If it is off, nothing is bounded.
@@ -124,8 +125,8 @@ class Bounds:
             self._usual_delta = median_low(deltas.tolist())
         else:
             expected = {owner: min(expected[owner], LONGEST_MEMORY * usual[owner]) for owner in sizes}
-        factors = {owner: self._factor(t, owner, "update", size, expected[owner]) for owner, size in sizes.items()}
-        return dict.fromkeys(magnitudes, 0.0) | factors
+        sound = [owner for owner, size in sizes.items() if self._factor(t, owner, "update", size, expected[owner]) == 1]
+        return {owner: float(owner in sound) for owner in magnitudes}
 
     def _finite_sizes(self, t: int, kind: str, magnitudes: Mapping[Peer, Tensor]) -> dict[Peer, float]:
         """Those of the usable messages that have any elements, in the order of peers."""

@@ -48,8 +48,9 @@ class Exchange(ABC):
         """Run round `t` in the background. `own` is this machine's delta."""
 
     @abstractmethod
-    def update(self, t: int, piece: Span, arrived: Arrived) -> Tensor:
-        """The change of the agreed weights, with the same bits on all members. Call it inside a computation."""
+    def update(self, t: int, piece: Span, arrived: Arrived) -> tuple[Tensor, list[slice]]:
+        """The change of the agreed weights, with the same bits on all members, and the chunks whose updates it leaves
+        out as faulty. Call it inside a computation."""
 
     def _mean(self, t: int, span: Span, deltas: Arrived) -> tuple[Tensor, float]:
         """The mean of the bounded `deltas`, weighted by their samples, and their usual size."""
@@ -80,8 +81,8 @@ class OneHop(Exchange):
 
         return self._world.spawn(gather(), DELTAS)
 
-    def update(self, t: int, piece: Span, arrived: Arrived) -> Tensor:
-        return self._mean(t, piece, arrived)[0]
+    def update(self, t: int, piece: Span, arrived: Arrived) -> tuple[Tensor, list[slice]]:
+        return self._mean(t, piece, arrived)[0], []
 
 
 class TwoHops(Exchange):
@@ -156,10 +157,11 @@ class TwoHops(Exchange):
         routes.pass_on(Tag(UPDATES, t), me, update)
         return update
 
-    def update(self, t: int, piece: Span, arrived: Arrived) -> Tensor:
+    def update(self, t: int, piece: Span, arrived: Arrived) -> tuple[Tensor, list[slice]]:
         counted = {owner: update for owner, update in arrived.items() if update.samples}
         magnitudes = {owner: magnitudes_of(update.rows, piece) for owner, update in counted.items()}
         factors = self._bounds.updates(t, magnitudes, {owner: update.usual for owner, update in counted.items()})
         update = decode([(factors.get(owner, 0.0), each.rows) for owner, each in arrived.items()], piece)
-        self._outer_step.follow(t, piece, update, self._chunks(t % self._period).get(self._world.me))
-        return update
+        chunks = self._chunks(t % self._period)
+        self._outer_step.follow(t, piece, update, chunks.get(self._world.me))
+        return update, [chunks[owner] for owner, factor in factors.items() if not factor]

@@ -48,6 +48,13 @@ class Signs:
         """For the elements `cut`, which begin with a block."""
         return replace(self, rows=self.rows[cut.start // BLOCK : count_rows(cut.stop)])
 
+    def without(self, cuts: Sequence[slice]) -> Signs:
+        """A copy in which these chunks are zero."""
+        copy = replace(self, rows=self.rows.clone())
+        for cut in cuts:
+            copy.chunk(cut).rows.zero_()
+        return copy
+
     def frames(self, frame_bytes: int) -> Sequence[Tensor]:
         count = min(MOST_FRAMES, len(self.rows), self.rows.numel() // frame_bytes)
         return self.rows.tensor_split(count) if count > 1 else [self.rows]

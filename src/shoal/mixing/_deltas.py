@@ -255,7 +255,9 @@ class StreamedDeltas(Base):
     def _apply(self, round_: _Round, arrived: Arrived) -> None:
         piece = round_.piece
         if piece.numel and any(signs.samples for signs in arrived.values()):
-            update = self._exchange.update(round_.number, piece, arrived)
+            update, skipped = self._exchange.update(round_.number, piece, arrived)
+            if skipped:  # that work stays in the difference, and is sent again
+                round_.own = round_.own.without(skipped)
             round_.before = piece.read(AGREED)
             piece.add(AGREED, update)
             if round_.own.samples:
