@@ -100,10 +100,12 @@ class LocalSGD(Averaging):
     async def agree(self, block: Block, t: int) -> None:
         """Average `block` at the end of the round whose last step is `t`."""
         row = self.row(block.owners, t // self.period)
-        if row.alone:
-            return
-        if self._coded is None:
-            await self.place(block, await self.mix(block, t, row))
+        if self._coded is None or row.alone:
+            if not row.alone:
+                await self.place(block, await self.mix(block, t, row))
+            elif self._coded is not None:
+                await self.compute("copy", partial(_init_theta, block), 2.0 * block.nbytes)
+            block.shared_version += 1  # a member that returns with an earlier version takes these parameters
             return
         touched = 3.0 * block.nbytes
         moved = await self.compute("mix", lambda: block.x - block.mixing_state[THETA], touched, timing=block.g)

@@ -27,6 +27,7 @@ COVERED = {
     5102: {"ctrl-c", "sleep"},  # on a ring, one survivor is two hops from a member that is lost
     5246: {"weak host", "ctrl-c"},  # the others wait for each pass that the host times
     6080: {"sleeping host"},  # it wakes alone, and takes in a friend that is five steps ahead
+    6265: {"relaunch"},  # under local SGD, a member returns with parameters from before the last average
     362: {"partition", "latecomer", "hand-over"},
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
