@@ -10,7 +10,7 @@ an RTX 4090 0.83 s, and a pass at least 0.2 s. Uplinks carry 20 Mbit/s with 20 m
 The workers' own code runs with its defaults. It measures its links, and the uplinks are charged for all messages, with
 headers and heartbeats. There are no evaluations or checkpoints.
 
-* slow: one member has a tenth of the others' speed. It is compared with the group without it.
+* slow: a further member has a tenth of the others' speed.
 * churn: every five minutes one member leaves, in turn by Ctrl-C and by a power cut, and a new one joins.
 * stalls: each member is suspended for 10 s once in every ten minutes.
 
@@ -43,7 +43,7 @@ def variant(case: str, crowd: Crowd, seconds: float) -> Crowd:
         case "arrival":
             return replace(crowd, arrives=True)
         case "slow":
-            return replace(crowd, slow=0.1)
+            return replace(crowd, members=crowd.members + 1, slow=0.1)
         case "churn":
             return replace(crowd, churn_s=crowds.CHURN_S, seconds=seconds)
         case "stalls":
@@ -99,7 +99,7 @@ def main() -> None:
                 ratio = run.most_bytes / crowds.in_pair(run).most_bytes
                 print(f"    {ratio:.2f} times the upload of each of two members at that period", flush=True)
             if case not in ("sizes", "arrival"):
-                other = measure(replace(calm, members=members - 1) if case == "slow" else calm)
+                other = measure(calm)
                 shares = f"{run.speed_up / other.speed_up:.1%} of the speed and {run.worth / other.worth:.1%}"
                 print(f"    {shares} of the worth of {other.crowd.members} undisturbed members", flush=True)
             if options.traffic:

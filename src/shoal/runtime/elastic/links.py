@@ -140,9 +140,12 @@ def wanted_links(links: Mapping[Peer, Links], machines: Mapping[Peer, str], *, a
     each other's successors, so they need more than `PARTNERS` to reach another machine."""
     peers = [*links]
     is_large = len(peers) > SMALL_GROUP and len({*machines.values()}) == len(peers)
+    newcomers = {peer for peer, own in links.items() if len(own.unmeasured) == SMALL_GROUP - 1}
     wanted: dict[Peer, Collection[Peer]] = {}
     for peer, own in links.items():
-        successors = [to for to, _ in _rounds(peers, peer)][: PARTNERS if is_large else None]
+        successors = [to for to, _ in _rounds(peers, peer)]
+        if is_large:  # a departure gives members new successors, but their uplinks are known
+            successors = [to for to in successors[:PARTNERS] if again or not newcomers.isdisjoint((peer, to))]
         wanted[peer] = [to for to in successors if again or to in own.unmeasured]
     return wanted
 

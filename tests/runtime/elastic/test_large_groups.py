@@ -1,0 +1,88 @@
+"""Small versions of benchmarks/large_groups.py, with headers and control messages charged to the uplinks."""
+
+from dataclasses import replace
+from statistics import median
+
+import pytest
+
+from runtime.elastic.crowds import ARRIVAL_S, HOST, UPLINK_BYTES_PER_S, Crowd, in_pair, measure
+from shoal.runtime.elastic.links import wanted_links
+from shoal.runtime.elastic.monitor import HICCUP_S
+from shoal.runtime.elastic.reports import Links
+
+pytestmark = pytest.mark.system
+
+FOUR = Crowd(members=4)
+SIXTEEN = Crowd(members=16)
+SLOW = pytest.mark.slow
+
+
+def workers(run):
+    return [peer for peer, share in run.choice["shares"].items() if share]
+
+
+@pytest.mark.parametrize("members", [16, pytest.param(64, marks=SLOW)])
+def test_a_member_uploads_little_more_than_twice_what_each_of_two_does(members):
+    run = measure(Crowd(members=members))
+    assert len(workers(run)) == members
+    assert 1.5 < run.most_bytes / in_pair(run).most_bytes <= 2.2
+
+
+def test_no_uplink_carries_the_control_messages_of_the_others():
+    run = measure(SIXTEEN)
+    for uploads, kind in ((run.uploads_before, "report"), (run.uploads_before, "link-burst"), (run.uploads, "metric")):
+        amounts = [kinds[kind] for kinds in uploads.values()]
+        assert 0 < max(amounts) < 1.3 * median(amounts), kind
+
+
+def test_a_member_measures_as_few_links_in_a_larger_group():
+    small, large = (measure(crowd).uploads_before[HOST]["link-burst"] for crowd in (Crowd(members=8), SIXTEEN))
+    assert large == small
+
+
+def test_a_departure_from_a_large_group_needs_no_measurement():
+    peers = "abcdef"
+    links = {peer: Links(unmeasured=tuple((peers * 2)[k + 2 : k + 5])) for k, peer in enumerate(peers)}
+    machines = {peer: peer for peer in peers}
+    assert not any(wanted_links(links, machines, again=False).values())
+    wanted = wanted_links(links | {"c": Links(unmeasured=tuple("defa"))}, machines, again=False)
+    assert {peer: others for peer, others in wanted.items() if others} == {"a": ["c"], "c": ["d", "e"]}
+
+
+def test_doubling_the_group_raises_its_worth():
+    worths = [measure(Crowd(members=members)).worth for members in (2, 4, 8, 16)]
+    assert worths == sorted(worths)
+
+
+@pytest.mark.parametrize("members", [4, pytest.param(8, marks=SLOW)])
+def test_friends_that_arrive_at_once_all_train(members):
+    """Their measurements must not share the host's uplink, and neither may their snapshots."""
+    run = measure(Crowd(members=members, arrives=True))
+    bandwidths = [event.fields["bandwidth_bytes_per_s"] for event in run.events_of("link")]
+    assert min(bandwidths) > 0.8 * UPLINK_BYTES_PER_S
+    assert len(workers(run)) == members
+    assert run.settled_s - ARRIVAL_S < 50 * members.bit_length()
+
+
+@pytest.mark.parametrize("crowd", [FOUR, pytest.param(SIXTEEN, marks=SLOW)], ids=["four", "sixteen"])
+def test_a_member_at_a_tenth_of_the_speed_costs_the_others_under_5_per_cent(crowd):
+    assert measure(replace(crowd, members=crowd.members + 1, slow=0.1)).worth > 0.95 * measure(crowd).worth
+
+
+@pytest.mark.parametrize(
+    ("crowd", "every_s"), [(FOUR, 150.0), pytest.param(SIXTEEN, 600.0, marks=SLOW)], ids=["four", "sixteen"]
+)
+def test_stalls_of_ten_seconds_begin_no_epoch(crowd, every_s):
+    """In both groups, some member is stalled for a quarter of the time."""
+    run = measure(replace(crowd, stall_every_s=every_s, seconds=every_s))
+    assert not run.later_epochs
+    assert run.speed_up > 0.85 * measure(crowd).speed_up
+
+
+def test_a_group_keeps_its_speed_while_members_come_and_go():
+    """A fifth member stands by. The second to leave, at 250 s, has a power cut."""
+    crowd = Crowd(members=5, settings=("batch.adjustable=false",))
+    run = measure(replace(crowd, churn_s=200.0, seconds=400.0))
+    assert min(event.at for event in run.events_of("broken-off")) == pytest.approx(250 + HICCUP_S, abs=3)
+    assert len(run.later_epochs) <= 6
+    assert run.speed_up > 0.85 * measure(crowd).speed_up
