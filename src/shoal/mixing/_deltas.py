@@ -94,7 +94,8 @@ class StreamedDeltas(Base):
             )
         self._overlap = self._exchange.overlap
         has_slack = is_group and world.open  # a run with fixed membership must not depend on the clock
-        self._closing = RoundClosing(world, routes, self._overlap) if has_slack and not self._is_spare else None
+        closes_rounds = has_slack and not self._is_spare
+        self._closing = RoundClosing(world, routes, self._overlap, context.steps) if closes_rounds else None
         self._in_flight = deque[_Round]()
         self._applied = deque[_Round](maxlen=min(MOST_UNDONE, self._overlap + (period if has_slack else 0)))
         self._held_back = 0

@@ -25,6 +25,8 @@ from shoal.mixing._delta_routes import Routes
 
 SLACK_S = 20.0
 """The most by which a member's steps are ahead of its rounds, and its rounds ahead of its steps."""
+SLACK_SHARE = 0.05
+"""The same, as a share of the run. A link that has failed for good is only noticed once the slack is used up."""
 GRACE = 0.25
 STALL = 2.0
 """In usual steps: by how much a wait may prolong one, and after how many the slowest member has stalled."""
@@ -40,12 +42,14 @@ class RoundClosing:
 
     Args:
         overlap: as in `Exchange`.
+        steps: the length of the run, if it is known.
     """
 
-    def __init__(self, world: World, routes: Routes, overlap: int) -> None:
+    def __init__(self, world: World, routes: Routes, overlap: int, steps: int | None) -> None:
         self._world = world
         self._routes = routes
         self._overlap = overlap
+        self._most_slack = math.inf if steps is None else SLACK_SHARE * steps
         self._durations = deque[float](maxlen=RECENT_STEPS)
         self._ended_at: float | None = None
         """When the previous step ended."""
@@ -59,7 +63,7 @@ class RoundClosing:
         """Wait after step `t` for those of the rounds `in_flight` that are due. Returns the last round to start."""
         world = self._world
         usual_s = median(self._durations) if len(self._durations) >= FEWEST_STEPS else 0.0
-        slack = math.ceil(SLACK_S / usual_s) if usual_s else 0
+        slack = math.ceil(min(SLACK_S / usual_s, self._most_slack)) if usual_s else 0
         deadline = (self._ended_at or 0.0) + (1.0 if self._is_stalled else 1 + GRACE) * usual_s
         self._lead = min(slack, max(0.0, self._lead - GIVEN_BACK))
         has_given_up = False
