@@ -16,6 +16,7 @@ from shoal.core.state import Block, Gate
 from shoal.core.world import Owners, Work
 from shoal.core.world_view import WorldView
 from shoal.mixing import Context, adaptive
+from shoal.mixing._delta_owners import overlap_of, turns_of
 from shoal.mixing._round_closing import SLACK_S
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Freeze, Strain
@@ -25,6 +26,8 @@ pytestmark = pytest.mark.system
 
 NUMEL = 1 << 20
 PERIOD = 8
+USUAL_LAG = 2 * overlap_of(turns_of(NUMEL, PERIOD, 4), PERIOD)
+"""Without any slack, a member may be one overlap ahead of another, whose agreed weights are one further behind."""
 LOAD = 0.8
 """Of the uplinks."""
 STALL_S = 10.0
@@ -107,7 +110,7 @@ def test_updates_are_fresh_again_soon_after_a_stall():
     run = timed([0.5] * 4, 140, [frozen("p0001", 10.0)])
     lags = run.lags[0]
     assert max(lags) > 0.8 * STALL_S / 0.5
-    assert max(lags[70:]) <= 6
+    assert max(lags[70:]) <= USUAL_LAG
     assert run.ends[1][100] - run.ends[0][100] > STALL_S / 2  # although it is still behind
 
 
@@ -119,7 +122,7 @@ def test_no_member_goes_on_for_longer_than_the_slack():
 @pytest.mark.parametrize("noise", [0.0, 0.3])
 def test_a_faster_member_keeps_to_the_pace_of_the_slowest(noise):
     run = timed([0.3, 0.5, 0.5, 0.45], 150, noise=noise)
-    assert run.mean_lag < 3.5
+    assert run.mean_lag < USUAL_LAG
     assert run.seconds < 1.1 * 150 * 0.5
 
 
