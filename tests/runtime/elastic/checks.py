@@ -294,6 +294,8 @@ def ingredients(played: Played) -> set[str]:
         "streamed deltas": any("period" in e.fields["mixing"] for e in played.events_of("synchronisation"))
         and schedule.method == ADAPTIVE,
         "owners of deltas": _has_owners(played),
+        "outer momentum": schedule.method == ADAPTIVE
+        and any(e.fields["mixing"].get("momentum") for e in played.events_of("synchronisation")),
         "equal to one process": is_exact(played),
         "time of a founder": not schedule.arrival(bound_member),
         "time of a joiner": bool(schedule.arrival(bound_member)),

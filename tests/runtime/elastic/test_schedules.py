@@ -14,7 +14,15 @@ from runtime.elastic.schedules import STEP_S, Event, draw
 pytestmark = pytest.mark.system
 
 COVERED = {
-    5: {"slow links", "streamed deltas", "staggered arrivals", "power-cut", "relaunch"},
+    5: {
+        "slow links",
+        "streamed deltas",
+        "owners of deltas",
+        "outer momentum",
+        "staggered arrivals",
+        "power-cut",
+        "relaunch",
+    },
     31: {"200 epochs or more", "sleep", "equal to one process"},
     35: {"6 members", "crash", "host asleep at the end"},
     55: {"hand-over"},  # a member is admitted during the last step
