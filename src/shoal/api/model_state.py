@@ -18,10 +18,11 @@ from shoal.models import freezing, hugging_face
 from shoal.runtime.export import export_files
 from shoal.utils import hub, placeholders
 from shoal.utils.tensors import is_dense
+from shoal.utils.transformers_private import FROM_MODEL_CONFIG
 
 TOKENIZER_FILES = "shoal_tokenizer_files"
 """An attribute of a model from `Run.load`: the contents of those files of its export, by name."""
-_UNIMPORTANT = ("_name_or_path", "_from_model_config", "dtype", "transformers_version", "use_cache")
+_UNIMPORTANT = ("_name_or_path", FROM_MODEL_CONFIG, "dtype", "transformers_version", "use_cache")
 """Keys of a configuration that only say how the model was loaded."""
 
 
