@@ -9,6 +9,7 @@ from torch import Tensor
 
 from shoal.core.state import Block
 from shoal.core.world import Key, Task
+from shoal.mixing._bounds import Bounds
 from shoal.mixing._protocol import Mixing
 
 
@@ -68,6 +69,9 @@ class Rounds(Mixing, Protocol):
         """Wait for the rounds that this member has gone on without. Members that then wait for each other after the
         same step have the same agreed weights."""
         ...
+
+    bounds: Bounds
+    """On what each member adds to them, with the members that keep exceeding those."""
 
     @property
     def undoable_rounds(self) -> int:
