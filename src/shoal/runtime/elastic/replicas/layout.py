@@ -287,6 +287,7 @@ class Replicas(Layout[MemberState, Assignment]):
         self._restored = self._restored and len(self._world.peers) == 1
         if finished:
             history.record(FinalModelShared(premature=not history.is_at_end))
+        if finished or history.is_at_end:  # the last evaluation needs all members, also one that has done it before
             history.outdate_evaluation()
 
     def _epoch(
