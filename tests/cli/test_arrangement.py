@@ -177,9 +177,11 @@ def test_the_worth_falls_with_the_uplink(shoal):
     assert predicted(shoal, "--card", "roomy", "--uplink", "1 kbps")["worth"] < fast["worth"] - 0.3
 
 
-def test_a_prediction_takes_a_count_and_says_when_more_friends_stop_helping(shoal):
+def test_a_prediction_takes_a_count_and_says_when_more_friends_stop_helping(shoal, monkeypatch):
+    monkeypatch.setattr(worth, "MOST_CARDS", 8)
+    monkeypatch.setattr("shoal.cli.worth.ASSUMED_WORDS", 50)
     save_model(Path("outline"), "llama", num_hidden_layers=1)
-    words = ("worth", "outline", "--card", "roomyx4", "--uplink", "1 Mbps")
+    words = ("worth", "outline", "--card", "roomyx4", "--uplink", "5 Mbps")
     long = json.loads(shoal(*words, "--records", "100000", "--json").out)
     assert (len(long["members"]), long["steps"]) == (4, pytest.approx(100000 / 16, rel=0.06))
     worths = [long["worth"], *long["with_more"].values()]

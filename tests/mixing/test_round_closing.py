@@ -114,6 +114,11 @@ def test_updates_are_fresh_again_soon_after_a_stall():
     assert run.ends[1][100] - run.ends[0][100] > STALL_S / 2  # although it is still behind
 
 
+def test_steps_of_unequal_length_hardly_slow_a_group():
+    """As with one record per member and step."""
+    assert timed([1.0] * 8, 40, noise=0.45).seconds < 1.15 * 40
+
+
 def test_no_member_goes_on_for_longer_than_the_slack():
     run = timed([1.0] * 3, 50, [Freeze("p0002", 10.0, 60.0)])
     assert sum(end < 70.0 for end in run.ends[0]) == pytest.approx(10 + SLACK_S, abs=3)

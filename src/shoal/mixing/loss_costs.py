@@ -1,8 +1,11 @@
 """What the inexact methods of `adaptive` cost in loss, as the steps that make the progress of one exact step.
 
-docs/benchmarks.md has the measurements: those of two members in short runs from `benchmarks/worth.py`, those of groups
-in long runs from `benchmarks/group_worth.py`, and those of gradients from `benchmarks/two_machines.py` and
-`benchmarks/time_to_loss.py`. Groups of more than 16 and runs of more than `LONG_STEPS` are extrapolated.
+docs/benchmarks.md has the measurements: those of two members in short runs from `benchmarks/worth.py`, and those of
+gradients from `benchmarks/two_machines.py` and `benchmarks/time_to_loss.py`.
+
+The terms for groups, strides and long runs are fitted to single trials of the update rule in plain torch, with 4 to 16
+members, `LONG_STEPS` and an overlap of two steps. `benchmarks/group_worth.py` measures them in Shoal. Larger groups and
+longer runs are extrapolated.
 """
 
 from __future__ import annotations
