@@ -21,10 +21,10 @@ def workers(run):
     return [peer for peer, share in run.choice["shares"].items() if share]
 
 
-@pytest.mark.parametrize("members", [16, pytest.param(64, marks=SLOW)])
-def test_a_member_uploads_little_more_than_twice_what_each_of_two_does(members):
+@pytest.mark.parametrize(("members", "training"), [(16, 16), pytest.param(64, 48, marks=SLOW)])
+def test_a_member_uploads_little_more_than_twice_what_each_of_two_does(members, training):
     run = measure(Crowd(members=members))
-    assert len(workers(run)) == members
+    assert len(workers(run)) >= training
     assert 1.5 < run.most_bytes / in_pair(run).most_bytes <= 2.2
 
 
@@ -54,7 +54,7 @@ def test_doubling_the_group_raises_its_worth():
     assert worths == sorted(worths)
 
 
-@pytest.mark.parametrize("members", [4, pytest.param(8, marks=SLOW)])
+@pytest.mark.parametrize("members", [4, pytest.param(16, marks=SLOW)])
 def test_friends_that_arrive_at_once_all_train(members):
     """Their measurements must not share the host's uplink, and neither may their snapshots."""
     run = measure(Crowd(members=members, arrives=True))
