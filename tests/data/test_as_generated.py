@@ -76,9 +76,9 @@ def load(folder: Path, source: str, *conversations: list[Any], **given: Any) -> 
 
 
 def exchanges(corpus: Any) -> list[tuple[list[int], str]]:
-    """The ids before each answer, and its text."""
+    """The ids before each answer, and its text without the line break that training adds."""
     found = map(corpus.train.exchange, range(len(corpus.train.answers)))
-    return [(prompt, corpus.decode(answer)) for prompt, answer in found]
+    return [(prompt, corpus.decode(answer).removesuffix("\n")) for prompt, answer in found]
 
 
 def prompts_by_transformers(folder: Path, source: str, messages: list[Any], **variables: Any) -> list[list[int]]:
@@ -108,6 +108,13 @@ def test_only_a_rewritten_conversation_is_split(
     assert exchanges(corpus) == [(prompt, "Yes<|im_end|>") for prompt in prompts]
     assert corpus.train.samples == (exchanges_count if is_split else 1)
     assert not [notice for notice in notices if "noted" in notice]
+
+
+def test_the_line_break_after_the_end_token_is_trained_but_not_held_out(folder: Path) -> None:
+    conversations = [[turn("user", letter), YES, ASKED, YES] for letter in "abcdefgh"]
+    corpus, _ = load(folder, CHATML, *conversations, held_out=0.5)
+    for dataset, expected in ((corpus.train, "Yes<|im_end|>\n"), (corpus.held_out, "Yes<|im_end|>")):
+        assert {corpus.decode(dataset.exchange(index)[1]) for index in range(len(dataset.answers))} == {expected}
 
 
 def test_a_system_prompt_that_moves_is_before_every_answer(folder: Path) -> None:
@@ -305,7 +312,8 @@ def test_the_second_rendering_keeps_its_tokens(folder: Path) -> None:
     question = "<|im_start|>user\nQ<|im_end|>\n<|im_start|>assistant\n"
     whole = f"{question}Yes<|im_end|>\n{question}<think>\n\n</think>\n\nYes<|im_end|>\n"
     assert corpus.train.ids_of(0).tolist() == corpus.encode(whole)
-    assert [text for _, text in exchanges(corpus)] == ["Yes<|im_end|>\n"] * 2 and not notices
+    assert [corpus.decode(corpus.train.exchange(index)[1]) for index in (0, 1)] == ["Yes<|im_end|>\n"] * 2
+    assert not notices
     _, (_, chosen, _) = pair(
         folder, [ASKED, YES, ASKED, YES], [ASKED, YES, ASKED, turn("assistant", "No")], rendering=2
     )

@@ -169,7 +169,7 @@ def test_what_a_template_would_drop_is_written_as_text_or_named(folder: Path) ->
     call = {"role": "assistant", "tool_calls": [{"name": "f"}]}
     with pytest.warns(Notice) as notices:
         (text,) = texts(load(folder, [{"system": "Be brief.", "messages": [TURNS[2], call]}]))
-    assert text.endswith('{<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call><|im_end|>}\n')
+    assert text.endswith('{<tool_call>\n{"name": "f", "arguments": {}}\n</tool_call><|im_end|>\n}')
     assert [str(notice.message).split(": ")[2] for notice in notices] == [
         "tool calls written as text, since the chat template has no place for them (a.jsonl, record 1)",
         "the chat template leaves out the text of system messages (a.jsonl, record 1)",

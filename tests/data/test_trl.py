@@ -1,4 +1,4 @@
-"""Token ids equal those of TRL's SFTTrainer on the chat templates that it ships, and so do masks up to an end token."""
+"""Token ids and loss masks equal those of TRL's SFTTrainer, on the chat templates that TRL ships."""
 
 from __future__ import annotations
 
@@ -119,20 +119,10 @@ def learned(folder: Path, rows: list[tuple[list[int], list[int]]]) -> Iterator[s
 
 def assert_equal(folder: Path, records: list[Any], template: str | None = None, **settings: Any) -> None:
     theirs = by_trl(folder, records, **settings)
-    assert by_shoal(folder, records, template, rendering=2) == theirs and len(theirs) == len(records)
-    ends = load_template(template, load_tokenizer("tokenizer", folder), folder).end_ids
-    expected = [(ids, [*up_to_ends(labels, ends)]) for ids, labels in theirs]
-    ours = by_shoal(folder, records, template)
-    assert list(learned(folder, ours)) == list(learned(folder, expected))
-    assert ours == expected
-
-
-def up_to_ends(labels: list[int], ends: tuple[int, ...]) -> Iterator[int]:
-    """Without what is learned after an end token."""
-    has_ended = False
-    for label in labels:
-        yield IGNORE if has_ended else label
-        has_ended = label in ends or (has_ended and label != IGNORE)
+    for rendering in (2, RENDERING):
+        ours = by_shoal(folder, records, template, rendering)
+        assert list(learned(folder, ours)) == list(learned(folder, theirs))
+        assert ours == theirs and len(ours) == len(records)
 
 
 def test_texts_and_plain_completions(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,6 +25,7 @@ from shoal.data.chat.round_trip import CheckedSplitter
 from shoal.data.chat.samples import Sample, horizon_for
 from shoal.data.packing import MARKS, Marking, Origins, Packing
 from shoal.data.records import forms, legacy
+from shoal.data.records.closings import with_learned_closings
 from shoal.data.records.files import RecordFile, blaming, digest_of, hold_out, open_records
 from shoal.data.records.marked_parts import with_context
 from shoal.data.records.rules import Rules
@@ -94,7 +95,8 @@ def load_records(
         reader = legacy.Forms if rendering == 1 else partial(forms.Forms, rules=rules)
         readers = [(file, reader(file.first, file.name, fields)) for file in files]
         system_prompts = SystemPrompts(system, usage)
-        samples = _Samples(accounting, _Writer(tokenizer, template, rendering, system_prompts, horizon))
+        renderer = _Writer(tokenizer, template, rendering, system_prompts, horizon)
+        samples = _Samples(accounting, renderer)
         path.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=path.parent) as file, ThreadPoolExecutor(1, "tokenizer") as executor:
             spool = Spool(file, Marking(tokenizer, template.opening), executor)
@@ -109,7 +111,8 @@ def load_records(
             about = {"vocab": tokenizer.vocab, "begin": tokenizer.begin, **system_prompts.to_json()}
             about |= {"accounting": accounting.to_json(), "origins": [origin.to_json() for origin in origins]}
             writer = tokens.Verbatim(tokenizer.vocab)
-            tokens.write(path, [spool.chosen(~held)], [spool.chosen(held)], writer, about, marks=MARKS)
+            training = renderer.for_training(spool.chosen(~held))
+            tokens.write(path, [training], [spool.chosen(held)], writer, about, marks=MARKS)
 
     key = (FORMAT, "records", rendering, tokenizer.digest, template.digest, float(held_out), encoding, fields, system)
     key += (variables or None, *["text only"] * text_only)
@@ -145,6 +148,10 @@ class _Writer:
             )
         end = "" if sample.endswith(self._end) and not self._always_ends else self._end
         return [Sample([(sample + end, True)])]
+
+    def for_training(self, pieces: Iterator[NDArray[Any]]) -> Iterator[NDArray[Any]]:
+        """The marked ids of samples that are not held out."""
+        return pieces if self._splitter is None else with_learned_closings(pieces, self._splitter.template)
 
 
 def _without_context(samples: Sequence[Sample], turns: Sequence[Turn]) -> list[Sample]:
