@@ -61,7 +61,7 @@ class Template(ABC):
         """Descriptions of what it changes or leaves out in `text`, that of `conversation`, other than reasoning."""
         return []
 
-    @property
+    @cached_property
     def has_own_mask(self) -> bool:
         """Whether it marks other text as learned than the whole answers."""
         return False
