@@ -106,7 +106,7 @@ def worth(
 
 def _lengthened(job: Job, settings: Sequence[Setting], records: int) -> Job:
     """`job`, which is for `MOST_WRITTEN` records, with the steps for so many `records` unless the user has set them."""
-    from shoal.runtime.preparation.finetuning import epochs_for
+    from shoal.runtime.preparation.choices.length import epochs_for
 
     epochs = next((setting for setting in settings if setting.key == "run.epochs"), None)
     if epochs is None:

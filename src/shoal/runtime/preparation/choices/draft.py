@@ -1,0 +1,69 @@
+"""A job in the making, with the reason for each chosen value."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from shoal.errors import Notice
+from shoal.job import Job, published
+from shoal.job.job import from_source
+from shoal.runtime.preparation.job_writing import Setting
+from shoal.utils import toml
+from shoal.utils.files import Source
+
+
+class Draft:
+    """A job in the making. What the user has set is never replaced."""
+
+    def __init__(self, given: Source) -> None:
+        self.source = given
+        self.reasons: dict[str, str] = {}
+
+    def has(self, *keys: str) -> bool:
+        return any(self.source.value(tuple(key.split("."))) is not None for key in keys)
+
+    def default(self, key: str, value: Any, reason: str) -> None:
+        if not self.has(key):
+            self.revise(key, value, reason)
+
+    def revise(self, key: str, value: Any, reason: str) -> None:
+        """As `default`, but it also replaces an earlier choice."""
+        if key in self.reasons or not self.has(key):
+            self.source = with_value(self.source, key, value)
+            self.reasons[key] = reason
+
+    def job(self) -> Job:
+        """The job so far."""
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", Notice)
+            return published.pinned(from_source(self.source), weights=False)
+
+    def any_job(self) -> Job:
+        """The job so far, before its source is known."""
+        if self.has("data.source"):
+            return self.job()
+        return Draft(with_value(self.source, "data.source", "records")).job()
+
+    def settings(self) -> list[Setting]:
+        return [Setting(key, value, self.reasons.get(key, "")) for key, value in _leaves(self.source.raw)]
+
+
+def with_value(source: Source, key: str, value: Any) -> Source:
+    def placed(table: Mapping[str, Any], path: Sequence[str]) -> dict[str, Any]:
+        inner = table.get(path[0], {})
+        if len(path) > 1 and not isinstance(inner, Mapping):
+            raise source.error(key.rpartition(".")[0], "must be a table")
+        return {**table, path[0]: placed(inner, path[1:]) if len(path) > 1 else value}
+
+    return replace(source, raw=placed(source.raw, key.split(".")))
+
+
+def _leaves(table: Mapping[str, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
+    for name, value in table.items():
+        if isinstance(value, Mapping) and value:
+            yield from _leaves(value, (*path, name))
+        else:
+            yield toml.dotted((*path, name)), value
