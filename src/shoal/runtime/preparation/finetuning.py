@@ -31,6 +31,7 @@ from shoal.runtime.preparation.choices.weights import (
     choose_arrangement,
     choose_learning_rate,
     choose_trained_tokens,
+    has_same_model,
     keep_arrangement,
 )
 from shoal.runtime.preparation.devices import warn_of_unusable_gpus
@@ -115,7 +116,7 @@ def choose(
             choose_packing(draft, task)
         base = loading.base_skeleton(draft.job())
         choose_adapter(draft, task, base, resumed, shares_data=shares_data)
-        choose_learning_rate(draft, task, base)
+        choose_learning_rate(draft, task, base, stored_jobs)
         checked = with_checked_model(draft.job())
         corpus = loading.preview(checked).corpus  # an adapter that does not fit the model is refused here
     if not checked.data.pack:
@@ -127,7 +128,7 @@ def choose(
         members = min(EXPECTED_MEMBERS, windowed.batch.size)  # as released versions chose it for a hosted run
     choose_length(draft, task, corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
     if "batch.size" in draft.reasons and not private and (stored is None or stored.batch.adjustable):
-        draft.default("batch.adjustable", True, "a large group of friends may take a multiple of the size")
+        draft.default("batch.adjustable", True, "a large group may take a multiple of the size; false keeps it")
     choose_evaluations(draft, corpus, stored)
     if task.defaults.sample_tokens:
         draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")
@@ -161,8 +162,8 @@ def _stored_jobs(job: Job, runs: Path | None, *, hosted: bool) -> list[Job]:
 
 
 def _has_same_inputs(job: Job, stored: Job) -> bool:
-    is_same_model = Path(job.model.pretrained or "").name == Path(stored.model.pretrained or "").name
-    return is_same_model and absolute(job.data.files, job.base) == absolute(stored.data.files, stored.base)
+    has_same_files = absolute(job.data.files, job.base) == absolute(stored.data.files, stored.base)
+    return has_same_files and has_same_model(job, stored)
 
 
 def chosen_job(settings: Sequence[Setting]) -> Job:

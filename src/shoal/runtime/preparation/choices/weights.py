@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from shoal.core import prompts
@@ -30,6 +32,10 @@ SMALL_MODEL = 150e6
 """A model with fewer parameters trains all of them, if that is usual for its task."""
 
 
+def has_same_model(job: Job, stored: Job) -> bool:
+    return Path(job.model.pretrained or "").name == Path(stored.model.pretrained or "").name
+
+
 def choose_adapter(draft: Draft, task: Task, base: Any, resumed: Job | None, *, shares_data: bool) -> None:
     parameters = sum(parameter.numel() for parameter in base.parameters())
     amount = f"{count(parameters)} parameters"
@@ -52,11 +58,17 @@ def choose_adapter(draft: Draft, task: Task, base: Any, resumed: Job | None, *, 
         draft.default(FROZEN, "nf4", "; ".join(["the model is published in 4 bits", *hints]))
 
 
-def choose_learning_rate(draft: Draft, task: Task, model: Any) -> None:
-    lora = draft.job().model.adapt.name == "lora"
+def choose_learning_rate(draft: Draft, task: Task, model: Any, stored_jobs: Sequence[Job]) -> None:
+    """Of the `stored_jobs`, one is resumed. It may have begun with the rate of an earlier version."""
+    job = draft.job()
+    lora = job.model.adapt.name == "lora"
     width = getattr(model.config.get_text_config(), "hidden_size", None)
     rate, reason = task.learning_rate(width if isinstance(width, int) else None, adapter=lora)
-    draft.default("optimizer.lr", float(f"{rate:.0e}"), reason)
+    rate = float(f"{rate:.0e}")
+    stored_rates = [each.optimizer.lr for each in stored_jobs if has_same_model(job, each)]
+    if stored_rates and rate not in stored_rates:
+        draft.default("optimizer.lr", stored_rates[0], "as in the run that is resumed")
+    draft.default("optimizer.lr", rate, reason)
     draft.default("optimizer.clip", 1.0, "limits the effect of an unusual batch")
 
 
