@@ -12,6 +12,7 @@ from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import ADAPTIVE, DETECTION_S, Schedule
 from shoal.core.state import checkpoint
 from shoal.errors import ShoalError
+from shoal.runtime.worker import Report
 
 SLOWDOWN = 1.25
 """The most by which friends may lengthen the run of a member that could train alone."""
@@ -22,6 +23,8 @@ APART = ("gossip", "local", "rounds", "estimates", "squeeze")
 GOSSIP = ("gossip", "rounds", "local")
 UNCOMPRESSED = ("all-reduce", "direct", "diloco", "streaming", "decoupled")
 """These and `GOSSIP` are the algorithms under which the mark of a sample changes only if that sample counts."""
+EVALUATION_STEPS = 0.5 * materials.HELD_OUT / materials.BATCH
+"""The most that an evaluation adds to the step that it ends."""
 TOLERANCE = 1e-9
 """In float64, which no lost or repeated sample passes."""
 
@@ -251,6 +254,8 @@ def _time(played: Played) -> Iterator[str]:
         launch = played.finishers[member]
         returns_at = schedule.returns_at(member) or 0.0
         own_step_s = schedule.step_s / schedule.speeds[member]  # one that wakes may have begun a step alone
+        if any(at > returns_at and _is_earlier_evaluation(report, schedule) for at, report in launch.reports):
+            own_step_s *= 1 + EVALUATION_STEPS
         due = max(bound_s, returns_at + own_step_s + 2 * DETECTION_S) + transfers_s
         saved_at = min(at for at, report in launch.reports if _shows_result(report.kind, report.fields, schedule))
         if saved_at > due:
@@ -266,6 +271,10 @@ def _no_needless_wait(played: Played) -> Iterator[str]:
     for member in together(played):
         if (ended := played.finishers[member].ended) > due and _is_in_time(played, member):
             yield f"time: {member} ends at {ended:.0f} s, and the host at {host.ended:.0f} s"
+
+
+def _is_earlier_evaluation(report: Report, schedule: Schedule) -> bool:
+    return report.kind == "eval" and report.fields["step"] < schedule.steps
 
 
 def _shows_result(kind: str, fields: dict[str, object], schedule: Schedule) -> bool:
