@@ -408,12 +408,17 @@ class Roster:
         elif (failure := self._wait.failure()) is not None:
             self._changed.ring(failure)
 
+    def _has_missed_ballot(self) -> bool:
+        """Whether this peer's aborted work has outlasted the ballot that would have admitted it. It asks again once
+        that work has stopped, since every ballot waits for its newcomers."""
+        return self._progress.interrupted is not None and not self._progress.stopped and not self._voting.proposals
+
     def _notify(self, to: Peer, here: dict[str, Any] | None = None) -> None:
         if to not in self.here or to == self._me or self._over:
             return
         ballot = self._voting.ballot
         members = self.members
-        knocks = self._view.preferred() is not None
+        knocks = self._view.preferred() is not None and not self._has_missed_ballot()
         note = {
             "members": None if members is None else listed(members),
             "absent": [] if members is None else sorted({*members.peers} - self._view.there()),

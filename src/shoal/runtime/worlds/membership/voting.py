@@ -118,7 +118,7 @@ class Voting:
             if ballot.guests:
                 self._loop.call_later(self._guest_s, self._give_up_guests, ballot)
             self._loop.call_later(self._patience, self._give_up, ballot)
-        elif self.promised == self._me:
+        if self.promised == self._me and self._me not in self.proposals:
             self.promised = None
             self._changed.ring()
 
