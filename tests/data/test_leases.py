@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import islice
 
 from hypothesis import given
@@ -113,17 +114,22 @@ def test_a_lost_worker_gives_back_what_nobody_else_has() -> None:
     assert Drawn(leases=left, since=4, shares=((4, {"a": 4}),)).spans(5, "a") == [(16, 20)]
 
 
-@given(st.integers(1, 5), st.integers(0, 9), st.integers(1, 20))
-def test_turns_of_several_steps_draw_each_position_of_those_steps_once(stride: int, since: int, steps: int) -> None:
+@given(st.integers(5, 20), st.integers(0, 9), st.integers(0, 3), st.integers(1, 20))
+def test_turns_of_any_size_draw_each_position_of_their_steps_once(
+    turn: int, since: int, ahead: int, steps: int
+) -> None:
     size = 4
     until = since + steps
-    shares = split(stride * size, ["a", "b", "c"])
-    drawn = Drawn(leases=Leases(since * size), since=since, shares=((since, shares),), stride=stride, until=until)
+    shares = split(turn, ["a", "b", "c"])
+    first = since * size + ahead
+    drawn = Drawn(leases=Leases(first), since=since, shares=((since, shares),), stride=turn / size, until=until)
+    drawn = replace(drawn, ahead=ahead)
     positions = [place for t in range(since, until) for peer in shares for place in flat(drawn.spans(t, peer))]
-    assert positions == [*range(since * size, until * size)]
+    assert positions == [*range(first, until * size)]
     assert drawn.closed(until, dict.fromkeys(shares, (since, until))) == Leases(until * size)
     lost = drawn.closed(until, dict.fromkeys("bc", (since, until)))
     assert flat(lost.back) == [place for t in range(since, until) for place in flat(drawn.spans(t, "a"))]
-    starts = range(since, until, stride)
+    starts = [position // size for position in range(first, until * size, turn)]
     assert [drawn.turn(t) for t in starts] == [*range(since, since + len(starts))]
     assert [drawn.after_turn(t) for t in starts] == [*starts[1:], until]
+    assert [drawn.before_turn(t) for t in [*starts[1:], until]] == starts

@@ -7,6 +7,7 @@ of the queue. This is a pure function of state that all members agree on, so it 
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -76,39 +77,62 @@ class Drawn:
 
     Args:
         shares: (first step, samples per turn of each worker, in drawing order); the first entry is for step `since`.
-        stride: the job's steps that the workers take at once, in one *turn*. Its samples belong to the first of them.
+        stride: the samples that the workers take at once, in one *turn*, over those of one of the job's steps. It
+            need not be whole: a step is done once all its samples are. A turn's samples belong to its first step.
         until: the length of the run, which may cut the last turn short; None with a stride of 1.
+        ahead: with a larger stride, the samples of step `since` that an earlier group has taken.
     """
 
     leases: Leases
     since: int
     shares: tuple[tuple[int, Mapping[str, int]], ...]
-    stride: int = 1
+    stride: float = 1
     until: int | None = None
+    ahead: int = 0
 
     def turn(self, t: int) -> int:
         """The number of the first turn from step `t` on. Turns are numbered from `since`, without gaps."""
-        return t if t <= self.since else self.since - (self.since - t) // self.stride
+        if t <= self.since or self.stride == 1:
+            return t
+        return self.since + math.ceil(self._samples_until(t) / self._size)
 
     def step(self, turn: int) -> int:
         """The steps that are done before `turn`."""
-        if turn <= self.since:
+        if turn <= self.since or self.stride == 1:
             return turn
-        step = self.since + (turn - self.since) * self.stride
+        step = self.since + (self.ahead + (turn - self.since) * self._size) // self._batch
         return step if self.until is None else min(step, self.until)
 
     def after_turn(self, t: int) -> int:
         """The steps that are done after the turn which begins with step `t`."""
         return self.step(self.turn(t) + 1)
 
+    def before_turn(self, t: int) -> int:
+        """The steps that were done before the turn which has ended with `t` of them."""
+        return self.step(self.turn(t) - 1)
+
     def count(self, upto: int) -> int:
         """The samples of the turns that begin before step `upto`."""
-        return (self.step(self.turn(upto)) - self.since) * sum(self.shares[0][1].values()) // self.stride
+        count = (self.turn(upto) - self.since) * self._size
+        return count if self.until is None else min(count, self._samples_until(self.until))
+
+    @property
+    def _size(self) -> int:
+        """The samples of a turn."""
+        return sum(self.shares[0][1].values())
+
+    @property
+    def _batch(self) -> int:
+        """The samples of one of the job's steps."""
+        return round(self._size / self.stride)
+
+    def _samples_until(self, t: int) -> int:
+        return max(0, (t - self.since) * self._batch - self.ahead)
 
     def spans(self, t: int, peer: str) -> list[Span]:
         """The positions of `peer` in step `t`."""
         latest = [shares for step, shares in self.shares if step <= t][-1]
-        if (t - self.since) % self.stride:
+        if self.step(self.turn(t)) != t:
             return []
         start = self.count(t)
         for name, count in latest.items():

@@ -85,7 +85,7 @@ class Group:
     sizes: Sizes
     network: Network
     shares: Sequence[int]
-    stride: int
+    stride: float
     compute_s: float
     last_pass_s: float
 

@@ -33,14 +33,14 @@ CRITICAL_STRIDE = 4.0
 """The multiple of the batch at which a run of `LONG_STEPS` needs twice the fewest samples."""
 
 
-def steps_per_exact_step(options: Mapping[str, Any], *, members: float, steps: float, stride: int = 1) -> float:
+def steps_per_exact_step(options: Mapping[str, Any], *, members: float, steps: float, stride: float = 1) -> float:
     """For `members` that train with these options for `steps` of the job, `stride` of them at once."""
     if not (period := options.get("period")):
         return gradient_steps(options["codec"], late=options["late"])
     return batch_steps(stride, steps) * _delta_steps(period, members, max(1.0, steps), stride)
 
 
-def batch_steps(stride: int, steps: float) -> float:
+def batch_steps(stride: float, steps: float) -> float:
     """The cost of a batch that is `stride` times the job's. The samples for a given loss grow as 1 + batch / critical
     batch, and the critical batch grows with the root of the run's length."""
     critical = CRITICAL_STRIDE * sqrt(steps / LONG_STEPS)
@@ -48,7 +48,7 @@ def batch_steps(stride: int, steps: float) -> float:
 
 
 @lru_cache(maxsize=4096)
-def _delta_steps(period: int, members: float, steps: float, stride: int) -> float:
+def _delta_steps(period: int, members: float, steps: float, stride: float) -> float:
     """The agreed weights lag by half a period and the overlap, and that counts for more in a short run, in a large
     group and with long steps. A single member is charged as two are."""
     lag = (period / 2 + OVERLAP) * sqrt(stride) * max(1.0, MEASURED_STEPS / steps)

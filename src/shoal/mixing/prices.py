@@ -143,7 +143,7 @@ class Deltas(Method):
     """
 
     period: int
-    stride: int = 1
+    stride: float = 1
     momentum: float = 0.0
     owners: Mapping[Peer, int] = field(default_factory=dict[Peer, int])
     hops: int = 2
@@ -207,7 +207,7 @@ class Deltas(Method):
         return self.hops == 2 and (machines >= SMALLEST_GROUP or self.momentum > 0)
 
 
-def method_of(options: Mapping[str, Any], stride: int = 1) -> Method:
+def method_of(options: Mapping[str, Any], stride: float = 1) -> Method:
     """The method that these `Method.options` select."""
     if options.get("period"):
         return Deltas(stride=stride, **options)

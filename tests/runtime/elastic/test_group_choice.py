@@ -68,7 +68,14 @@ def test_a_group_beyond_the_batch_takes_several_steps_at_once():
     choice = decision.order.choice
     assert (len(choice.workers), sum(choice.shares.values())) == (16, choice.stride * BATCH)
     assert choice.options["momentum"] > 0.5
-    assert f"takes {choice.stride} of the job's steps at once" in decision.reason
+    assert f"takes {sum(choice.shares.values())} samples at once" in decision.reason
+
+
+@pytest.mark.parametrize("members", [3, 5, 7, 11, 15])
+def test_a_group_of_any_size_has_equal_shares_and_gains_from_its_last_member(members):
+    shares = decided(members).order.choice.shares.values()
+    assert (len(shares), min(shares)) == (members, max(shares))
+    assert worth(members) > worth(members - 1)
 
 
 @pytest.mark.parametrize("setting", ["batch.adjustable=false", f"batch.size={BATCH}"])

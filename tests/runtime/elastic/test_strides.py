@@ -69,6 +69,15 @@ def test_samples_schedule_reports_and_evaluations_follow_the_jobs_steps(make_job
     assert losses == sorted(losses, reverse=True)
 
 
+def test_members_take_equal_shares_although_the_batch_does_not_divide_among_them(make_job, turns):
+    played = train(make_job(*SMALL_BATCH, "run.eval_every=10"), homes(5, FAST))
+    (choice,) = played.choices
+    assert [*choice["shares"].values()] == [1] * 5
+    assert seen(turns) == Counter(range(STEPS * BATCH))
+    assert [fields["step"] for fields in played.reports("eval")] == [10, 20, 30, 40, 41]
+    assert {(outcome.step, outcome.digest) for outcome in played.stayed} == {(STEPS, played.stayed[0].digest)}
+
+
 def test_the_settings_return_to_those_of_one_machine_when_the_friends_leave(make_job, turns):
     job = make_job(*SMALL_BATCH)
     cluster = homes(MEMBERS, FAST)

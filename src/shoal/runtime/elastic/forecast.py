@@ -30,7 +30,7 @@ class Forecast(ABC):
 
     step_s: float
     compute_s: float
-    stride: int = 1
+    stride: float = 1
     move_s: float = 0.0
     is_compared: bool = False
     is_provisional: bool = False

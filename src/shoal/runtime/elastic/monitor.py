@@ -219,7 +219,7 @@ class Monitor:
         self._done = done
         if (forecast := self._judged) is not None and forecast.is_provisional and self.speed.samples_per_s:
             self.renew("this member's speed is known")
-        if done // (1 if self._forecast is None else self._forecast.stride) % 3 == 1:
+        if round(done / (1 if self._forecast is None else self._forecast.stride)) % 3 == 1:
             self.judge_own_speed(done)
         if (forecast := self._judged) is not None and self._follows_links:
             self._judge_links(forecast, waiting_s)

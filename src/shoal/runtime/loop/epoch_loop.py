@@ -183,8 +183,7 @@ class Training:
 
     def _is_due(self, period: int | None, done: int) -> bool:
         """Whether the turn that has ended after `done` steps has reached a multiple of `period`."""
-        drawn = self.parts.trainer.drawn
-        before = drawn.step(drawn.turn(done) - 1)
+        before = self.parts.trainer.drawn.before_turn(done)
         return period is not None and period > 0 and done // period > before // period
 
     async def finish_updates(self) -> None:
@@ -305,7 +304,7 @@ class Training:
 
     async def _step(self, t: int) -> None:
         """Do step `t` and count it, after a checkpoint if it is time for one."""
-        if self.stopping.saves_before(t, self.parts.trainer.drawn.stride):
+        if self.stopping.saves_after(self.parts.trainer.drawn.before_turn(t)):
             await self._save(t, counted=False)
         for hook in self._hooks:
             await hook.prepare_step(t)

@@ -85,9 +85,9 @@ class Stopping:
             self._doing = step
             return True
 
-    def saves_before(self, step: int, stride: int = 1) -> bool:
-        """Whether all peers have agreed on a checkpoint between `step` and the one that they began `stride` before."""
-        return step - stride in self._saves
+    def saves_after(self, step: int) -> bool:
+        """Whether all peers have agreed on a checkpoint between `step` and the next one that they begin."""
+        return step in self._saves
 
     async def pause(self) -> None:
         """As the leader, agree on a step after which all peers pause, unless there is one already."""

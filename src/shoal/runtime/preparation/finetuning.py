@@ -128,7 +128,7 @@ def choose(
         members = min(EXPECTED_MEMBERS, windowed.batch.size)  # as released versions chose it for a hosted run
     choose_length(draft, task, corpus, least_batch=max(members, workers or len(Slot.here().gpus)))
     if "batch.size" in draft.reasons and not private and (stored is None or stored.batch.adjustable):
-        draft.default("batch.adjustable", True, "a large group may take a multiple of the size; false keeps it")
+        draft.default("batch.adjustable", True, "a group of friends may take more at once; false keeps the size")
     choose_evaluations(draft, corpus, stored)
     if task.defaults.sample_tokens:
         draft.default("run.sample", task.defaults.sample_tokens, "tokens of a sample before and after training")

@@ -77,7 +77,7 @@ class Assignment:
         }
         can_move = {*self.get_weights} < {*shares} and self.admission.fits(active, members)
         has_work = bool(self.continuing) and bool(self.choice.workers) and min(shares.values()) >= 0
-        has_work = has_work and self.choice.stride >= 1 and not sum(shares.values()) % self.choice.stride
+        has_work = has_work and 1 <= self.choice.stride <= sum(shares.values())
         return [*shares] == [*active] and named <= {*members} and can_move and has_work
 
 

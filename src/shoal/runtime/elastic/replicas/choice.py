@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -29,7 +30,7 @@ class Choice:
     compute_s: float
     step_s: float
     cost_s: float
-    stride: int = 1
+    stride: float = 1
     progress: float = 1.0
     setup_s: float = 0.0
 
@@ -41,7 +42,7 @@ class Choice:
     @property
     def period(self) -> int:
         """That of streamed deltas, in the job's steps; 0 with any other method."""
-        return self.stride * (self.options or {}).get("period", 0)
+        return math.ceil(self.stride * (self.options or {}).get("period", 0))
 
     @property
     def outline(self) -> object:

@@ -26,7 +26,7 @@ def describe(tuner: Tuner, choice: Choice) -> str:
     shares = {peer: choice.shares[peer] for peer in choice.workers}
     parts = [] if choice.options is None or len(choice.shares) == 1 else [_method(tuner, choice)]
     if choice.stride > 1:
-        parts.append(f"the group takes {choice.stride} of the job's steps at once, with {sum(shares.values())} samples")
+        parts.append(f"the group takes {sum(shares.values())} samples at once, instead of the job's {tuner.batch}")
     if max(shares.values()) > min(shares.values()) + 1:
         parts.append(f"samples per step follow measured speed: {_shares(shares)}")
     if idle := [peer for peer in tuner.speeds if peer not in shares]:

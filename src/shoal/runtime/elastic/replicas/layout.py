@@ -206,7 +206,8 @@ class Replicas(Layout[MemberState, Assignment]):
         shares = {route.name: route.share for route in plan.routes}
         drawn = Drawn(leases=moves.plan.leases, since=moves.step, shares=((moves.step, shares),))
         if (stride := assignment.choice.stride) > 1:
-            drawn = replace(drawn, stride=stride, until=self._job.run.steps)
+            ahead = (moves.plan.leases.seen + moves.plan.again) % tuner.batch
+            drawn = replace(drawn, stride=stride, until=self._job.run.steps, ahead=ahead)
         participant.draw(drawn, tuner.speeds_with(assignment.choice.shares) if self.tunes else {})
         first_step = await self._first_step(participant, moves)
         # This comes last, because a joiner may be interrupted until now.

@@ -17,8 +17,8 @@ from shoal.runtime.hooks.omnilearn import DEAD_BAND
 
 @dataclass(frozen=True, kw_only=True)
 class StepTimes:
-    """`shares` are each member's samples in a step; a member with none is a spare. They add up to the batch, or to a
-    multiple of it, the *stride*, if a step of the group covers that many of the job's.
+    """`shares` are each member's samples in a step; a member with none is a spare. They add up to the batch times the
+    *stride*, which is at least 1 and need not be whole.
 
     Args:
         speeds: samples per second of each member in full passes, in the order of peers; 0.0: not known.
@@ -85,13 +85,13 @@ class StepTimes:
         planned_size = sum(route.share for route in self.plan.routes)
         return max(planned_size, len(self.speeds)) if self.everyone else planned_size
 
-    def shares_among(self, peers: Sequence[Peer], stride: int = 1) -> dict[Peer, int]:
+    def shares_among(self, peers: Sequence[Peer], stride: float = 1) -> dict[Peer, int]:
         """At least one sample for each of `peers`, and the rest so that the last one finishes soonest.
 
         Fixed costs make a step take about as long as the slowest single sample, whatever the shares. Within that time,
         they stay as equal as possible.
         """
-        batch = stride * self.batch
+        batch = round(stride * self.batch)
         peers = peers[:batch]
         even_s = [self.seconds(peer, max(1, batch // len(peers))) for peer in peers]
         are_alike = min(even_s) >= (1 - self.dead_band) * max(even_s)
@@ -131,7 +131,7 @@ class StepTimes:
             sizes=self.sizes,
             network=self._network(tuple(working), tuple(peer for peer in shares if peer not in working)),
             shares=[*working.values()],
-            stride=max(1, sum(working.values()) // self.batch),
+            stride=max(1.0, sum(working.values()) / self.batch),
             compute_s=self.compute_s(working),
             last_pass_s=min(self.seconds(peer, (share - 1) % self.micro + 1) for peer, share in working.items()),
         )

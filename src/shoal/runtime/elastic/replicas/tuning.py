@@ -31,8 +31,8 @@ from shoal.runtime.elastic.replicas.step_times import StepTimes
 ADAPTIVE = "adaptive"
 CHANGE_MARGIN = 1.03
 DISMISSAL_MARGIN = 1.06
-"""The gains for which the present choice is given up, and for which a present worker loses its samples. To be replaced
-by a member that is about as fast, the gain must exceed `Tuner.dead_band`."""
+"""The gains for which the present choice is given up, and for which a present worker loses its samples or the same
+workers change their batch. To be replaced by a member that is about as fast, the gain must exceed `Tuner.dead_band`."""
 MEMBER = 1.002
 """The minimum speed-up that a member must bring to be given samples."""
 SPARE = 1.01
@@ -150,7 +150,7 @@ class Tuner(StepTimes):
         required = self.speeds.keys() if self.everyone else holders.required
         if (present := self.present) is not None and required <= present.shares.keys() <= self.speeds.keys():
             has_source = not holders.sources or not present.shares.keys().isdisjoint(holders.sources)
-            fits_batch = sum(present.shares.values()) == present.stride * self.batch
+            fits_batch = sum(present.shares.values()) == round(present.stride * self.batch)
             if has_source and fits_batch and present.stride <= self.most_stride:
                 yield 0.0, dict(present.shares)
         for least_s, workers, stride in self._trials():
@@ -183,7 +183,7 @@ class Tuner(StepTimes):
         byte_times = {peer: 1 / min(links[peer][1], self.links[peer][first][1]) for peer in links}
         return [[first, *_ascending(latencies)], [first, *_ascending(byte_times)]]
 
-    def _trials(self) -> list[tuple[float, tuple[Peer, ...], int]]:
+    def _trials(self) -> list[tuple[float, tuple[Peer, ...], float]]:
         """Workers and a stride, after a rank that no choice with them can beat. The most promising come first."""
         trials = []
         for workers in self._subsets():
@@ -191,14 +191,19 @@ class Tuner(StepTimes):
             shared_s = self.batch / sum(speeds)
             members = round(effective_members(speeds))
             single_s = max(self.seconds(peer, 1) for peer in workers)
-            most_stride = self.most_stride if len(self.by_machine(workers)) >= SMALLEST_GROUP else 1
-            for stride in range(math.ceil(len(workers) / self.batch), most_stride + 1):
+            for stride in self._strides(workers):
                 least_s = max(shared_s, single_s / stride)
                 if stride > 1:
                     method = Deltas(1, stride)
                     least_s *= method.margin * method.steps_per_exact_step(workers=members, steps=self._length)
                 trials.append((least_s, workers, stride))
         return sorted(trials, key=lambda trial: trial[0])
+
+    def _strides(self, workers: Sequence[Peer]) -> list[float]:
+        """Those that give `workers` equal shares, and the whole ones, which members of unequal speeds can divide."""
+        most = self.batch * (self.most_stride if len(self.by_machine(workers)) >= SMALLEST_GROUP else 1)
+        sizes = {size for unit in (len(workers), self.batch) for size in range(unit, most + 1, unit)}
+        return [size / self.batch for size in sorted(sizes) if size >= max(len(workers), self.batch)]
 
     # --------------------------------------------------------------------------------------------------- candidates
 
@@ -255,7 +260,8 @@ class Tuner(StepTimes):
         workers = {*choice.workers}
         dismissed = (self._present_workers - workers) | (self.speeds.keys() & self.arriving - choice.shares.keys())
         hired = workers - self._present_workers - self.arriving
-        margin = DISMISSAL_MARGIN if dismissed else CHANGE_MARGIN
+        only_resizes = workers == {*present.workers} and choice.stride != present.stride
+        margin = DISMISSAL_MARGIN if dismissed or only_resizes else CHANGE_MARGIN
         if any(self._are_alike(old, new) for old, new in product(dismissed, hired)):
             margin = 1 + self.dead_band
         return margin * _with_margin(choice)
