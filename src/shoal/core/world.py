@@ -336,6 +336,10 @@ class World(Protocol):
 
     async def sleep(self, seconds: float) -> None: ...
 
+    async def wait(self, task: Task[Any], *, within: float) -> bool:
+        """Whether `task` ends within these seconds. It goes on if it does not."""
+        ...
+
     async def send(self, to: Peer, tag: Tag, body: Payload, *, priority: int = 0) -> None:
         """Send; returns when `body`'s tensors may be written again, which may be before the peer has taken them.
 

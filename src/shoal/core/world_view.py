@@ -92,6 +92,9 @@ class WorldView:
     def now(self) -> float:
         return self._world.now()
 
+    async def wait(self, task: Task[Any], *, within: float) -> bool:
+        return await self._world.wait(task, within=within)
+
     async def sleep(self, seconds: float) -> None:
         await self._world.sleep(seconds)
 

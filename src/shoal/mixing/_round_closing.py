@@ -12,12 +12,10 @@ counted. What varies is the step after which each member starts and applies a ro
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections import deque
 from collections.abc import Iterable
 from statistics import median
-from typing import Any, cast
 
 from shoal.core.world import Task, World
 from shoal.mixing._delta_exchange import DELTAS, Arrived
@@ -72,7 +70,7 @@ class RoundClosing:
                 with self._routes.awaiting(number):
                     await arrival
             elif slack and not arrival.done() and self._slowest < t - self._overlap - math.ceil(self._lead):
-                has_given_up = not await self._arrives(arrival, deadline)
+                has_given_up = not await world.wait(arrival, within=deadline - world.now())
             if not arrival.done():
                 break
             self._observe(number, arrival.result())
@@ -91,11 +89,3 @@ class RoundClosing:
         if slowest > self._slowest:
             self._slowest = slowest
             self._advanced_at = self._world.now()
-
-    async def _arrives(self, arrival: Task[Arrived], deadline: float) -> bool:
-        world = self._world
-        if (left_s := deadline - world.now()) > 0:
-            timer = world.spawn(world.sleep(left_s), "grace")
-            await asyncio.wait(cast(list[asyncio.Task[Any]], [arrival, timer]), return_when=asyncio.FIRST_COMPLETED)
-            timer.cancel()
-        return arrival.done()

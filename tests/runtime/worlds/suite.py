@@ -123,6 +123,18 @@ async def look_and_discard(world: World) -> tuple[list[int], int, list[int]]:
     return seen, dropped, left
 
 
+async def wait_twice(world: World) -> list[bool]:
+    """For a message that is sent only after the first wait."""
+    if place(world) == 1:
+        await world.recv(Tag("now"), source=world.peers[0])
+        await world.send(world.peers[0], Tag("x"), number(0))
+        return []
+    task = world.spawn(world.recv(Tag("x"), source=world.peers[1]), "x")
+    first = await world.wait(task, within=0.01)
+    await world.send(world.peers[1], Tag("now"), number(0))
+    return [first, await world.wait(task, within=60.0)]
+
+
 async def too_late(world: World, kind: str) -> tuple[str, str, int]:
     """Nobody sends; the deadline passes while the other lives."""
     if place(world) == 1:
@@ -623,3 +635,6 @@ class WorldSuite:
 
     def test_a_send_to_an_invalid_peer_is_refused(self) -> None:
         assert self.results(refused, 2) == [["refused", "refused"]] * 2
+
+    def test_a_task_outlasts_a_wait_for_it(self) -> None:
+        assert self.results(wait_twice, 2) == [[False, True], []]

@@ -23,7 +23,7 @@ class Batch(Table):
     )
     adjustable: bool = Field(
         default=False,
-        description="Let three or more machines of an elastic run take more samples at once than `size`, up to 16 times."
+        description="Let three or more machines of an elastic run take up to 16 times `size` samples at once."
         " `shoal finetune` sets it if it has chosen the size. --set batch.size turns it off.",
     )
     micro: int = Field(

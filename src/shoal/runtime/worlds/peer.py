@@ -11,7 +11,7 @@ from typing import Any, Literal, TypeVar
 
 from torch import Generator, Tensor
 
-from shoal.core.world import Key, Members, Message, Peer, Tag
+from shoal.core.world import Key, Members, Message, Peer, Tag, Task
 from shoal.errors import PeerLost, ShoalError
 from shoal.runtime.worlds.inbox import Inbox, Match
 from shoal.runtime.worlds.membership.roster import Roster
@@ -66,6 +66,9 @@ class PeerWorld(ABC):
 
     @abstractmethod
     def now(self) -> float: ...
+
+    @abstractmethod
+    async def sleep(self, seconds: float) -> None: ...
 
     @abstractmethod
     def event(self, kind: str, **fields: Any) -> None: ...
@@ -292,6 +295,15 @@ class PeerWorld(ABC):
 
     def spawn(self, coro: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
         return self._task_group.spawn(coro, name)
+
+    async def wait(self, task: Task[Any], *, within: float) -> bool:
+        if within > 0:
+            timer = self.spawn(self.sleep(within), "wait")
+            try:
+                await asyncio.wait([asyncio.ensure_future(task), timer], return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                timer.cancel()
+        return task.done()
 
     def rng(self, *key: Hashable) -> Generator:
         return generator(self._seed, *key)
