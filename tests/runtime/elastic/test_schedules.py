@@ -38,6 +38,7 @@ COVERED = {
     6265: {"relaunch"},  # under local SGD, a member returns with parameters from before the last average
     6365: {"power-cut", "crash"},  # a member returns just after the host has evaluated the last step
     6517: {"weak host", "relaunch"},  # a member asks to join while the host, back from a partition, is in a long step
+    6682: {"streamed deltas", "ctrl-c"},  # a wait for a member that has left fails while its departure is agreed
     362: {"partition", "latecomer", "hand-over"},
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it

@@ -325,7 +325,9 @@ class Roster:
         if before is None or members.mark != before.mark:
             self._progress.coming = []
         self._progress.coming.append(members)
-        self._progress.torn = {}
+        misses_failure = before is not None and members.mark == before.mark and self._me in members.peers
+        if not misses_failure:  # otherwise this peer has aborted work that the others would go on waiting for
+            self._progress.torn = {}
         self._progress.torn_reminders = 0
         self._voting.conclude()
         self._bypassing.start(self._view)
