@@ -131,6 +131,31 @@ def test_a_hosted_run_that_was_begun_with_a_window_for_each_of_four_members_keep
     assert (resumed.get("data.pack"), resumed["batch.size"]) == (None, 4)
 
 
+@pytest.mark.parametrize(
+    ("width", "layers", "task", "rate"),
+    [
+        (768, 6, "causal-lm", 4e-3),
+        (576, 30, "causal-lm", 2e-3),
+        (960, 32, "causal-lm", 1e-3),
+        (2048, 16, "causal-lm", 3e-4),
+        (4096, 32, "causal-lm", 2e-4),
+        (576, 30, "dpo", 1e-4),
+    ],
+)
+def test_only_narrow_language_models_have_a_rate_that_follows_their_depth(home, width, layers, task, rate):
+    sizes = f"model.args={{hidden_size={width}, num_hidden_layers={layers}}}"
+    write_records(home / "records.jsonl", CASES[task].records if task in CASES else QUESTIONS)
+    assert chosen(sizes, data="records.jsonl", trains=False)["optimizer.lr"] == rate
+
+
+def test_a_run_that_was_begun_at_another_rate_resumes_with_it(home):
+    file = job_writing.write_job(finetuning.choose("model", ["fish.jsonl"], ["optimizer.lr=8e-4"]))
+    folder = home / "runs/fish/1"
+    folder.mkdir(parents=True)
+    (folder / "job.toml").write_text(jobs.dump(jobs.load(file)))
+    assert chosen(resumed_in=home / "runs")["optimizer.lr"] == 8e-4 != chosen()["optimizer.lr"]
+
+
 def test_given_values_are_kept_and_the_others_adapt(home):
     usual = chosen()
     full = chosen("model.adapt.name=none", "run.steps=400", "batch.micro=16")
