@@ -183,15 +183,16 @@ def _count_host_tensors(ledger):
 
 
 def _log_steps(log, ledgers):
-    advance = Training.advance
+    """Before the evaluation that may follow a step, since Ctrl-C drops that."""
+    after_step = Training._after_step
 
-    async def logged(training):
-        await advance(training)
+    async def logged(training, done):
         if training.world.numeric:
             sizes = {name: [each.held_bytes, each.peak_bytes, each.limit_bytes] for name, each in ledgers.items()}
-            _append(log, {"step": training.history.done, **sizes})
+            _append(log, {"step": done, **sizes})
+        await after_step(training, done)
 
-    Training.advance = logged
+    Training._after_step = logged
 
 
 def _refusal(log, kind, text):
