@@ -15,6 +15,7 @@ from shoal import cluster as clusters
 from shoal import job as jobs
 from shoal import models
 from shoal.core import loading
+from shoal.core.tasks import load_task
 from shoal.data import tokens
 from shoal.errors import UserError
 from shoal.integrations import in_memory
@@ -143,9 +144,10 @@ def test_a_hosted_run_that_was_begun_with_a_window_for_each_of_four_members_keep
     ],
 )
 def test_only_narrow_language_models_have_a_rate_that_follows_their_depth(home, width, layers, task, rate):
-    sizes = f"model.args={{hidden_size={width}, num_hidden_layers={layers}}}"
-    write_records(home / "records.jsonl", CASES[task].records if task in CASES else QUESTIONS)
-    assert chosen(sizes, data="records.jsonl", trains=False)["optimizer.lr"] == rate
+    job = finetuning.chosen_job(finetuning.choose("model", ["fish.jsonl"]))
+    job = job.with_values({"model.task": task, "model.args": {"num_hidden_layers": layers}})
+    chosen_rate, _ = load_task(job).learning_rate(width, adapter=True)
+    assert float(f"{chosen_rate:.0e}") == rate
 
 
 def test_a_run_that_was_begun_at_another_rate_resumes_with_it(home):
