@@ -300,6 +300,10 @@ class World(Protocol):
         """In an elastic run, whether the members have agreed on a new epoch that `regroup` has not yet entered."""
         ...
 
+    def is_interrupted(self) -> bool:
+        """In an elastic run, whether the `attempt` in progress will end as soon as this peer stops computing."""
+        ...
+
     def renew(self) -> int | None:
         """Request a new epoch of an elastic run, even without a membership change. Returns the first step of the next
         epoch once the members have agreed on one."""

@@ -71,6 +71,9 @@ class WorldView:
     def rejoin(self) -> None:
         self._world.rejoin()
 
+    def is_interrupted(self) -> bool:
+        return self._world.is_interrupted()
+
     def change_agreed(self) -> bool:
         return self._world.change_agreed()
 

@@ -66,6 +66,14 @@ def test_a_woken_host_is_admitted_before_it_notices_that_a_third_member_has_gone
     assert checks.problems(play(replace(draw(65), events=events), tmp_path)) == []
 
 
+def test_a_weak_host_gives_up_its_step_when_it_finds_the_others_again(tmp_path: Path) -> None:
+    schedule = draw(6517)
+    (partition,) = schedule.of(schedule.host, "partition")
+    played = play(replace(schedule, events=(partition,)), tmp_path)
+    assert checks.problems(played) == []
+    assert played.finishers[schedule.host].ended < partition.until + 0.5 * schedule.host_step_s
+
+
 def test_the_result_is_kept_for_a_host_that_sleeps_before_the_first_meeting(tmp_path: Path) -> None:
     speeds = {"a": 0.02, "b": 1.0}
     schedule = replace(draw(5246), steps=8, speeds=speeds, events=(Event(1.0, "sleep", ("a",), 200.0),))

@@ -46,15 +46,19 @@ class Dropping:
 
     Args:
         leaves_alone: this worker can save and leave whatever the others' state is.
+        is_alone: as in `Epoch`.
     """
 
-    def __init__(self, world: World, parts: Parts, run_options: RunOptions, *, leaves_alone: bool) -> None:
+    def __init__(
+        self, world: World, parts: Parts, run_options: RunOptions, *, leaves_alone: bool, is_alone: bool
+    ) -> None:
         self._world = world
         self._parts = parts
         self._should_stop = run_options.should_stop
         self._ends_run = run_options.ends_run
         self._others = [peer for peer in world.peers if peer != world.me]
         self._leaves_alone = leaves_alone
+        self._is_alone = is_alone
         self._is_allowed = run_options.drops_steps and parts.loaded is not None
 
     @cached_property
@@ -109,7 +113,8 @@ class Dropping:
         return trainer.has_pending_gradients and (self._world.open or not has_state)
 
     def _delays_meeting(self) -> bool:
-        return self._ends_run() or (not self._others and self._world.change_agreed())
+        is_taken_in = self._is_alone and self._world.is_interrupted()  # by the members that it had lost
+        return self._ends_run() or is_taken_in or (not self._others and self._world.change_agreed())
 
     def _is_dropped_elsewhere(self, t: int) -> bool:
         return any(message.tag.step == t for message in self._world.inbox(DROP))

@@ -132,6 +132,9 @@ class PeerWorld(ABC):
     def change_agreed(self) -> bool:
         return self.roster is not None and self.roster.change_agreed()
 
+    def is_interrupted(self) -> bool:
+        return self.roster is not None and self.roster.interrupted is not None
+
     async def regroup(self, t: int) -> Members:
         self._notice(None)
         if self.roster is None:
