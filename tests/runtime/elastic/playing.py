@@ -6,10 +6,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from runtime.elastic import materials
 from runtime.elastic.schedules import Event, Schedule
 from shoal.core.world import World
+from shoal.runtime.elastic import controller
 from shoal.runtime.worker import Outcome, Report, RunFolder, work
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Arrive, Crash, Delay, Fault, Freeze, Partition
@@ -17,7 +19,8 @@ from shoal.simulation.virtual.simulation import Simulation
 from shoal.utils import trace
 
 PATIENCE = 3
-"""A member hangs if it still runs after the last event and this many times what the run and its transfers need."""
+"""A run is over after the last event and this many times what its steps and transfers need. A member that has missed
+the end waits as long for the others, instead of a day, and one that still runs after that hangs."""
 
 
 @dataclass
@@ -88,7 +91,8 @@ def play(schedule: Schedule, root: Path) -> Played:
     alone_s = materials.alone(schedule).seconds / schedule.speeds[schedule.anchor]
     transfers_s = len(schedule.speeds) * materials.transfer_s(schedule)
     keep_s = (schedule.returns_at(schedule.host) or 0.0) + schedule.host_step_s + schedule.step_s
-    played = Played(schedule, root, last_event + keep_s + PATIENCE * (alone_s + schedule.host_step_s + transfers_s))
+    needed_s = last_event + keep_s + PATIENCE * (alone_s + schedule.host_step_s + transfers_s)
+    played = Played(schedule, root, 2 * needed_s)
 
     async def program(world: World) -> None:
         me = world.me
@@ -133,7 +137,8 @@ def play(schedule: Schedule, root: Path) -> Played:
         faults.append(Delay(schedule.jitter_s, schedule.seed))
     simulation = Simulation(cluster, WorldSettings.of(job), faults=faults, open=True, network_seed=schedule.seed)
     materials.TRAINING_SET.drawn.clear()
-    results = simulation.run(program, peers=schedule.founders, return_exceptions=True)
+    with mock.patch.object(controller, "MEMBERS_WAIT_S", needed_s):
+        results = simulation.run(program, peers=schedule.founders, return_exceptions=True)
     played.drawn = frozenset(materials.TRAINING_SET.drawn)
     played.events = sorted((e for each in simulation.traces.values() for e in each.events), key=lambda e: e.at)
     for member, result in results.items():
