@@ -214,6 +214,11 @@ class History:
     def record_partial_baseline(self, part: Evaluated) -> None:
         self.baseline = part
 
+    @property
+    def has_older_evaluation(self) -> bool:
+        """Whether `eval_loss` is that of an earlier step."""
+        return self.evaluation.get("step", self.done) != self.done
+
     def record_evaluation(self, step: int) -> None:
         """This worker has done its part of the evaluation after `step` steps."""
         self._evaluated_step = step

@@ -374,8 +374,8 @@ class Run:
         is_worth_saving = self._history.lifecycle.model is not Model.SUPERSEDED and not self._last_round_interrupted
         if is_worth_saving and (holds_whole_model or not self._world.peers):
             await training.save_alone()
-            if holds_whole_model and not self._history.has_final_model:
-                # Even after the last step: the others go on to agree on the final model without this worker.
+            if holds_whole_model and (not self._history.has_final_model or self._history.has_older_evaluation):
+                # Even after the last step: the others agree on the final model, and evaluate it, without this worker.
                 return replace(await self._report_outcome(), stopped=True)
         return await self._report_outcome()
 
