@@ -70,6 +70,16 @@ def test_each_bucket_comes_from_the_member_with_its_newest_version() -> None:
     )
 
 
+def test_equal_versions_count_only_until_the_others_have_trained_without_a_member() -> None:
+    """Member c completes step 12 and is dropped. The others go on from there, or give that step up and repeat it."""
+    for since, receivers in (13, set()), (12, {"c"}):
+        seen = 6 * since
+        drawn = Drawn(leases=Leases(seen), since=since, shares=((since, {"a": 3, "b": 3}),))
+        others = at(13, line="y", lines={"x": 60, "y": seen}, drawn=drawn)
+        plan = plan_recovery({"a": others, "b": others, "c": at(13)}, SIZES)
+        assert {move.to for move in plan.transfers} == receivers
+
+
 def test_unsynchronised_samples_of_a_failed_worker_are_drawn_again() -> None:
     """The work of c since step 11 has reached no other member, and b is a step behind a."""
     plan = plan_recovery({"a": at(14, merged=11, met=(-1, -1, -1)), "b": at(13, merged=11, met=(-1, -1, -1))}, SIZES)

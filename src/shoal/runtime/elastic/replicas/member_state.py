@@ -370,6 +370,16 @@ def _current(line: str, partition: Mapping[Peer, MemberState]) -> list[Peer]:
     return [peer for peer, report in sorted(partition.items()) if report.line == line or peer in workers]
 
 
+def _has_trained_without(head: MemberState, other: MemberState) -> bool:
+    """Whether `head` has taken a step since it left the lineage of `other`. Equal versions then prove nothing: `other`
+    may have completed a synchronisation that `head` gave up and later made up for."""
+    assert head.drawn is not None
+    seen = head.drawn.leases.seen + head.drawn.count(head.done)
+    return other.line != head.line and any(
+        start != seen for name, start in head.lines.items() if name not in other.lines
+    )
+
+
 def _transfers(
     reports: Mapping[Peer, MemberState],
     partitions: Mapping[str, Mapping[Peer, MemberState]],
@@ -404,7 +414,9 @@ def _transfers(
         met = max(each.met[k] for each in partitions[line].values())
         if met < 0:  # each member has parameters of its own
             return current[line]
-        return [peer for peer, each in sorted(partitions[line].items()) if each.met[k] == met]
+        holders = {peer: each for peer, each in sorted(partitions[line].items()) if each.met[k] == met}
+        head = next((each for each in holders.values() if each.line == line), None)
+        return [peer for peer, each in holders.items() if head is None or not _has_trained_without(head, each)]
 
     for to, report in sorted(reports.items()):
         for k, size in enumerate(sizes):
