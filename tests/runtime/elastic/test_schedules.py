@@ -40,6 +40,7 @@ COVERED = {
     6517: {"weak host", "relaunch"},  # a member asks to join while the host, back from a partition, is in a long step
     6682: {"streamed deltas", "ctrl-c"},  # a wait for a member that has left fails while its departure is agreed
     6810: {"ctrl-c", "equal to one process"},  # the host leaves before the sums of the last evaluation have arrived
+    7160: {"weak host", "slow links"},  # the host wakes two steps behind, and begins an epoch before its friend does
     362: {"partition", "latecomer", "hand-over"},
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it

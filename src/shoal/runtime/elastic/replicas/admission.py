@@ -66,7 +66,7 @@ def holders_of(heads: Collection[str], reports: States) -> Holders:
     elif not diverged and heads == heads_of(reports):
         sizes = [0 for _ in next(iter(reports.values())).met]
         receivers = {move.to for move in plan_recovery(reports, sizes).transfers if move.block is not None}
-        holders |= {peer: report for peer, report in reports.items() if peer not in receivers}
+        holders = {peer: report for peer, report in reports.items() if peer not in receivers}
     lacking = frozenset(reports.keys() - holders.keys())
     shelves = _Shelves(reports, lacking)
     base = shelves.best_base()
