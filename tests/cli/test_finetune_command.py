@@ -133,21 +133,12 @@ def test_a_hosted_run_that_was_begun_with_a_window_for_each_of_four_members_keep
 
 
 @pytest.mark.parametrize(
-    ("width", "layers", "task", "rate"),
-    [
-        (768, 6, "causal-lm", 4e-3),
-        (576, 30, "causal-lm", 2e-3),
-        (960, 32, "causal-lm", 1e-3),
-        (2048, 16, "causal-lm", 3e-4),
-        (4096, 32, "causal-lm", 2e-4),
-        (576, 30, "dpo", 1e-4),
-    ],
+    ("task", "rates"), [("causal-lm", [2e-3, 2e-3, 1e-3, 3e-4, 2e-4]), ("dpo", [1e-4, 8e-5, 6e-5, 3e-5, 2e-5])]
 )
-def test_only_narrow_language_models_have_a_rate_that_follows_their_depth(home, width, layers, task, rate):
-    job = finetuning.chosen_job(finetuning.choose("model", ["fish.jsonl"]))
-    job = job.with_values({"model.task": task, "model.args": {"num_hidden_layers": layers}})
-    chosen_rate, _ = load_task(job).learning_rate(width, adapter=True)
-    assert float(f"{chosen_rate:.0e}") == rate
+def test_only_narrow_language_models_take_more_than_the_usual_rate(home, task, rates):
+    job = finetuning.chosen_job(finetuning.choose("model", ["fish.jsonl"])).with_values({"model.task": task})
+    chosen_rates = [load_task(job).learning_rate(width, adapter=True)[0] for width in (576, 768, 960, 2048, 4096)]
+    assert [float(f"{rate:.0e}") for rate in chosen_rates] == rates
 
 
 def test_a_run_that_was_begun_at_another_rate_resumes_with_it(home):

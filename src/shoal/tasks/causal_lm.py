@@ -6,23 +6,19 @@ The loss is the cross entropy of the next token. Of records with prompts, only t
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import sqrt
 from typing import Any
 
 from shoal.data import Corpus
 from shoal.data.packing import Packed
 from shoal.errors import UserError
-from shoal.job import published
 from shoal.tasks import _corpora
 from shoal.tasks._base import Defaults, Question
 from shoal.tasks._families import Generator, Questions
-from shoal.utils.text import plural
 
 NARROW_WIDTH = 1024
-NARROW_RATE = 7.0
-HIGHEST_RATE = 4e-3
-"""Up to `NARROW_WIDTH`, adapters learn fastest at `NARROW_RATE` / (width √layers), but at most at this rate.
-`benchmarks/learning_rate.py` measures that. Wider models have not been measured, and take the usual rate."""
+NARROW_RATE = 2e-3
+"""Up to `NARROW_WIDTH`, adapters take twice the usual rate, but at most this one. A higher rate learns little faster
+and forgets more; `benchmarks/learning_rate.py` measures both. Wider models have not been measured."""
 
 
 class CausalLM(Generator):
@@ -40,13 +36,8 @@ class CausalLM(Generator):
 
     def learning_rate(self, width: int | None, *, adapter: bool) -> tuple[float, str]:
         usual, reason = super().learning_rate(width, adapter=adapter)
-        config = published.configuration(self.job)
-        config |= config.get("text_config") or {}
-        layers = config.get("num_hidden_layers") or config.get("n_layer")
-        if not adapter or width is None or width > NARROW_WIDTH or not isinstance(layers, int):
-            return usual, reason
-        rate = min(HIGHEST_RATE, NARROW_RATE / (width * sqrt(layers)))
-        return max(usual, rate), f"{reason} and {plural(layers, 'layer')}"
+        is_narrow = adapter and width is not None and width <= NARROW_WIDTH
+        return max(usual, min(2 * usual, NARROW_RATE)) if is_narrow else usual, reason
 
     def questions(self, dataset: Any) -> Sequence[Question | None]:
         return Questions(len(dataset.answers), dataset.exchange) if isinstance(dataset, Packed) else ()
