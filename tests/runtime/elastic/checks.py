@@ -11,8 +11,9 @@ from runtime.elastic import materials
 from runtime.elastic.playing import Launch, Played
 from runtime.elastic.schedules import ADAPTIVE, DETECTION_S, Schedule
 from shoal.core.state import checkpoint
-from shoal.errors import ShoalError
+from shoal.errors import ShoalError, UserError
 from shoal.runtime.worker import Report
+from shoal.runtime.worlds.membership.newcomer_wait import DIAL_S
 
 SLOWDOWN = 1.25
 """The most by which friends may lengthen the run of a member that could train alone."""
@@ -45,7 +46,7 @@ def _ending(played: Played) -> Iterator[str]:
         if launch.ended >= played.limit_s:
             last = [report.fields["text"] for _, report in launch.reports if "text" in report.fields][-1:]
             yield f"hang: {launch.member} still runs at {played.limit_s:.0f} s; it last said {last}"
-        elif launch.error is not None and not _came_too_late(played, launch):
+        elif launch.error is not None and not (_came_too_late(played, launch) or _gave_up_joining(played, launch)):
             yield f"error: {launch.member} at {launch.ended:.1f} s: {launch.error!r}"
         elif launch.has_finished and launch.outcome.step != schedule.steps:
             yield f"ending: {launch.member} has finished at step {launch.outcome.step}"
@@ -68,9 +69,18 @@ def _came_too_late(played: Played, launch: Launch) -> bool:
     return isinstance(launch.error, ShoalError) and has_outlasted_run and not _is_owed_the_model(played, launch.member)
 
 
+def _gave_up_joining(played: Played, launch: Launch) -> bool:
+    """Whether it was cut off before its admission, for longer than a newcomer waits, and was told to join again."""
+    cuts = played.schedule.of(launch.member, "partition")
+    was_cut_off = any(cut.at + DIAL_S <= launch.ended <= cut.until + 1 for cut in cuts)
+    return isinstance(launch.error, UserError) and was_cut_off and not launch.reports
+
+
 def _is_owed_the_model(played: Played, member: str) -> bool:
     """A slow link may be a reason to leave a friend without it, but never the host or a latecomer."""
     schedule = played.schedule
+    if (launch := played.last_launch(member)) is not None and _gave_up_joining(played, launch):
+        return False
     if member == schedule.host:
         return schedule.returns_at(member) is not None
     return member == schedule.latecomer or (_is_in_time(played, member) and not schedule.slow_bits)
