@@ -76,6 +76,17 @@ def test_a_weak_host_gives_up_its_step_when_it_finds_the_others_again(tmp_path: 
     assert played.finishers[schedule.host].ended < partition.until + 0.5 * schedule.host_step_s
 
 
+def test_a_pool_saves_checkpoints_although_its_members_change_at_every_step(tmp_path: Path) -> None:
+    schedule = draw(7582)
+    lapses, sleep = schedule.events
+    played = play(
+        replace(schedule, steps=12, events=(replace(lapses, count=4), replace(sleep, seconds=90.0))), tmp_path
+    )
+    assert checks.problems(played) == []
+    assert max(fields["rolled_back"] for fields in played.finishers["a"].fields("plan")) <= 2
+    assert len(played.finishers["a"].fields("checkpoint")) >= 6
+
+
 def test_the_result_is_kept_for_a_host_that_sleeps_before_the_first_meeting(tmp_path: Path) -> None:
     speeds = {"a": 0.02, "b": 1.0}
     schedule = replace(draw(5246), steps=8, speeds=speeds, events=(Event(1.0, "sleep", ("a",), 200.0),))

@@ -69,6 +69,8 @@ class Stopping:
     async def may_begin(self, step: int) -> bool:
         """Whether `step` shall still be done. Waits while an agreement is being made (its messages have deadlines)."""
         leads = self._world.me == self._leader
+        if self._doing < 0:  # a checkpoint that is already due comes before the first step of these peers
+            self._doing = step - 1
         if not self._asked and self._should_stop():
             self._asked = True
             if leads:
