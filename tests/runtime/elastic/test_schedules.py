@@ -43,6 +43,7 @@ COVERED = {
     7160: {"weak host", "slow links"},  # the host wakes two steps behind, and begins an epoch before its friend does
     362: {"partition", "latecomer", "hand-over"},
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
+    7735: {"host asleep at the end", "latecomer"},  # it gets the last evaluation from a member that serves
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
     85: {"weak host", "staggered arrivals", "power-cut"},
     235: {"relaunch", "latecomer", "hand-over"},

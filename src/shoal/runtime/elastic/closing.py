@@ -93,11 +93,13 @@ class Closing:
     def adopt_evaluation(self, reports: Reports[Any]) -> None:
         """Take the final model's evaluation along with the model, since this member's device may be very slow."""
         history = self._history
-        evaluations = (reports[peer].progress.evaluation for peer in _result_holders(reports))
+        holders = _result_holders(reports)
+        evaluations = (reports[peer].progress.evaluation for peer in holders or reports)
         evaluation = next((each for each in evaluations if each.get("step") == history.done), None)
         if evaluation is None or not isinstance(loss := evaluation.get("loss"), float):
             return
-        history.record_evaluation(history.done)
+        if holders:  # otherwise a failure may have kept the stages from comparing it with the best
+            history.record_evaluation(history.done)
         history.record_eval_loss(loss)
         if evaluation != history.evaluation:
             history.record_evaluation_report(evaluation)

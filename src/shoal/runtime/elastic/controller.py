@@ -173,7 +173,7 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             assembled=self._assembled,
             finished=history.has_final_model,
             is_kept=run_options.is_kept,
-            evaluation=history.evaluation if history.has_final_model or run_options.is_kept else {},
+            evaluation=history.evaluation if self._has_last_evaluation else {},
             settled=self._has_served,
         )
         wishes = Wishes(
@@ -186,6 +186,12 @@ class Controller(Membership, Generic[HeldT, OrderT]):
             runs_shared_code=run_options.runs_shared_code,
         )
         return MemberReport(held=None, links=self._member.monitor.links.report(), progress=progress, wishes=wishes)
+
+    @property
+    def _has_last_evaluation(self) -> bool:
+        """A pool's model is final with its last step, whereas replicas must first agree on it."""
+        is_last = self._layout.is_sharded and self._history.is_at_end
+        return is_last or self._history.has_final_model or self._run_options.is_kept
 
     def _learn_from(self, reports: Reports[HeldT]) -> None:
         history = self._history
