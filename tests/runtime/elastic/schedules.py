@@ -275,7 +275,7 @@ def _with_churn(random: Random, schedule: Schedule) -> Schedule:
     flapper, sleeper = random.sample(_fallible(schedule), 2)
     speeds = {**schedule.speeds, schedule.anchor: 1.0, flapper: min(0.5, schedule.speeds[flapper])}
     is_pool = schedule.layout == "pool"
-    count = 70 if is_pool else 105  # a pool needs three epochs for each lapse, and replicas two
+    count = 70 if is_pool else 125  # a pool needs three epochs for each lapse, and replicas nearly two
     schedule = replace(schedule, steps=3 * count, adapter=is_pool, speeds=speeds)
     step_s = schedule.step_s
     period_s = random.uniform(1.7, 1.9) * step_s
