@@ -2,7 +2,7 @@
 
     python benchmarks/group_worth.py train.jsonl test.jsonl T4x16 4090x8 4090+3090+3060x2 --keep DIR
 
-The files are the first 3,000 training records of GSM8K and its test set. A row takes 5 to 15 minutes of one core.
+The files are the first 3,000 training records of GSM8K and its test set. A row takes up to 30 minutes of one core.
 
 A Llama with 0.6 M parameters is pretrained on Python's help texts. LoRA of rank 32 then learns GSM8K's sentences, with
 the job that `shoal finetune --host` chooses, at one machine's best learning rate. It stands in for Llama 8B: a device

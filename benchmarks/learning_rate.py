@@ -1,8 +1,8 @@
 """How good the default learning rate of `shoal finetune` is for one machine. The load does not affect the figures.
 
-    python benchmarks/learning_rate.py distilbert/distilgpt2 train.jsonl test.jsonl --factors 0.2 0.5 2 --keep DIR
+    python benchmarks/learning_rate.py distilbert/distilgpt2 train.jsonl test.jsonl --factors 0.4 2 4 --keep DIR
 
-A row takes about 4 minutes of one core for distilgpt2 and 512 short records of GSM8K, and 12 for SmolLM2-135M.
+A row takes about seven minutes of one core, for distilgpt2 and 512 short records of GSM8K.
 
 Each row is one pass of `shoal finetune` over the records, at a multiple of the default rate. One more row takes half of
 the steps at the default rate. It gives the other rates' *worth*, the speed-up at equal loss:
