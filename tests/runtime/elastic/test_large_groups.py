@@ -79,6 +79,11 @@ def test_stalls_of_ten_seconds_begin_no_epoch(crowd, every_s):
     assert run.speed_up > 0.85 * measure(crowd).speed_up
 
 
+@SLOW
+def test_sixteen_members_keep_their_speed_if_one_is_replaced_every_five_minutes():
+    assert measure(replace(SIXTEEN, churn_s=300.0, seconds=600.0)).speed_up > 0.85 * measure(SIXTEEN).speed_up
+
+
 def test_a_group_keeps_its_speed_while_members_come_and_go():
     """A fifth member stands by. The second to leave, at 250 s, has a power cut."""
     crowd = Crowd(members=5, settings=("batch.adjustable=false",))
