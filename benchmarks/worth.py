@@ -2,7 +2,7 @@
 
     python benchmarks/worth.py train.jsonl test.jsonl --picture docs/worth.svg    # the picture needs matplotlib
 
-About 35 minutes on two cores, nearly all for the first part, which `--recorded-losses` skips. LoRA on distilgpt2 stands
+About 30 minutes on two cores, nearly all for the first part, which `--recorded-losses` skips. LoRA on distilgpt2 stands
 in for Llama 8B, with the job that `shoal finetune` chooses for 512 short records. Uplinks are scaled down by the ratio
 of the two models' adapters. A device's passes take as long as `shoal worth` predicts for its card: for the
 default plan, Llama 8B's shapes and records of 250 tokens, with launches, dequantising and streaming.
@@ -12,7 +12,7 @@ loss than one machine's would need this many times its steps:
 
     cost = 2 ** ((loss - loss alone) / (loss after half of the steps - loss alone)), and at least 1
 
-1. Each method trains the model once, which gives its cost. `elastic.replicas.loss_costs` follows these figures.
+1. Each method trains the model once, which gives its cost. `shoal.mixing.loss_costs` has those that a run assumes.
 2. For each device and uplink, a timing simulation lets the run choose its methods. Its worth is its speed-up, divided
    by their cost. That of a period is interpolated between those that were trained. That of inexact gradients is the
    tuner's, from other benchmarks. Timing simulations have no evaluations, which members share without traffic.
@@ -84,11 +84,11 @@ METHODS: Mapping[str, tuple[int, Sequence[str]]] = {
 }
 """Name → the members and their settings."""
 RECORDED_LOSSES = {
-    "alone": 1.708,
-    "half": 2.083,
-    "period 1": 1.713,
-    "period 8": 1.750,
-    "period 32": 1.959,
+    "alone": 1.5421,
+    "half": 1.7447,
+    "period 1": 1.5488,
+    "period 8": 1.5819,
+    "period 32": 1.7702,
     "diloco signs": 1.863,
     "diloco signs, tuned": 1.827,
 }

@@ -23,7 +23,7 @@ LATE = 1.1
 """For gradients that are applied one step late. It was measured together with `int8`, at 1.11 to 1.13."""
 MEASURED_STEPS = 64
 PERIOD_COSTS = ((1, 1.01), (8, 1.08), (32, 1.59))
-"""For two members that stream deltas for `MEASURED_STEPS`."""
+"""For two members that stream deltas for `MEASURED_STEPS`, well below their best learning rate."""
 MEMBER_COST = 0.018
 """What each further member adds in such a run, whatever the period."""
 FADING = 0.15
