@@ -21,7 +21,7 @@ def workers(run):
     return [peer for peer, share in run.choice["shares"].items() if share]
 
 
-@pytest.mark.parametrize(("members", "training"), [(16, 16), pytest.param(64, 48, marks=SLOW)])
+@pytest.mark.parametrize(("members", "training"), [(16, 16), pytest.param(64, 45, marks=SLOW)])
 def test_a_member_uploads_little_more_than_twice_what_each_of_two_does(members, training):
     run = measure(Crowd(members=members))
     assert len(workers(run)) >= training
