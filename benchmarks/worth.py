@@ -89,8 +89,8 @@ RECORDED_LOSSES = {
     "period 1": 1.5488,
     "period 8": 1.5819,
     "period 32": 1.7702,
-    "diloco signs": 1.863,
-    "diloco signs, tuned": 1.827,
+    "diloco signs": 1.6987,
+    "diloco signs, tuned": 1.6175,
 }
 """What an earlier run of the first part printed for GSM8K. Losses depend on no time."""
 CLUSTER = """
