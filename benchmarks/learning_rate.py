@@ -20,7 +20,6 @@ import json
 import tempfile
 import tomllib
 from dataclasses import dataclass
-from itertools import islice
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
@@ -28,7 +27,7 @@ from typing import Any
 import torch
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
-from worth import HELD_OUT, LONGEST_LINE, RECORDS, as_flags, shoal
+from worth import RECORDS, as_flags, shoal, write_short_records
 
 SETTINGS = ("run.threads=1", "run.sample=0", "run.precision=float32", "run.eval_every=1000000")
 UNRELATED_TOPICS = 16
@@ -74,12 +73,6 @@ class Trials:
         return sum(model.eval()(row, labels=row).loss.item() for row in tokens.split(1)) / len(tokens)
 
 
-def write_short_records(source: Path, count: int, out: Path) -> None:
-    with source.open(encoding="utf-8") as lines:
-        short = (line for line in lines if len(line) < LONGEST_LINE)
-        out.write_text("".join(islice(short, count)), encoding="utf-8")
-
-
 def compare(trials: Trials, factors: list[float], epochs: float) -> None:
     default = trials.default_rate()
     loss = trials.result(default, epochs)["held_out_loss"]
@@ -107,8 +100,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         folder = (options.keep or Path(scratch)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        write_short_records(options.train, options.records, folder / "train.jsonl")
-        write_short_records(options.test, HELD_OUT, folder / "valid.jsonl")
+        write_short_records(folder, options.train, options.test, options.records)
         compare(Trials(options.model, folder), options.factors, options.epochs)
 
 

@@ -137,11 +137,15 @@ def cluster_text(members: int, *, kbps: float = 1e7, speed: float = 1.0) -> str:
     return CLUSTER.format(members=members, kbps=kbps, gflops=100 * speed, gbps=20 * speed)
 
 
-def write_job(folder: Path, train: Path, test: Path) -> None:
-    for name, source, count in (("train", train, RECORDS), ("valid", test, HELD_OUT)):
+def write_short_records(folder: Path, train: Path, test: Path, records: int = RECORDS) -> None:
+    for name, source, count in (("train", train, records), ("valid", test, HELD_OUT)):
         with source.open(encoding="utf-8") as lines:
             short = (line for line in lines if len(line) < LONGEST_LINE)
             (folder / f"{name}.jsonl").write_text("".join(islice(short, count)), encoding="utf-8")
+
+
+def write_job(folder: Path, train: Path, test: Path) -> None:
+    write_short_records(folder, train, test)
     if not (folder / "train.toml").exists():
         words = ("train.jsonl", "--validation", "valid.jsonl", "--epochs", "1", "--host", "--dry-run")
         shoal(folder, "finetune", MODEL, *words, *as_flags(SETTINGS))
