@@ -36,8 +36,9 @@ class CausalLM(Generator):
 
     def learning_rate(self, width: int | None, *, adapter: bool) -> tuple[float, str]:
         usual, reason = super().learning_rate(width, adapter=adapter)
-        is_narrow = adapter and width is not None and width <= NARROW_WIDTH
-        return max(usual, min(2 * usual, NARROW_RATE)) if is_narrow else usual, reason
+        if not adapter or width is None or width > NARROW_WIDTH:
+            return usual, reason
+        return max(usual, min(2 * usual, NARROW_RATE)), reason
 
     def questions(self, dataset: Any) -> Sequence[Question | None]:
         return Questions(len(dataset.answers), dataset.exchange) if isinstance(dataset, Packed) else ()

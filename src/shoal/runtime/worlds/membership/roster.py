@@ -325,8 +325,8 @@ class Roster:
         if before is None or members.mark != before.mark:
             self._progress.coming = []
         self._progress.coming.append(members)
-        misses_failure = before is not None and members.mark == before.mark and self._me in members.peers
-        if not misses_failure:  # otherwise this peer has aborted work that the others would go on waiting for
+        is_orderly = before is not None and members.mark == before.mark and self._me in members.peers
+        if not is_orderly:  # an orderly change settles no failure: the others would go on waiting for the aborted work
             self._progress.torn = {}
         self._progress.torn_reminders = 0
         self._voting.conclude()
