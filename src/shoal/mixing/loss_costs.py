@@ -22,8 +22,10 @@ CODECS = {"none": 1.0, "int8": 1.02, "int4": 1.08}
 LATE = 1.1
 """For gradients that are applied one step late. It was measured together with `int8`, at 1.11 to 1.13."""
 MEASURED_STEPS = 64
-PERIOD_COSTS = ((1, 1.01), (8, 1.08), (32, 1.59))
-"""For two members that stream deltas for `MEASURED_STEPS`, well below their best learning rate."""
+PERIOD_COSTS = ((1, 1.02), (8, 1.15), (32, 2.18))
+"""For two members that stream deltas for `MEASURED_STEPS`, at the default learning rate."""
+PARTNERS = 4
+"""With up to so many others, a period costs as much as with one. Then its cost grows with their number's root."""
 MEMBER_COST = 0.018
 """What each further member adds in such a run, whatever the period."""
 FADING = 0.15
@@ -52,7 +54,7 @@ def _delta_steps(period: int, members: float, steps: float, stride: float) -> fl
     """The agreed weights lag by half a period and the overlap, and that counts for more in a short run, in a large
     group and with long steps. A single member is charged as two are."""
     lag = (period / 2 + OVERLAP) * sqrt(stride) * max(1.0, MEASURED_STEPS / steps)
-    for_lag = (_period_cost(2 * (lag - OVERLAP)) - 1) * sqrt(max(1.0, members - 1))
+    for_lag = (_period_cost(2 * (lag - OVERLAP)) - 1) * sqrt(max(1.0, (members - 1) / PARTNERS))
     for_size = MEMBER_COST * max(0.0, members - 2)
     return 1 + (for_lag + for_size) * min(1.0, MEASURED_STEPS / steps) ** FADING
 
