@@ -33,7 +33,7 @@ class Assignment:
     Args:
         version: if deltas go on, that of the agreed weights. Members with a later one return to it.
         get_weights: members that get the final model without the optimizer's state, which would delay it.
-        hands_over: the members on standby get the final model, because that is quick or the host is among them.
+        hands_over: the members on standby get the final model, because that is quick or one of them needs it.
         candidates: the members among which `choice` was made, if not all.
         seniority: as in `Bounds`, if deltas are streamed.
         required, host, steps, done: as in `Holders` and `Tuner`.
@@ -120,8 +120,7 @@ def assign(reports: States, tuner: Tuner, *, steps: int, host: Peer) -> Assignme
         version=min(reports[peer].met[0] for peer in choice.shares if peer not in promoted) if streams_on else None,
         admission=admit(reports, for_all, promoted, catching_up, period),
         get_weights=tuple(sorted(holders.lacking)) if is_slow_handover else (),
-        hands_over=host in standby
-        or handover_s <= max(HANDOVER_S, HANDOVER_SHARE * steps * choice.step_s / choice.stride),
+        hands_over=handover_s <= max(HANDOVER_S, HANDOVER_SHARE * steps * choice.step_s / choice.stride),
         candidates=candidates,
         required=tuple(sorted(tuner.holders.required)),
         host=tuner.holders.host,

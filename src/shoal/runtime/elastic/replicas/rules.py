@@ -23,7 +23,7 @@ from shoal.runtime.elastic.replicas.faulty import (
 )
 from shoal.runtime.elastic.replicas.member_state import MemberState, heads_of
 from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
-from shoal.runtime.elastic.reports import Reports, final_holders
+from shoal.runtime.elastic.reports import Reports, final_holders, servers
 from shoal.runtime.hooks.federation import has_sites
 from shoal.utils.text import names
 
@@ -60,7 +60,7 @@ class ReplicaRules(Rules[MemberState, Assignment]):
         finished = bool(final_holders(reports))
         tuner = _after(previous, self.tuner(reports))
         assignment = assign(states, tuner, steps=0 if finished else self.job.run.steps, host=host)
-        if host in reports.keys() - sound.keys():
+        if {host, *servers(reports)} & (reports.keys() - assignment.choice.shares.keys()):
             assignment = replace(assignment, hands_over=True)
         if assignment.choice.period:
             before = () if previous is None or previous.order is None else previous.order.seniority
