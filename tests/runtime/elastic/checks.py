@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import combinations, pairwise
 
 import torch
 
@@ -136,9 +136,23 @@ def _distance(one: materials.Weights, other: materials.Weights) -> float:
     return max(float((one[name] - other[name]).abs().max()) for name in one)
 
 
+def _finished_apart(played: Played, one: str, other: str) -> bool:
+    """Whether they are on two sides of a partitioned pool that each hold the model, and finish before it heals."""
+    cuts = [cut for cut in played.schedule.events if cut.kind == "partition" and played.schedule.layout == "pool"]
+    last_steps = _last_steps(played)
+    ended = min(played.finishers[one].ended, played.finishers[other].ended)
+    for cut in cuts:
+        sides = {member in cut.members for member, at in last_steps.items() if at > cut.at}
+        if len(sides) == 2 and (one in cut.members) != (other in cut.members) and cut.at < ended < cut.until:
+            return True
+    return False
+
+
 def _same_model(played: Played) -> Iterator[str]:
-    first, *others = together(played)
-    for member in others:
+    """Members that have `_finished_apart` have summed in different orders, so only their exactness is checked."""
+    for first, member in combinations(together(played), 2):
+        if _finished_apart(played, first, member):
+            continue
         if (distance := _distance(played.exports[first], played.exports[member])) != 0:
             yield f"model: the exports of {first} and {member} differ by {distance:.2g}"
     if not is_exact(played):
@@ -273,13 +287,14 @@ def _time(played: Played) -> Iterator[str]:
 
 
 def _no_needless_wait(played: Played) -> Iterator[str]:
-    """Nobody goes on keeping the result once the host has it."""
+    """Nobody who can hear of it goes on keeping the result once the host has it."""
     schedule = played.schedule
     if schedule.latecomer is not None or (host := played.finishers.get(schedule.host)) is None:
         return
     due = host.ended + schedule.step_s + len(handed_over(played)) * materials.transfer_s(schedule)
     for member in together(played):
-        if (ended := played.finishers[member].ended) > due and _is_in_time(played, member):
+        can_know = _is_in_time(played, member) and not _finished_apart(played, schedule.host, member)
+        if (ended := played.finishers[member].ended) > due and can_know:
             yield f"time: {member} ends at {ended:.0f} s, and the host at {host.ended:.0f} s"
 
 
