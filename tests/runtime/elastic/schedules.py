@@ -21,6 +21,8 @@ STEP_S = {"replicas": 10.0, "pool": 30.0}
 DETECTION_S = 4.0
 WEAK = 0.2
 """A host below this speed is weak."""
+STOPPING_STEPS = 0.1
+"""After Ctrl-C a member finishes its pass of one sample, and only then can its user start it again."""
 NAMES = ("a", "b", "c", "d", "e", "f")
 MIXINGS = {
     "all-reduce": 'mixing={name="all-reduce", bucket="4 KiB"}',
@@ -266,7 +268,8 @@ def _fault(random: Random, schedule: Schedule, present: Sequence[str], at: float
         return [Event(at, kind, tuple(sorted(side)), seconds)]
     events = [Event(at, kind if kind in GONE else "crash", (member,))]
     if random.random() < 0.5:
-        events.append(Event(at + random.uniform(2, 6) * schedule.step_s, "relaunch", (member,)))
+        stopping_s = STOPPING_STEPS * schedule.step_s / schedule.speeds[member] if kind == "ctrl-c" else 0.0
+        events.append(Event(at + max(stopping_s, random.uniform(2, 6) * schedule.step_s), "relaunch", (member,)))
     return events
 
 
