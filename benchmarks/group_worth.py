@@ -27,6 +27,10 @@ from typing import Any
 
 from worth import as_flags, shoal
 
+from shoal.analysis.predict.worth import worth_of_devices
+from shoal.core import loading, resolution
+from shoal.runtime.preparation.prepare import load
+
 EIGHT_RECORDS_S = {"t4": 7.7, "3060": 5.4, "3090": 1.9, "4090": 0.83}
 LEAST_PASS = "200 ms"
 UPLINK_KBPS = 20e3 * 208_896 / 41.9e6
@@ -118,6 +122,15 @@ def simulated(folder: Path, name: str, cluster: str, *words: str) -> list[dict[s
     return [json.loads(line) for line in reports.read_text().splitlines()]
 
 
+def predicted(folder: Path, name: str) -> float:
+    """The worth of the run `name`, as `shoal worth` would predict it from its job and its cluster file."""
+    with resolution.resolving():
+        job, cluster = load(folder / "hosted.toml", (), folder / f"{name}-cluster.toml", None)
+        worth = worth_of_devices(loading.with_steps(job), cluster)
+    assert worth is not None
+    return worth
+
+
 def cards_of(group: str) -> Iterator[str]:
     for part in group.split("+"):
         card, _, count = part.partition("x")
@@ -131,7 +144,7 @@ def race(folder: Path, groups: Sequence[str], records: int) -> None:
     loss = alone["held_out_loss"]
     doubling = half["held_out_loss"] - loss
     print(f"one machine: {loss:.3f} after {alone['step']} steps, and {loss + doubling:.3f} with half of them")
-    print(f"{'group':20}{'speed-up':>9}{'loss':>8}{'cost':>7}{'worth':>7}{'summary':>9}{'notes':>7}")
+    print(f"{'group':20}{'speed-up':>9}{'loss':>8}{'cost':>7}{'worth':>7}{'predicted':>11}{'summary':>9}{'notes':>7}")
     for group in map(str.lower, groups):
         times = [records / 8 * EIGHT_RECORDS_S[card] for card in cards_of(group)]
         gflops = [REFERENCE_GFLOPS * alone["seconds"] / seconds for seconds in times]
@@ -140,7 +153,7 @@ def race(folder: Path, groups: Sequence[str], records: int) -> None:
         speed_up = times[0] / summary["seconds"]
         cost = 2 ** max(0.0, (summary["held_out_loss"] - loss) / doubling)
         figures = f"{speed_up:9.2f}{summary['held_out_loss']:8.3f}{cost:7.2f}{speed_up / cost:7.2f}"
-        print(f"{group:20}{figures}{summary['speed_up']:9.2f}{len(notes):7}")
+        print(f"{group:20}{figures}{predicted(folder, group):11.2f}{summary['speed_up']:9.2f}{len(notes):7}")
         print("".join(f"    {note}\n" for note in notes), end="", flush=True)
 
 

@@ -13,7 +13,7 @@ from runtime.worker.test_adaptive import RUN, plan_of, train
 from runtime.worker.test_pooled_faults import CLUSTER
 from runtime.worker.test_pooled_faults import RUN as POOL
 from runtime.worker.test_slow_uplinks import PARAMETERS, STEP_S, WIDER, B, C
-from shoal.analysis.predict.worth import Homes, predict_worth
+from shoal.analysis.predict.worth import Homes, predict_worth, worth_of_devices
 from shoal.cluster.cards import ATTAINED, Card
 from shoal.runtime.elastic.decision import Role, decide
 from shoal.runtime.elastic.meeting import ROLES, digest
@@ -75,6 +75,13 @@ def test_a_further_member_never_worsens_the_prediction(job, seed):
     counts = range(1, len(group) + 1)
     times = [predict_worth(longer, group[:count], uplink, may_quantise=False).together_s for count in counts]
     assert all(more <= 1.01 * fewer for fewer, more in pairwise(times)), times
+
+
+def test_devices_are_worth_as_much_as_the_cards_that_they_describe(job):
+    group = [CARDS[2], CARDS[2], CARDS[1]]
+    expected = predict_worth(job, group, 10 * UPLINK, may_quantise=False).worth
+    assert expected > 1.5
+    assert worth_of_devices(job, Homes(job, 10 * UPLINK).cluster(group)) == pytest.approx(expected, rel=0.01)
 
 
 def replayed(simulation, held_type, rules):

@@ -17,8 +17,9 @@ from shoal.core.graph.layers import repeated
 from shoal.core.world import Peer
 from shoal.errors import Notice
 from shoal.job import Job
-from shoal.runtime.elastic.decision import Role, decide
+from shoal.runtime.elastic.decision import Decision, Role, decide
 from shoal.runtime.elastic.layout import is_pooled
+from shoal.runtime.elastic.replicas.assignment import Assignment
 from shoal.runtime.elastic.replicas.member_state import MemberState
 from shoal.runtime.elastic.replicas.rules import ReplicaRules
 from shoal.runtime.elastic.reports import Compute, Links, MemberReport, Wishes
@@ -148,6 +149,18 @@ def predict_worth(
     return prediction
 
 
+def worth_of_devices(job: Job, cluster: Cluster) -> float | None:
+    """The worth of the devices of `cluster` to the first of them. None unless each can hold the whole model."""
+    arranger = Arranger(job, elsewhere=True)
+    if (arrangement := arranger.whole(job, cluster)) is None:
+        return None
+    replicas = {each.device.name: replace(arrangement, replicas=(each,)) for each in arrangement.replicas}
+    alone, together = _decisions(replicas, cluster)
+    assert alone.order is not None
+    assert together.order is not None
+    return alone.order.choice.cost_s / together.order.choice.cost_s
+
+
 def _with_format(group: Homes, cards: Sequence[Card], frozen: str, weights: str, *, as_pool: bool = False) -> Worth:
     names = device_names(len(cards))
     arrangements = {name: group.alone(card, frozen) for name, card in zip(names, cards, strict=True)}
@@ -218,8 +231,10 @@ def _as_pool(prediction: Worth, job: Job, cluster: Cluster) -> Worth:
     return replace(prediction, together_s=step_s, step_s=step_s, roles=decision.roles, method=method)
 
 
-def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluster: Cluster) -> Worth:
-    """The first of `replicas` is the host's."""
+def _decisions(
+    replicas: Mapping[Peer, Arrangement], cluster: Cluster
+) -> tuple[Decision[Assignment], Decision[Assignment]]:
+    """Those of the host alone, and of all members. The first of `replicas` is the host's."""
     host, arrangement = next(iter(replicas.items()))
     rules = ReplicaRules(arrangement.job, arrangement.plan)
     held = MemberState(met=(0,) * len(arrangement.plan.blocks))
@@ -232,8 +247,11 @@ def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluste
         )
         for peer in sorted(replicas)
     }
-    alone = decide({host: reports[host]}, None, rules)
-    together = decide(reports, None, rules)
+    return decide({host: reports[host]}, None, rules), decide(reports, None, rules)
+
+
+def _as_replicas(prediction: Worth, replicas: Mapping[Peer, Arrangement], cluster: Cluster) -> Worth:
+    alone, together = _decisions(replicas, cluster)
     assert alone.order is not None
     assert together.order is not None
     return replace(
