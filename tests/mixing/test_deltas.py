@@ -11,7 +11,7 @@ from mixing.harness import Problem, Setting, lied_to, train
 from shoal.core.world import Payload
 from shoal.errors import BadMessage, Late
 from shoal.mixing import adaptive
-from shoal.mixing._delta_owners import chunks_of, overlap_of, piece_of, traffic, turns_of
+from shoal.mixing._delta_owners import chunks_of, piece_of
 from shoal.mixing.group_rule import lr_factor
 from shoal.simulation.virtual.faults import Leave
 
@@ -213,9 +213,6 @@ def test_each_of_64_members_uploads_little_more_than_twice_what_each_of_two_does
             for member in weights:
                 uploads[member] += 63 * nbytes if member == owner else nbytes
     assert max(uploads.values()) < 2.2 * numel / BLOCK * 68
-    nbytes, messages = traffic(numel, period, 1 / 64, 64, 63)
-    assert period * (nbytes + messages * header_bytes) == pytest.approx(np.mean([*uploads.values()]), rel=0.02)
-    assert overlap_of(turns_of(numel, period, 64), period) == min(4, max(2, period))
 
 
 def test_the_learning_rate_makes_up_for_a_smaller_batch_within_a_limit():

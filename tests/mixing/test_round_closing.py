@@ -16,7 +16,7 @@ from shoal.core.state import Block, Gate
 from shoal.core.world import Owners, Work
 from shoal.core.world_view import WorldView
 from shoal.mixing import Context, adaptive
-from shoal.mixing._delta_owners import overlap_of, turns_of
+from shoal.mixing._delta_owners import overlap_of
 from shoal.mixing._round_closing import SLACK_S
 from shoal.runtime.worlds.settings import WorldSettings
 from shoal.simulation.virtual.faults import Freeze, Strain
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.system
 
 NUMEL = 1 << 20
 PERIOD = 8
-USUAL_LAG = 2 * overlap_of(turns_of(NUMEL, PERIOD, 4), PERIOD)
+USUAL_LAG = 2 * overlap_of(PERIOD)
 """Without any slack, a member may be one overlap ahead of another, whose agreed weights are one further behind."""
 LOAD = 0.8
 """Of the uplinks."""

@@ -18,7 +18,7 @@ from shoal.core.world import Peer, Tag, Task
 from shoal.mixing._base import Base
 from shoal.mixing._bounds import Bounds
 from shoal.mixing._delta_messages import Signs, decode, empty_rows, magnitudes_of, weighted_sum
-from shoal.mixing._delta_owners import chunks_of, overlap_of, turns_of
+from shoal.mixing._delta_owners import chunks_of, overlap_of
 from shoal.mixing._delta_routes import Routes
 from shoal.mixing._flat import Span
 from shoal.mixing._outer_step import OuterStep
@@ -110,7 +110,7 @@ class TwoHops(Exchange):
         self._chunks = cache(partial(chunks_of, numel, period, weights=weights))
         self._duty: Task[Signs] | None = None
         """That for the latest round in which this worker owns a chunk."""
-        self.overlap = overlap_of(turns_of(numel, period, len(weights)), period)
+        self.overlap = overlap_of(period)
 
     def start(self, t: int, piece: Span, own: Signs) -> Task[Arrived]:
         world = self._world

@@ -1,7 +1,7 @@
 """Divides the vector of streamed deltas into the pieces of a period, and each piece into the chunks of its owners.
 
-A chunk costs two messages per member, whatever its size. Where chunks would be tiny, the owners take *turns*: several
-consecutive pieces are divided among them together, so that each has a larger chunk in only one or two of those.
+A chunk costs two messages per member, whatever its size. Where chunks would be tiny, the owners take *turns*: two
+consecutive pieces are divided among them together, so that most have a larger chunk in only one of those.
 """
 
 from __future__ import annotations
@@ -10,43 +10,27 @@ from collections.abc import Mapping
 from itertools import accumulate, pairwise
 
 from shoal.core.world import Peer
-from shoal.mixing._delta_messages import BLOCK, SIGNS, count_rows
+from shoal.mixing._delta_messages import BLOCK, count_rows
 from shoal.mixing.agreed import OVERLAP
 
 LEAST_CHUNK = 40 * BLOCK
 """The headers of a message with so many elements add less than a tenth to it."""
-MOST_TURNS = 6
-STEPS_PER_TURN = 8
-"""Turns delay the updates, so only a long period has more than two."""
+MOST_TURNS = 2
+"""An owner sends the update for all its turns at once. On a full link, more would not arrive within the overlap."""
 
 
 def turns_of(numel: int, period: int, owners: int) -> int:
     """The number of consecutive pieces that are divided together."""
     wanted = -(-LEAST_CHUNK * period * owners // max(1, numel))
-    return max(1, min(wanted, period, owners, OVERLAP + period // STEPS_PER_TURN, MOST_TURNS))
+    return max(1, min(wanted, period, owners, MOST_TURNS))
 
 
-def overlap_of(turns: int, period: int) -> int:
+def overlap_of(period: int) -> int:
     """The steps from sending a delta to applying its update.
 
-    Each hop gets `OVERLAP`, since it waits for the slowest of many members, but both no more than a period. That also
-    covers an owner's burst, which takes half a step per turn.
+    Each hop gets `OVERLAP`, since it waits for the slowest of many members, but both no more than a period.
     """
-    return max(min(2 * OVERLAP, period), OVERLAP + (turns - 1) // 2)
-
-
-def traffic(numel: int, period: int, share: float, owners: int, receivers: int) -> tuple[float, float]:
-    """About the bytes and the messages that a member uploads per step.
-
-    Args:
-        share: of the vector, that it owns.
-        receivers: the other machines that train, and the spares.
-    """
-    turns = turns_of(numel, period, owners)
-    chunks = (owners + turns - 1) / turns
-    own_chunks = (1 + share * (turns - 1)) / turns if share else 0.0
-    nbytes = SIGNS.nbytes(numel, 4) / period * (1 - share + share * receivers)
-    return nbytes, chunks + own_chunks * (receivers - 1)
+    return max(min(2 * OVERLAP, period), OVERLAP)
 
 
 def piece_of(numel: int, period: int, t: int) -> slice:

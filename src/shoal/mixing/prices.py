@@ -182,11 +182,11 @@ class Deltas(Method):
             return max(slowed_s + nbytes * heads.handling_byte_s, busy_s, (heads.latency_s + busy_s) / OVERLAP)
         busy_s = nbytes * heads.chunked_byte_s(self.owners) / LINK_LOAD
         turns = turns_of(group.sizes.numel, self.period, len(self.owners) or heads.count)
-        under_way_s = 2 * heads.latency_s + busy_s * (1 + turns) / 2
+        under_way_s = 2 * heads.latency_s + busy_s * (1 + turns)
         return max(
             slowed_s + 2 * nbytes * heads.handling_byte_s / heads.count,
             busy_s,
-            under_way_s / overlap_of(turns, self.period),
+            under_way_s / overlap_of(self.period),
         )
 
     def steps_per_exact_step(self, *, workers: float, steps: float) -> float:

@@ -77,6 +77,21 @@ def test_a_further_member_never_worsens_the_prediction(job, seed):
     assert all(more <= 1.01 * fewer for fewer, more in pairwise(times)), times
 
 
+def test_owners_that_take_turns_on_full_links_keep_the_predicted_pace(job):
+    longer = job.with_values({"run.steps": 100, "mixing.name": "adaptive", "mixing.period": 24, "batch.size": 64})
+    group = [CARDS[-1]] * 8
+    share_s = STEP_S * 64 / job.batch.size / 8
+    uplink = 0.0105 * PARAMETERS / share_s  # two hops of signs at this period, and 8 % more
+    prediction = predict_worth(longer, group, uplink, may_quantise=False)
+    homes = Homes(longer, uplink)
+    host = homes.alone(group[0], prediction.frozen)
+    simulation = Simulation(homes.cluster(group), open=True, numeric=False, wait_deadline=1e4)
+    simulation.run(lambda world: work(world, host.job, host.plan))
+    ends = [event.at for event in events_of(simulation, "step") if event.peer == "host"]
+    assert set(prediction.roles.values()) == {Role.WORKER}
+    assert (ends[-1] - ends[39]) / 60 == pytest.approx(prediction.step_s, rel=0.1)
+
+
 def test_devices_are_worth_as_much_as_the_cards_that_they_describe(job):
     group = [CARDS[2], CARDS[2], CARDS[1]]
     expected = predict_worth(job, group, 10 * UPLINK, may_quantise=False).worth
