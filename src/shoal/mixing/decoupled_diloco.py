@@ -197,8 +197,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
 
     async def begin(self, t: int) -> int | None:
         if not self._serving:
-            last = {block.key: max(block.merged.values(), default=t) for block in self.blocks}
-            self._owed = {key for key, steps in last.items() if t - steps >= self.options.period}
+            self._owed = {block.key for block in self.blocks if t - _last_round(block, t) >= self.options.period}
             await super().begin(t)
             self._serving = [self.world.spawn(syncer.serve(), LEARNT) for syncer in self._syncers.values()]
         if self._rests and t >= self._resume_at:
@@ -443,6 +442,11 @@ class DecoupledDiLoCo(diloco.DiLoCo):
             for each in range(block.shared_version + 1, number + 1):
                 await self._wait_for(block, each)
             await self._apply_rounds(block)
+
+
+def _last_round(block: Block, t: int) -> int:
+    """The steps that its last round has covered: 0 before the first, and `t` if that is not known."""
+    return max(block.merged.values(), default=t if block.shared_version else 0)
 
 
 def traits(options: Options | None) -> Traits:

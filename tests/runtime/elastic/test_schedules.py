@@ -45,6 +45,7 @@ COVERED = {
     19: {"6 members", "crash", "ctrl-c", "partition", "equal to one process"},
     7735: {"host asleep at the end", "latecomer"},  # it gets the last evaluation from a member that serves
     8355: {"partition", "equal to one process"},  # both sides of a pool finish before they meet again
+    8726: {"power-cut", "relaunch"},  # failures prevent the first two rounds of Decoupled DiLoCo
     8207: {"latecomer"},  # the member that serves is on standby at the end
     102: {"sleep", "host asleep at the end"},  # it wakes alone, and its step outlasts the ballot that admits it
     85: {"weak host", "staggered arrivals", "power-cut"},
