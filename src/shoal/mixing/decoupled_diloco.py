@@ -196,7 +196,7 @@ class DecoupledDiLoCo(diloco.DiLoCo):
     # ------------------------------------------------------------------------------------------------- steps
 
     async def begin(self, t: int) -> int | None:
-        if not self._serving:
+        if not self._opened:
             self._owed = {block.key for block in self.blocks if t - _last_round(block, t) >= self.options.period}
             await super().begin(t)
             self._serving = [self.world.spawn(syncer.serve(), LEARNT) for syncer in self._syncers.values()]
