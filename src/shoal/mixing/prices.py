@@ -182,7 +182,8 @@ class Deltas(Method):
             return max(slowed_s + nbytes * heads.handling_byte_s, busy_s, (heads.latency_s + busy_s) / OVERLAP)
         busy_s = nbytes * heads.chunked_byte_s(self.owners) / LINK_LOAD
         turns = turns_of(group.sizes.numel, self.period, len(self.owners) or heads.count)
-        under_way_s = 2 * heads.latency_s + busy_s * (1 + turns)
+        load = busy_s / max(busy_s, slowed_s)  # on a full link, each hop gets only half of it
+        under_way_s = 2 * heads.latency_s + busy_s * (1 + turns) / (2 - load)
         return max(
             slowed_s + 2 * nbytes * heads.handling_byte_s / heads.count,
             busy_s,

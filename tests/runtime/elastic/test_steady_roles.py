@@ -123,7 +123,8 @@ def test_a_member_that_keeps_failing_slows_nobody(job):
 
 
 def test_a_member_that_has_stopped_failing_trains_again(job):
-    played = train(job, cards(1.0, 1.0, 1.0, uplink=4 * UPLINK), *outages(C, 2), numeric=False)
+    longer = job.with_values({"run.steps": 200})  # so that the steps after its return repay its catching up
+    played = train(longer, cards(1.0, 1.0, 1.0, uplink=4 * UPLINK), *outages(C, 2), numeric=False)
     assert any("has become steady" in event.fields["reason"] for event in events(played, A, "renewal"))
     assert played.choices[-1]["shares"] == {A: 4, B: 4, C: 4}
 

@@ -158,7 +158,7 @@ def test_four_far_members_reach_the_loss_of_one_three_times_sooner(make_job: Mak
         ((0.03, 1e8), {"codec": "none", "late": True}),
         ((0.03, 2e5), {"codec": "int4", "late": True}),
         ((0.03, 6e4), {"period": 1}),
-        (SLOW, {"period": 3, "momentum": 0.42}),
+        (SLOW, {"period": 4, "momentum": 0.42}),
     ],
 )
 def test_the_choice_follows_the_links(make_job: MakeJob, link: tuple[float, float], wanted: dict[str, Any]) -> None:

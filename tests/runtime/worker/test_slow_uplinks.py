@@ -120,7 +120,7 @@ def test_a_friend_is_worth_no_less_than_one_machine_whenever_its_link_drops(shor
 @pytest.mark.parametrize("links", [{(A, B), (B, A)}, {(A, B)}, {(B, A)}], ids=["both", "uplink", "downlink"])
 def test_the_host_does_not_wait_for_a_ballot_over_a_stalled_link(short_job, links):
     stall = Strain(links=frozenset(links), at=1.0, seconds=1e9, bandwidth=300.0)
-    played = train(short_job, cards(2, 0.05), stall, numeric=False)
+    played = train(short_job, cards(2, 0.08), stall, numeric=False)
     lost_steps = played.reports("members")[-1]["again"] / BATCH
     assert [choice["standby"] for choice in played.choices] == [(), (B,)]
     assert "whose link has stalled" in played.reports("note")[-1]["text"]
