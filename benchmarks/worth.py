@@ -38,6 +38,7 @@ from typing import Any
 
 import numpy as np
 from planning_time import CONFIG as LARGE_CONFIG
+from worth_picture import HOME_UPLINK, draw
 
 from shoal import cluster as clusters
 from shoal.analysis.predict.worth import Homes
@@ -114,7 +115,6 @@ STREAMING_CARD = "RTX 3060"
 UPLINKS = (0.2, 0.5, 1, 2, 5, 10, 20, 50, 200, 1000)
 DROPPING_UPLINKS = (5, 10, 20, 50, 200)
 """In Mbit/s."""
-HOME_UPLINK = 20
 DROP = 50
 DROPPING_DEVICES = ("T4", "RTX 4090")
 DROP_TIMES = (0, 1 / 64, 1 / 16, 1 / 8, 1 / 4)
@@ -307,26 +307,6 @@ def time_diloco(folder: Path, unit_s: float, machine: Machine) -> None:
         print(f"{name:32}{alone_s / run.seconds:8.2f}", flush=True)
 
 
-def draw(worth: Mapping[str, Sequence[float]], out: Path) -> None:
-    from matplotlib import pyplot  # pyright: ignore[reportMissingImports]
-
-    pyplot.rcParams["svg.fonttype"] = "none"
-    figure, axes = pyplot.subplots(figsize=(7, 3.6))
-    for device in ("CPU", *CARDS):
-        axes.semilogx(UPLINKS, worth[device], marker=".", label=f"two {device}s")
-    axes.axhline(1, color="0.5", linestyle="--", label="one machine")
-    axes.axvline(HOME_UPLINK, color="0.8", zorder=0)
-    axes.annotate(" a home uplink", (HOME_UPLINK, 1.1), color="0.4")
-    axes.set(xlabel="uplink, Mbit/s", ylabel="speed-up at equal loss", ylim=(0.8, 2.1))
-    axes.set_title("What a friend is worth for an 8B model (simulated)", loc="left")
-    ticks = (1, 10, 100, 1000)
-    axes.set_xticks(ticks, [f"{tick:g}" for tick in ticks])
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False, loc="center right")
-    figure.tight_layout()
-    figure.savefig(out, metadata={"Date": None})
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("train", type=Path)
@@ -346,7 +326,7 @@ def main() -> None:
         measure_worth(timing, machines, drops=True)
         time_diloco(folder, timing.unit_s, machines["RTX 4090"])
     if options.picture is not None:
-        draw(worth, options.picture)
+        draw({device: dict(zip(UPLINKS, worth[device], strict=True)) for device in ("CPU", *CARDS)}, options.picture)
 
 
 if __name__ == "__main__":
