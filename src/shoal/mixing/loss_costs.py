@@ -4,8 +4,8 @@ docs/benchmarks.md has the measurements: those of two members in short runs from
 gradients from `benchmarks/two_machines.py` and `benchmarks/time_to_loss.py`.
 
 The terms for groups, strides and long runs are fitted to single trials of the update rule in plain torch, with 4 to 16
-members, `LONG_STEPS` and an overlap of two steps. `benchmarks/group_worth.py` measures them in Shoal. Larger groups and
-longer runs are extrapolated.
+members, `LONG_STEPS` and an overlap of two steps. `benchmarks/group_worth.py` compares them with runs. Larger groups
+and longer runs are extrapolated.
 """
 
 from __future__ import annotations
