@@ -14,7 +14,9 @@ from cli.conftest import Ran
 from shoal import cluster as clusters
 from shoal.core.plan import Plan
 from shoal.errors import Notice
-from shoal.job import load, recipes
+from shoal.job import Job, load, recipes
+from shoal.job.stored import resumed
+from shoal.launcher.job_settings import all_overrides
 from shoal.planners import planning
 from shoal.runtime.hooks import drop_compute
 from task_jobs import write_images
@@ -140,6 +142,44 @@ def test_oldsgd_warns_of_other_optimizers_than_sgd(job: Path) -> None:
 
 def test_no_recipe_changes_the_batch_size(job: Path) -> None:
     assert {load(job, recipes.load(name).overrides).batch.size for name in recipes.names()} == {8}
+
+
+def under(recipe: str, optimizer: str, folder: Path, *overrides: str) -> Job:
+    file = folder / "job.toml"
+    file.write_text(f"optimizer = {{ {optimizer} }}\n")
+    return load(file, all_overrides(file, overrides, recipe=recipe))
+
+
+@pytest.mark.filterwarnings("ignore::shoal.errors.Notice")
+@pytest.mark.parametrize("name", recipes.names())
+def test_a_recipe_keeps_written_clipping_and_a_rate_that_means_the_same(tmp_path: Path, name: str) -> None:
+    optimizer = under(name, "lr = 2e-5, clip = 0.5", tmp_path).optimizer
+    assert optimizer.clip == 0.5
+    assert (optimizer.lr == 2e-5) == (optimizer.name != "sgd")
+
+
+def test_a_recipe_names_each_written_key_that_it_replaces(tmp_path: Path) -> None:
+    written = 'name = "sgd", lr = 0.3, momentum = 0.5, weight_decay = 0.1, clip = 2.0'
+    with pytest.warns(Notice) as notices:
+        assert under("diloco", written, tmp_path).optimizer.lr == 4e-4
+    (notice,) = notices
+    assert 'the job\'s optimizer.name = "sgd", optimizer.lr = 0.3, optimizer.momentum = 0.5;' in str(notice.message)
+
+
+@pytest.mark.filterwarnings("error::shoal.errors.Notice")
+def test_a_recipe_says_nothing_of_keys_that_are_kept_or_set_again(tmp_path: Path) -> None:
+    assert under("power-sgd", 'name = "sgd", lr = 0.3', tmp_path).optimizer.lr == 0.3
+    assert under("diloco", "lr = 2e-5, eps = 1e-6", tmp_path, "optimizer.eps=1e-6", "optimizer.lr=1").optimizer.lr == 1
+
+
+@pytest.mark.parametrize("name", ["promise-to-practice", "one-bit-adam"])
+def test_a_run_that_began_with_the_recipes_rate_resumes_with_it(tmp_path: Path, name: str) -> None:
+    job = under(name, "lr = 2e-5, clip = 0.5", tmp_path)
+    released = load(tmp_path / "job.toml", recipes.load(name).overrides)
+    assert resumed(job, job).optimizer == job.optimizer != released.optimizer
+    with pytest.warns(Notice, match=r"the job's optimizer\.(lr|clip) is not used"):
+        assert resumed(job, released).optimizer == released.optimizer
+    assert resumed(under(name, "lr = 2e-5", tmp_path, "optimizer.lr=3e-5"), released).optimizer.lr == 3e-5
 
 
 def test_the_recipes_with_their_own_model_are_known() -> None:

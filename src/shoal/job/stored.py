@@ -122,7 +122,8 @@ def _with_released_recipe(job: Job, stored: Job) -> Job:
         settings = released.model_dump()[table]
         if all(settings.get(name) == began[table].get(name) for name in ("name", key)):
             earlier = "without it" if value is None else f"with {toml.inline(value)}"
-            warnings.warn(f"the recipe's {table}.{key} is not used: the run began {earlier}", Notice, stacklevel=2)
+            origin = "job" if (table, key) in job.source.flags else "recipe"
+            warnings.warn(f"the {origin}'s {table}.{key} is not used: the run began {earlier}", Notice, stacklevel=2)
             job = released
     return job
 

@@ -19,19 +19,17 @@ PLANNING = "planning the run"
 def all_overrides(
     job: Path, overrides: Sequence[str] | None, *, steps: int | None = None, recipe: str | None = None
 ) -> list[str]:
-    """The overrides of a job in order: the recipe's, then ``--set``, then ``--steps``.
+    """The overrides of a job in order: the recipe's and those that keep written keys, then ``--set``, then ``--steps``.
 
     Raises:
         UserError: there is no such recipe, or it would replace the job's model.
     """
     from shoal.job import recipes
-    from shoal.launcher.recipe_check import check_model_is_kept
+    from shoal.launcher.recipe_check import checked_overrides
     from shoal.utils.files import job_file_of
 
-    if recipe:
-        check_model_is_kept(job_file_of(job), recipes.load(recipe), overrides or ())
     return [
-        *(recipes.load(recipe).overrides if recipe else ()),
+        *(checked_overrides(job_file_of(job), recipes.load(recipe), overrides or ()) if recipe else ()),
         *(overrides or []),
         *([f"run.steps={steps}"] if steps is not None else []),
     ]

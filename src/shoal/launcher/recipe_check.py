@@ -1,4 +1,4 @@
-"""Keeps recipes that have their own model architecture from replacing the job's model."""
+"""Keeps a recipe from replacing the job's model, and names the other written keys that it replaces."""
 
 from __future__ import annotations
 
@@ -10,19 +10,32 @@ from pydantic import ValidationError
 
 from shoal.errors import Notice
 from shoal.job.model import CLIP, Model
-from shoal.job.recipes import Recipe
+from shoal.job.recipes import Recipe, merging
+from shoal.utils import toml
 from shoal.utils.files import Source
 from shoal.utils.units import FILE
 
 
-def check_model_is_kept(job: Path, recipe: Recipe, overrides: Sequence[str]) -> None:
-    """Compare the job's ``[model]`` table with and without `recipe`; `overrides` apply to both.
+def checked_overrides(job: Path, recipe: Recipe, overrides: Sequence[str]) -> list[str]:
+    """Those that apply `recipe` to `job`, which is compared with and without it; `overrides` apply to both.
 
     Raises:
         UserError: the recipe would replace the job's model, or drop its weights, adapters or loss.
     """
-    source = Source.read(job, overrides=overrides)
-    own, combined = _model(source), _model(Source.read(job, overrides=[*recipe.overrides, *overrides]))
+    applying = [*recipe.overrides, *merging.restoring(recipe, Source.read(job))]
+    without = Source.read(job, overrides=overrides)
+    under = Source.read(job, overrides=[*applying, *overrides])
+    _check_model_is_kept(recipe, without, under)
+    replaced = merging.replaced(without, under).items()
+    if keys := [f"{key} = {toml.inline(value)}" for key, value in replaced if not key.startswith("model.args")]:
+        text = f"--recipe {recipe.name} replaces the job's {', '.join(keys)}; --set keeps a key"
+        warnings.warn(text, Notice, stacklevel=2)
+    return applying
+
+
+def _check_model_is_kept(recipe: Recipe, source: Source, under: Source) -> None:
+    own = _model(source)
+    combined = _model(under)
     if own is None or combined is None or own.factory == combined.factory:
         return
     problem = f"--recipe {recipe.name} trains its own architecture from scratch ({combined.factory})"
