@@ -264,6 +264,27 @@ def test_a_plan_says_if_one_machine_alone_is_faster(
     assert ran.status == 0 and ("one machine alone is faster" in ran.out) == faster_alone, ran.out
 
 
+@pytest.mark.parametrize(
+    ("planner", "bandwidth", "warning"),
+    [
+        ("data-parallel", "10 kbps", 'alone; try plan.name = "auto"'),
+        ("even", "10 kbps", "one machine is faster than this plan"),
+        ("data-parallel", "100 Gbps", None),
+        ("auto", "10 kbps", None),
+    ],
+)
+def test_a_run_says_if_one_machine_would_finish_it_much_sooner(
+    shoal: Shoal, job: str, tmp_path: Path, recwarn: pytest.WarningsRecorder, planner: str, bandwidth: str, warning: str
+) -> None:
+    cluster = Path(job).parent / "far.toml"
+    cluster.write_text(FAR.format(latency="1 ms", bandwidth=bandwidth))
+    settings = (f"--set={each}" for each in (f"plan.name={planner}", "batch.size=64", 'run.wait_deadline="1 h"'))
+    ran = shoal("simulate", job, "--cluster", cluster, "--timing", "--steps", 4, "--runs", tmp_path, *settings)
+    assert ran.status == 0, ran.err
+    said = " ".join([ran.out, ran.err, *(str(each.message) for each in recwarn)])
+    assert warning in said if warning else "one machine" not in said
+
+
 def test_a_plan_that_chose_gossip_says_what_else_to_try(shoal: Shoal, job: str) -> None:
     cluster = Path(job).parent / "far.toml"
     cluster.write_text(FAR.format(latency="20 ms", bandwidth="1 Mbps"))

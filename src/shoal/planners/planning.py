@@ -61,6 +61,8 @@ Judge = Callable[[Job, Cluster, Plan], Plan]
 """An evaluator: returns the plan with a prediction."""
 CLEARLY = 0.9
 """One machine is reported as faster if its step takes at most this fraction of the plan's: estimates are inexact."""
+NOTABLE_S = 60.0
+"""A run that loses less time than this needs no warning."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +124,7 @@ def fit(
             *sync.count_notes(fitting_job, fitting_plan),
             *fusion_notes(fitting_job, fitting_plan),
             *_choice_notes(job, fitting_job, fitting_plan),
-            *_faster_alone(attempts.posed(fitting_job), fitting_plan),
+            *_faster_alone(attempts.posed(fitting_job), fitting_plan, job.run.steps),
         ),
         attempts.solved,
     )
@@ -353,25 +355,33 @@ def _fixes(error: DoesNotFit, job: Job, problem: Problem, *, short: bool) -> Ite
     yield "add devices"
 
 
-def _faster_alone(problem: Problem, plan: Plan) -> list[str]:
-    """A note for the user if a single device that offloads would be faster than `plan`."""
+def loses_time(step_s: float, alone_s: float, steps: int) -> bool:
+    """Whether one machine with steps of `alone_s` would finish a run clearly and notably sooner."""
+    return alone_s <= CLEARLY * step_s and (step_s - alone_s) * steps >= NOTABLE_S
+
+
+def _faster_alone(problem: Problem, plan: Plan, steps: int) -> list[str]:
+    """A note for the user if a single device, which may have to offload, would be faster than `plan`."""
     if plan.prediction is None or len(plan.peers) < 2 or problem.graph.whole:
         return []
+    planned_s = plan.prediction.step_s
     estimator = Estimator(replace(problem, memory=AUTO))
     layers = tuple(range(len(problem.graph.layers)))
     candidates = []
     for name in dict.fromkeys(estimator.alike.device.values()):
         score = estimator(Draft(routes=((problem.batch, (Stage(name, layers),)),), micro=problem.micro))
-        if not score.overfull and (how := registry.split(score.stays[name].memory)[0]) != "resident":
-            candidates.append((score.step_s, name, how))
-    if not candidates or min(candidates)[0] > CLEARLY * plan.prediction.step_s:
+        if not score.overfull:
+            candidates.append((score.step_s, name, registry.split(score.stays[name].memory)[0]))
+    if not candidates or min(candidates)[0] > CLEARLY * planned_s:
         return []
     step_s, name, how = min(candidates)
-    return [
-        f"one machine with offloading is faster than this plan: {name} alone takes about {clock(step_s)} a step"
-        f' instead of {clock(plan.prediction.step_s)}; train there with memory.name = "{how}" and a cluster of that'
-        " device"
-    ]
+    figures = f"{name} alone takes about {clock(step_s)} a step instead of {clock(planned_s)}"
+    if how != "resident":
+        cure = f'train there with memory.name = "{how}" and a cluster of that device'
+        return [f"one machine with offloading is faster than this plan: {figures}; {cure}"]
+    if loses_time(planned_s, step_s, steps):
+        return [f"one machine is faster than this plan: {figures}; train with a cluster of that device"]
+    return []
 
 
 def _smaller_micro_batches(job: Job, model: nn.Module, largest: int) -> list[Job]:

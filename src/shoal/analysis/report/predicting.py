@@ -8,14 +8,19 @@ from collections.abc import Iterator, Sequence
 from shoal.analysis.predict import Crossover, Forecast, Forecasts
 from shoal.analysis.predict.advice import Suggestion, advice, advised, of_the_job
 from shoal.analysis.predict.forecast import Objective, best_alone
+from shoal.analysis.predict.step import formula_of
 from shoal.cluster import Cluster
 from shoal.core.plan import Plan
 from shoal.job import AUTO, Job
+from shoal.planners.planning import loses_time
 from shoal.utils import text, toml
 from shoal.utils.units import show_bandwidth, show_seconds
 
 WINS = 1.05
 """A decentralised algorithm wins from this speed-up on; predictions cannot resolve less."""
+ALTERNATIVES = 'try plan.name = "auto", or shoal plan --compare'
+MOST_COMPARED = 256
+"""With more devices, the formulas would delay the start of a run."""
 
 
 HEADS = ("mixing", "step", "by", "computing", "traffic", "exposed", "hides", "sent", "$ a step", "formula")
@@ -128,10 +133,25 @@ def remarks(before: Job, job: Job, cluster: Cluster, plan: Plan) -> list[str]:
         fastest, alone = singles["time"]
         if alone.step_s < plan.prediction.step_s:
             took = f"a step's whole batch takes {fastest} {text.clock(alone.step_s)}"
-            lines += [f"one machine alone is faster: {took}; shoal plan --compare says what would help"]
+            lines += [f"one machine alone is faster: {took}; {ALTERNATIVES}"]
     if before.mixing.name == AUTO and advised(before, job.mixing.name):
         lines += ["", *advice_lines(advice(before, len(plan.peers)))]
     return lines
+
+
+def slow_plan_warning(job: Job, cluster: Cluster, plan: Plan) -> str | None:
+    """For a data-parallel run that is about to begin, if by the formulas one machine would finish it clearly sooner."""
+    if job.data.private or len(plan.peers) > MOST_COMPARED or (formula := formula_of(job, cluster, plan)) is None:
+        return None
+    if not (singles := best_alone(job, cluster, plan)):
+        return None
+    fastest, alone = singles["time"]
+    if not loses_time(formula.step_s, alone.step_s, job.run.steps):
+        return None
+    return (
+        f"one machine alone is faster: a step takes about {text.clock(formula.step_s)} with this plan, and"
+        f" {text.clock(alone.step_s)} on {fastest} alone; {ALTERNATIVES}"
+    )
 
 
 def _patience(step_s: float, job: Job) -> list[str]:

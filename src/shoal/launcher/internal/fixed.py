@@ -98,6 +98,8 @@ def _prepare(
         )
     if not prepared.resume:
         _mention_earlier_run(spec, emit, prepared.folder)
+    if (source.cluster or prepared.job.cluster) and not simulation.elastic:
+        _warn_of_slow_plan(prepared, emit)
     if lines := _tuning_advice(prepared):
         emit(Advice("\n".join(lines)))
     return prepared
@@ -113,6 +115,14 @@ def _mention_earlier_run(spec: LaunchSpec, emit: Emit, new: RunFolder) -> None:
             command = f"shoal {COMMANDS[_world_of(spec)]} {quoted(str(before.root))} --resume"
             hint = f"to resume it instead, press Ctrl-C twice and type: {command}"
             emit(Advice(f"{before.root} was interrupted, with a checkpoint at step {steps:,}; {hint}"))
+
+
+def _warn_of_slow_plan(prepared: Prepared, emit: Emit) -> None:
+    """The speeds in a cluster file may show that one of its devices would be faster than all."""
+    from shoal.analysis.report.predicting import slow_plan_warning
+
+    if warning := slow_plan_warning(prepared.job, prepared.cluster, prepared.plan):
+        emit(Advice(warning))
 
 
 def _tuning_advice(prepared: Prepared) -> list[str]:
