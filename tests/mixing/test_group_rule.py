@@ -30,6 +30,15 @@ def test_a_run_with_few_rounds_gets_little_momentum(rounds, momentum):
     assert outer_momentum(members=64, period=32, rounds=rounds) == momentum
 
 
+@pytest.mark.parametrize(("momentum", "rounds"), [(0.0, 3), (0.6, 1), (0.6, 6), (0.8, 50)])
+def test_the_inner_rate_makes_up_for_momentum_that_begins_at_zero(momentum, rounds):
+    velocity = distance = 0.0
+    for _ in range(rounds):
+        velocity = momentum * velocity + 1
+        distance += 1 + momentum * velocity
+    assert lr_factor(1, 4, momentum, rounds) * distance / rounds == pytest.approx(math.sqrt(3))
+
+
 def test_members_with_tiny_shares_hardly_count():
     assert effective_members([4] * 8) == 8
     assert effective_members([30, 1, 1]) < 1.2

@@ -263,6 +263,11 @@ def momentum_of(mixing: Mixing) -> float:
     return chosen(mixing.context, Options).momentum if isinstance(mixing, StreamedDeltas) else 0.0
 
 
+def period_of(mixing: Mixing) -> int:
+    """The local steps in which `mixing` sends each parameter once."""
+    return chosen(mixing.context, Options).period if isinstance(mixing, StreamedDeltas) else 1
+
+
 def rhythm(options: Options) -> tuple[int, int]:
     return OVERLAP if options.period else 0, 1
 

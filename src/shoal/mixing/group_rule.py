@@ -9,7 +9,9 @@ Two machines make up for it with their inner rate. In a larger group that would 
 momentum m supplies a factor 1 / (1 - m), its *memory* in rounds, and the inner rate supplies the rest:
 
     memory     = gain / min(1, √(DRIFT_STEPS / period)),   but at most √rounds and LONGEST_MEMORY
-    inner rate = the job's × min(2, gain / memory)
+    inner rate = the job's × min(2, gain / attained memory)
+
+Momentum begins at zero, so a run of a few rounds attains only about 0.87 of its memory on average.
 
 Under outer momentum the inner optimizer forgets sooner, since the delays of two averages add up.
 """
@@ -17,7 +19,7 @@ Under outer momentum the inner optimizer forgets sooner, since the delays of two
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from math import sqrt
+from math import inf, sqrt
 from typing import Any
 
 ADAPTIVE_OPTIMIZERS = ("adam", "adamw", "accum-adam", "accum-adamw", "muon")
@@ -54,9 +56,16 @@ def outer_momentum(*, members: float, period: int, rounds: float) -> float:
     return round(1 - 1 / max(1.0, min(memory, sqrt(rounds), LONGEST_MEMORY)), 2)
 
 
-def lr_factor(share: int, batch: int, momentum: float = 0.0) -> float:
+def attained_memory(momentum: float, rounds: float) -> float:
+    """The mean factor by which Nesterov `momentum` lengthens a steady update, over its first `rounds`."""
+    rounds = max(1.0, rounds)
+    memory = 1 / (1 - momentum)
+    return memory * (1 - momentum**2 * (1 - momentum**rounds) * memory / rounds)
+
+
+def lr_factor(share: int, batch: int, momentum: float = 0.0, rounds: float = inf) -> float:
     """The multiple of the job's learning rate for a member with a `share` of the group's `batch`."""
-    return min(LARGEST_LR_FACTOR, (1 - momentum) * gain(batch / max(1, share)))
+    return min(LARGEST_LR_FACTOR, gain(batch / max(1, share)) / attained_memory(momentum, rounds))
 
 
 def inner_decays(options: Mapping[str, Any], momentum: float) -> dict[str, Any]:

@@ -62,7 +62,8 @@ def test_samples_schedule_reports_and_evaluations_follow_the_jobs_steps(make_job
     assert [fields["step"] for fields in played.reports("eval")] == [12, 21, 30, 41]
     assert {(outcome.step, outcome.digest) for outcome in played.stayed} == {(STEPS, played.stayed[0].digest)}
     rate = optim.learning_rate(**dict(job.schedule), base=job.optimizer.lr, steps=STEPS)
-    factor = lr_factor(1, MEMBERS, choice["mixing"]["momentum"])
+    rounds = STEPS * BATCH / MEMBERS / choice["mixing"]["period"]
+    factor = lr_factor(1, MEMBERS, choice["mixing"]["momentum"], rounds)
     rates = {t: lr for _, t, _, lr, _ in turns}
     assert rates == pytest.approx({t: factor * rate(t) for t in range(0, STEPS, 3)})
     losses = [fields["loss"] for fields in played.reports("eval")]

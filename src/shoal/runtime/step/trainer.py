@@ -202,7 +202,10 @@ class Trainer:
         @cache
         def lr_multiplier(mixing: Mixing) -> float:
             if mixing.traits.corrects_lr:  # streamed deltas
-                factor = lr_factor(self.shares[name], sum(self.shares.values()), adaptive.momentum_of(mixing))
+                job = self.pipeline.job
+                batch = sum(self.shares.values())
+                rounds = job.run.steps * job.batch.size / batch / adaptive.period_of(mixing)
+                factor = lr_factor(self.shares[name], batch, adaptive.momentum_of(mixing), rounds)
                 return factor if self._is_adaptive else 1.0
             return 1.0 if is_weighted else step_length(mixing.traits, self.shares, name, self.plan.island)
 
