@@ -37,8 +37,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from _worth_picture import HOME_UPLINK, draw
 from planning_time import CONFIG as LARGE_CONFIG
-from worth_picture import HOME_UPLINK, draw
 
 from shoal import cluster as clusters
 from shoal.analysis.predict.worth import Homes
