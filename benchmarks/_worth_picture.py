@@ -8,7 +8,7 @@ from typing import Any
 
 HOME_UPLINK = 20
 """In Mbit/s."""
-GROUPS = {"T4": {16: 10.37}, "RTX 4090": {4: 3.34, 8: 4.01}}
+GROUPS = {"T4": {16: 10.37}, "RTX 4090": {4: 3.34, 8: 4.00}}
 """Card → members → their worth, as `group_worth.py` has printed it for the miniature."""
 COLOURS = {"CPU": "C0", "T4": "C1", "RTX 3060": "C2", "RTX 4090": "C3"}
 
