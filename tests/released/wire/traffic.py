@@ -18,6 +18,7 @@ from released import runs
 from released.wire import records
 from runtime.worker.hosted import Members
 from runtime.worlds.clusters import flat
+from shoal.cluster import Cluster
 from shoal.core.world import Message
 from shoal.job import load
 from shoal.planners import planning
@@ -33,6 +34,9 @@ REPLICAS = {
     "gradients": ('mixing={name="adaptive", codec="int8", hops=2, late=false}', "run.keep_best=true"),
     "deltas": ('mixing={name="adaptive", period=2}', "run.keep_best=true"),
 }
+NARROW = flat(3, latency=1e-3, bandwidth=1e3, flops=1e5)
+EXACT = ('mixing={name="adaptive", codec="none", late=false}', "run.log_every=1")
+"""On `NARROW` links this keeps the friends on standby."""
 POOL = ('plan={name="even", execution="modules", layers=["embed", "blocks.*", "norm", "head"]}', "batch.size=4")
 ARRIVAL_S = 0.5
 
@@ -44,6 +48,7 @@ def forms() -> dict[str, list[str]]:
     with mock.patch.object(world, "Transfer", wraps=world.Transfer) as transfers:
         for overrides in REPLICAS.values():
             _train(overrides, is_pool=False)
+        _train(EXACT, is_pool=False, cluster=NARROW)
         _train(POOL, is_pool=True)
     for call in transfers.call_args_list:
         message: Message = call.args[2]
@@ -51,14 +56,14 @@ def forms() -> dict[str, list[str]]:
     return {kind: sorted(each) for kind, each in sorted(found.items())}
 
 
-def _train(overrides: tuple[str, ...], *, is_pool: bool) -> None:
+def _train(overrides: tuple[str, ...], *, is_pool: bool, cluster: Cluster = CLUSTER) -> None:
     job = load(runs.HERE / "job.toml", [*COMMON, *overrides])
     if is_pool:
-        plan = placement.planned(job, replace(CLUSTER, devices=CLUSTER.devices[:2]))
+        plan = placement.planned(job, replace(cluster, devices=cluster.devices[:2]))
     else:
-        plan = planning.plan(job, replace(CLUSTER, devices=CLUSTER.devices[:1]))
+        plan = planning.plan(job, replace(cluster, devices=cluster.devices[:1]))
     with TemporaryDirectory() as root:
-        session = Members(job, plan, CLUSTER, Path(root)).run((A, B), Arrive(C, ARRIVAL_S))
+        session = Members(job, plan, cluster, Path(root)).run((A, B), Arrive(C, ARRIVAL_S))
     assert session.outcomes.keys() == {A, B, C}, session.errors
 
 
