@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -121,8 +122,9 @@ def _warn_of_slow_plan(prepared: Prepared, emit: Emit) -> None:
     """The speeds in a cluster file may show that one of its devices would be faster than all."""
     from shoal.analysis.report.predicting import slow_plan_warning
 
-    if warning := slow_plan_warning(prepared.job, prepared.cluster, prepared.plan):
-        emit(Advice(warning))
+    with suppress(UserError):  # a job that cannot be planned for one device has nothing to be compared with
+        if warning := slow_plan_warning(prepared.job, prepared.cluster, prepared.plan):
+            emit(Advice(warning))
 
 
 def _tuning_advice(prepared: Prepared) -> list[str]:
