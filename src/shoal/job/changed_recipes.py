@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from shoal.job import recipes
-from shoal.job.recipes.merging import before_restoring
+from shoal.job.recipes.merging import recipe_values
 from shoal.utils.files import Source
 
 CHANGED_RECIPES: Mapping[str, Mapping[tuple[str, str], Any]] = {
@@ -26,7 +26,7 @@ CHANGED_RECIPES: Mapping[str, Mapping[tuple[str, str], Any]] = {
 def released_values(source: Source) -> dict[tuple[str, str], Any]:
     """The released values of the keys that `source` has from a changed recipe, and not from a flag of their own.
     Up to Shoal 0.4 a recipe also replaced the job's learning rate and clipping."""
-    found = before_restoring(source)
+    found = recipe_values(source)
     for name, values in CHANGED_RECIPES.items():
         flags = {f"--set {override}" for override in recipes.load(name).overrides}
         from_recipe = (path for path in values if source.flags.get(path[:1]) in flags and path not in source.flags)

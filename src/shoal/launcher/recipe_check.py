@@ -22,11 +22,11 @@ def checked_overrides(job: Path, recipe: Recipe, overrides: Sequence[str]) -> li
     Raises:
         UserError: the recipe would replace the job's model, or drop its weights, adapters or loss.
     """
-    applying = [*recipe.overrides, *merging.restoring(recipe, Source.read(job))]
+    applying = [*recipe.overrides, *merging.restoring_overrides(recipe, Source.read(job))]
     without = Source.read(job, overrides=overrides)
     under = Source.read(job, overrides=[*applying, *overrides])
     _check_model_is_kept(recipe, without, under)
-    replaced = merging.replaced(without, under).items()
+    replaced = merging.replaced_keys(without, under).items()
     if keys := [f"{key} = {toml.inline(value)}" for key, value in replaced if not key.startswith("model.args")]:
         text = f"--recipe {recipe.name} replaces the job's {', '.join(keys)}; --set keeps a key"
         warnings.warn(text, Notice, stacklevel=2)

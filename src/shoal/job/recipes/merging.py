@@ -22,7 +22,7 @@ KEPT = " # as in the job file"
 """Ends an override that restores a written key, and so tells it from one that the user has typed."""
 
 
-def restoring(recipe: Recipe, written: Source) -> list[str]:
+def restoring_overrides(recipe: Recipe, written: Source) -> list[str]:
     """The overrides that restore the rate and the clipping of the job file `written` after those of `recipe`."""
     theirs = _optimizer_of(recipe)
     own = written.value((OPTIMIZER,))
@@ -34,8 +34,8 @@ def restoring(recipe: Recipe, written: Source) -> list[str]:
     return [f"{OPTIMIZER}.{key}={toml.inline(own[key])}{KEPT}" for key in differing]
 
 
-def before_restoring(source: Source) -> dict[tuple[str, str], Any]:
-    """The keys of `source` that `restoring` has set → their values in the recipe; None if it has none."""
+def recipe_values(source: Source) -> dict[tuple[str, str], Any]:
+    """The keys of `source` that `restoring_overrides` has set → their values in the recipe; None if it has none."""
     keys = [key for key in ("lr", "clip") if source.flags.get((OPTIMIZER, key), "").endswith(KEPT)]
     for recipe in map(load, names() if keys else ()):
         if source.flags.get((OPTIMIZER,)) in {f"--set {override}" for override in recipe.overrides}:
@@ -43,7 +43,7 @@ def before_restoring(source: Source) -> dict[tuple[str, str], Any]:
     return {}
 
 
-def replaced(without: Source, under: Source) -> dict[str, Any]:
+def replaced_keys(without: Source, under: Source) -> dict[str, Any]:
     """The keys of the job `without` a recipe, with their values, that have another value or none `under` it."""
     return {toml.dotted(path): value for path, value in _leaves(without.raw) if under.value(path) != value}
 
