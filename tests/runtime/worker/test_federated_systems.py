@@ -50,7 +50,8 @@ run = { steps = 6, eval_batches = 1, threads = 1 }
 @pytest.fixture(scope="module")
 def job_of(make_job: MakeJob, tmp_path_factory: pytest.TempPathFactory) -> MakeJob:
     folder = tmp_path_factory.mktemp("images")
-    write_images(folder / "pictures", 12)
+    # Which images are held out depends on Pillow's bytes. An odd number is left, so the two classes always differ.
+    write_images(folder / "pictures", 12)[0].unlink()
     (folder / "job.toml").write_text(IMAGES)
 
     def job_of(name: str, *more: str) -> Job:
