@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from shoal.cluster import Cluster
     from shoal.core.plan import Plan
     from shoal.job import Job
+    from shoal.planners.joint import Comparison
 
 EXAMPLES = """\
 \b
@@ -76,6 +77,7 @@ def plan(
     silence = Silence()
     with starting(silent=as_json, silence=silence):
         import_libraries(modules_for(job, overrides))
+    from shoal.analysis.report.comparison import comparison_json, comparison_lines
     from shoal.analysis.report.planning import bucket_line, constants, plan_json, plan_lines
     from shoal.analysis.report.predicting import remarks
     from shoal.runtime.preparation.prepare import load
@@ -87,15 +89,20 @@ def plan(
         found = [_make(*load(job, each, cluster, workers), rehearse=rehearse, tell=tell) for each in asked]
     for made in found:
         if as_json:
-            echo(json.dumps({"planner": made.planner, **plan_json(made.plan, made.cluster), "notes": made.notes}))
+            fields = {"planner": made.planner, **plan_json(made.plan, made.cluster), "notes": made.notes}
+            if made.comparison is not None:
+                fields |= comparison_json(made.comparison, made.job, made.cluster, made.plan)
+            echo(json.dumps(fields))
             continue
-        lines = plan_lines(made.plan, made.cluster)
+        lines = plan_lines(made.plan, made.cluster, unused=made.comparison is None)
         if made.plan.prediction is None:
             lines.append(f"no estimate: there is no formula for {made.job.mixing.name}; leave out --estimate")
         if made.usual_s is not None:
             lines += [bucket_line(made.plan, made.usual_s)]
         lines += made.notes
         lines += remarks(made.before, made.job, made.cluster, made.plan)
+        if made.comparison is not None:
+            lines += comparison_lines(made.comparison, made.job, made.cluster, made.plan)
         inputs = constants(made.plan, made.cluster) if explain else ()
         by = f": {made.plan.found_by}" if made.plan.found_by else ""
         echo("\n".join([f"{made.planner}{by}\n", *lines, *inputs, ""]))
@@ -112,7 +119,7 @@ def plan(
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _PlanResult:
     """A plan, with the job as written (`before`) and as planned. `usual_s` is the step time with the default bucket
-    size, if bucket sizes were tuned."""
+    size, if bucket sizes were tuned. There is a `comparison` if a policy has chosen the placement."""
 
     before: Job
     job: Job
@@ -120,6 +127,7 @@ class _PlanResult:
     plan: Plan
     usual_s: float | None = None
     notes: tuple[str, ...] = ()
+    comparison: Comparison | None = None
 
     @property
     def planner(self) -> str:
@@ -149,15 +157,21 @@ def _timed_here(made: _PlanResult, tell: Tell) -> _PlanResult | None:
 def _make(before: Job, cluster: Cluster, *, rehearse: bool, tell: Tell) -> _PlanResult:
     from shoal.analysis.predict.buckets import USUAL, with_bucket
     from shoal.analysis.predict.planners import fitted, predicted
+    from shoal.analysis.predict.policy import chooses_placement, joint_comparison
     from shoal.job import AUTO
     from shoal.runtime.preparation.prepare import located
 
     def planned(job: Job) -> Plan:
         return located(job, lambda: predicted(job, cluster, rehearse=rehearse))
 
-    job = settled(before, cluster, tell=tell)
+    comparison = None
+    if chooses_placement(before, cluster):
+        comparison = located(before, partial(joint_comparison, before, cluster, tell, rehearse=rehearse))
+    job = settled(before if comparison is None else comparison.job, cluster, tell=tell)
     found = located(job, lambda: fitted(job, cluster, rehearse=rehearse, progress=partial(tell, 0, 0)))
-    made = _PlanResult(before=before, job=found.job, cluster=cluster, plan=found.plan, notes=found.notes)
+    made = _PlanResult(
+        before=before, job=found.job, cluster=cluster, plan=found.plan, notes=found.notes, comparison=comparison
+    )
     if rehearse and job.model.pretrained is not None and (timed := _timed_here(made, tell)) is not None:
         return timed
     if before.mixing.bucket != AUTO:

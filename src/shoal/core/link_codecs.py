@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from itertools import permutations
 from statistics import median_low
 
@@ -29,6 +29,8 @@ VERY_SLOW_SHARE = 0.4
 """With ``compress.compact``, activations get 6 bits from `SLOW_SHARE` on, and 4 from this share on."""
 WIDER = {"standardised/3": "standardised/4", "standardised/4": "standardised/6", "standardised/6": "rotated/8"}
 """A codec of ``compress.compact`` → the one that replaces it if the loss suffers."""
+KNOWN_SIZES = 4096
+"""A planner asks for the same few sizes of messages millions of times."""
 
 Choose = Callable[[Mapping[Link, float]], Mapping[Link, tuple[Codec, Codec]]]
 """From each link's uncompressed bytes per micro-batch to its codecs for activations and for gradients."""
@@ -100,11 +102,15 @@ def coded_bytes(
     choose = _chooser(job, cluster, graph)
     itemsize = ITEM_BYTES[_typical_activation(graph).dtype] if job.compress.name == AUTO else 4
 
+    @lru_cache(KNOWN_SIZES)
+    def coded_size(codec: Codec, nbytes: float) -> float:
+        return float(codec.nbytes(round(nbytes / itemsize), itemsize))
+
     def codecs_for(dense: Mapping[Link, float]) -> Callable[..., float]:
         chosen = choose(dense)
 
         def coded(link: Link, nbytes: float, back: bool = False, /) -> float:
-            return float(chosen[link][bool(back)].nbytes(round(nbytes / itemsize), itemsize))
+            return coded_size(chosen[link][bool(back)], nbytes)
 
         return coded
 

@@ -20,7 +20,7 @@ from shoal.job.changed_options import EARLIER, stated_options, with_options
 from shoal.job.changed_recipes import released_values
 from shoal.job.job import Job, from_source
 from shoal.job.model import NEXT_TOKEN
-from shoal.job.tables import AUTO, Batch
+from shoal.job.tables import AUTO, Batch, Planning
 from shoal.utils import toml
 from shoal.utils.files import Source
 
@@ -128,11 +128,22 @@ def _with_released_recipe(job: Job, stored: Job) -> Job:
     return job
 
 
+def leaves_codec_open(job: Job) -> bool:
+    """Whether ``mixing.policy = "fastest"`` may choose the codec between stages."""
+    is_named = job.source.value(("compress", "name")) not in (None, AUTO) or job.compress.gradients is not None
+    return not is_named and job.compress.policy == "uniform"
+
+
 def _with_choices(job: Job, stored: Job) -> Job:
     """`job` with what the searches that it asks for found for the `stored` job; another search might differ."""
     values: dict[tuple[str, ...], Any] = {}
     if job.mixing.undecided and stored.mixing.policy == job.mixing.policy:
         values = {("mixing", key): value for key, value in stored.source.value(("mixing",)).items()}
+        if job.mixing.policy == "fastest" and job.plan.name == stored.plan.name == AUTO:
+            if leaves_codec_open(job):
+                values["compress",] = stored.source.value(("compress",))
+            if job.plan.schedule == Planning().schedule:
+                values["plan", "schedule"] = stored.plan.schedule
     if job.plan.fuse == AUTO:  # None for a run from before there was fusion
         values["plan", "fuse"] = stored.plan.fuse
         if job.mixing.bucket == AUTO:

@@ -9,7 +9,7 @@ from functools import cached_property
 import numpy as np
 
 from shoal.compress import parse
-from shoal.core.network.measured import LinkTable, MeasuredLinks, busiest_s
+from shoal.core.network.measured import LinkTable, MeasuredLinks
 from shoal.core.plan import BlockSpec
 from shoal.core.state.layout import DTYPES, gradient_dtype
 from shoal.core.world import Peer
@@ -94,16 +94,16 @@ class Hop:
     """The links of a `network` over which each of `peers` sends a message to each other."""
 
     def __init__(self, network: Network, peers: Sequence[Peer]) -> None:
-        table = network.table
+        self._table = table = network.table
         self._peers = peers
-        self._byte_s = table.byte_s(peers, [*peers, *network.spares])
+        self._receivers = [*peers, *network.spares]
         self._chunked: dict[tuple[tuple[Peer, int], ...], float] = {}
         self.count = len(peers)
         self.latency_s = table.longest_latency_s(peers)
-        self.byte_s = busiest_s(self._byte_s[:, : self.count])
+        self.byte_s = table.all_to_all_byte_s(peers, peers)
         """The busiest link's time for messages of one byte."""
         self.spares_byte_s = table.all_to_all_byte_s(peers, network.spares)
-        self.all_byte_s = busiest_s(self._byte_s) if network.spares else self.byte_s
+        self.all_byte_s = table.all_to_all_byte_s(peers, self._receivers) if network.spares else self.byte_s
         """The same if they are sent to the spares instead, and as well."""
         self.handling_byte_s = 2 * (len(peers) - 1) * max(network.byte_s.get(peer, 0.0) for peer in peers)
         """The computing time that such messages take from a peer."""
@@ -118,7 +118,7 @@ class Hop:
         count = self.count
         if count < 3:
             return {}
-        among = self._byte_s[:, :count]
+        among = self._table.byte_s(self._peers, self._peers)
         downlinks = np.sort(among, axis=0)[1]  # each is at least as fast as its fastest sender
         slowness = np.maximum(among.sum(1) / (count - 1), downlinks)
         if not (usual := float(np.median(slowness))):
@@ -138,7 +138,7 @@ class Hop:
         if key not in self._chunked:
             sizes = np.array([owners.get(peer, 0) for peer in self._peers], dtype=np.float64)
             fractions = sizes / sizes.sum() if sizes.any() else np.full(self.count, 1 / self.count)
-            seconds = self._byte_s * fractions[:, None]
-            seconds[:, : self.count] += self._byte_s[:, : self.count] * fractions
-            self._chunked[key] = busiest_s(seconds)
+            nbytes = np.repeat(fractions[:, None], len(self._receivers), axis=1)
+            nbytes[:, : self.count] += fractions
+            self._chunked[key] = self._table.transfer_s(self._peers, self._receivers, nbytes)
         return self._chunked[key]

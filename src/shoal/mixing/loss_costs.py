@@ -6,6 +6,8 @@ gradients from `benchmarks/two_machines.py` and `benchmarks/time_to_loss.py`.
 The terms for groups, strides and long runs are fitted to single trials of the update rule in plain torch, with 4 to 16
 members, `LONG_STEPS` and an overlap of two steps. `benchmarks/group_worth.py` compares them with runs. Larger groups
 and longer runs are extrapolated.
+
+Those measurements train adapters. Deltas cost more if all weights are trained: `benchmarks/claims/all_weights.py`.
 """
 
 from __future__ import annotations
@@ -33,13 +35,22 @@ FADING = 0.15
 LONG_STEPS = 1024
 CRITICAL_STRIDE = 4.0
 """The multiple of the batch at which a run of `LONG_STEPS` needs twice the fewest samples."""
+ALL_WEIGHTS_PAIR = 0.19
+ALL_WEIGHTS_MEMBER = 0.12
+"""What deltas of all weights add in a run of `LONG_STEPS`: at least the first, and the second for each further member.
+A shorter run pays less, in proportion."""
 
 
-def steps_per_exact_step(options: Mapping[str, Any], *, members: float, steps: float, stride: float = 1) -> float:
+def steps_per_exact_step(
+    options: Mapping[str, Any], *, members: float, steps: float, stride: float = 1, all_weights: bool = False
+) -> float:
     """For `members` that train with these options for `steps` of the job, `stride` of them at once."""
     if not (period := options.get("period")):
         return gradient_steps(options["codec"], late=options["late"])
-    return batch_steps(stride, steps) * _delta_steps(period, members, max(1.0, steps), stride)
+    cost = _delta_steps(period, members, max(1.0, steps), stride)
+    if all_weights:
+        cost += max(ALL_WEIGHTS_PAIR, ALL_WEIGHTS_MEMBER * (members - 1)) * min(1.0, steps / LONG_STEPS)
+    return batch_steps(stride, steps) * cost
 
 
 def batch_steps(stride: float, steps: float) -> float:

@@ -1,4 +1,4 @@
-"""The methods of `adaptive`, as an elastic run chooses among them: what each costs in time and in loss."""
+"""The methods of `adaptive`, as a run chooses among them: what each costs in time and in loss."""
 
 from __future__ import annotations
 
@@ -19,6 +19,9 @@ from shoal.mixing.group_rule import SMALLEST_GROUP, effective_members, outer_mom
 from shoal.mixing.loss_costs import CODECS, steps_per_exact_step
 from shoal.utils.text import plural
 
+ADAPTIVE = "adaptive"
+POLICY_OPTIONS: Mapping[str | None, Mapping[str, Any]] = {"lossless": {"codec": "none", "late": False}, "fastest": {}}
+"""``mixing.policy`` → the options that it fixes."""
 PERIODS = (1, 2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16, 20, 24, 28, 32)
 """Those that are tried. The loss has not been measured with longer ones."""
 LOSSY_MARGIN = 1.03
@@ -52,6 +55,10 @@ class Method(ABC):
         """The time of a step, with its waits for the network."""
 
     @abstractmethod
+    def sent_bytes(self, sizes: Sizes, workers: int) -> float:
+        """What a worker sends to the others in a step, if their chunks are equal."""
+
+    @abstractmethod
     def received_bytes(self, sizes: Sizes, workers: int) -> float:
         """About what a spare receives in a step."""
 
@@ -59,9 +66,13 @@ class Method(ABC):
     def state_bytes(self, sizes: Sizes) -> float:
         """What a member that lacks the model is sent while the others wait."""
 
-    def steps_per_exact_step(self, *, workers: float, steps: float) -> float:
-        """The steps that make the progress of one with exact gradients, for so many `effective_members` and `steps`."""
-        return steps_per_exact_step(self.options, members=workers, steps=steps)
+    def steps_per_exact_step(self, *, workers: float, steps: float, all_weights: bool) -> float:
+        """The steps that make the progress of one with exact gradients, for so many `effective_members` and `steps`.
+
+        Args:
+            all_weights: the run trains those, and no adapter.
+        """
+        return steps_per_exact_step(self.options, members=workers, steps=steps, all_weights=all_weights)
 
     def queued_bytes(self, sizes: Sizes, machines: int) -> float:
         """About what a worker's uplink may hold for the others, before a message to one of the `machines`."""
@@ -108,6 +119,9 @@ class Gradients(Method):
         busy_s = total * (byte_s + hop.spares_byte_s / chunks)
         slowed_s = group.compute_s + total * hop.handling_byte_s * self.hops / chunks
         return max(slowed_s, sum_s, busy_s) if self.late else max(slowed_s + sum_s, busy_s)
+
+    def sent_bytes(self, sizes: Sizes, workers: int) -> float:
+        return sizes.total(self.codec) * (workers - 1) * (1 if self.hops == 1 else 2 / workers)
 
     def received_bytes(self, sizes: Sizes, workers: int) -> float:
         return sizes.total(self.codec) * (workers if self.hops == 1 else 1)
@@ -190,8 +204,12 @@ class Deltas(Method):
             under_way_s / overlap_of(self.period),
         )
 
-    def steps_per_exact_step(self, *, workers: float, steps: float) -> float:
-        return steps_per_exact_step(self.options, members=workers, steps=steps, stride=self.stride)
+    def steps_per_exact_step(self, *, workers: float, steps: float, all_weights: bool) -> float:
+        options = self.options
+        return steps_per_exact_step(options, members=workers, steps=steps, stride=self.stride, all_weights=all_weights)
+
+    def sent_bytes(self, sizes: Sizes, workers: int) -> float:
+        return sizes.total(SIGNS.name) / self.period * (workers - 1) * (2 / workers if self._is_chunked(workers) else 1)
 
     def received_bytes(self, sizes: Sizes, workers: int) -> float:
         return (1 if self._is_chunked(workers) else workers) * sizes.total(SIGNS.name) / self.period

@@ -38,7 +38,8 @@ def micro_sizes(problem: Problem) -> list[int]:
 
 
 def choices(path: Sequence[Sequence[str]], cluster: Cluster) -> list[Group]:
-    """Distinct device sets to try, in path order: all devices, all but the slow ones, and runs of adjacent islands."""
+    """Distinct device sets to try, in path order: all devices, all but the slow ones, runs of adjacent islands, and
+    the fastest 1, 2, 4, … devices of each island."""
     everybody = [name for island in path for name in island]
     fastest = max(cluster.device(name).flops for name in everybody)
     found: dict[Group, None] = {}
@@ -49,6 +50,9 @@ def choices(path: Sequence[Sequence[str]], cluster: Cluster) -> list[Group]:
             found[tuple(name for island in path[first:last] for name in island)] = None
     for island in path:
         found[tuple(island)] = None
+        by_speed = sorted(island, key=lambda name: -cluster.device(name).flops)
+        for power in range((len(island) - 1).bit_length()):
+            found[tuple(name for name in island if name in by_speed[: 1 << power])] = None
     return list(found)
 
 

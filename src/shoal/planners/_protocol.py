@@ -195,6 +195,8 @@ class Planner(Protocol):
     If it sets ``most_devices = N``, it must plan N devices in about ten seconds, and ``plan.name = "auto"`` runs it on
     clusters up to that size. Other planners run only when named.
 
+    If it sets ``compares = True``, it is also run on parts of the cluster, and the fastest plan is taken.
+
     If it sets ``free_cuts = True``, a pool may move the cuts of its plans to suit the measured speeds.
 
     If it sets ``adapts = True``, a pool runs it again whenever the measured speeds depart from the planned ones.

@@ -1,8 +1,9 @@
 """Resolve ``mixing.policy``: choose the algorithm, codec and bucket size of each group of tensors.
 
 Candidates are simulated in timing mode, and ranked by the time that they need for the progress of one exact step. That
-is their step time, times the steps that a codec or a late sum costs (`elastic.replicas.tuning`). A group pays for
-its codec in proportion to its elements. The search has three rounds:
+is their step time, times the steps that a codec, a late sum or local steps cost (`shoal.mixing.prices`). A group pays
+for its codec in proportion to its elements. `shoal.planners.joint` chooses for ``plan.name = "auto"``. For a
+data-parallel job, the search has three rounds:
 
 1. one method for all tensors;
 2. other bucket sizes for the best methods;
@@ -18,6 +19,7 @@ import glob
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate
 from typing import Any
 
@@ -30,14 +32,19 @@ from shoal.core.plan import BlockSpec, Plan
 from shoal.core.state.layout import block_bytes, join_blocks
 from shoal.job import AUTO, Job
 from shoal.job.tables import USUAL_BUCKET, Mix
-from shoal.mixing.loss_costs import CODECS, gradient_steps
-from shoal.mixing.prices import LOSSY_MARGIN
+from shoal.mixing import prices
+from shoal.mixing.group_links import Group, Sizes
+from shoal.mixing.loss_costs import CODECS
+from shoal.mixing.prices import ADAPTIVE
 from shoal.planners import planning, sync
 from shoal.planners._bytes import state_bytes_per_element
 from shoal.planners._collectives import DirectAllReduce, per_byte_s
+from shoal.planners._equal_replicas import MOST_REPLICAS
 from shoal.planners._links import LinkCosts
-from shoal.runtime.elastic.replicas.tuning import ADAPTIVE
-from shoal.simulation.jobs.evaluator import rehearsed
+from shoal.planners._replica_links import ReplicaLinks
+from shoal.planners.joint import Comparison, compare
+from shoal.planners.loss_costs import method_steps, methods_for
+from shoal.simulation.jobs.evaluator import judge, rehearsed
 from shoal.simulation.jobs.steady_state import CROWDED, messages
 from shoal.utils.units import show_seconds
 
@@ -51,27 +58,39 @@ BUCKET_COUNTS = (8, 1, 2, 4, 16, 32)
 """The model is divided into about this many buckets; the first count is used to compare methods."""
 EARLY_SHARES = (0.25, 0.5, 0.75)
 """The shares of the elements, in the order of their gradients, that are tried with a more exact codec."""
+OTHER_PLANNER = 'other choices need plan.name = "auto" or "data-parallel"'
 STEPS = (2, 2)
 """Measured and warm-up steps of a simulation without jitter."""
 
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """How the gradients of a group of tensors are summed. `hops` and `late` are options of `ADAPTIVE`."""
+    """How the gradients of a group of tensors are summed. The last fields are options of `ADAPTIVE`."""
 
     name: str
     codec: str = "none"
     hops: int = 2
     late: bool = False
+    period: int = 0
+    momentum: float = 0.0
+
+    @property
+    def price(self) -> prices.Method:
+        """The method of an elastic run that has the same effect on the loss."""
+        if self.period:
+            return prices.Deltas(self.period, momentum=self.momentum)
+        return prices.Gradients(self.codec, self.hops, self.late)
 
     @property
     def table(self) -> dict[str, Any]:
         """Its keys in a job's ``mixing`` table."""
         if self.name == ADAPTIVE:
-            return {"name": self.name, "codec": self.codec, "hops": self.hops, "late": self.late}
+            return {"name": self.name, **self.price.options}
         return {"name": self.name} | ({} if self.codec == "none" else {"codec": self.codec})
 
     def __str__(self) -> str:
+        if self.period:
+            return self.price.description
         route = ("one hop", "two hops")[self.hops - 1] if self.name == ADAPTIVE else self.name
         values = "exact gradients" if self.codec == "none" else f"gradients in {self.codec}"
         return f"{values} ({route})" + ", applied one step late" * self.late
@@ -121,7 +140,8 @@ class Search:
 
     def best(self, *, lossy: bool, buckets: Sequence[int | tuple[int, ...]]) -> Policy:
         """The cheapest policy found. `buckets` are the sizes to try."""
-        methods = [method for method in (*EXACT, *(LOSSY if lossy else ())) if method == RING or self._fits(method)]
+        methods = [*EXACT, *LOSSY, *self._streamed()] if lossy else EXACT
+        methods = [method for method in methods if method == RING or self._fits(method)]
         best = Policy(RING, buckets[0])
         self.cost_s(best)
         best = self._cheapest(best, [Policy(method, buckets[0]) for method in methods], slack=NEAR)
@@ -134,7 +154,7 @@ class Search:
         """Predicted seconds for the progress of one exact step."""
         if policy not in self.step_s:
             job, plan = policy.job(self._job), self.plan_of(policy)
-            short = job.simulate.jitter == "none" and messages(plan) <= CROWDED
+            short = job.simulate.jitter == "none" and messages(plan) <= CROWDED and not policy.method.period
             cluster = self._cluster
             found = rehearsed(job, cluster, plan, STEPS) if short else step_time(job, cluster, plan, "rehearsal")
             self.step_s[policy] = found.step_s + Groups(plan).handling(plan.blocks)
@@ -142,8 +162,10 @@ class Search:
 
     def steps(self, policy: Policy) -> float:
         """The steps that `policy` needs for the progress of one exact step."""
-        methods = ((policy.method_of(name), numel) for name, numel in self._numel.items())
-        return sum(numel * _steps_with_margin(m) for m, numel in methods) / self._total
+        shares = [route.share for route in self.plan.routes]
+        prices_of = {method: method.price for method in (policy.method, policy.other)}
+        steps = {method: price.margin * method_steps(self._job, price, shares) for method, price in prices_of.items()}
+        return sum(numel * steps[policy.method_of(name)] for name, numel in self._numel.items()) / self._total
 
     def plan_of(self, policy: Policy) -> Plan:
         job = policy.job(self._job)
@@ -191,10 +213,31 @@ class Search:
             for piece in single.slices
             if not self._by_factors(policy, single)
         )
+        if policy.method.period:
+            nbytes = 0  # `_streamed` has chosen a period that the links carry
         plan = self.plan_of(policy)
         return (max(self.compute_s, nbytes * self._per_byte_s) + Groups(plan).handling(plan.blocks)) * self.steps(
             policy
         )
+
+    def _streamed(self) -> list[Method]:
+        """Local steps with the period that an elastic run would choose for these workers."""
+        peers = self.plan.peers
+        shares = [route.share for route in self.plan.routes]
+        if not self.plan.blocks or len(peers) > MOST_REPLICAS:
+            return []
+        links = ReplicaLinks(LinkCosts(self._cluster), [[peer] for peer in peers], [1.0])
+        group = Group(
+            sizes=Sizes(self.plan.blocks),
+            network=links.network(peers, {}),
+            shares=shares,
+            stride=1,
+            compute_s=self.compute_s,
+            last_pass_s=0.0,
+        )
+        streamed = [each for each in methods_for(self._job, {}, group) if isinstance(each, prices.Deltas)]
+        best = min(streamed, key=lambda each: each.step_s(group) * method_steps(self._job, each, shares))
+        return [Method(ADAPTIVE, period=best.period, momentum=best.momentum)]
 
     def _by_factors(self, policy: Policy, single: BlockSpec) -> bool:
         return bool(single.rows) and policy.method_of(single.slices[0].name).name == FACTORS.name
@@ -237,6 +280,16 @@ def bucket_sizes(job: Job, plan: Plan) -> list[int | tuple[int, ...]]:
     return [1 << math.ceil(math.log2(max(1.0, nbytes / count))) for count in BUCKET_COUNTS]
 
 
+def chooses_placement(job: Job, cluster: Cluster) -> bool:
+    """Whether the job's policy has yet to choose, and does so together with its planner."""
+    return job.mixing.undecided and job.plan.name == AUTO and len(cluster.peers) > 1
+
+
+def joint_comparison(job: Job, cluster: Cluster, progress: Progress, *, rehearse: bool = True) -> Comparison:
+    """For a job that `chooses_placement`. Raises `UserError` if it cannot be planned."""
+    return compare(job, cluster, judge=judge if rehearse else None, progress=partial(progress, 0, 0))
+
+
 def with_policy(job: Job, cluster: Cluster, *, progress: Progress = lambda *_: None) -> Job:
     """`job` with the settings that its ``mixing.policy`` chooses, and the reason for them.
 
@@ -244,14 +297,11 @@ def with_policy(job: Job, cluster: Cluster, *, progress: Progress = lambda *_: N
         UserError: the job cannot be planned.
     """
     name = job.mixing.policy
+    if chooses_placement(job, cluster):
+        return joint_comparison(job, cluster, progress).job
     if job.plan.name != "data-parallel" or len(cluster.peers) == 1:
-        why = "there is one worker" if len(cluster.peers) == 1 else "only data-parallel plans have other choices"
+        why = "there is one worker" if len(cluster.peers) == 1 else OTHER_PLANNER
         return job.with_values({"mixing.reason": f"{RING}: {why}"})
     search = search_of(job, cluster, progress)
     best = search.best(lossy=name == "fastest", buckets=bucket_sizes(job, search.plan))
     return best.job(job, policy=name, reason=search.reason(best))
-
-
-def _steps_with_margin(method: Method) -> float:
-    steps = gradient_steps(method.codec, late=method.late)
-    return steps * LOSSY_MARGIN if steps > 1 else steps

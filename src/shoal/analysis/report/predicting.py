@@ -18,7 +18,7 @@ from shoal.utils.units import show_bandwidth, show_seconds
 
 WINS = 1.05
 """A decentralised algorithm wins from this speed-up on; predictions cannot resolve less."""
-ALTERNATIVES = 'try plan.name = "auto", or shoal plan --compare'
+ALTERNATIVES = 'try plan.name = "auto", also with mixing.policy = "fastest", or shoal plan --compare'
 MOST_COMPARED = 256
 """With more devices, the formulas would delay the start of a run."""
 

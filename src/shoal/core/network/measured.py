@@ -31,7 +31,11 @@ class LinkTable:
 
     def all_to_all_byte_s(self, senders: Sequence[str], receivers: Sequence[str]) -> float:
         """Seconds in which each sender sends one byte to each receiver."""
-        return busiest_s(self.byte_s(senders, receivers)) if senders and receivers else 0.0
+        return self.transfer_s(senders, receivers, 1.0) if senders and receivers else 0.0
+
+    def transfer_s(self, senders: Sequence[str], receivers: Sequence[str], nbytes: Matrix | float) -> float:
+        """Seconds in which the sender of each row sends these `nbytes` to the receiver of each column."""
+        return busiest_s(self.byte_s(senders, receivers) * nbytes)
 
     def _cut(self, matrix: Matrix, rows: Sequence[str], columns: Sequence[str]) -> Matrix:
         index = self._index

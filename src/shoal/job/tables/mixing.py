@@ -89,9 +89,10 @@ class Mix(_Mixing):
         default=None,
         examples=["fastest"],
         description="Let Shoal choose the algorithm, codec and bucket size for each group of tensors, from the"
-        ' cluster\'s links. "lossless" gives the gradients of a single process. "fastest" may also compress gradients'
-        " or apply them one step late, if that saves more time than the extra steps cost. `shoal host` chooses from"
-        ' measured links; "fastest" is its default for a data-parallel job, and then includes local steps.',
+        ' cluster\'s links. "lossless" gives the gradients of a single process. "fastest" may also compress gradients,'
+        " apply them one step late or take local steps, if that saves more time than the extra steps cost. With"
+        ' plan.name = "auto", it also chooses the devices, the stages and the codecs between them. `shoal host` chooses'
+        ' from measured links; "fastest" is its default for a data-parallel job.',
     )
     reason: str | None = Field(
         default=None,

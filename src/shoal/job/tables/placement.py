@@ -17,7 +17,8 @@ class Planning(StrategyTable):
         default="data-parallel",
         min_length=1,
         description='The planner: one of `shoal list planners`. "data-parallel" puts the whole model on every device.'
-        " The others can split it into pipeline stages, for models that fit on no single device and for slow links.",
+        " The others can split it into pipeline stages, for models that fit on no single device and for slow links."
+        ' For the shortest time to a loss on a cluster, write "auto", and mixing.policy = "fastest".',
     )
     schedule: str = Field(
         default="1f1b",
@@ -111,8 +112,10 @@ class Compression(StrategyTable):
     name: str = Field(
         default="none",
         min_length=1,
+        examples=["none"],
         description='The codec: one of `shoal list compress`. "none" is lossless. "auto", the default with'
-        ' model.pretrained, uses "rotated" on links that are slow compared with the computation, and "none" elsewhere.',
+        ' model.pretrained, uses "rotated" on links that are slow compared with the computation, and "none" elsewhere.'
+        ' If it is not set, mixing.policy = "fastest" chooses it for plan.name = "auto".',
     )
     compact: bool = Field(
         default=False,

@@ -10,10 +10,11 @@ from typing import Any
 from shoal.cluster import Cluster, local
 from shoal.errors import Notice, UserError
 from shoal.job import AUTO, Job
+from shoal.mixing.prices import ADAPTIVE, POLICY_OPTIONS
 from shoal.planners.planning import DoesNotFit, Fitted
 from shoal.planners.sync import traits_of
 from shoal.runtime.elastic.layout import is_pooled
-from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, is_adaptive
+from shoal.runtime.elastic.replicas.tuning import is_adaptive
 
 MIXINGS = {"data-parallel": ADAPTIVE, "experts": "decoupled-diloco"}
 """Planner → synchronisation algorithm. Pipeline replicas sum exact gradients, as in a fixed-membership run."""
@@ -24,11 +25,11 @@ SILENCE_S = 4.0
 BUCKETS = [128 << 10] * 4 + [512 << 10] * 4 + [1 << 20] * 24 + [4 << 20]
 """Small ones first, so that the gradients of an adapter or a small model also travel during the backward pass. The last
 bucket's transfer cannot overlap with it."""
-POLICIES: dict[str | None, tuple[dict[str, Any], str]] = {
-    "lossless": ({"codec": "none", "late": False}, "exact gradients, in one or two hops as the measured links suggest"),
-    "fastest": ({}, "chosen from the measured links and speeds whenever they change"),
+REASONS: dict[str | None, str] = {
+    "lossless": "exact gradients, in one or two hops as the measured links suggest",
+    "fastest": "chosen from the measured links and speeds whenever they change",
 }
-"""``mixing.policy`` → the options of `ADAPTIVE` that it fixes, and its ``mixing.reason``."""
+"""``mixing.policy`` → its ``mixing.reason``."""
 
 
 def whole_or_pooled(job: Job, fit: Callable[[Job], Fitted], *, stored: Job | None) -> Fitted:
@@ -110,10 +111,9 @@ def _mixing_defaults(job: Job) -> dict[str, Any]:
     """Values for keys of ``[mixing]``. ``name = "auto"`` is the same as naming no algorithm."""
     mixing = job.mixing
     if mixing.undecided and job.plan.name != "data-parallel":
-        return {"mixing.reason": "exact gradients (all-reduce): only data-parallel plans have other choices"}
+        return {"mixing.reason": "exact gradients (all-reduce): only data-parallel plans have other choices here"}
     if mixing.undecided:
-        options, reason = POLICIES[mixing.policy]
-        table: dict[str, Any] = {"name": ADAPTIVE, **options, "reason": reason}
+        table: dict[str, Any] = {"name": ADAPTIVE, **POLICY_OPTIONS[mixing.policy], "reason": REASONS[mixing.policy]}
     elif mixing.group or mixing.policy or job.data.private:
         return {}
     elif _is_unset(job, "mixing.name") and job.plan.name in MIXINGS:

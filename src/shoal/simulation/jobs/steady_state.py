@@ -7,12 +7,15 @@ from math import lcm
 from shoal import topology
 from shoal.core.plan import Plan, Sync
 from shoal.job import Job
-from shoal.mixing import traits_of
+from shoal.mixing import Traits, traits_of
 from shoal.utils import registry
 from shoal.utils.registry import Chosen
 
 PIPELINED = 3
 """Measured steps of a pipeline, after one of warm-up."""
+
+STREAMED = (4, 5)
+"""Measured and warm-up steps of streamed deltas. The first four steps wait for no round."""
 
 LEAST, JITTERED = 8, 40
 """Minimum number of measured steps, without and with jitter. A longer period of the topology raises it."""
@@ -50,8 +53,11 @@ def rhythm_of(mixing: Chosen) -> tuple[int, int]:
 
 def linked(plan: Plan, sync: Sync) -> tuple[str, ...]:
     """The peers that the topology connects: all of them, or one per island."""
-    traits = traits_of(registry.split(sync.mixing)[0], registry.options("mixing", sync.mixing))
-    return tuple(topology.heads(plan.peers, plan.island)) if traits.islands else plan.peers
+    return tuple(topology.heads(plan.peers, plan.island)) if _traits(sync).islands else plan.peers
+
+
+def _traits(sync: Sync) -> Traits:
+    return traits_of(registry.split(sync.mixing)[0], registry.options("mixing", sync.mixing))
 
 
 def _period(plan: Plan, sync: Sync) -> int:
@@ -61,6 +67,8 @@ def _period(plan: Plan, sync: Sync) -> int:
 
 def measured_steps(job: Job, plan: Plan) -> tuple[int, int]:
     """(measured steps, warm-up steps) for predicting the step time of `plan`."""
+    if (plan.pipelined or job.simulate.jitter == "none") and all(_traits(sync).agreed for sync in plan.sync):
+        return STREAMED
     if plan.pipelined:
         return (1 if messages(plan) > CROWDED else PIPELINED), 1
     period = min(lcm(*(_period(plan, sync) for sync in plan.sync)), MOST)

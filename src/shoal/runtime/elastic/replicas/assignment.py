@@ -9,10 +9,11 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from shoal.core.world import Peer
+from shoal.mixing.prices import ADAPTIVE
 from shoal.runtime.elastic.replicas.admission import Admission, States, admit, holders_of, too_late
 from shoal.runtime.elastic.replicas.choice import Choice, Holders
 from shoal.runtime.elastic.replicas.member_state import NEW, RecoveryPlan, heads_of, plan_recovery
-from shoal.runtime.elastic.replicas.tuning import ADAPTIVE, FREE_S, Tuner
+from shoal.runtime.elastic.replicas.tuning import FREE_S, Tuner
 from shoal.runtime.elastic.reports import Links
 
 MERGE_STEPS = 3

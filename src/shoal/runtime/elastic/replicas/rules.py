@@ -110,6 +110,7 @@ class ReplicaRules(Rules[MemberState, Assignment]):
             links={peer: _steadied(report.links.near) for peer, report in reports.items()},
             fixed=self.job.mixing.extra if self._tunes and is_adaptive(self.job) else None,
             follows_rule=follows_rule,
+            all_weights=self.job.model.adapt.name == "none",
             most_stride=MOST_STRIDE if follows_rule and self.job.batch.adjustable else 1,
             everyone=self.job.data.private,
             machines={peer: each.machine for peer, each in computes.items()},

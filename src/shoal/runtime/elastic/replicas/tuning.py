@@ -22,13 +22,12 @@ from shoal.core.world import Peer
 from shoal.job import Job
 from shoal.mixing.group_links import ALIKE, Group
 from shoal.mixing.group_rule import SMALLEST_GROUP, effective_members
-from shoal.mixing.prices import Deltas, Method, allowed_methods
+from shoal.mixing.prices import ADAPTIVE, Deltas, Method, allowed_methods
 from shoal.runtime.elastic.lapses import Intervals, lapses_per_s
 from shoal.runtime.elastic.replicas.bases import SNAPSHOT_CODEC
 from shoal.runtime.elastic.replicas.choice import Choice, Holders
 from shoal.runtime.elastic.replicas.step_times import StepTimes
 
-ADAPTIVE = "adaptive"
 CHANGE_MARGIN = 1.03
 DISMISSAL_MARGIN = 1.06
 """The gains for which the present choice is given up, and for which a present worker loses its samples or the same
@@ -53,6 +52,7 @@ class Tuner(StepTimes):
     Args:
         fixed: the options that the job sets; None: the job names another algorithm.
         follows_rule: `shoal.mixing.group_rule` suits the job's optimizer.
+        all_weights: the job trains those, and no adapter.
         most_stride: the most of the job's steps that a group may take at once.
         steps, done: the steps that are left, and those before them.
         present: the choice in force, if any.
@@ -62,6 +62,7 @@ class Tuner(StepTimes):
 
     fixed: Mapping[str, Any] | None
     follows_rule: bool = False
+    all_weights: bool = False
     most_stride: int = 1
     steps: float = math.inf
     done: int = 0
@@ -195,7 +196,7 @@ class Tuner(StepTimes):
                 least_s = max(shared_s, single_s / stride)
                 if stride > 1:
                     method = Deltas(1, stride)
-                    least_s *= method.margin * method.steps_per_exact_step(workers=members, steps=self._length)
+                    least_s *= method.margin * self._steps_with(method, members, self._length)
                 trials.append((least_s, workers, stride))
         return sorted(trials, key=lambda trial: trial[0])
 
@@ -211,6 +212,9 @@ class Tuner(StepTimes):
     def _length(self) -> float:
         return max(1.0, self.done + self.steps)
 
+    def _steps_with(self, method: Method, members: float, steps: float) -> float:
+        return method.steps_per_exact_step(workers=members, steps=steps, all_weights=self.all_weights)
+
     def _methods(self, shares: Mapping[Peer, int], group: Group, *, below: float) -> Iterator[Method]:
         """The methods that the job allows with these `shares`, unless their steps alone rank no lower than `below`."""
         assert self.fixed is not None
@@ -219,7 +223,7 @@ class Tuner(StepTimes):
         can_stream = can_stream and not self._loses_progress(shares)
         steps = self._length if self.follows_rule else None
         for method in allowed_methods(self.fixed, group, can_stream=can_stream, steps=steps):
-            factor = method.margin * method.steps_per_exact_step(workers=members, steps=self._length) / group.stride
+            factor = method.margin * self._steps_with(method, members, self._length) / group.stride
             if factor * group.compute_s >= below and group.stride > 1:  # only longer periods follow
                 return
             if factor * group.compute_s < below and factor * method.step_s(group) < below:
@@ -302,7 +306,7 @@ class Tuner(StepTimes):
                 ready = [peer for peer in shares if peer not in behind]
                 meanwhile_s = max(job_step_s, self._meanwhile_s(ready))
                 if len(ready) > 1:
-                    meanwhile_s *= method.steps_per_exact_step(workers=members, steps=steps)
+                    meanwhile_s *= self._steps_with(method, members, steps)
                 nbytes = self.step_bytes(SNAPSHOT_CODEC) * sum(map(holders.missing_share, behind)) / len(behind)
                 waiting_s = self.sending_s(nbytes, behind) / min(len(behind), len(self.by_machine(ready)))
                 waiting_steps = min(steps, waiting_s / meanwhile_s)
@@ -310,7 +314,7 @@ class Tuner(StepTimes):
         else:
             setup_s += self.sending_s(method.state_bytes(self.sizes), lacking)
             horizon = steps
-        factor = method.steps_per_exact_step(workers=members, steps=horizon)
+        factor = self._steps_with(method, members, horizon)
         cost_s = job_step_s * factor * (1 + (MEMBER - 1) * len(group.shares)) * (1 - waiting_steps / steps)
         cost_s *= 1 + self._lapsing_share(shares, (1 + (period or 0)) * step_s)
         cost_s += (waiting_s + max(0.0, setup_s - FREE_S) + self.handover_s(shares)) / steps

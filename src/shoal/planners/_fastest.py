@@ -1,0 +1,130 @@
+"""The plan of a planner that `compares`: the fastest of those for the whole cluster, its parts and equal replicas."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from shoal.cluster import Cluster
+from shoal.errors import UserError
+from shoal.job import AUTO
+from shoal.mixing.prices import ADAPTIVE
+from shoal.planners._attempts import Attempts, Solution
+from shoal.planners._equal_replicas import Methods, Replicas, ReplicaSearch
+from shoal.planners._sites import least_step_s, single_devices, sites
+from shoal.planners._write_out import check_job, for_mean_sample, write_out
+from shoal.planners.loss_costs import steps_of, written_method
+
+EQUAL_REPLICAS = "equal replicas"
+"""Their `Plan.found_by`."""
+FINALISTS = 3
+"""The most layouts of equal replicas that are simulated. They differ in their depth."""
+NEAR = 1.5
+"""A layout may turn out to be the best if the formulas rank it within this factor of their best."""
+
+
+def cost_s(solution: Solution | None) -> float:
+    """The time for the progress of one exact step."""
+    return math.inf if solution is None else solution.step_s * steps_of(solution.job, solution.plan)
+
+
+def fastest_solution(attempts: Attempts) -> Solution:
+    """Of equally fast plans, it is the one for the smaller part.
+
+    Raises:
+        UserError: as `Attempts.first_to_fit`.
+    """
+    job = attempts.job
+    replicated = None
+    if (method := written_method(job)) is not None:
+        replicated, _ = equal_replicas(attempts, lambda group: [method])
+        if replicated is not None and job.mixing.reason:  # its policy has compared the other plans
+            return replicated
+    return among_sites(attempts, min(alone(attempts), replicated, key=cost_s))
+
+
+def alone(attempts: Attempts) -> Solution | None:
+    """The plan for the best single device, if there are several, and the model fits into one."""
+    if len(attempts.cluster.devices) == 1:
+        return None
+    return _best_part(attempts, single_devices(attempts.posed(attempts.job)), None)
+
+
+def among_sites(attempts: Attempts, best: Solution | None) -> Solution:
+    """The fastest of `best`, and of the plans for each site and for the whole cluster. Errors as above."""
+    best = _best_part(attempts, sites(attempts.posed(attempts.job)), best)
+    if best is None:
+        return attempts.first_to_fit()
+    return _best_part(attempts, [attempts.cluster], best) or best
+
+
+def _best_part(attempts: Attempts, parts: Sequence[Cluster], best: Solution | None) -> Solution | None:
+    for part in parts:
+        if least_step_s(attempts.posed(attempts.job), part) < cost_s(best):
+            with suppress(UserError):
+                best = min(best, attempts.within(part).first_to_fit(cost_s(best)), key=cost_s)
+    return best
+
+
+def equal_replicas(
+    attempts: Attempts, methods: Methods, *, least_depth: int = 1, rival_s: float = math.inf
+) -> tuple[Solution | None, list[Replicas]]:
+    """The cheapest plan of equal replicas, and all layouts that were priced. Its job has the options of its method.
+
+    Args:
+        rival_s: a plan is made only for layouts that rank below this time.
+    """
+    found = sorted(_layouts(attempts, methods, least_depth, rival_s), key=lambda each: each[0].rank)
+    finalists: dict[int, tuple[float, Solution]] = {}
+    for replicas, search in found:
+        if replicas.rank >= rival_s or len(finalists) == FINALISTS:  # the formulas err on the fast side
+            break
+        if replicas.depth not in finalists and (solution := _solution(attempts, replicas, search)) is not None:
+            rank = solution.step_s * replicas.steps * replicas.method.margin
+            finalists[replicas.depth] = rank, solution
+            rival_s = min(rival_s, rank)
+    _, best = min(finalists.values(), key=lambda each: each[0], default=(math.inf, None))
+    return best, [replicas for replicas, _ in found]
+
+
+def _layouts(
+    attempts: Attempts, methods: Methods, least_depth: int, rival_s: float
+) -> Iterator[tuple[Replicas, ReplicaSearch]]:
+    """Those of each memory setting, since a more frugal one may allow shorter pipelines, or more devices."""
+    has_any = False
+    for job, problem in attempts.settings():
+        if problem.memory == AUTO and has_any:
+            return
+        search = ReplicaSearch(job, problem, methods)
+        fitting = set[str]()
+        for depth in (depth for depth in search.depths if depth >= least_depth):
+            attempts.progress(f"planning replicas of {depth} stages" if depth > 1 else "planning replicas")
+            for pipes in search.pipes(depth):
+                has_any = True
+                fitting.update(name for pipe in pipes for name in pipe.devices if depth == 1)
+                for replicas in search.layouts(pipes, rival_s):
+                    rival_s = min(rival_s, NEAR * replicas.rank)
+                    yield replicas, search
+        if len(fitting) == len(problem.cluster.devices):
+            return
+
+
+def _solution(attempts: Attempts, replicas: Replicas, search: ReplicaSearch) -> Solution | None:
+    """None if the layout turns out not to fit, or the job cannot run with it."""
+    job = search.job
+    if replicas.method != written_method(job):
+        table = {"name": ADAPTIVE, "bucket": job.mixing.bucket, **replicas.method.options}
+        job = job.with_values({"mixing": type(job.mixing).model_validate(table)})
+    problem = search.problem
+    draft = replicas.state.draft
+    try:
+        check_job(job, problem.graph, draft)
+        plan = write_out(job, problem, draft, search.score(replicas), model=attempts.loaded.model)
+    except UserError:
+        return None
+    if attempts.judge is not None:
+        plan = attempts.judge(job, problem.cluster, plan)
+    plan = replace(plan, found_by=EQUAL_REPLICAS)
+    return Solution(job, for_mean_sample(plan, attempts.loaded.corpus), problem)

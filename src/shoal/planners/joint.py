@@ -1,0 +1,184 @@
+"""Resolve ``mixing.policy`` for ``plan.name = "auto"``: choose placement, codecs and synchronisation together.
+
+Plans are ranked by their time for the progress of one exact step, with the prices of an elastic run. The candidates are
+
+1. the exact plan of ``auto``;
+2. equal replicas, which sum gradients in one or two hops, or stream deltas;
+3. pipelines, and equal replicas of pipelines, with each codec at their cuts, unless the job names one, and with
+   schedules that hide the transfers.
+
+The result is a job with the chosen ``[mixing]``, ``[compress]`` and schedule. It names no device: ``auto`` finds the
+placement again, also on the cluster of a resumed run.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from shoal.cluster import Cluster
+from shoal.core.plan import Plan
+from shoal.errors import UserError
+from shoal.job import AUTO, Job
+from shoal.job.stored import leaves_codec_open
+from shoal.job.tables import USUAL_BUCKET, Compression, Mix
+from shoal.mixing.prices import ADAPTIVE, LOSSY_MARGIN, POLICY_OPTIONS
+from shoal.planners._attempts import Attempts, Solution
+from shoal.planners._candidates import tried
+from shoal.planners._equal_replicas import Replicas
+from shoal.planners._fastest import alone, among_sites, cost_s, equal_replicas
+from shoal.planners._scoring import Judge
+from shoal.planners.loss_costs import CUT_CODECS, codec_of, methods_for, steps_of, written_method
+from shoal.utils.text import clock
+
+CUTTER = "op-fence"
+"""The planner that tries the codecs, if the cluster is small enough for it."""
+SCHEDULES = ("1f1b", "eager-1f1b", "deep-1f1b")
+"""The default, and those that are tried in its place, because they hide transfers at the cost of memory."""
+SCHEDULE_GAIN = 1.5
+CODEC_GAIN = 1.1
+"""The most that another schedule, and a more exact codec, are assumed to gain."""
+LARGE_MODEL = 128e6
+LARGE_BUCKET = 64 << 20
+"""For equal replicas with at least `LARGE_MODEL` trainable parameters. Each bucket costs messages and an update."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """What a policy has chosen, and from what.
+
+    Args:
+        job: with the choice, and the reason for it.
+        exact: the best plan with exact gradients, and with no codec but one that the job names.
+        alone: the plan of the best single device; None if the model fits into none, or the cluster has only one.
+        layouts: all equal replicas that were priced.
+    """
+
+    job: Job
+    chosen: Solution
+    exact: Solution
+    alone: Solution | None
+    layouts: Sequence[Replicas]
+
+
+def compare(
+    job: Job, cluster: Cluster, *, judge: Judge | None, progress: Callable[[str], None] = lambda doing: None
+) -> Comparison:
+    """Make the choice of the job's policy.
+
+    Raises:
+        UserError: the job cannot be planned.
+    """
+    is_lossy = job.mixing.policy == "fastest"
+    chooses_codec = is_lossy and leaves_codec_open(job)
+    plain = job.with_values({"mixing": Mix(bucket=job.mixing.bucket)})
+    if chooses_codec:
+        plain = plain.with_values({"compress": Compression(name="none", both_losses=job.compress.both_losses)})
+    attempts = Attempts(plain, cluster, None, judge, progress=progress)
+    single = alone(attempts)
+    search = _Search(attempts, among_sites(attempts, single))
+    search.try_replicas(plain, POLICY_OPTIONS["lossless"])
+    exact = search.best
+    if is_lossy:
+        search.try_replicas(plain, POLICY_OPTIONS["fastest"])
+        codecs = [codec.compression(job) for codec in CUT_CODECS if chooses_codec]
+        jobs = [*(plain.with_values({"compress": each}) for each in codecs), plain]
+        search.tune(search.try_replicated_pipelines, jobs)
+        search.tune(search.try_pipelines, jobs)
+    chosen = search.best
+    values = {
+        "mixing": chosen.job.mixing,
+        "mixing.policy": job.mixing.policy,
+        "mixing.reason": _reason(chosen, exact, single),
+        "compress": chosen.job.compress,
+        "plan.schedule": chosen.job.plan.schedule,
+    }
+    return Comparison(job=job.with_values(values), chosen=chosen, exact=exact, alone=single, layouts=search.layouts)
+
+
+class _Search:
+    """Keeps the `best` plan so far, and the `layouts` of equal replicas."""
+
+    def __init__(self, attempts: Attempts, best: Solution) -> None:
+        self._attempts = attempts
+        self.best = best
+        self.layouts: list[Replicas] = []
+
+    def try_replicas(self, job: Job, fixed: Mapping[str, Any], *, least_depth: int = 1) -> float:
+        """Returns the rank of the best, which is by the formulas if they show that it loses."""
+        bucket = job.mixing.bucket
+        if bucket in (AUTO, USUAL_BUCKET):
+            is_large = sum(layer.trainable_numel for layer in self.best.problem.graph.layers) >= LARGE_MODEL
+            bucket = LARGE_BUCKET if is_large else USUAL_BUCKET
+        try:
+            attempts = self._attempts.of(job.with_values({"mixing": Mix(name=ADAPTIVE, bucket=bucket)}))
+        except UserError:
+            return math.inf
+        methods = partial(methods_for, job, fixed)
+        solution, layouts = equal_replicas(attempts, methods, least_depth=least_depth, rival_s=_rank(self.best))
+        self.layouts += layouts
+        if solution is None:
+            return min((each.rank for each in layouts), default=math.inf)
+        self.best = min(self.best, solution, key=_rank)
+        return _rank(solution)
+
+    def try_replicated_pipelines(self, job: Job) -> float:
+        return self.try_replicas(job, POLICY_OPTIONS["fastest"], least_depth=2)
+
+    def try_pipelines(self, job: Job) -> float:
+        """Returns the rank of the best plan with summed gradients."""
+        if CUTTER in tried(len(self._attempts.cluster.devices))[0]:
+            job = job.with_values({"plan.name": CUTTER})
+        try:
+            solution = self._attempts.of(job).first_to_fit(_rank(self.best))
+        except UserError:
+            return math.inf
+        self.best = min(self.best, solution, key=_rank)
+        return _rank(solution)
+
+    def tune(self, attempt: Callable[[Job], float], jobs: Sequence[Job]) -> None:
+        """Make an `attempt` with each schedule, and then with each of `jobs`, for as long as one may yet be the best.
+
+        The first of `jobs` sends the least between its stages, and chooses the schedule for all.
+        """
+        first, *others = jobs
+        schedule = first.plan.schedule
+        rank = attempt(first)
+        for name in SCHEDULES[1:] if schedule == SCHEDULES[0] else ():
+            if rank < SCHEDULE_GAIN * _rank(self.best):
+                if (other_rank := attempt(first.with_values({"plan.schedule": name}))) >= rank:
+                    break
+                schedule, rank = name, other_rank
+        for job in others:
+            if rank < CODEC_GAIN * _rank(self.best):
+                attempt(job.with_values({"plan.schedule": schedule}))
+
+
+def _rank(solution: Solution) -> float:
+    """Its cost, with the margins in favour of exact plans."""
+    method = written_method(solution.job)
+    margin = 1.0 if method is None else method.margin
+    return cost_s(solution) * max(margin, LOSSY_MARGIN if solution.plan.codecs else 1.0)
+
+
+def description(job: Job, plan: Plan) -> str:
+    """The synchronisation and the codec of `plan`."""
+    method = written_method(job)
+    text = "exact gradients" if method is None else method.description
+    if not plan.codecs:
+        return text
+    codec = codec_of(job)
+    return f"{text}; between stages, {'the codec of the job' if codec is None else codec.description}"
+
+
+def _reason(chosen: Solution, exact: Solution, single: Solution | None) -> str:
+    text = f"{description(chosen.job, chosen.plan)}: a step takes {clock(chosen.step_s)}"
+    if chosen is not exact:
+        text += f"; in the best exact plan it would take {clock(exact.step_s)}"
+    if single is not None and single is not chosen and single is not exact:
+        text += f"; on the best single device it would take {clock(single.step_s)}"
+    extra = steps_of(chosen.job, chosen.plan) - 1
+    return f"{text}; the choice allows for {extra:.0%} more steps to the same loss" if extra > 0 else text
