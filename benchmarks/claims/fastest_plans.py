@@ -32,6 +32,7 @@ from shoal.analysis.predict import settle
 from shoal.analysis.predict.planners import fitted
 from shoal.cluster import Cluster
 from shoal.data.tokenizer import save_bytes
+from shoal.job import recipes
 from shoal.planners.joint import description
 from shoal.planners.loss_costs import steps_of
 from shoal.planners.planning import DoesNotFit
@@ -145,7 +146,7 @@ def testbeds(row: Row, numbers: Sequence[int], *, with_sites: bool) -> None:
         show_head(f"testbed {number}")
         alone = one_device(row, cluster)
         show("one GPU", alone, alone)
-        recipe = row.with_recipe(RECIPE)
+        recipe = row.variant(*recipes.load(RECIPE).overrides)
         for planner in BASELINES:
             show(planner, best_of(recipe.variant(f'plan.name="{planner}"'), [cluster]), alone)
         show("the recipe", best_of(recipe, [cluster]), alone)
