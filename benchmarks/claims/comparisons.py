@@ -34,6 +34,8 @@ MOST_EXTENSIONS = 3
 Figures = dict[str, Figure | float]
 CONTROL = "half of the steps"
 
+TUNED: dict[str, float] = {}
+"""Side → the learning rate that `tuned` has last found for it. It is stored with a result."""
 _known: dict[tuple[Row, int], Result | None] = {}
 _measure = cache(measure)
 
@@ -99,6 +101,7 @@ def tuned(
             elif best[name] == own[-1]:
                 own.append(round(own[-1] * 3, 6))
     print(f"  learning rates: {best}", flush=True)
+    TUNED.update(best)
     return {name: replace(row, rate=best[name]) for name, row in sides.items()}
 
 

@@ -167,12 +167,16 @@ def llama(numbers: Sequence[int]) -> None:
         testbeds(GPT.having(model, data, "batch.micro=1"), numbers, with_sites=False)
 
 
-def six_sites(*, speed: str = "82 TFLOP/s", memory: str = "24 GiB") -> str:
-    """A cluster file: two RTX 4090s at each site, with 1 Gbit/s within and 50 Mbit/s between them."""
-    text = BETWEEN.format(latency="15 ms", bandwidth="50 Mbps")
+def six_sites(*, scale: float = 1.0, speed: str = "82 TFLOP/s", memory: str = "24 GiB") -> str:
+    """A cluster file: two RTX 4090s at each site, with 1 Gbit/s within and 50 Mbit/s between them.
+
+    Args:
+        scale: a factor for all bandwidths.
+    """
+    text = BETWEEN.format(latency="15 ms", bandwidth=f"{50 * scale:f} Mbps")
     for number in range(6):
-        text += SITE.format(number=number, latency="0.3 ms", bandwidth="1 Gbps")
-        card = {"speed": speed, "memory": memory, "memory_bandwidth": "1008 GB/s"}
+        text += SITE.format(number=number, latency="0.3 ms", bandwidth=f"{1000 * scale:f} Mbps")
+        card = {"speed": speed, "memory": memory, "memory_bandwidth": f"{1008 * scale:f} GB/s"}
         text += DEVICES.format(name=number, number=number, count=2, **card)
     return text
 

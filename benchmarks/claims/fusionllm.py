@@ -157,10 +157,13 @@ def step_s(plan: Plan) -> float:
 
 
 def baseline_s(row: Row, planner: str, cluster: Cluster, loaded: loading.LoadedJob) -> float:
-    """The simulated step of a baseline planner. It has no memory limit, so that it never loses by offloading."""
-    devices = tuple(replace(device, memory_bytes=AMPLE_BYTES) for device in cluster.devices)
+    """The simulated step of a baseline planner."""
     job = job_of(row.variant(f'plan.name="{planner}"'))
-    return step_s(planning.plan(job, replace(cluster, devices=devices), loaded=loaded, judge=judge))
+    return step_s(planning.plan(job, cluster, loaded=loaded, judge=judge))
+
+
+def with_ample_memory(cluster: Cluster) -> Cluster:
+    return replace(cluster, devices=tuple(replace(device, memory_bytes=AMPLE_BYTES) for device in cluster.devices))
 
 
 def in_order(cluster: str, devices: Sequence[str]) -> Cluster:
@@ -177,7 +180,7 @@ def fusionllm_op_fence() -> Figures:
         job = job_of(recipe)
         loaded = loading.load(job)
         plan = judge(job, clusters.parse(row.cluster), pipeline_of(recipe))
-        orders = [in_order(row.cluster, order) for order in permutations(plan.peers)]
+        orders = [with_ample_memory(in_order(row.cluster, order)) for order in permutations(plan.peers)]
         gains = {
             planner: [baseline_s(recipe, planner, cluster, loaded) / step_s(plan) for cluster in orders]
             for planner in BASELINES
@@ -195,8 +198,10 @@ def on_testbed(recipe: Row, cluster: Cluster, loaded: loading.LoadedJob) -> dict
     plan = planning.plan(job_of(recipe), cluster, loaded=loaded, judge=judge)
     recalled_plan = planning.plan(job_of(recalled), cluster, loaded=loaded, judge=judge)
     chosen = replace(cluster, devices=tuple(device for device in cluster.devices if device.name in plan.peers))
+    fastest = replace(cluster, devices=(max(cluster.devices, key=lambda device: device.flops),))
     return {
         "speed-up": gain(recipe, plan, cluster),
+        "speed-up over one GPU": gain(recipe, plan, fastest),
         "GPUs used": len(plan.peers),
         "speed-up on those GPUs alone": gain(recipe, plan, chosen),
         "speed-up at factor 100": gain(recalled, recalled_plan, cluster),

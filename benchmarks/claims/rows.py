@@ -31,7 +31,7 @@ from shoal.job import Job, recipes
 from shoal.planners import planning
 from shoal.runtime.export.export import export, newest
 from shoal.runtime.worker import Report, RunFolder
-from shoal.simulation.jobs import rehearse
+from shoal.simulation.jobs import judge, rehearse
 from shoal.simulation.virtual.faults import Freeze
 from shoal.utils.trace import Event
 
@@ -260,7 +260,7 @@ def run(row: Row, *, seed: int = SEED, folder: Path | None = None) -> Result:
         cluster = clusters.load(file)
         kept = None if folder is None else RunFolder(folder).make()
         job = settle(job, cluster)
-        plan = planning.plan(job, cluster)
+        plan = planning.plan(job, cluster, judge=judge)
         done = rehearse(
             job,
             cluster,

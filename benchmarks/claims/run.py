@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import platform
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any
 
+from comparisons import TUNED
 from recipe_audit import CHANGES
 from verdicts import HERE, RESULTS, Claim, Figure, load_attempts, load_claims, recipe_settings, thresholds, verdict
 
@@ -69,6 +71,7 @@ def _fields(figure: Figure | float) -> dict[str, Any]:
 def attempt(name: str, claim: Claim) -> dict[str, Any]:
     """Runs the experiment. Figures that the claim does not name, such as a picture's points, are stored too."""
     at = commit()
+    TUNED.clear()
     figures = {key: _fields(figure) for key, figure in experiment(name)().items()}
     for key, threshold in thresholds(claim).items():
         print(f"  {key}: {figures[key]}  {threshold}")
@@ -76,6 +79,8 @@ def attempt(name: str, claim: Claim) -> dict[str, Any]:
         raise ValueError(f"no side of the experiment starts from the recipe {unused[0]}")
     return {
         "commit": at,
+        "python": platform.python_version(),  # its standard library is the corpus of the small GPTs
+        "learning rates": dict(TUNED),
         "experiment": claim["experiment"],
         "recipes": recipe_settings(claim),
         "changed keys": {recipe: sorted(CHANGES[recipe]) for recipe in claim["recipes"]},

@@ -18,6 +18,7 @@ from shoal.job import Job, load, recipes
 from shoal.job.stored import resumed
 from shoal.launcher.job_settings import all_overrides
 from shoal.planners import planning
+from shoal.planners.sync import optimizer_notes
 from shoal.runtime.hooks import drop_compute
 from task_jobs import write_images
 
@@ -234,3 +235,25 @@ def test_fusionllm_keeps_top_k_for_models_trained_from_scratch(job: Path, pretra
     scratch, tuned = (load(path, recipes.load("fusionllm").overrides).compress for path in (job, pretrained))
     assert (scratch.chosen, scratch.policy, scratch.factor) == ({"name": "top-k", "values": "int8"}, "adaptive", 4)
     assert (tuned.chosen, tuned.policy, tuned.factor) == ({"name": "rotated"}, "adaptive", 4)
+
+
+@pytest.mark.system
+def test_the_hosts_of_the_gossip_example_take_turns_and_its_short_run_is_warned(shoal: Shoal, tmp_path: Path) -> None:
+    example = Path(__file__).parents[2] / "examples" / "promise-to-practice" / "job.toml"
+    with pytest.warns(Notice, match=r"accum-adamw is designed for runs of 40,000 steps.*optimizer\.window = 1"):
+        ran = shoal("simulate", example, "--recipe", "promise-to-practice", "--timing", "--steps=4", "--runs", tmp_path)
+    assert ran.status == 0, ran.err
+    events = json.loads(next(tmp_path.glob("*/1/timeline.json")).read_text())["traceEvents"]
+    names = {event["pid"]: event["args"]["name"] for event in events if event["name"] == "process_name"}
+    crossing = {
+        event["args"]["step"]
+        for event in events
+        if event["name"] == "mix" and "to" in event["args"] and event["args"]["to"][0] != names[event["pid"]][0]
+    }
+    assert crossing in ({0, 2}, {1, 3})
+
+
+@pytest.mark.parametrize("setting", ["optimizer.window=1", "run.steps=40000"])
+def test_accum_adam_is_not_warned_of_where_it_may_pay(tmp_path: Path, setting: str) -> None:
+    assert optimizer_notes(under("promise-to-practice", "", tmp_path))
+    assert not optimizer_notes(under("promise-to-practice", "", tmp_path, setting))

@@ -50,6 +50,9 @@ ELSEWHERE = {
     "shoal simulate examples/fusionllm/job.toml --recipe fusionllm": (
         "cli/test_both_losses.py::test_the_fusionllm_example_has_four_stages_and_shows_both_losses"
     ),
+    "shoal simulate examples/promise-to-practice/job.toml --recipe promise-to-practice": (
+        "cli/test_recipes.py::test_the_hosts_of_the_gossip_example_take_turns_and_its_short_run_is_warned"
+    ),
     "shoal end": LENT,
     "shoal borrow --list": LENT,
     "shoal borrow --end NAME": LENT,

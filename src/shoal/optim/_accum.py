@@ -16,6 +16,10 @@ from shoal.optim._common import Decay, Epsilon, OptimOptions
 
 VECTORS = ("exp_avg", "exp_avg_sq", "accum")
 
+HORIZONS, LEAST_STEPS = 10, 10_000
+"""AccumAdam suits runs of at least `HORIZONS` times its second moment's horizon and `LEAST_STEPS` steps. The paper's
+runs have 14 times and 100,000; in Shoal's runs of 350 to 2,500 steps it was worse."""
+
 CHUNK = 2**17
 """Elements updated at a time on a CPU, so that temporaries stay in the cache. On one thread this takes 0.4 times as
 long as a single pass for 10⁶ to 3·10⁶ elements, and equally long below 10⁵."""
@@ -38,6 +42,16 @@ class AccumOptions(OptimOptions):
     @property
     def vectors(self) -> int:
         return len(VECTORS)
+
+    @property
+    def horizon(self) -> float:
+        """The steps that the second moment remembers."""
+        return self.window / (1.0 - self.betas[1]) if self.betas[1] < 1.0 else math.inf
+
+    @property
+    def least_steps(self) -> float:
+        """The length of a run from which it may beat Adam."""
+        return max(LEAST_STEPS, HORIZONS * self.horizon)
 
 
 class AccumOptimizer(torch.optim.Optimizer):

@@ -43,7 +43,7 @@ def written_method(job: Job) -> Method | None:
     """The method that the job runs with fixed membership, if it names `ADAPTIVE` for all parameters."""
     if job.mixing.name != ADAPTIVE or job.mixing.group:
         return None
-    options = dict(job.options["mixing"])
+    options = {**dict(job.options["mixing"]), **job.mixing.extra}  # a codec has the name that the job gives it
     keys = ("period", "momentum", "owners", "hops") if options["period"] else ("codec", "hops", "late")
     return method_of({key: options[key] for key in keys})
 

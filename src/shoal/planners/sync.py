@@ -18,9 +18,11 @@ from shoal.job import AUTO, Job
 from shoal.job.changed_options import CHANGED_OPTIONS
 from shoal.job.model import CLIP, CLIP_LOSS
 from shoal.mixing import Setting, Traits, unfit
+from shoal.optim._accum import AccumOptions
 from shoal.planners._collectives import HANDLING_S, DirectAllReduce
 from shoal.utils import registry, schema, slices
 from shoal.utils.registry import Chosen
+from shoal.utils.text import plural
 
 WHOLE = 'leave it out, or write plan.name = "data-parallel"'
 
@@ -140,12 +142,20 @@ def check_optimizer(job: Job) -> None:
 
 
 def optimizer_notes(job: Job) -> list[str]:
-    """A warning for each algorithm that was designed for SGD and gets another optimizer."""
-    return [
+    """A warning for each algorithm that was designed for SGD and gets another optimizer, and one for AccumAdam in a
+    run that is too short for it."""
+    notes = [
         f"{part.mixing.name} is designed for SGD; with {job.optimizer.name} it may need twice as many steps"
         for part in job.by_mixing
         if traits_of(part).assumes_sgd and job.optimizer.name != "sgd"
     ]
+    options = job.options.get("optim")
+    if isinstance(options, AccumOptions) and options.window > 1 and job.run.steps < options.least_steps:
+        notes.append(
+            f"{job.optimizer.name} is designed for runs of {options.least_steps:,.0f} steps or more; in"
+            f" {plural(job.run.steps, 'step')}, optimizer.window = 1 will probably reach a lower loss"
+        )
+    return notes
 
 
 def has_common_count(job: Job, plan: Plan) -> bool:

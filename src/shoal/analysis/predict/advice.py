@@ -12,13 +12,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from shoal.job import AUTO, Job
+from shoal.optim._accum import AccumOptions
 
 ADAMS = ("adam", "adamw", "accum-adam", "accum-adamw")
 BETA1 = 0.95
 WINDOW = 4
-REMEMBERS, LEAST_STEPS = 10, 10_000
-"""AccumAdam is suggested for runs of at least `REMEMBERS` times its second moment's horizon and `LEAST_STEPS` steps.
-The paper's runs have 14 times and 100,000; in Shoal's runs of 350 and 900 steps it was worse."""
 WAITING = 0.75
 """LoRA reaches a given loss sooner once workers wait for communication during this fraction of a step. In Shoal's runs
 it took three to four times the steps of full fine-tuning and a seventieth of the bytes."""
@@ -67,11 +65,11 @@ def advice(job: Job, workers: int) -> list[Suggestion]:
     if beta1 < BETA1:
         why = "more momentum makes up for fewer samples per gradient: best of 240 runs by the paper's author"
         found.append(Suggestion(key="optimizer.betas", value=[BETA1, beta2], why=why))
-    memory = WINDOW / (1.0 - beta2) if beta2 < 1.0 else float("inf")
-    if not optimizer.name.startswith("accum") and job.run.steps >= max(LEAST_STEPS, REMEMBERS * memory):
+    accum = AccumOptions(betas=(beta1, beta2), window=WINDOW)
+    if not optimizer.name.startswith("accum") and job.run.steps >= accum.least_steps:
         why = (
             f"its moments use the mean gradient of {WINDOW} steps; in the paper this closes gossip's loss gap, in runs"
-            f" much longer than its horizon of {memory:.0f} steps (in Shoal's short runs it was far worse)"
+            f" much longer than its horizon of {accum.horizon:.0f} steps (in Shoal's short runs it was far worse)"
         )
         found.append(Suggestion(key="optimizer.name", value=f"accum-{optimizer.name}", why=why))
     return found
