@@ -245,12 +245,11 @@ def test_the_hosts_of_the_gossip_example_take_turns_and_its_short_run_is_warned(
     assert ran.status == 0, ran.err
     events = json.loads(next(tmp_path.glob("*/1/timeline.json")).read_text())["traceEvents"]
     names = {event["pid"]: event["args"]["name"] for event in events if event["name"] == "process_name"}
-    crossing = {
-        event["args"]["step"]
-        for event in events
-        if event["name"] == "mix" and "to" in event["args"] and event["args"]["to"][0] != names[event["pid"]][0]
-    }
-    assert crossing in ({0, 2}, {1, 3})
+    sent = [event for event in events if event["name"] == "mix" and "to" in event["args"]]
+    hosts = {(event["args"]["step"], names[event["pid"]][0] + event["args"]["to"][0]) for event in sent}
+    turns = {(step, pair) for step, pair in hosts if step < 4 and pair[0] < pair[1]}
+    assert sorted(step for step, _ in turns) == [0, 1, 2, 3]
+    assert {pair for _, pair in turns} == {"ab", "cd", "ac", "bd"}
 
 
 @pytest.mark.parametrize("setting", ["optimizer.window=1", "run.steps=40000"])

@@ -249,6 +249,11 @@ class Plan:
         """Whether the model is cut into segments."""
         return any(segment.ops for route in self.routes for segment in route.segments)
 
+    @property
+    def saves_memory(self) -> bool:
+        """Whether a segment recomputes or offloads."""
+        return any(each.recompute or each.memory != "resident" for route in self.routes for each in route.segments)
+
     def expert_of(self, block: BlockSpec) -> tuple[int, int] | None:
         """As `Experts.find`; None: every device trains this bucket."""
         return None if self.experts is None else self.experts.find(block.slices[0].name)

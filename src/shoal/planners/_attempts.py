@@ -27,7 +27,7 @@ from shoal.planners._check import DoesNotFit
 from shoal.planners._problem import has_flag, micro_size, pose_cut, pose_whole, with_memory
 from shoal.planners._protocol import Problem
 from shoal.planners._rows import with_long_rows, within_longest_row
-from shoal.planners._scoring import Judge, Scoring
+from shoal.planners._scoring import Judge, Judged, Scoring
 from shoal.planners._shortage import explained, may_fit, state_fits
 from shoal.planners._tied_head import with_tied_head
 from shoal.planners._write_out import for_mean_sample
@@ -84,11 +84,14 @@ class Attempts:
         self._is_open = is_open
         self._selective = selective
         self._row_limit = row_limit
-        self._pose = partial(pose_whole if self._is_whole else pose_cut, cluster=cluster)
-        pose = partial(pose_whole if self._is_whole else pose_cut, job, cluster)
+        self._pose = pose_whole if self._is_whole else pose_cut
+        self._all_devices = cluster
+        pose = partial(self._pose, job, cluster)
         seen, problem = loading.inspect_job(job, pose) if loaded is None else pose(loaded)
         self.loaded = replace(seen, most_flops=math.inf)
         self._known = {(job.batch.micro, job.plan.recompute): problem}
+        self._judged: dict[tuple[int, bool, bool], Judged] = {}
+        """For each memory setting. A site and the whole cluster have many candidates in common."""
 
     def within(self, part: Cluster) -> Attempts:
         """For some of the devices, if the planner cuts the model."""
@@ -98,12 +101,21 @@ class Attempts:
 
     def of(self, job: Job) -> Attempts:
         """For another job with the same model and data."""
-        return Attempts(job, self.cluster, self.loaded, self.judge, is_open=self._is_open, progress=self.progress)
+        return Attempts(
+            job,
+            self.cluster,
+            self.loaded,
+            self.judge,
+            is_open=self._is_open,
+            progress=self.progress,
+            selective=self._selective,
+            row_limit=self._row_limit,
+        )
 
     def posed(self, job: Job) -> Problem:
         key = job.batch.micro, job.plan.recompute
         if key not in self._known:
-            self._known[key] = self._pose(job, loaded=self.loaded)[1]
+            self._known[key] = self._pose(job, self._all_devices, self.loaded)[1]
         return replace(self._known[key], cluster=self.cluster, selective=self._selective)
 
     def first_to_fit(self, rival_s: float = math.inf) -> Solution:
@@ -170,7 +182,8 @@ class Attempts:
         self.progress(phase)
         problem = replace(problem, progress=lambda doing: self.progress(f"{phase}: {doing}"))
         full_length_s = rival_s / fill_of(self.loaded.corpus)  # candidates are scored for samples of full length
-        scoring = Scoring(job, problem, self.loaded.model, self.judge, full_length_s)
+        known = self._judged.setdefault((job.batch.micro, problem.recompute, problem.memory == AUTO), {})
+        scoring = Scoring(job, problem, self.loaded.model, self.judge, rival_s=full_length_s, known=known)
         options = job.options.get("planners") or registry.NoOptions()
         draft = registry.strategy("planners", job.plan.name)(problem, options, scoring)
         return replace(scoring.plan(draft), found_by=draft.found_by)

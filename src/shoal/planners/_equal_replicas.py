@@ -32,6 +32,8 @@ CUTS = 3
 """For each depth, the cuts that suit so many kinds of pipelines are tried for all."""
 STARTS = 4
 """Pipelines are also ordered by their distance from the fastest one of so many islands."""
+METHODS = 3
+"""So many are kept for a layout, since a simulation may show that the first waits for its links."""
 DTYPES = {2: "bfloat16", 4: "float32", 8: "float64"}
 
 Methods = Callable[[Group], Iterable[Method]]
@@ -40,7 +42,7 @@ Methods = Callable[[Group], Iterable[Method]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replicas:
-    """A layout with its cheapest method.
+    """A layout with a method.
 
     Args:
         step_s: by the formulas, for samples of the mean length.
@@ -194,7 +196,7 @@ class ReplicaSearch:
         return [replace(pipe, share=share) for pipe, share in zip(pipes, shares, strict=True)]
 
     def _cheapest(self, pipes: Sequence[Pipe], links: ReplicaLinks) -> list[Replicas]:
-        """The layout with its cheapest method; nothing if it may use none."""
+        """The layout with each of its cheapest methods."""
         routes = [self._route(pipe) for pipe in pipes]
         crossed = defaultdict[str, float](float)
         for route in routes:
@@ -222,7 +224,7 @@ class ReplicaSearch:
             )
             for method in self._methods(group)
         ]
-        return sorted(priced, key=lambda each: each.rank)[:1]
+        return sorted(priced, key=lambda each: each.rank)[:METHODS]
 
 
 def _sizes_of(chain: Chain) -> Sizes:

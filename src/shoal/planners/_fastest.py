@@ -8,19 +8,25 @@ from contextlib import suppress
 from dataclasses import replace
 
 from shoal.cluster import Cluster
+from shoal.data.packing import fill_of
 from shoal.errors import UserError
 from shoal.job import AUTO
+from shoal.job.tables import Compression
 from shoal.mixing.prices import ADAPTIVE
 from shoal.planners._attempts import Attempts, Solution
+from shoal.planners._baseline import one_route
 from shoal.planners._equal_replicas import Methods, Replicas, ReplicaSearch
+from shoal.planners._estimate import estimate
 from shoal.planners._sites import least_step_s, single_devices, sites
-from shoal.planners._write_out import check_job, for_mean_sample, write_out
+from shoal.planners._write_out import check_job, for_mean_sample, prediction, write_out
 from shoal.planners.loss_costs import steps_of, written_method
 
 EQUAL_REPLICAS = "equal replicas"
 """Their `Plan.found_by`."""
 FINALISTS = 3
-"""The most layouts of equal replicas that are simulated. They differ in their depth."""
+"""The most layouts of equal replicas that are simulated. They differ in their depth or their method."""
+UPDATES = 1.05
+"""About how much longer every simulated step is than by the formulas, which leave out the optimizer."""
 NEAR = 1.5
 """A layout may turn out to be the best if the formulas rank it within this factor of their best."""
 
@@ -46,10 +52,31 @@ def fastest_solution(attempts: Attempts) -> Solution:
 
 
 def alone(attempts: Attempts) -> Solution | None:
-    """The plan for the best single device, if there are several, and the model fits into one."""
-    if len(attempts.cluster.devices) == 1:
-        return None
-    return _best_part(attempts, single_devices(attempts.posed(attempts.job)), None)
+    """The plan for the best single device, if the model fits into one."""
+    problem = attempts.posed(attempts.job)
+    parts = single_devices(problem)
+    best = _best_part(attempts, parts, None)
+    for part in parts:
+        has_room = best is not None and best.plan.peers == part.peers and not best.plan.saves_memory
+        if not has_room and least_step_s(problem, part) < cost_s(best):
+            with suppress(UserError):
+                best = min(best, _uncut(attempts.within(part)), key=cost_s)
+    return best
+
+
+def _uncut(attempts: Attempts) -> Solution:
+    """The data-parallel plan for one device. It saves memory block by block, which a stage of operators cannot."""
+    job = attempts.job
+    whole = attempts.of(job.with_values({"plan.name": "data-parallel", "compress": Compression()})).first_to_fit()
+    problem = whole.problem
+    if attempts.judge is None:
+        score = estimate(problem, one_route(problem, attempts.cluster.peers, (0, 1)))
+        score = replace(score, step_s=score.step_s * fill_of(attempts.loaded.corpus))
+        plan = replace(whole.plan, prediction=prediction(score, "estimate"))
+    else:
+        plan = attempts.judge(whole.job, attempts.cluster, whole.plan)
+    job = job.with_values({"batch": whole.job.batch, "plan.recompute": whole.job.plan.recompute})
+    return Solution(job, replace(plan, found_by="data-parallel"), problem)
 
 
 def among_sites(attempts: Attempts, best: Solution | None) -> Solution:
@@ -77,14 +104,15 @@ def equal_replicas(
         rival_s: a plan is made only for layouts that rank below this time.
     """
     found = sorted(_layouts(attempts, methods, least_depth, rival_s), key=lambda each: each[0].rank)
-    finalists: dict[int, tuple[float, Solution]] = {}
+    finalists: dict[tuple[int, str], tuple[float, Solution]] = {}
     for replicas, search in found:
         if replicas.rank >= rival_s or len(finalists) == FINALISTS:  # the formulas err on the fast side
             break
-        if replicas.depth not in finalists and (solution := _solution(attempts, replicas, search)) is not None:
+        kind = replicas.depth, replicas.method.description
+        if kind not in finalists and (solution := _solution(attempts, replicas, search)) is not None:
             rank = solution.step_s * replicas.steps * replicas.method.margin
-            finalists[replicas.depth] = rank, solution
-            rival_s = min(rival_s, rank)
+            finalists[kind] = rank, solution
+            rival_s = min(rival_s, rank / UPDATES)
     _, best = min(finalists.values(), key=lambda each: each[0], default=(math.inf, None))
     return best, [replicas for replicas, _ in found]
 

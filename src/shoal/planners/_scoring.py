@@ -20,6 +20,7 @@ from shoal.planners._write_out import check_job, write_out
 
 Judge = Callable[[Job, Cluster, Plan], Plan]
 """An evaluator: returns the plan with a prediction."""
+Judged = dict[Draft, tuple[Score, Plan]]
 HOPELESS = 2.5
 """No run is this many times faster than its estimate, unless it replaces the all-reduce that estimates assume.
 Overlapping the all-reduce with the passes gains a factor of two at most."""
@@ -30,10 +31,18 @@ class Scoring:
 
     Args:
         rival_s: the step of a plan that the caller has already. Candidates that cannot beat it are only estimated.
+        known: the candidates that have been simulated, if that was for the same job and memory settings.
     """
 
     def __init__(
-        self, job: Job, problem: Problem, model: nn.Module, judge: Judge | None, rival_s: float = math.inf
+        self,
+        job: Job,
+        problem: Problem,
+        model: nn.Module,
+        judge: Judge | None,
+        *,
+        rival_s: float = math.inf,
+        known: Judged | None = None,
     ) -> None:
         self._job = job
         self._problem = problem
@@ -41,7 +50,7 @@ class Scoring:
         self._rival_s = rival_s
         self._write_out = partial(write_out, job, problem, model=model, digest=loading.model_digest(model))
         self._as_run = cache(partial(as_run, Estimator(problem)))
-        self._known: dict[Draft, tuple[Score, Plan]] = {}
+        self._known: Judged = {} if known is None else known
 
     def __call__(self, draft: Draft) -> Score:
         """Raises `UserError` if the job cannot run with this candidate, though it may with another."""

@@ -37,23 +37,30 @@ def pair(bandwidth: str, memory: str = "1 GiB") -> str:
     """
 
 
-def chosen(folder: Path, on: Cluster, *, lossy: bool = True, used_bytes: float = 0.0) -> Policy:
+def chosen(folder: Path, on: Cluster, *, lossy: bool = True, used_bytes: float = 0.0, steps: int = 200) -> Policy:
     """The policy for steps that compute for 1 s, with 4 MB of gradients, most of which are ready last."""
     plan = made.plan(on, [100_000, 100_000, 800_000], flops=1e9, batch=2)
     plan = replace(plan, costs=replace(plan.costs, memory_bytes=used_bytes))
-    return Search(made.job(folder), on, plan).best(lossy=lossy, buckets=[1 << 20])
+    return Search(made.job(folder, f"run.steps={steps}"), on, plan).best(lossy=lossy, buckets=[1 << 20])
 
 
 def test_fast_links_get_plain_all_reduce(tmp_path: Path) -> None:
     assert chosen(tmp_path, clusters.parse(pair("100 Gbps"))) == Policy(RING, 1 << 20)
 
 
-def test_slow_links_get_late_compressed_sums_only_if_allowed_and_if_they_fit(tmp_path: Path) -> None:
-    slow = clusters.parse(pair("5 Mbps"))
-    method = chosen(tmp_path, slow).method
-    assert (method.codec, method.late) == ("int4", True)
+@pytest.mark.parametrize(
+    ("bandwidth", "expected"),
+    [("10 Mbps", ("int8", True, 0)), ("2 Mbps", ("none", False, 1)), ("0.2 Mbps", ("none", False, 6))],
+)
+def test_slow_links_get_late_sums_or_local_steps_only_if_allowed_and_if_they_fit(
+    tmp_path: Path, bandwidth: str, expected: tuple[str, bool, int]
+) -> None:
+    slow = clusters.parse(pair(bandwidth))
+    method = chosen(tmp_path, slow, steps=2000).method
+    assert (method.codec, method.late, method.period) == expected
     assert chosen(tmp_path, slow, lossy=False).method in EXACT
-    assert not chosen(tmp_path, slow, used_bytes=2**30 - 1e6).method.late
+    frugal = chosen(tmp_path, slow, used_bytes=2**30 - 1e6).method
+    assert not frugal.late and not frugal.period
 
 
 def test_tensors_with_time_to_travel_stay_exact(tmp_path: Path) -> None:

@@ -105,11 +105,11 @@ def _by_layouts(names: Sequence[str], comparison: Comparison, job: Job, plan: Pl
         return ""
     best = min(larger, key=lambda each: each.rank)
     step = f"with {len(best.devices)} devices a step would take {text.clock(best.step_s)}"
-    if best.steps > NOTICEABLE * steps_of(job, plan):
-        return f"{step}, and equal loss {best.steps:.2f} times the steps"
     if best.step_s > NOTICEABLE * best.group.compute_s:
         return f"{step}, since it would wait for their links"
-    return f"{step}, which is no clear gain"
+    if best.steps > NOTICEABLE * steps_of(job, plan):
+        return f"{step}, but equal loss {best.steps:.2f} times the steps"
+    return f"{step}, which is no gain"
 
 
 def _by_hardware(name: str, cluster: Cluster, plan: Plan) -> str:

@@ -124,7 +124,7 @@ def _overlapping(job: Job, plan: Plan, cluster: Cluster) -> Plan | None:
     if not runs_ahead:
         return _scheduled(job, cluster, micro, job.plan.schedule) if micro < plan.micro else None
     deep = _scheduled(job, cluster, micro, DEEP) if has_slow_links else None
-    if deep is not None and not _saves_memory(deep):
+    if deep is not None and not deep.saves_memory:
         return deep
     candidates = filter(None, (_scheduled(job, cluster, micro, EAGER), deep))
     return min(candidates, key=partial(step_s, cluster=cluster), default=None)
@@ -137,11 +137,6 @@ def _scheduled(job: Job, cluster: Cluster, micro: int, schedule: str) -> Plan | 
     with suppress(UserError):
         return _fitted(job, cluster, micro)
     return None
-
-
-def _saves_memory(plan: Plan) -> bool:
-    """Whether a stage recomputes or offloads."""
-    return any(each.recompute or each.memory != "resident" for route in plan.routes for each in route.segments)
 
 
 def _with_unused_memory(job: Job, plan: Plan, cluster: Cluster) -> Plan:
