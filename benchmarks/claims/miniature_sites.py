@@ -1,6 +1,6 @@
 """Checks the worth that ``mixing.policy = "fastest"`` predicts, with real losses and simulated times.
 
-    python benchmarks/claims/miniature_sites.py        about twenty minutes of one core
+    python benchmarks/claims/miniature_sites.py        about half an hour of one core
 
 A GPT of 0.13 M parameters stands in for that of `fastest_plans.py`, on six sites of two RTX 4090s. One device takes the
 same 1.74 s for a step, and all bandwidths are scaled by the ratio of the models. It learns Python source for 1,024
@@ -23,6 +23,8 @@ from shoal import cluster as clusters
 from shoal.core import loading
 
 ALONE = MINIATURE.having("data.sequence=8", "run.seed=5")
+SMALL_MICRO_BATCHES = ("batch.micro=2", "run.eval_batches=4096")
+"""As the large job has them, and with the held-out samples of `ALONE`."""
 LARGE_PARAMETERS = 303.6e6
 LARGE_STEP_S = 1.74
 MEMORY = {"replicas": 100.0, "replicas of pipelines": 1.5}
@@ -44,7 +46,7 @@ def on_sites(row: Row, memory: float) -> Row:
 
 def main() -> None:
     baseline = baseline_of(ALONE)
-    job = replace(ALONE, rate=baseline.rate).having("batch.micro=2", 'memory.name="resident"')
+    job = replace(ALONE, rate=baseline.rate).having(*SMALL_MICRO_BATCHES, 'memory.name="resident"')
     rows = {
         name: on_sites(job, memory).having(AUTO, "plan.recompute=false", FASTEST) for name, memory in MEMORY.items()
     }
