@@ -2,11 +2,11 @@
 
     python benchmarks/claims/all_weights.py [--steps 1024] [ROW ...]
 
-A GPT of 0.12 M parameters learns Python source from scratch, with 64 samples of 16 tokens in a step. One machine trains
+A GPT of 0.13 M parameters learns Python source from scratch, with 64 samples of 16 tokens in a step. One machine trains
 for several lengths, each at its best learning rate. All other rows have the rate that is best for the full length.
 
 A row's *cost* is its steps, divided by those in which one machine reaches the same held-out loss. The prices in
-`shoal.mixing.loss_costs` follow these costs. All rows take about twenty minutes of one core.
+`shoal.mixing.loss_costs` follow these costs. All rows take about forty minutes of one core.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ FOUR_STAGES = 'plan={name="manual", devices=["a-0", "a-1", "a-2", "a-3"], cuts=[
 CUT_CODECS = {
     "8 bits": 'name="rotated", bits=8',
     "6 and 4 bits": 'name="rotated", bits=6, gradients="rotated/4"',
+    "4 bits": 'name="rotated", bits=4',
     "AdaTopK": 'policy="adaptive", factor=4.0, values="int8"',
 }
 

@@ -1,6 +1,6 @@
 """How fast the plans of ``auto`` are, by itself and with ``mixing.policy = "fastest"``. All times are simulated.
 
-    python benchmarks/claims/fastest_plans.py gpt [1 2 3]       the table of docs/fusionllm.md: ten minutes of one core
+    python benchmarks/claims/fastest_plans.py gpt [1 2 3]       the table of docs/fusionllm.md: forty minutes of one core
     python benchmarks/claims/fastest_plans.py llama [1 2 3]     its rows for Llama 8B's shapes: twenty minutes
     python benchmarks/claims/fastest_plans.py sites             six sites of two RTX 4090s, and one of them
     python benchmarks/claims/fastest_plans.py seeded [0 50]     auto against the parts of random clusters
@@ -150,10 +150,11 @@ def testbeds(row: Row, numbers: Sequence[int], *, with_sites: bool) -> None:
         for planner in BASELINES:
             show(planner, best_of(recipe.variant(f'plan.name="{planner}"'), [cluster]), alone)
         show("the recipe", best_of(recipe, [cluster]), alone)
-        for name, variant in (("fastest", row.having(AUTO, FASTEST)), ("auto", row.having(AUTO))):
-            show(name, best_of(variant, [cluster]), alone)
-            if with_sites:
-                show(f"{name}, on the best site", best_of(variant, sites_of(cluster)), alone)
+        show("fastest", best_of(row.having(AUTO, FASTEST), [cluster]), alone)
+        if with_sites:
+            show("fastest, on the best site", best_of(row.having(AUTO, FASTEST), sites_of(cluster)), alone)
+            show("auto", best_of(row.having(AUTO), [cluster]), alone)
+            show("auto, on the best site", best_of(row.having(AUTO), sites_of(cluster)), alone)
 
 
 def llama(numbers: Sequence[int]) -> None:

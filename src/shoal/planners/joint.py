@@ -25,13 +25,21 @@ from shoal.errors import UserError
 from shoal.job import AUTO, Job
 from shoal.job.stored import leaves_codec_open
 from shoal.job.tables import USUAL_BUCKET, Compression, Mix
-from shoal.mixing.prices import ADAPTIVE, LOSSY_MARGIN, POLICY_OPTIONS
+from shoal.mixing.prices import ADAPTIVE, POLICY_OPTIONS
 from shoal.planners._attempts import Attempts, Solution
 from shoal.planners._candidates import tried
 from shoal.planners._equal_replicas import Replicas
 from shoal.planners._fastest import alone, among_sites, cost_s, equal_replicas
 from shoal.planners._scoring import Judge
-from shoal.planners.loss_costs import CUT_CODECS, codec_of, methods_for, steps_of, written_method
+from shoal.planners.loss_costs import (
+    CUT_CODECS,
+    codec_of,
+    codec_steps,
+    coded_cuts,
+    methods_for,
+    steps_of,
+    written_method,
+)
 from shoal.utils.text import clock
 
 CUTTER = "op-fence"
@@ -39,8 +47,7 @@ CUTTER = "op-fence"
 SCHEDULES = ("1f1b", "eager-1f1b", "deep-1f1b")
 """The default, and those that are tried in its place, because they hide transfers at the cost of memory."""
 SCHEDULE_GAIN = 1.5
-CODEC_GAIN = 1.1
-"""The most that another schedule, and a more exact codec, are assumed to gain."""
+"""The most that another schedule is assumed to gain."""
 LARGE_MODEL = 128e6
 LARGE_BUCKET = 64 << 20
 """For equal replicas with at least `LARGE_MODEL` trainable parameters. Each bucket costs messages and an update."""
@@ -108,7 +115,7 @@ class _Search:
         self.layouts: list[Replicas] = []
 
     def try_replicas(self, job: Job, fixed: Mapping[str, Any], *, least_depth: int = 1) -> float:
-        """Returns the rank of the best, which is by the formulas if they show that it loses."""
+        """Returns the best one's rank without the cost of its codec; by the formulas, if they show that it loses."""
         bucket = job.mixing.bucket
         if bucket in (AUTO, USUAL_BUCKET):
             is_large = sum(layer.trainable_numel for layer in self.best.problem.graph.layers) >= LARGE_MODEL
@@ -121,15 +128,15 @@ class _Search:
         solution, layouts = equal_replicas(attempts, methods, least_depth=least_depth, rival_s=_rank(self.best))
         self.layouts += layouts
         if solution is None:
-            return min((each.rank for each in layouts), default=math.inf)
+            return min((each.rank / codec_steps(job, each.depth - 1) for each in layouts), default=math.inf)
         self.best = min(self.best, solution, key=_rank)
-        return _rank(solution)
+        return _rank(solution) / codec_steps(job, coded_cuts(solution.plan))
 
     def try_replicated_pipelines(self, job: Job) -> float:
         return self.try_replicas(job, POLICY_OPTIONS["fastest"], least_depth=2)
 
     def try_pipelines(self, job: Job) -> float:
-        """Returns the rank of the best plan with summed gradients."""
+        """The same for plans with summed gradients."""
         if CUTTER in tried(len(self._attempts.cluster.devices))[0]:
             job = job.with_values({"plan.name": CUTTER})
         try:
@@ -137,7 +144,7 @@ class _Search:
         except UserError:
             return math.inf
         self.best = min(self.best, solution, key=_rank)
-        return _rank(solution)
+        return _rank(solution) / codec_steps(job, coded_cuts(solution.plan))
 
     def tune(self, attempt: Callable[[Job], float], jobs: Sequence[Job]) -> None:
         """Make an `attempt` with each schedule, and then with each of `jobs`, for as long as one may yet be the best.
@@ -153,15 +160,14 @@ class _Search:
                     break
                 schedule, rank = name, other_rank
         for job in others:
-            if rank < CODEC_GAIN * _rank(self.best):
+            if rank < _rank(self.best):
                 attempt(job.with_values({"plan.schedule": schedule}))
 
 
 def _rank(solution: Solution) -> float:
-    """Its cost, with the margins in favour of exact plans."""
+    """Its cost, with the margin in favour of exact gradients."""
     method = written_method(solution.job)
-    margin = 1.0 if method is None else method.margin
-    return cost_s(solution) * max(margin, LOSSY_MARGIN if solution.plan.codecs else 1.0)
+    return cost_s(solution) * (1.0 if method is None else method.margin)
 
 
 def description(job: Job, plan: Plan) -> str:

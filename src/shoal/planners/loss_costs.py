@@ -34,9 +34,11 @@ class CutCodec:
 
 CUT_CODECS = (
     CutCodec("6 bits, and 4 for gradients", {"name": "rotated", "bits": 6, "gradients": "rotated/4"}, 1.06),
-    CutCodec("8 bits", {"name": "rotated"}, 1.03),
+    CutCodec("8 bits", {"name": "rotated"}, 1.005),
 )
-"""Those that send the fewest bytes come first. AdaTopK at a factor of 4 sends more than the first, and costs 1.10."""
+"""Those that send the fewest bytes come first. AdaTopK at a factor of 4 sends more than the first, and costs 1.10.
+
+The cost of 8 bits is below the noise of a run. They have a 330th of the variance of 4 bits, which cost 1.67."""
 
 
 def written_method(job: Job) -> Method | None:
@@ -73,10 +75,14 @@ def codec_steps(job: Job, cuts: int) -> float:
     return 1.0 if codec is None else 1 + (codec.steps - 1) * cuts / MEASURED_CUTS
 
 
+def coded_cuts(plan: Plan) -> int:
+    """Those of a mean replica."""
+    return round(len({frozenset(link.split(">")) for link in plan.codecs}) / len(plan.routes))
+
+
 def steps_of(job: Job, plan: Plan) -> float:
     """For the synchronisation and the codecs of `plan` together."""
     method = written_method(job)
     shares = [route.share for route in plan.routes]
     steps = 1.0 if method is None else method_steps(job, method, shares)
-    links = {frozenset(link.split(">")) for link in plan.codecs}
-    return steps * codec_steps(job, round(len(links) / len(plan.routes)))
+    return steps * codec_steps(job, coded_cuts(plan))
