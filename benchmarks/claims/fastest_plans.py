@@ -1,6 +1,6 @@
 """How fast the plans of ``auto`` are, by itself and with ``mixing.policy = "fastest"``. All times are simulated.
 
-    python benchmarks/claims/fastest_plans.py gpt [1 2 3]       the table of docs/fusionllm.md: forty minutes of one core
+    python benchmarks/claims/fastest_plans.py gpt [1 2 3]       the table of docs/fusionllm.md: forty minutes
     python benchmarks/claims/fastest_plans.py llama [1 2 3]     its rows for Llama 8B's shapes: twenty minutes
     python benchmarks/claims/fastest_plans.py sites             six sites of two RTX 4090s, and one of them
     python benchmarks/claims/fastest_plans.py seeded [0 50]     auto against the parts of random clusters
