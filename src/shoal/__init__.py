@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from shoal.api import join as join
     from shoal.api import open as open
     from shoal.api import start as start
+    from shoal.api.sharing.share import share as share
     from shoal.dropin import DecentralizedDataParallel as DecentralizedDataParallel
 
 compat.install()
@@ -27,7 +28,7 @@ PROTOCOL = 5
 plan that peers exchange changes its format or meaning. docs/formats.md lists the releases' protocols, and
 tests/released/wire pins the messages."""
 
-_LAZY = {"DecentralizedDataParallel": "shoal.dropin"} | dict.fromkeys(
+_LAZY = {"DecentralizedDataParallel": "shoal.dropin", "share": "shoal.api.sharing.share"} | dict.fromkeys(
     ("Run", "finetune", "join", "open", "start"), "shoal.api"
 )
 

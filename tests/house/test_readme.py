@@ -17,7 +17,7 @@ import forks
 
 ROOT = Path(__file__).parent.parent.parent
 GUIDES = "fine-tuning jobs elastic pools machines large-models slow-links wrapper profiling troubleshooting limits"
-GUIDES += " design federated reinforcement python lending fusionllm promise-to-practice"
+GUIDES += " design federated reinforcement python lending fusionllm promise-to-practice own-script"
 PAGES = {
     name: (ROOT / name).read_text(encoding="utf-8")
     for name in ("README.md", *(f"docs/{guide}.md" for guide in GUIDES.split()))

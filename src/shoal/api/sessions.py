@@ -12,6 +12,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar
@@ -88,11 +89,12 @@ class OwnSession(Session):
 
     Args:
         shows_steps: its text has a line for each report of a step.
+        environment: further variables for it.
     """
 
     is_own = True
 
-    def __init__(self, spec: LaunchSpec, *, shows_steps: bool) -> None:
+    def __init__(self, spec: LaunchSpec, *, shows_steps: bool, environment: Mapping[str, str] | None = None) -> None:
         super().__init__()
         self._is_host = isinstance(spec.placement, Elastic) and not isinstance(spec.source, JoinSource)
         self._error: ShoalError | None = None
@@ -102,7 +104,13 @@ class OwnSession(Session):
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             bufsize=0,
-            env={**os.environ, "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8:replace", "TTY_COMPATIBLE": "0"},
+            env={
+                **os.environ,
+                **(environment or {}),
+                "PYTHONUNBUFFERED": "1",
+                "PYTHONIOENCODING": "utf-8:replace",
+                "TTY_COMPATIBLE": "0",
+            },
             **system.own_group(),  # an interrupt then reaches it only from here
         )
         self._ended = threading.Event()

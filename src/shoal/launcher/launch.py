@@ -95,5 +95,7 @@ def _preloaded_modules(spec: LaunchSpec) -> Sequence[str]:
             return preloading.pretrained_modules()
         case JobSource(path=path):
             return preloading.modules_for(job_file_of(path), spec.overrides)
+        case JoinSource(script=str()):
+            return ()
         case JoinSource(invitation=invitation):
             return preloading.modules_to_join(invitation or "")

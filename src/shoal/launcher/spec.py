@@ -64,6 +64,7 @@ class JoinSource:
         lent: the host has started this launch, not this machine's user.
         keep_for: how long the result is kept for a host that is absent at the end. None exits at once.
         ends: this machine is the run's host, and returns only to end it for all members.
+        script: the encoded terms of the script that computes this machine's steps, if one does.
     """
 
     invitation: str | None = field(repr=False)
@@ -74,6 +75,7 @@ class JoinSource:
     prefetch: bool = True
     keep_for: str | None = None
     ends: bool = False
+    script: str | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         _check_count("--min-members", self.min_members, limits.DEVICES)

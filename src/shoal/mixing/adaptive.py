@@ -55,7 +55,7 @@ from shoal.mixing._machines import MachineSum
 from shoal.mixing._protocol import Context, Mixing, Traits
 from shoal.mixing._spares import Spares, window_of
 from shoal.mixing._two_hops import CodedSum, OneHopSum
-from shoal.mixing.agreed import OVERLAP
+from shoal.mixing.agreed import AGREED, OVERLAP
 from shoal.utils.finite import finite
 from shoal.utils.units import WrongValueError
 
@@ -152,6 +152,10 @@ class Adaptive(Base):
             self._first = t
         self._last = t
         return t
+
+    def agreed(self, block: Block) -> Tensor:
+        """y, which differs from the bucket's parameters only with `late`."""
+        return self._agreed.get(block.key, block.x).detach()
 
     def sum_head(self, block: Block, t: int) -> None:
         self._head_sums[block.key] = self.world.spawn(self._reduce(block, block.wire, t), "reduce")
@@ -266,6 +270,13 @@ def momentum_of(mixing: Mixing) -> float:
 def period_of(mixing: Mixing) -> int:
     """The local steps in which `mixing` sends each parameter once."""
     return chosen(mixing.context, Options).period if isinstance(mixing, StreamedDeltas) else 1
+
+
+def agreed_values(mixing: Mixing, block: Block) -> Tensor:
+    """The values of `block` that all members have, between two steps."""
+    if isinstance(mixing, Adaptive):
+        return mixing.agreed(block)
+    return block.mixing_state.get(AGREED, block.x).detach()
 
 
 def rhythm(options: Options) -> tuple[int, int]:

@@ -7,6 +7,7 @@ import sys
 import time
 import warnings
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from shoal.runtime.preparation.prepare import Prepared, cannot_write
 from shoal.runtime.processes.forkserver import ForkServer
 from shoal.runtime.processes.processes import STOPPED, Ending
 from shoal.runtime.roster.credentials import NetworkFolder, noted
+from shoal.runtime.scripts import terms
 from shoal.runtime.worker import RunFolder
 from shoal.transport.peering.invitation import Invitation
 from shoal.utils.progress import Tell
@@ -85,6 +87,7 @@ def join(spec: LaunchSpec, emit: Emit, server: ForkServer | None) -> int:
     if prepared is None:
         emit(Note("no other member answers, so there is nothing to end", {"kind": "unanswered"}))
         return 0
+    terms.check(prepared.job, spec.source.script)
     if spec.source.lent and prepared.job.data.private:
         raise UserError("a lent machine offers no private data", hint="to take part, use `shoal join`")
     command = spec.resume_command(prepared.folder.root, serves=spec.serve)
@@ -134,7 +137,10 @@ def _prepare_member(
         return rejoined or joining.prepare_alone(folder, **options)
     assert invitation is not None
     label = placement.name or joining.this_machine()
-    downloaded = joining.download_run(invitation, label=label, reach=reach, **machine, **inputs, **download)
+    check = partial(terms.check, own=source.script)
+    downloaded = joining.download_run(
+        invitation, label=label, reach=reach, check=check, **machine, **inputs, **download
+    )
     return joining.prepare_joined(downloaded, label=label, runs=spec.runs, **machine, **member)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -93,6 +93,7 @@ def download_run(
     data: Sequence[str] = (),
     reach: Reach | None = None,
     on_reply: OnReply | None = None,
+    check: Callable[[Job], None] = lambda job: None,
 ) -> JoinResult:
     """Connect as a guest and download the run. Arguments and errors as for `GuestConnection` and its `take`."""
 
@@ -100,6 +101,7 @@ def download_run(
         async with GuestConnection(invitation, label, reach=reach, reply=replying(invitation, on_reply)) as guest:
 
             def fit(job: Job, plan: Plan) -> Plan:
+                check(job)
                 names = names_here(guest.charter, label, private_data.workers_of(job, workers))
                 return fitted(job, plan, resources.cluster(here(names)))
 

@@ -30,6 +30,7 @@ HARMLESS = frozenset(
             "clip:classifier",
             "clip:loss",
             "local:head",
+            *(f"mirror:{name}" for name in ("Mirror", "loss", "rows")),
             "games:adversarial",
             *(f"hugging_face:{factory}" for factory in ("causal", "masked", "pretrained")),
         ),

@@ -62,6 +62,8 @@ from shoal.runtime.loop.weights import LocalWeights, Weights
 from shoal.runtime.rollouts.groups import Rollouts
 from shoal.runtime.rollouts.scoring import Scoring
 from shoal.runtime.rollouts.supervision import Supervision
+from shoal.runtime.scripts.script_trainer import Script, ScriptExecutor
+from shoal.runtime.scripts.terms import is_shared
 from shoal.runtime.step.setup import Executor, Parts, mixing_options
 from shoal.runtime.step.trainer import StepHook, Trainer
 from shoal.utils import registry
@@ -161,7 +163,10 @@ async def _take_part(world: World, job: Job, plan: Plan, run_options: RunOptions
     monitor = Monitor(world, links, job.run.steps)
     float16 = own_float16.Float16State(run_options.tell)
     scoring = Scoring(world, job, lambda: history.code_owners) if job.grpo.rewards and world.numeric else None
-    executor = partial(select_executor, monitor=monitor if world.open else None, float16=float16, scoring=scoring)
+    script = Script(job) if is_shared(job) else None
+    executor = partial(
+        select_executor, monitor=monitor if world.open else None, float16=float16, scoring=scoring, script=script
+    )
     run_options = replace(run_options, executor=executor)
     if scoring is None:
         return await _run(world, job, plan, run_options, history, monitor)
@@ -216,11 +221,14 @@ def select_executor(
     monitor: Monitor | None = None,
     float16: own_float16.Float16State | None = None,
     scoring: Scoring | None = None,
+    script: Script | None = None,
 ) -> Executor:
-    """The executor of `plan`, with the job's step hooks. `monitor` and `float16` are those of a member of an elastic
-    run."""
+    """The executor of `plan`, with the job's step hooks. `monitor`, `float16` and `script` are those of a member of an
+    elastic run."""
     traits = [traits_of(registry.split(sync.mixing)[0], mixing_options(job, sync)) for sync in plan.sync]
-    if plan.flows:
+    if script is not None:
+        executor_class = partial(ScriptExecutor, script=script)
+    elif plan.flows:
         executor_class = FlowExecutor
     elif plan.experts is not None:
         executor_class = ExpertExecutor

@@ -1,0 +1,226 @@
+"""The child process through which a script is a member of a run, and the files that it needs."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import secrets
+import shutil
+import tempfile
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from multiprocessing import AuthenticationError
+from multiprocessing.connection import Client, Connection, Listener
+from pathlib import Path
+
+from safetensors.torch import load_file
+from torch import Tensor
+
+from shoal.api.sessions import OwnSession
+from shoal.api.sharing.weights import Weights
+from shoal.errors import ShoalError
+from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec, ResourceOptions
+from shoal.models import mirror
+from shoal.runtime.roster.credentials import state_folder
+from shoal.runtime.scripts import channel, terms
+from shoal.runtime.scripts.channel import Answer, Order
+from shoal.utils import toml
+from shoal.utils.terminal import echo
+
+INVITATION = "SHOAL_INVITATION"
+UNREACHABLE = 'other networks cannot reach this machine; for friends elsewhere, pass relays="public" to shoal.share'
+POLL_S = 0.1
+LEAVING_S = 30.0
+"""How long a member may take to leave its run, before it is killed."""
+RESOURCES = ResourceOptions(workers=1, threads=1, device="cpu")
+VISITED = "visited"
+"""This file shows that a friend has been in the host's run."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Options:
+    """The arguments of `shoal.share` that concern the run. Without an `invitation`, the script is its host."""
+
+    invitation: str | None
+    placement: Elastic
+
+
+class Member:
+    """Starts the launcher. Its folder has keys, so it is with Shoal's state and not among the script's output.
+
+    Args:
+        resumes: the script continues from a checkpoint, so a host continues its run, with the same invitation.
+    """
+
+    def __init__(
+        self, options: Options, weights: Weights, own: terms.Terms, *, steps: int, batch: int, seed: int, resumes: bool
+    ) -> None:
+        self.is_host = options.invitation is None
+        encoded = terms.encode(own)
+        key = f"{options.invitation or Path.cwd()} {encoded}"
+        self._home = state_folder() / "scripts" / hashlib.sha256(key.encode()).hexdigest()[:16]
+        if self.is_host and not resumes:
+            shutil.rmtree(self._home, ignore_errors=True)
+        self._home.mkdir(parents=True, exist_ok=True)
+        self._scratch = Path(tempfile.mkdtemp(prefix="shoal-script-"))
+        self.vectors = channel.vectors_in(self._scratch / "vectors", weights.size, create=True)
+        weights.store(self.vectors.result)
+        self._key = secrets.token_hex()
+        self._listener = Listener(authkey=self._key.encode())
+        self._connection: Connection | None = None
+        self._is_closed = False
+        self.invitation: str | None = None
+        if self.is_host:
+            (self._home / "job.toml").write_text(_job(weights.size, encoded, steps, batch, seed), encoding="utf-8")
+        source = (
+            JobSource(path=self._home / "job.toml")
+            if self.is_host
+            else JoinSource(invitation=options.invitation, script=encoded)
+        )
+        spec = LaunchSpec(
+            source=source,
+            placement=options.placement,
+            resources=RESOURCES,
+            resume=self.is_host and (self._home / "runs").is_dir(),
+            runs=self._home / "runs",
+        )
+        address = json.dumps([self._listener.address, self._key, os.fspath(self._scratch / "vectors")])
+        self._session = OwnSession(spec, shows_steps=False, environment={channel.ADDRESS: address})
+        self._threads = [
+            threading.Thread(target=each, name="shoal", daemon=True) for each in (self._accept, self._show)
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    @property
+    def was_visited(self) -> bool:
+        return (self._home / VISITED).exists()
+
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None
+
+    @property
+    def has_ended(self) -> bool:
+        return self._session.has_ended()
+
+    def error(self) -> ShoalError | None:
+        """Once it `has_ended`."""
+        return self._session.error()
+
+    def order(self, *, waits: bool) -> Order | None:
+        """The next order. If the script `waits`, it is None only when the launcher has ended, which has deadlines."""
+        while True:
+            if (order := self._received(POLL_S if waits else 0.0)) is not None:
+                if order.members > 1:
+                    (self._home / VISITED).touch()
+                return order
+            if not waits or self.has_ended:
+                return None
+
+    def answer(self, answer: Answer) -> None:
+        assert self._connection is not None
+        with suppress(OSError):  # the worker has ended
+            channel.send(self._connection, answer)
+
+    def result(self) -> tuple[int, Tensor] | None:
+        """The steps and the weights of the run's last checkpoint, once it `has_ended`; None if it has none."""
+        from shoal.runtime.export.export import export, newest
+        from shoal.runtime.preparation.prepare import read
+        from shoal.runtime.worker import RunFolder
+
+        if self._session.folder is None:
+            return None
+        folder = RunFolder(self._session.folder)
+        try:
+            saved = newest(folder.checkpoints, None)
+            exported = export(read(folder).job, saved, self._scratch / "model")
+        except ShoalError:
+            return None
+        return saved.step, load_file(exported.path)["weights"]
+
+    def end_run(self) -> None:
+        """Ask all members to stop after their current step."""
+        from shoal.runtime.roster.credentials import NetworkFolder
+
+        if self._session.folder is not None:
+            NetworkFolder(self._session.folder).request_ending()
+
+    def close(self, *, is_finished: bool) -> None:
+        """Leave the run. Only one that is not finished keeps its folder, for a script that resumes."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        try:
+            self._session.request_stop()
+            if self._connection is not None:
+                self._connection.close()
+            deadline = time.monotonic() + LEAVING_S
+            while self.is_connected and not self.has_ended and time.monotonic() < deadline:
+                time.sleep(POLL_S)
+        finally:
+            if not self.has_ended:
+                self._session.kill()
+            with suppress(OSError, AuthenticationError, EOFError):  # wakes the thread that accepts
+                Client(self._listener.address).close()
+            for thread in self._threads:
+                thread.join(LEAVING_S)
+            self._listener.close()
+            shutil.rmtree(self._scratch, ignore_errors=True)
+            if is_finished:
+                shutil.rmtree(self._home, ignore_errors=True)
+
+    def _received(self, within: float) -> Order | None:
+        connection = self._connection
+        with suppress(OSError, EOFError):
+            if connection is not None:
+                return Order(**json.loads(connection.recv_bytes())) if connection.poll(within) else None
+        time.sleep(within)
+        return None
+
+    def _accept(self) -> None:
+        while not self._is_closed:
+            with suppress(OSError, AuthenticationError, EOFError):
+                self._connection = self._listener.accept()
+
+    def _show(self) -> None:
+        """Print the invitation and the run's notes, also while the script is busy."""
+        shown = 0
+        while not self._is_closed:
+            reports = self._session.reports[shown:]
+            shown += len(reports)
+            self._session.text.clear()
+            for report in reports:
+                if report["kind"] == "invitation":
+                    self.invitation = report["invitation"]
+                    echo(
+                        f"shoal: friends join by running this script with\n\n  {INVITATION}={self.invitation}\n",
+                        err=True,
+                    )
+                    if report["access"] in ("local", "ipv6"):
+                        echo(f"shoal: {UNREACHABLE}", err=True)
+                elif report["kind"] == "note":
+                    echo(f"shoal: {report['text']}", err=True)
+            time.sleep(2 * POLL_S)
+
+
+def _job(size: int, encoded: str, steps: int, batch: int, seed: int) -> str:
+    """The job whose workers apply their scripts' changes as they are."""
+    tables = {
+        "name": "script",
+        "model": {
+            "factory": mirror.FACTORY,
+            "loss": mirror.LOSS,
+            "args": {"size": size, "terms": encoded, "seed": seed},
+        },
+        "data": {"source": mirror.SOURCE, "args": {"count": 100 + 2 * batch}},
+        "batch": {"size": batch, "micro": batch},
+        "optimizer": {"name": "sgd", "lr": 1.0, "weight_decay": 0.0},
+        "schedule": {"name": "constant", "warmup": 0},
+        "memory": {"name": "resident"},
+        "run": {"steps": steps, "precision": "float32", "eval_batches": 1, "sample": 0, "divergence_limit": 0.0},
+    }
+    return toml.dumps(tables)

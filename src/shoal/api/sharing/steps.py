@@ -1,0 +1,211 @@
+"""The steps of a shared script. Step k of the script is always step k of the run, so its schedule stays its own.
+
+Until a friend takes part, the script trains untouched, and waits for nothing. From then on each step is either ordered,
+with its rows and weights, or *idle*: the others have taken it, and the script only counts it.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import Any
+
+import torch
+from torch import nn
+
+from shoal.api.sharing import description
+from shoal.api.sharing.member import Member, Options
+from shoal.api.sharing.rows import Rows, next_shuffle_seed
+from shoal.api.sharing.weights import Weights
+from shoal.errors import ShoalError
+from shoal.runtime.scripts.channel import Answer, Order
+from shoal.runtime.scripts.terms import Terms
+from shoal.utils.terminal import echo
+from shoal.utils.text import plural
+
+COPY_SHARE = 0.01
+"""A script that trains alone spends at most this share of its time on copying its weights for its worker."""
+WARM_UP_STEPS = 4
+"""An optimizer that has missed the run's beginning has no moments, and reaches its rate after so many steps."""
+
+
+class Steps:
+    """One period of training, from step `first` to `steps`.
+
+    Attributes:
+        has_company: the run's weights count, and no longer only the script's.
+        is_over: the run has ended before its last step, so the script should stop.
+
+    Raises:
+        UserError: the script cannot be shared.
+    """
+
+    def __init__(
+        self, options: Options, model: nn.Module, optimizer: Any, rows: Rows, settings: Terms, *, first: int, steps: int
+    ) -> None:
+        self._weights = Weights(model)
+        self._rows = rows
+        self._steps = steps
+        own = {
+            **description.model_terms(model, self._weights),
+            **description.optimizer_terms(optimizer),
+            **settings,
+            "the total batch": rows.batch,
+            **description.data_terms(rows),
+            "the number of steps": steps,
+        }
+        self.member = Member(
+            options, self._weights, own, steps=steps, batch=rows.batch, seed=next_shuffle_seed(), resumes=first > 0
+        )
+        self.has_company = not self.member.is_host or self.member.was_visited
+        self.is_over = False
+        self._is_lost = False
+        """The launcher has failed, and the host's script goes on alone."""
+        self._has_result = False
+        self._order: Order | None = None
+        self._workers = 1
+        self._began = 0.0
+        self._row_count = 0
+        self._loss = 0.0
+        self._row_s = 0.0
+        self._copy_due = 0.0
+        self._trained = first
+        """The steps that the script's optimizer has taken."""
+        self._lr_factor = 1.0
+        self._is_adaptive = not isinstance(optimizer, torch.optim.SGD)
+        self._rates: list[Any] = []
+        self._hooks = [
+            optimizer.register_step_pre_hook(self._scale_rates),
+            optimizer.register_step_post_hook(self._restore_rates),
+        ]
+
+    def begin(self, step: int) -> list[int] | None:
+        """The rows of `step`, which are none if it is idle. None: the script takes its own.
+
+        Raises:
+            ShoalError: a friend's script is refused, or has lost the run.
+        """
+        order = self._order_from(step)
+        self._lr_factor = 1.0
+        self._row_count = 0
+        if not self.has_company:
+            self._row_count = self._rows.batch
+        if self.has_company and (order is None or order.step > step):
+            return []
+        self._began = time.perf_counter()
+        if order is None or not self.has_company:
+            return None
+        self._weights.load(self.member.vectors.local)
+        self._lr_factor = order.lr_factor if self._is_adaptive else 1.0
+        if self._trained < step:
+            self._lr_factor *= min(1.0, (self._trained + 1) / WARM_UP_STEPS)
+        rows = self._rows.at(order.spans, order.seed)
+        self._row_count = len(rows)
+        self._announce(order, len(rows))
+        return rows
+
+    def end(self, step: int, loss: float = 0.0) -> None:
+        """The optimizer has taken `step`."""
+        if self._row_count:
+            self._row_s = (time.perf_counter() - self._began) / self._row_count
+            self._loss = loss if math.isfinite(loss) else self._loss
+            self._trained += 1
+        if self.has_company and self._order is not None and self._order.step == step:
+            self._weights.store_change(self.member.vectors.local, self.member.vectors.result)
+            self._answer(Answer(step=step + 1, result="change", loss=self._loss, row_s=self._row_s))
+
+    def load_agreed(self, done: int) -> bool:
+        """Give the model the weights that all members have after `done` steps. False if the run is beyond that step."""
+        if done == self._steps:
+            self._finish(done)
+            return True
+        order = self._order_from(done) if self.has_company else None
+        if order is not None and order.step == done:
+            self._weights.load(self.member.vectors.agreed)
+        return not self.has_company or self.is_over or (order is not None and order.step == done)
+
+    def stop_early(self, done: int) -> None:
+        """A host ends the run for all members. A friend only leaves it."""
+        if self.member.is_host and self.has_company and not self.member.has_ended:
+            self.load_agreed(done)
+            self.member.end_run()
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+        self.member.close(is_finished=self._has_result and not self.is_over)
+
+    def _order_from(self, step: int) -> Order | None:
+        """The pending order, unless it is for an earlier step than `step`. Such an order is answered."""
+        while not (self._is_lost or self._has_result):
+            self._order = self._order or self.member.order(waits=self.has_company)
+            if self._order is None:
+                if self.member.has_ended:
+                    self._take_result()
+                break
+            self.has_company = self.has_company or self._order.is_changed
+            if self._order.step >= step:
+                break
+            if self.has_company or time.perf_counter() >= self._copy_due:
+                self._answer_with_weights(step)
+            if not self.has_company:
+                return None
+        return self._order
+
+    def _answer_with_weights(self, step: int) -> None:
+        began = time.perf_counter()
+        self._weights.store(self.member.vectors.result)
+        self._copy_due = began + (time.perf_counter() - began) / COPY_SHARE
+        self._answer(Answer(step=step, result="weights", loss=self._loss, row_s=self._row_s))
+
+    def _answer(self, answer: Answer) -> None:
+        self._order = None
+        self.member.answer(answer)
+
+    def _finish(self, done: int) -> None:
+        """Wait for the end of the run, in which members on standby get the final weights."""
+        if not (self.has_company or self.member.is_connected):
+            self._has_result = True
+        while not (self._is_lost or self._has_result):
+            if (order := self._order or self.member.order(waits=True)) is None:
+                self._take_result()
+            else:
+                self.has_company = self.has_company or order.is_changed
+                self._answer_with_weights(done)
+
+    def _take_result(self) -> None:
+        """The launcher has ended."""
+        error = self.member.error()
+        result = None if error else self.member.result()
+        if result is None:
+            error = error or ShoalError("the run has ended without a model")
+            if not self.member.is_host:
+                raise error
+            echo(f"shoal: training alone from here on: {error.report()}", err=True)
+            self._is_lost = True
+            self.has_company = False
+            return
+        step, weights = result
+        self._has_result = True
+        self.is_over = step < self._steps
+        if self.has_company or self.member.was_visited:
+            self.has_company = True
+            self._weights.load(weights)
+
+    def _announce(self, order: Order, rows: int) -> None:
+        if order.workers != self._workers:
+            self._workers = order.workers
+            share = f"this one takes {rows} of {plural(self._rows.batch, 'row')}"
+            text = f"{order.workers} machines train, and {share}" if order.workers > 1 else "this machine trains alone"
+            echo(f"shoal: from step {order.step + 1:,} on, {text}", err=True)
+
+    def _scale_rates(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if self._lr_factor != 1.0:
+            self._rates = [group["lr"] for group in optimizer.param_groups]
+            for group in optimizer.param_groups:
+                group["lr"] = group["lr"] * self._lr_factor
+
+    def _restore_rates(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        for group, rate in zip(optimizer.param_groups, self._rates, strict=False):
+            group["lr"] = rate
+        self._rates = []

@@ -1,0 +1,43 @@
+"""Copies a script's trainable parameters to and from one vector, in place."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor, nn
+
+PADDING = 64
+"""A bucket of a multiple of so many elements has no padding of its own, so the vector fills it."""
+
+
+class Weights:
+    """The trainable parameters of `model`, by their names."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.named = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+        self._sizes = [parameter.numel() for parameter in self.named.values()]
+        self.size = -(-sum(self._sizes) // PADDING) * PADDING
+        """That of a vector."""
+
+    @torch.no_grad()
+    def load(self, vector: Tensor) -> None:
+        for parameter, part in self._parts(vector):
+            parameter.copy_(part)
+
+    @torch.no_grad()
+    def store(self, vector: Tensor) -> None:
+        for parameter, part in self._parts(vector):
+            part.copy_(parameter)
+
+    @torch.no_grad()
+    def store_change(self, loaded: Tensor, vector: Tensor) -> None:
+        """Store the weights that were `loaded`, as they were rounded then, less the present ones."""
+        for (parameter, part), (_, before) in zip(self._parts(vector), self._parts(loaded), strict=True):
+            part.copy_(parameter)
+            torch.sub(before.to(parameter.dtype), part, out=part)
+
+    def _parts(self, vector: Tensor) -> Iterator[tuple[nn.Parameter, Tensor]]:
+        parts = vector[: sum(self._sizes)].split(self._sizes)
+        for parameter, part in zip(self.named.values(), parts, strict=True):
+            yield parameter, part.view(parameter.shape)

@@ -1,0 +1,88 @@
+"""How `shoal.share` compares scripts, and which rows it gives them."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import ChainDataset, DataLoader
+
+import shoal
+from shoal.api.sharing import description
+from shoal.api.sharing.rows import Rows, next_shuffle_seed
+from shoal.api.sharing.weights import Weights
+from shoal.errors import UserError
+from shoal.job import Job
+from shoal.models import mirror
+from shoal.runtime.scripts import terms
+
+
+def described(*, rate=0.01, rank=2, base=0, rows=20, shift=0, dtype=torch.float32, template="{{ text }}") -> str:
+    torch.manual_seed(base)
+    model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, rank)).to(dtype)
+    loader = DataLoader([{"ids": torch.tensor([n, n + shift])} for n in range(rows)], batch_size=4)
+    own = {
+        **description.model_terms(model, Weights(model)),
+        **description.optimizer_terms(torch.optim.AdamW(model[1].parameters(), lr=rate)),
+        **description.data_terms(Rows(loader)),
+        "the chat template": "{% if system %}" * 10 + template,
+    }
+    return terms.encode(own)
+
+
+def hosted(encoded: str) -> Job:
+    return Job.model_validate({"model": {"factory": mirror.FACTORY, "args": {"terms": encoded}}})
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"rate": 0.1}, r"the learning rate differs: this script has 0\.1, and the host's has 0\.01"),
+        ({"rank": 3}, r"a trained parameter differs: .*1\.weight \[3, 4\].*1\.weight \[2, 4\]"),
+        ({"base": 1}, "the base model differs: this script has 'Sequential', and the host's has other weights"),
+        ({"rows": 21}, "the number of rows differs: this script has 21, and the host's has 20"),
+        ({"shift": 1}, "the digest of the rows differs"),
+        ({"template": "{{ other }}"}, r"the chat template differs: .*\{\{ other.*\{\{ text"),
+    ],
+)
+def test_the_first_difference_is_refused_with_both_values(change: dict, message: str) -> None:
+    with pytest.raises(UserError, match=message):
+        terms.check(hosted(described()), described(**change))
+
+
+def test_another_precision_is_no_difference() -> None:
+    assert described(dtype=torch.bfloat16) != described()
+    terms.check(hosted(described()), described(dtype=torch.bfloat16))
+
+
+def test_scripts_and_jobs_do_not_join_each_other() -> None:
+    with pytest.raises(UserError, match="run the host's script"):
+        terms.check(hosted(described()), None)
+    with pytest.raises(UserError, match="not shared from a script"):
+        terms.check(Job(), described())
+    with pytest.raises(UserError, match="damaged"):
+        terms.check(hosted("nonsense"), described())
+
+
+def test_leased_rows_follow_the_first_epoch_of_a_shuffling_loader_and_draw_nothing() -> None:
+    loader = DataLoader(range(10), batch_size=4, shuffle=True)
+    state = torch.get_rng_state()
+    seed = next_shuffle_seed()
+    epochs = [
+        [Rows(loader).at([(first, first + 4)], seed) for first in range(start, start + 12, 4)] for start in (0, 12)
+    ]
+    assert torch.equal(state, torch.get_rng_state())
+    assert epochs[0] == [batch.tolist() for batch in loader]
+    assert epochs[1] != epochs[0] and sorted(row for batch in epochs[1] for row in batch) == [*range(10)]
+
+
+def test_what_cannot_be_shared_is_refused_by_name() -> None:
+    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
+    optimizer = torch.optim.SGD(model.parameters())
+    with pytest.raises(UserError, match="BatchNorm1d"), shoal.share(model, optimizer, steps=3) as run:
+        next(run.batches(DataLoader(range(4))))
+    with pytest.raises(UserError, match="streamed"), shoal.share(model, optimizer, steps=3) as run:
+        next(run.batches(DataLoader(ChainDataset([]))))
+    torch.optim.lr_scheduler.LinearLR(optimizer)
+    with pytest.raises(UserError, match="scheduler"):
+        shoal.share(model, optimizer, steps=3)
