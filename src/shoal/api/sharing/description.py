@@ -100,8 +100,8 @@ def _digest(items: Iterator[Any]) -> str:
     for leaf in (leaf for item in items for leaf in _leaves(item)):
         if isinstance(leaf, Tensor | np.ndarray):
             tensor = torch.as_tensor(leaf)
-            leaf = [*tensor.shape] if tensor.is_floating_point() else tensor.tolist()
-        if hasattr(leaf, "tobytes"):
+            digest.update(repr([*tensor.shape] if tensor.is_floating_point() else tensor.tolist()).encode())
+        elif hasattr(leaf, "tobytes"):
             digest.update(leaf.tobytes())
         elif isinstance(leaf, str | bytes | int | list):
             digest.update(repr(leaf).encode(errors="replace"))
