@@ -1,6 +1,6 @@
 """Checks the worth that ``mixing.policy = "fastest"`` predicts, with real losses and simulated times.
 
-    python benchmarks/claims/miniature_sites.py        about half an hour of one core
+    python benchmarks/claims/miniature_sites.py        about forty minutes of one core
 
 A GPT of 0.13 M parameters stands in for that of `fastest_plans.py`, on six sites of two RTX 4090s. One device takes the
 same 1.74 s for a step, and all bandwidths are scaled by the ratio of the models. It learns Python source for 1,024
