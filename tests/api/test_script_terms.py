@@ -13,8 +13,7 @@ from shoal.api.sharing.rows import Rows, next_shuffle_seed
 from shoal.api.sharing.weights import Weights
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models import mirror
-from shoal.runtime.scripts import terms
+from shoal.runtime.scripts import jobs, terms
 
 
 def described(*, rate=0.01, rank=2, base=0, rows=20, shift=0, dtype=torch.float32, template="{{ text }}") -> str:
@@ -30,8 +29,8 @@ def described(*, rate=0.01, rank=2, base=0, rows=20, shift=0, dtype=torch.float3
     return terms.encode(own)
 
 
-def hosted(encoded: str) -> Job:
-    return Job.model_validate({"model": {"factory": mirror.FACTORY, "args": {"terms": encoded}}})
+def hosted(encoded: str, *, is_adapter: bool = True) -> Job:
+    return Job.model_validate(jobs.tables(size=64, is_adapter=is_adapter, terms=encoded, seed=0, steps=9, batch=4))
 
 
 @pytest.mark.parametrize(
@@ -62,6 +61,13 @@ def test_scripts_and_jobs_do_not_join_each_other() -> None:
         terms.check(Job(), described())
     with pytest.raises(UserError, match="damaged"):
         terms.check(hosted("nonsense"), described())
+
+
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_script_that_trains_an_adapter_is_priced_and_relayed_as_one(is_frozen: bool) -> None:
+    model = nn.Sequential(nn.Linear(8, 8).requires_grad_(not is_frozen), nn.Linear(8, 1))
+    job = hosted(described(), is_adapter=Weights(model).is_adapter)
+    assert jobs.trains_all_weights(job) is not is_frozen
 
 
 def test_leased_rows_follow_the_first_epoch_of_a_shuffling_loader_and_draw_nothing() -> None:

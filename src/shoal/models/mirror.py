@@ -9,20 +9,17 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-FACTORY = f"{__name__}:Mirror"
-LOSS = f"{__name__}:loss"
-SOURCE = f"{__name__}:rows"
-
 
 class Mirror(nn.Module):
     """All trainable parameters of a script, as one vector of `size` elements.
 
     Args:
+        is_adapter: they are the smaller part of the script's model.
         terms: what the members' scripts must have in common; see `shoal.runtime.scripts.terms`.
         seed: of the order of the rows, for scripts whose sampler has none.
     """
 
-    def __init__(self, size: int, terms: str, seed: int) -> None:
+    def __init__(self, size: int, is_adapter: bool, terms: str, seed: int) -> None:
         super().__init__()
         self.weights = nn.Parameter(torch.zeros(size))
 

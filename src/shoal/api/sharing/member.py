@@ -23,9 +23,8 @@ from shoal.api.sessions import OwnSession
 from shoal.api.sharing.weights import Weights
 from shoal.errors import ShoalError
 from shoal.launcher.spec import Elastic, JobSource, JoinSource, LaunchSpec, ResourceOptions
-from shoal.models import mirror
 from shoal.runtime.roster.credentials import state_folder
-from shoal.runtime.scripts import channel, terms
+from shoal.runtime.scripts import channel, jobs, terms
 from shoal.runtime.scripts.channel import Answer, Order
 from shoal.utils import toml
 from shoal.utils.terminal import echo
@@ -74,7 +73,10 @@ class Member:
         self._is_closed = False
         self.invitation: str | None = None
         if self.is_host:
-            (self._home / "job.toml").write_text(_job(weights.size, encoded, steps, batch, seed), encoding="utf-8")
+            tables = jobs.tables(
+                size=weights.size, is_adapter=weights.is_adapter, terms=encoded, seed=seed, steps=steps, batch=batch
+            )
+            (self._home / "job.toml").write_text(toml.dumps(tables), encoding="utf-8")
         source = (
             JobSource(path=self._home / "job.toml")
             if self.is_host
@@ -205,22 +207,3 @@ class Member:
                 elif report["kind"] == "note":
                     echo(f"shoal: {report['text']}", err=True)
             time.sleep(2 * POLL_S)
-
-
-def _job(size: int, encoded: str, steps: int, batch: int, seed: int) -> str:
-    """The job whose workers apply their scripts' changes as they are."""
-    tables = {
-        "name": "script",
-        "model": {
-            "factory": mirror.FACTORY,
-            "loss": mirror.LOSS,
-            "args": {"size": size, "terms": encoded, "seed": seed},
-        },
-        "data": {"source": mirror.SOURCE, "args": {"count": 100 + 2 * batch}},
-        "batch": {"size": batch, "micro": batch},
-        "optimizer": {"name": "sgd", "lr": 1.0, "weight_decay": 0.0},
-        "schedule": {"name": "constant", "warmup": 0},
-        "memory": {"name": "resident"},
-        "run": {"steps": steps, "precision": "float32", "eval_batches": 1, "sample": 0, "divergence_limit": 0.0},
-    }
-    return toml.dumps(tables)

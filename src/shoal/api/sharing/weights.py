@@ -19,6 +19,7 @@ class Weights:
         self._sizes = [parameter.numel() for parameter in self.named.values()]
         self.size = -(-sum(self._sizes) // PADDING) * PADDING
         """That of a vector."""
+        self.is_adapter = 2 * sum(self._sizes) < sum(parameter.numel() for parameter in model.parameters())
 
     @torch.no_grad()
     def load(self, vector: Tensor) -> None:

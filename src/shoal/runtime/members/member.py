@@ -15,6 +15,7 @@ from shoal.runtime.members import manifest, reachability
 from shoal.runtime.members.status import StatusLobby, WorkerStatus
 from shoal.runtime.preparation.prepare import Prepared
 from shoal.runtime.roster.credentials import NetworkFolder, state_folder
+from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.runtime.worker import RunFolder
 from shoal.runtime.worlds.process import ProcessWorld
 from shoal.runtime.worlds.rendezvous import from_environment
@@ -41,7 +42,7 @@ class Member:
         network = NetworkFolder(prepared.folder.root)
         self._network = network
         self._peer = peer
-        self._exchanges_weights = reachability.exchanges_weights(prepared.job)
+        self._trains_all_weights = trains_all_weights(prepared.job)
         self._number = prepared.workers.index(peer)
         self._lobby: StatusLobby | None = None
         self.doing = WorkerStatus(prepared.job.run.steps, prepared.workers, prepared.job.model.task)
@@ -68,7 +69,7 @@ class Member:
             peer, public_key(secret), charter=charter, catalogue=catalogue, came_with=network.came_with, now=network.now
         )
         options = reachability.links(network.reach, self._number)
-        introductions_only = self._exchanges_weights and bool(options["relays"])
+        introductions_only = self._trains_all_weights and bool(options["relays"])
         endpoint = Endpoint(peer, secret, admission, note=_log, introductions_only=introductions_only, **options)
         self._lobby = StatusLobby(endpoint, admission, artifacts, network=network, doing=self.doing)
         self._lobby.introductions_only = introductions_only

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 from shoal.errors import Notice, UserError
-from shoal.job import Job
 from shoal.runtime.members.local_network import PUBLIC_RELAY, has_public_interface
 from shoal.runtime.roster.credentials import NetworkFolder
 from shoal.transport.peering import engine
@@ -154,11 +153,6 @@ def access_of(invitation: Invitation, network: NetworkFolder) -> Access:
 def _public_ipv4(address: Address, without: Collection[str] = ()) -> str | None:
     places = [place for place in address.places if place not in without and not place.startswith("[")]
     return next(filter(is_public, places), None)
-
-
-def exchanges_weights(job: Job) -> bool:
-    """Whether members send each other the model's own weights and their gradients, and not only an adapter's."""
-    return job.model.adapt.name == "none"
 
 
 def links(path: Path, number: int) -> dict[str, Any]:

@@ -14,7 +14,8 @@ from typing import Any, cast
 from shoal.errors import Notice, UserError
 from shoal.job import Job
 from shoal.runtime.members.manifest import DownloadedRun, Progress, take
-from shoal.runtime.members.reachability import RELAY_REMEDY, Reach, exchanges_weights
+from shoal.runtime.members.reachability import RELAY_REMEDY, Reach
+from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.transport.peering.address import Address
 from shoal.transport.peering.admission import AdmissionControl
 from shoal.transport.peering.dialing import NOT_ADMITTED
@@ -190,7 +191,7 @@ class GuestConnection:
 
     def check_path(self, job: Job) -> None:
         """Raise a `UserError` if training `job` would move model weights through a public relay."""
-        if exchanges_weights(job) and self._is_relayed():
+        if trains_all_weights(job) and self._is_relayed():
             problem = "the routers allow no direct path, and a run that trains all weights cannot use a public relay"
             raise UserError(problem, key=self._key, hint=RELAY_REMEDY)
 

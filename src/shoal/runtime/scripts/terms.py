@@ -13,7 +13,7 @@ from typing import Any
 
 from shoal.errors import UserError
 from shoal.job import Job
-from shoal.models import mirror
+from shoal.runtime.scripts.jobs import is_shared
 from shoal.utils.text import printable
 
 Terms = Mapping[str, Any]
@@ -41,11 +41,6 @@ def _decode(text: object) -> Terms:
     if not isinstance(terms, dict):
         raise UserError("the host's description of its script is damaged", hint="ask for a new invitation")
     return terms
-
-
-def is_shared(job: Job) -> bool:
-    """Whether scripts compute the steps of `job`."""
-    return job.model.factory == mirror.FACTORY
 
 
 def check(job: Job, own: str | None) -> None:

@@ -62,8 +62,8 @@ from shoal.runtime.loop.weights import LocalWeights, Weights
 from shoal.runtime.rollouts.groups import Rollouts
 from shoal.runtime.rollouts.scoring import Scoring
 from shoal.runtime.rollouts.supervision import Supervision
+from shoal.runtime.scripts.jobs import is_shared
 from shoal.runtime.scripts.script_trainer import Script, ScriptExecutor
-from shoal.runtime.scripts.terms import is_shared
 from shoal.runtime.step.setup import Executor, Parts, mixing_options
 from shoal.runtime.step.trainer import StepHook, Trainer
 from shoal.utils import registry

@@ -25,6 +25,7 @@ from shoal.runtime.elastic.replicas.member_state import MemberState, heads_of
 from shoal.runtime.elastic.replicas.tuning import Tuner, is_adaptive
 from shoal.runtime.elastic.reports import Reports, final_holders, servers
 from shoal.runtime.hooks.federation import has_sites
+from shoal.runtime.scripts.jobs import trains_all_weights
 from shoal.utils.text import names
 
 ROUGH_DEAD_BAND = 0.35
@@ -110,7 +111,7 @@ class ReplicaRules(Rules[MemberState, Assignment]):
             links={peer: _steadied(report.links.near) for peer, report in reports.items()},
             fixed=self.job.mixing.extra if self._tunes and is_adaptive(self.job) else None,
             follows_rule=follows_rule,
-            all_weights=self.job.model.adapt.name == "none",
+            all_weights=trains_all_weights(self.job),
             most_stride=MOST_STRIDE if follows_rule and self.job.batch.adjustable else 1,
             everyone=self.job.data.private,
             machines={peer: each.machine for peer, each in computes.items()},

@@ -1,0 +1,35 @@
+"""The job of a shared script. Its workers apply the changes that their scripts make to the weights as they are."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from shoal.job import Job
+
+MIRROR = "shoal.models.mirror"
+FACTORY = f"{MIRROR}:Mirror"
+
+
+def tables(*, size: int, is_adapter: bool, terms: str, seed: int, steps: int, batch: int) -> dict[str, Any]:
+    """The content of its file. The first four arguments are those of `shoal.models.mirror.Mirror`."""
+    arguments = {"size": size, "is_adapter": is_adapter, "terms": terms, "seed": seed}
+    return {
+        "name": "script",
+        "model": {"factory": FACTORY, "loss": f"{MIRROR}:loss", "args": arguments},
+        "data": {"source": f"{MIRROR}:rows", "args": {"count": 100 + 2 * batch}},
+        "batch": {"size": batch, "micro": batch},
+        "optimizer": {"name": "sgd", "lr": 1.0, "weight_decay": 0.0},
+        "schedule": {"name": "constant", "warmup": 0},
+        "memory": {"name": "resident"},
+        "run": {"steps": steps, "precision": "float32", "eval_batches": 1, "sample": 0, "divergence_limit": 0.0},
+    }
+
+
+def is_shared(job: Job) -> bool:
+    """Whether scripts compute the steps of `job`."""
+    return job.model.factory == FACTORY
+
+
+def trains_all_weights(job: Job) -> bool:
+    """Whether the members of any job exchange the model's own weights, and not only an adapter's."""
+    return not job.model.args.get("is_adapter") if is_shared(job) else job.model.adapt.name == "none"
