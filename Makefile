@@ -151,7 +151,7 @@ docs: $(READY) ## regenerate the reference and the generated parts of the guides
 		tests/house/test_snippets.py::test_the_example_plan_is_current \
 		tests/gpu/test_typical_plans.py::test_the_guide_has_the_plans
 
-ON_RECORDS := $(addprefix benchmarks/,batched_answers.py capped_stages.py finetune_defaults.py large_data.py lean_step.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py with_a_friend.py)
+ON_RECORDS := $(addprefix benchmarks/,batched_answers.py capped_stages.py finetune_defaults.py large_data.py lean_step.py own_script.py plan_accuracy.py pooled_friends.py pooled_recovery.py slow_link_pipeline.py with_a_friend.py)
 # These need projects that `make setup` does not install, or further data; each script says how to run it.
 WITH_PEERS := $(addprefix benchmarks/,flower.py group_worth.py learning_rate.py two_machines.py worth.py)
 

@@ -7,7 +7,10 @@ Each environment gets its packages first, as a user's would have them. Shoal's w
 torch. It must fine-tune a published model, chat and train a pipeline without stray output, pass the tests with the
 marker ``smoke``, and share a pool with this Python.
 
-This needs micromamba, mamba or conda. The environments are kept for the next time; they take 14 GB.
+One more environment has the libraries that most of unsloth's notebooks pin. It gets only the extra ``open``, which must
+change none of those, and runs the scripts that use `shoal.share`.
+
+This needs micromamba, mamba or conda. The environments are kept for the next time; they take 16 GB.
 """
 
 # ruff: noqa: T201
@@ -21,6 +24,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -41,6 +45,8 @@ COLAB = (
     *("safetensors==0.8.0", "tokenizers==0.22.2", "torchao==0.10.0", "transformers==5.15.0", "typer==0.27.1"),
 )
 """As of August 2026."""
+NOTEBOOK_PINS = ("transformers==4.56.2", "trl==0.22.2", "datasets==4.3.0", "peft==0.17.1")
+SCRIPT_TESTS = ("tests/api/test_sharing.py", "-m", "system", "-k", "test_a_loop or trainer")
 TEST_TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis")
 DEADLINE_S = 1800
 """For each command."""
@@ -61,11 +67,13 @@ class Versions:
     Args:
         torch: its release; None for the newest that pip finds.
         packages: installed before Shoal.
+        only_shares: they are too old for all but `shoal.share`.
     """
 
     python: str
     torch: str | None = None
     packages: tuple[str, ...] = ()
+    only_shares: bool = False
 
 
 def lowest_bounds() -> tuple[str, ...]:
@@ -79,6 +87,7 @@ ENVIRONMENTS = {
     "newest": Versions(python="3.14"),
     "lowest": Versions(python="3.11", torch=OLDEST, packages=lowest_bounds()),
     "colab": Versions(python="3.13", torch="2.11", packages=("torch==2.11.*", *COLAB)),
+    "notebooks": Versions(python="3.12", torch=OLDEST, packages=NOTEBOOK_PINS, only_shares=True),
 }
 
 
@@ -151,8 +160,31 @@ def check_commands(shoal: Path) -> None:
                 raise CheckFailed(f"shoal {words[0]} has stray output")
 
 
-def installed_torch(python: Path) -> str:
-    return run(python, "-c", "import importlib.metadata as m; print(m.version('torch'))", capture=True)
+def installed(python: Path, package: str) -> str:
+    return run(python, "-c", f"import importlib.metadata as m; print(m.version({package!r}))", capture=True)
+
+
+def install_beside(python: Path, kept: Sequence[str], wheel: Path, extras: Sequence[str], *more: str) -> None:
+    """Install `wheel`, which must not replace the packages `kept`."""
+    before = {package: installed(python, package) for package in kept}
+    install(python, "--force-reinstall", "--no-deps", wheel)  # an earlier wheel has the same version
+    install(python, f"{wheel}[{','.join(extras)}]", *more)
+    for package, version in before.items():
+        if (after := installed(python, package)) != version:
+            raise CheckFailed(f"installing Shoal replaced {package} {version} with {after}")
+
+
+def check_scripts(python: Path, wheel: Path, pytest_arguments: list[str]) -> None:
+    install_beside(python, ["torch", *(pin.partition("=")[0] for pin in NOTEBOOK_PINS)], wheel, ["open"])
+    run(sys.executable, "-m", "pytest", *SCRIPT_TESTS, *pytest_arguments, SHOAL_OTHER_PYTHON=str(python), CI="true")
+
+
+def check_all(python: Path, wheel: Path, pytest_arguments: list[str]) -> None:
+    install_beside(python, ["torch"], wheel, EXTRAS, *TEST_TOOLS)
+    check_commands(python.with_name("shoal"))
+    files = [file for file in sorted((ROOT / "tests").rglob("test_*.py")) if b"mark.smoke" in file.read_bytes()]
+    run(python, "-m", "pytest", "-p", "no:cacheprovider", "-m", "smoke and not slow", *files, *pytest_arguments)
+    run(sys.executable, "-m", "pytest", "tests/cli/test_mixed_torch.py", SHOAL_OTHER_PYTHON=str(python))
 
 
 def check(versions: Versions, folder: Path, wheel: Path, pytest_arguments: list[str]) -> str:
@@ -162,17 +194,11 @@ def check(versions: Versions, folder: Path, wheel: Path, pytest_arguments: list[
         CheckFailed: a step failed.
     """
     python = provide(versions, folder)
-    torch = installed_torch(python)
+    torch = installed(python, "torch")
     if not torch.startswith(f"{versions.torch or NEWEST}."):
         raise CheckFailed(f"{folder} has torch {torch}; delete it, or update NEWEST_TESTED_TORCH")
-    install(python, "--force-reinstall", "--no-deps", wheel)  # an earlier wheel has the same version
-    install(python, f"{wheel}[{','.join(EXTRAS)}]", *TEST_TOOLS)
-    if (after := installed_torch(python)) != torch:
-        raise CheckFailed(f"installing Shoal replaced torch {torch} with {after}")
-    check_commands(folder / "bin" / "shoal")
-    files = [file for file in sorted((ROOT / "tests").rglob("test_*.py")) if b"mark.smoke" in file.read_bytes()]
-    run(python, "-m", "pytest", "-p", "no:cacheprovider", "-m", "smoke and not slow", *files, *pytest_arguments)
-    run(sys.executable, "-m", "pytest", "tests/cli/test_mixed_torch.py", SHOAL_OTHER_PYTHON=str(python))
+    check_installed = check_scripts if versions.only_shares else check_all
+    check_installed(python, wheel, pytest_arguments)
     return f"{run(python, '--version', capture=True)} and torch {torch}"
 
 

@@ -2,20 +2,18 @@
 
 import json
 import re
-import time
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from jupyter_client.manager import KernelManager
 
+from api.kernels import started_kernel
 from shoal.api.display import MOST_POINTS, curve, progress_bar
 from task_jobs import save_model
 
 pytestmark = pytest.mark.system
 
 NOTEBOOK = Path(__file__).parents[2] / "examples" / "hosted-gpu" / "shoal.ipynb"
-CELL_S = 200
 MINIATURE = """
 MODEL = "model"
 STEPS = 10**6
@@ -25,47 +23,9 @@ records = [{"question": f"name a {'very ' * n}fish", "answer": "a cod ."} for n 
 
 
 @pytest.fixture
-def kernel(tmp_path, monkeypatch):
-    for name in ("JUPYTER_RUNTIME_DIR", "JUPYTER_DATA_DIR", "IPYTHONDIR"):
-        monkeypatch.setenv(name, str(tmp_path / "jupyter"))
-    manager = KernelManager()
-    manager.start_kernel(cwd=str(tmp_path))
-    client = manager.client()
-    try:
-        client.start_channels()
-        client.wait_for_ready(timeout=CELL_S)
-        yield Kernel(manager, client)
-    finally:
-        client.stop_channels()
-        manager.shutdown_kernel(now=True)
-
-
-class Kernel:
-    def __init__(self, manager, client):
-        self._manager = manager
-        self._client = client
-
-    def run(self, source, *, interrupt_at=None):
-        """A cell's outputs by kind. It is interrupted once an HTML output matches `interrupt_at`."""
-        outputs = {"text": "", "html": [], "result": None, "error": None}
-        request = self._client.execute(source, stop_on_error=False)
-        deadline = time.monotonic() + CELL_S
-        while True:
-            message = self._client.get_iopub_msg(timeout=max(0, deadline - time.monotonic()))
-            content = message["content"]
-            if message["parent_header"].get("msg_id") != request:
-                continue
-            if content.get("execution_state") == "idle":
-                return outputs
-            outputs["text"] += content.get("text", "") + "\n".join(content.get("traceback", []))
-            outputs["error"] = content.get("ename", outputs["error"])
-            if message["msg_type"] == "execute_result":
-                outputs["result"] = content["data"]["text/plain"]
-            elif html := content.get("data", {}).get("text/html"):
-                outputs["html"].append(html)
-                if interrupt_at and re.search(interrupt_at, html):
-                    self._manager.interrupt_kernel()
-                    interrupt_at = None
+def kernel(tmp_path):
+    with started_kernel(tmp_path) as kernel:
+        yield kernel
 
 
 @pytest.mark.timeout(600)

@@ -1,124 +1,29 @@
-"""`shoal.share` in real scripts with separate homes, in a network that has only loopback."""
+"""`shoal.share` in real scripts."""
 
 from __future__ import annotations
 
-import json
-import os
 import re
 import signal
-import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import psutil
 import pytest
 import torch
 
-from offline import offline, unavailable
+from api.kernels import started_kernel
+from api.sharing_groups import DEADLINE_S, SCRIPTS, SLOW_ROW_S, Group, assert_equal, group
 from task_jobs import save_model
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(sys.platform != "linux", reason="needs a network namespace")]
 
-SCRIPTS = Path(__file__).with_name("scripts")
-DEADLINE_S = 240.0
-SLOW_ROW_S = 0.08
-"""At this pace, a run lasts until its friends have started."""
+__all__ = ["group"]
 
 
-class Script:
-    """One run of a script, in the home folder of its machine."""
-
-    def __init__(self, home: Path, name: str, variables: dict[str, object]) -> None:
-        self.home = home
-        home.mkdir(exist_ok=True)
-        folders = {f"XDG_{kind}_HOME": home / kind.lower() for kind in ("CONFIG", "CACHE", "STATE")}
-        given = {**folders, "SCRIPT_HOME": home, **variables}
-        environment = os.environ | {key: str(value) for key, value in given.items()}
-        with (home / "out.txt").open("w") as out, (home / "errors.txt").open("w") as errors:
-            command = [sys.executable, str(SCRIPTS / name)]
-            self.process = subprocess.Popen(command, cwd=home, env=environment, stdout=out, stderr=errors)
-
-    @property
-    def errors(self) -> str:
-        return (self.home / "errors.txt").read_text()
-
-    def reports(self, key: str = "loss") -> dict[int, float]:
-        """Step → the value of `key` that it has printed."""
-        lines = (self.home / "out.txt").read_text().splitlines(keepends=True)
-        reports = [json.loads(line) for line in lines if line.startswith('{"step"') and line.endswith("\n")]
-        return {report["step"]: report[key] for report in reports if key in report}
-
-    def until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while not condition():
-            assert self.process.poll() is None and time.monotonic() < deadline, self.errors
-            time.sleep(0.1)
-
-    def says(self, pattern: str, times: int = 1) -> str:
-        self.until(lambda: len(re.findall(pattern, self.errors)) >= times)
-        return re.findall(pattern, self.errors)[-1]
-
-    def invitation(self) -> dict[str, str]:
-        return {"SHOAL_INVITATION": self.says(r"SHOAL_INVITATION=(\S+)\n")}
-
-    def trains_with_a_friend(self) -> None:
-        self.says("2 machines train")
-        count = len(self.reports())
-        self.until(lambda: len(self.reports()) >= count + 3)
-
-    def result(self) -> dict[str, torch.Tensor]:
-        assert self.process.wait(DEADLINE_S) == 0, self.errors
-        assert "alone from here on" not in self.errors
-        return torch.load(self.home / "model.pt")
-
-    def left_behind(self) -> list[psutil.Process]:
-        """The processes of this machine that are still alive after a while."""
-        processes = psutil.process_iter(["environ"])
-        own = [each for each in processes if (each.info["environ"] or {}).get("SCRIPT_HOME") == str(self.home)]
-        return [each for each in psutil.wait_procs(own, timeout=30)[1] if each.status() != psutil.STATUS_ZOMBIE]
-
-
-class Group:
-    """Starts scripts, and sets the pace of all."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self.scripts: list[Script] = []
-        self.variables: dict[str, object] = {}
-        self.pace(SLOW_ROW_S)
-
-    def start(self, machine: str, script: str = "plain_loop.py", **variables: object) -> Script:
-        variables = {"ROW_S": self._folder / "row_s", **self.variables, **variables}
-        self.scripts.append(Script(self._folder / machine, script, variables))
-        return self.scripts[-1]
-
-    def pace(self, row_s: float) -> None:
-        (self._folder / "row_s.new").write_text(str(row_s))
-        (self._folder / "row_s.new").replace(self._folder / "row_s")
-
-
-@pytest.fixture
-def group(tmp_path: Path) -> Iterator[Group]:
-    with offline() as inside:
-        if not inside:
-            unavailable("needs a network namespace of its own")
-        group = Group(tmp_path)
-        try:
-            yield group
-        finally:
-            for script in group.scripts:
-                script.process.kill()
-                script.process.wait()
-            left = [process for script in group.scripts for process in script.left_behind()]
-            for process in left:
-                process.kill()
-        assert not left
-
-
-def assert_equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> None:
-    torch.testing.assert_close(one, other, rtol=0, atol=0)
+def use_trainer(group: Group, folder: Path, trainer: str, steps: int) -> None:
+    save_model(folder / "model", "llama", num_hidden_layers=1)
+    group.variables = {"TRAINER": trainer, "MODEL": folder / "model", "STEPS": steps}
+    group.pace(2 * SLOW_ROW_S)
 
 
 def test_a_loop_trains_as_before_until_a_friend_joins_and_both_end_with_one_model(group: Group) -> None:
@@ -141,12 +46,11 @@ def test_a_loop_trains_as_before_until_a_friend_joins_and_both_end_with_one_mode
     assert sum([*losses.values()][-20:]) < 0.3 * sum(alone[step] for step in range(20))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("trainer", ["Trainer", "SFTTrainer", "DPOTrainer"])
+@pytest.mark.parametrize(
+    "trainer", ["SFTTrainer", *(pytest.param(name, marks=pytest.mark.slow) for name in ("Trainer", "DPOTrainer"))]
+)
 def test_a_trainer_trains_with_a_friend(group: Group, tmp_path: Path, trainer: str) -> None:
-    save_model(tmp_path / "model", "llama", num_hidden_layers=1)
-    group.variables = {"TRAINER": trainer, "MODEL": tmp_path / "model", "STEPS": 160}
-    group.pace(2 * SLOW_ROW_S)
+    use_trainer(group, tmp_path, trainer, 160)
     host = group.start("host", "trl_script.py")
     friend = group.start("friend", "trl_script.py", **host.invitation())
     friend.trains_with_a_friend()
@@ -161,8 +65,7 @@ def test_a_trainer_trains_with_a_friend(group: Group, tmp_path: Path, trainer: s
 
 @pytest.mark.slow
 def test_a_trainer_without_friends_has_the_losses_that_it_has_without_the_line(group: Group, tmp_path: Path) -> None:
-    save_model(tmp_path / "model", "llama", num_hidden_layers=1)
-    group.variables = {"TRAINER": "SFTTrainer", "MODEL": tmp_path / "model", "STEPS": 60}
+    use_trainer(group, tmp_path, "SFTTrainer", 60)
     host = group.start("host", "trl_script.py")
     host.invitation()
     group.pace(0.01)
@@ -171,7 +74,6 @@ def test_a_trainer_without_friends_has_the_losses_that_it_has_without_the_line(g
     assert host.reports() == plain.reports() and host.reports("eval_loss") == plain.reports("eval_loss")
 
 
-@pytest.mark.slow
 def test_another_rate_is_refused_and_a_killed_friend_returns(group: Group) -> None:
     group.variables = {"STEPS": 400}
     host = group.start("host")
@@ -219,3 +121,49 @@ def test_an_interrupted_host_resumes_into_its_friends_run(group: Group) -> None:
     host.trains_with_a_friend()
     group.pace(0.002)
     assert_equal(host.result(), friend.result())
+
+
+@pytest.mark.slow
+def test_an_interrupted_trainer_resumes_from_its_checkpoint_with_the_same_invitation(
+    group: Group, tmp_path: Path
+) -> None:
+    use_trainer(group, tmp_path, "SFTTrainer", 200)
+    host = group.start("host", "trl_script.py")
+    invitation = host.invitation()
+    group.pace(0.02)
+    host.until(lambda: 55 in host.reports())
+    host.process.send_signal(signal.SIGINT)
+    assert host.process.wait(DEADLINE_S) != 0 and not host.left_behind()
+    group.pace(2 * SLOW_ROW_S)
+    host = group.start("host", "trl_script.py", RESUMES=1)
+    host.invitation()
+    friend = group.start("friend", "trl_script.py", **invitation)
+    friend.trains_with_a_friend()
+    group.pace(0.01)
+    assert_equal(host.result(), friend.result())
+    assert min(host.reports()) == 50 < min(friend.reports())
+
+
+@pytest.mark.slow
+def test_a_notebooks_cell_runs_again_after_an_interrupt_and_after_its_end(group: Group, tmp_path: Path) -> None:
+    use_trainer(group, tmp_path, "SFTTrainer", 160)
+    setup, _ = (SCRIPTS / "trl_script.py").read_text().split('if "PLAIN" not in os.environ:')
+    cell = "import shoal\nshoal.share(trainer)\ntrainer.train()"
+    friends = []
+
+    def invite(text: str) -> None:
+        if not friends and (found := re.search(r"SHOAL_INVITATION=(\S+)\n", text)):
+            friends.append(group.start("friend", "trl_script.py", SHOAL_INVITATION=found[1]))
+        if "2 machines train" in text:
+            group.pace(0.01)
+
+    home = tmp_path / "notebook"
+    with started_kernel(home, group.environment(home)) as kernel:
+        assert kernel.run(setup)["error"] is None
+        assert kernel.run(cell, interrupt_at="SHOAL_INVITATION")["error"] == "KeyboardInterrupt"
+        again = kernel.run(cell, on_text=invite)
+        assert again["error"] is None and again["text"].count("SHOAL_INVITATION") == 1, again["text"]
+        kernel.run("save()")
+        assert_equal(torch.load(home / "model.pt"), friends[0].result())
+        assert kernel.run(cell)["error"] is None
+        assert not psutil.Process(kernel.pid).children()

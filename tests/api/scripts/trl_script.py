@@ -13,11 +13,11 @@ from peft import LoraConfig, get_peft_model
 
 torch.set_num_threads(1)
 transformers.set_seed(0)
-tokenizer = transformers.AutoTokenizer.from_pretrained(os.environ["MODEL"])
+tokenizer = transformers.PreTrainedTokenizerFast.from_pretrained(os.environ["MODEL"])
 tokenizer.pad_token = tokenizer.eos_token
 model = transformers.AutoModelForCausalLM.from_pretrained(os.environ["MODEL"])
 model = get_peft_model(model, LoraConfig(r=4, lora_dropout=0.1, target_modules="all-linear", task_type="CAUSAL_LM"))
-questions = [f"how many fish swim in shoal {n}?" for n in range(50)]
+questions = [f"name a {'very ' * (n % 5)}{('fine', 'dull')[n % 2]} fish" for n in range(50)]
 steps = int(os.environ.get("STEPS", "8"))
 settings = {
     "output_dir": "out",
@@ -48,6 +48,10 @@ def pace(module, arguments, keywords):
         time.sleep(len(keywords["input_ids"]) * float(Path(os.environ["ROW_S"]).read_text()))
 
 
+def save():
+    torch.save({name: each.detach() for name, each in model.named_parameters() if each.requires_grad}, "model.pt")
+
+
 def with_data(trainer_class, arguments, rows, **more):
     data = Dataset.from_list(rows)
     held_out = data.select(range(4))
@@ -66,7 +70,7 @@ match os.environ["TRAINER"]:
     case "SFTTrainer":
         trainer = with_data(trl.SFTTrainer, trl.SFTConfig(**settings), [{"text": text} for text in questions])
     case _:
-        rows = [{"prompt": text, "chosen": " many", "rejected": " none"} for text in questions]
+        rows = [{"prompt": text, "chosen": " a cod", "rejected": " the oak"} for text in questions]
         trainer = with_data(trl.DPOTrainer, trl.DPOConfig(**settings), rows)
 model.register_forward_pre_hook(pace, with_kwargs=True)
 trainer.remove_callback(transformers.PrinterCallback)
@@ -76,5 +80,5 @@ if "PLAIN" not in os.environ:
     import shoal
 
     shoal.share(trainer)
-trainer.train(resume_from_checkpoint=Path("resume").exists())
-torch.save({name: each.detach() for name, each in model.named_parameters() if each.requires_grad}, "model.pt")
+trainer.train(resume_from_checkpoint="RESUMES" in os.environ)
+save()

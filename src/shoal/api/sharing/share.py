@@ -9,7 +9,7 @@ from typing import Any
 from shoal.api.sharing.loop import SharedLoop
 from shoal.api.sharing.member import INVITATION, Options
 from shoal.errors import UserError
-from shoal.launcher.spec import Elastic, placement_of
+from shoal.launcher.spec import Elastic
 from shoal.transport.peering.invitation import Invitation
 
 
@@ -22,6 +22,8 @@ def share(
     first_step: int = 0,
     invitation: str | None = None,
     name: str | None = None,
+    port: int | None = None,
+    address: str | None = None,
     relays: str | Sequence[str] = (),
 ) -> Any:
     """Let friends who run the same script join its training, and leave it, at any time.
@@ -33,15 +35,15 @@ def share(
         steps, scheduler: of a plain loop.
         first_step: the steps that a plain loop has done before it resumes.
         invitation: joins that run instead of hosting one. By default it is read from ``SHOAL_INVITATION``.
-        name, relays: as the options ``--name`` and ``--relay`` of ``shoal host``.
+        name, port, address, relays: as the options of ``shoal host``. A friend ignores all but `name`, since it runs
+            the same line.
 
     Raises:
         UserError: the script cannot be shared. A script that differs from the host's is refused when training begins.
     """
     text = invitation or os.environ.get(INVITATION) or None
-    relays = () if text else (relays,) if isinstance(relays, str) else tuple(relays)
-    placement = placement_of(host=True, name=name, port=None, address=None, relays=relays, invite_for=None)
-    assert isinstance(placement, Elastic)
+    relays = (relays,) if isinstance(relays, str) else tuple(relays)
+    placement = Elastic(name=name) if text else Elastic(name=name, port=port, address=address, relays=relays)
     options = Options(invitation=text and str(Invitation.find(text)), placement=placement)
     if hasattr(trainer_or_model, "get_batch_samples"):
         from shoal.api.sharing.trainer import share_trainer
